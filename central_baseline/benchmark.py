@@ -39,7 +39,12 @@ import uvloop
 from chandlery.central_baseline.config import DirectoryLayout
 from chandlery.central_baseline.dsn import DatabaseAndRoleNames, Dsn
 from chandlery.central_baseline.errors import CentralError
-from chandlery.central_baseline.servers.binaries import POSTGRES, find_companion_tool
+from chandlery.central_baseline.servers.binaries import (
+    POSTGRES,
+    find_companion_tool,
+    postgres_data_folders,
+)
+from chandlery.central_baseline.servers.environment import client_environment
 from chandlery.common.http_connection import Connection, ConnectionLost
 from chandlery.common.processes.control import request_over_new_connection
 
@@ -171,6 +176,8 @@ class DeploymentClient:
         # the shop does not use them, so pgbench must not use them either.
         self.query_mode = "extended" if self._admin_config.get("pooled") else "prepared"
         self.password = layout.secrets().shop
+        self.environment = client_environment(layout)
+        self.data_folders = postgres_data_folders(folder)
         # Each entry is (account id, session token).
         self.accounts: list[tuple[int, str]] = []
         self.designs: list[CandleDesignWithPrice] = []
@@ -470,7 +477,7 @@ async def _run_benchmark(
 def _run_pgbench(deployment: DeploymentClient, duration_s: float) -> float:
     """Run pgbench and return its orders per second."""
     with tempfile.TemporaryDirectory(prefix="chandlery-pgbench-") as folder:
-        argv = [str(find_companion_tool(POSTGRES, "pgbench"))]
+        argv = [str(find_companion_tool(POSTGRES, "pgbench", deployment.data_folders))]
         for number, design in enumerate(deployment.designs):
             script = Path(folder) / f"candle{number}.sql"
             script.write_text(_pgbench_script(deployment, design))
@@ -487,7 +494,7 @@ def _run_pgbench(deployment: DeploymentClient, duration_s: float) -> float:
         argv += ["-T", str(int(duration_s)), "-d", deployment.dsn]
         result = subprocess.run(
             argv,
-            env={**os.environ, "PGPASSWORD": deployment.password},
+            env={**deployment.environment, "PGPASSWORD": deployment.password},
             capture_output=True,
             text=True,
             check=False,

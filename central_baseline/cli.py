@@ -66,10 +66,10 @@ def _add_up_command(commands: Subparsers) -> None:
     _add_address_options(up)
     up.add_argument(
         "--dcs",
-        default="raft",
         choices=("raft", "etcd3"),
-        help="where Patroni stores its leader lease: raft, its built-in store "
-        "(default), or etcd3, the etcd cluster named in CHANDLERY_ETCD_HOSTS",
+        help="where Patroni stores its leader lease: raft, its built-in store, "
+        "or etcd3, the etcd cluster named in CHANDLERY_ETCD_HOSTS (default: the shop's "
+        "present store, and raft for a new shop)",
     )
     up.add_argument(
         "--autoscale",
@@ -158,11 +158,10 @@ def _add_manifests_command(commands: Subparsers) -> None:
     _add_server_count_options(manifests)
     manifests.add_argument(
         "--dcs",
-        default="raft",
         choices=("raft", "etcd3"),
-        help="where Patroni stores its leader lease: etcd3 (recommended) adds three "
-        "etcd members; raft (default) is Patroni's built-in store, which is "
-        "deprecated upstream",
+        help="where Patroni stores its leader lease: etcd3 adds three etcd members; "
+        "raft is Patroni's built-in store, which is deprecated upstream (default: the "
+        "store of the manifests in --out, and etcd3 for new ones)",
     )
     manifests.add_argument(
         "--etcd",
@@ -384,17 +383,20 @@ def run_up(arguments: argparse.Namespace) -> int:
     from chandlery.central_baseline.composition.detection import (
         derive_detection_timeouts,
     )
-    from chandlery.central_baseline.config import DeploymentSettings
+    from chandlery.central_baseline.config import DeploymentSettings, DirectoryLayout
     from chandlery.central_baseline.rungs import find_topology
 
+    folder = (arguments.dir or default_deployment_folder(arguments.rung)).absolute()
+    has_cluster = find_topology(arguments.rung).replica_count > 0
+    stored_dcs = DirectoryLayout(folder).stored_dcs() if has_cluster else "raft"
     settings = DeploymentSettings(
         rung=arguments.rung,
-        folder=(arguments.dir or default_deployment_folder(arguments.rung)).absolute(),
+        folder=folder,
         # `--port 0` means any free port, as in the other `chandlery` commands.
         port=arguments.port or None,
         servers=arguments.servers,
         replicas=arguments.replicas,
-        dcs=arguments.dcs,
+        dcs=arguments.dcs or stored_dcs,
         autoscale=arguments.autoscale,
         database_dsn=arguments.database_dsn,
         detection_s=arguments.detection_s,
@@ -485,6 +487,9 @@ def run_manifests(arguments: argparse.Namespace) -> int:
     from chandlery.central_baseline.manifests.writing import write_manifests
     from chandlery.common.endpoints import parse_advertised_host
 
+    includes_etcd = None
+    if arguments.dcs is not None:
+        includes_etcd = arguments.dcs == "etcd3" and not arguments.etcd
     options = replace(
         build_manifest_options(
             arguments.rung,
@@ -493,7 +498,7 @@ def run_manifests(arguments: argparse.Namespace) -> int:
             arguments.database_dsn,
             arguments.balancers,
         ),
-        includes_etcd=arguments.dcs == "etcd3" and not arguments.etcd,
+        includes_etcd=includes_etcd,
         etcd_hosts=parse_etcd_hosts(arguments.etcd),
         public_ip_by_region=parse_region_addresses(arguments.address),
         domain=normalize_domain(arguments.domain or SHOP_DOMAIN),

@@ -10,7 +10,7 @@ import os
 import re
 import secrets
 import shlex
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, fields
 from pathlib import Path
 from typing import IO, Any
 
@@ -18,6 +18,7 @@ from chandlery.central_baseline.addresses import (
     check_dsn,
     check_host,
     choose_free_port,
+    is_port,
     parse_database_names,
 )
 from chandlery.central_baseline.dsn import DatabaseAndRoleNames
@@ -39,6 +40,8 @@ MAX_CORES = 256
 # appends a suffix to the path to form a temporary name.
 MAX_SOCKET_PATH_BYTES = 96
 DIRECTORY_FORMAT_VERSION = 1
+SECRET_PATTERN = re.compile(r"[\w.~!$&()*+,;=-]+", re.ASCII)
+"""Secrets are put into URLs and configuration files without escaping."""
 
 
 @dataclass(frozen=True)
@@ -157,8 +160,8 @@ class DeploymentSettings:
 
     @classmethod
     def load(cls, path: Path) -> "DeploymentSettings":
-        fields = read_json_object(path)
-        return cls(**{**fields, "folder": Path(fields["folder"])})
+        stored = read_json_object(path)
+        return cls(**{**stored, "folder": Path(stored["folder"])})
 
 
 def split_custom_app_command(command: str) -> list[str]:
@@ -218,6 +221,22 @@ class DeploymentSecrets(DatabasePasswords):
     def generate(cls) -> "DeploymentSecrets":
         return cls(*(secrets.token_urlsafe(24) for _ in range(6)))
 
+    @classmethod
+    def from_document(cls, document: object, path: Path) -> "DeploymentSecrets":
+        """Return the secrets that were read from `path`. Raises StorageError."""
+        return cls(*(read_secret(document, key.name, path) for key in fields(cls)))
+
+
+def read_secret(document: object, key: str, path: Path) -> str:
+    """Return one secret of a JSON object. The StorageError names only the key."""
+    value = document.get(key) if isinstance(document, dict) else None
+    if not isinstance(value, str) or not SECRET_PATTERN.fullmatch(value):
+        raise StorageError(
+            f"{path}: {key}: a string of ASCII letters, digits and "
+            "_.~!$&()*+,;=- is needed"
+        )
+    return value
+
 
 class DirectoryLayout:
     """The paths of the files in a topology's directory."""
@@ -263,6 +282,15 @@ class DirectoryLayout:
                 f"{self._topology_file} is damaged: it names no topology"
             )
         return stored_name
+
+    def stored_dcs(self) -> str:
+        """Return the lease store of the last start, or "raft" for a new shop."""
+        configs = map(read_json_object, self.folder.glob("db*/patroni.json"))
+        if (config := next(configs, None)) is not None:
+            return "etcd3" if "etcd3" in config else "raft"
+        return str(
+            (read_json_if_exists(self.admin_config_file) or {}).get("dcs", "raft")
+        )
 
     def require_builtin_shop(self) -> None:
         """Raise UsageError if the topology runs a user's service."""
@@ -358,7 +386,12 @@ class DirectoryLayout:
         """
         document = read_json_if_exists(self._secrets_file)
         if document is not None:
-            return DeploymentSecrets(**document)
+            return DeploymentSecrets.from_document(document, self._secrets_file)
+        if spread is None and any(self.folder.glob("*/data/global")):
+            raise StorageError(
+                f"{self._secrets_file} is missing: restore it, because new passwords "
+                "would not open the existing database"
+            )
         new_secrets = DeploymentSecrets.generate()
         if spread is not None:
             new_secrets = DeploymentSecrets(
@@ -374,7 +407,23 @@ class DirectoryLayout:
         path = self.folder / "ports.json"
         stored_ports: dict[str, list[int]] = read_json_if_exists(path) or {}
         if name in stored_ports:
-            return [choose_free_port(port) for port in stored_ports[name]]
+            return _check_stored_ports(stored_ports[name], count, f"{path}: {name}")
         stored_ports[name] = find_free_ports(count)
         write_json(path, stored_ports, 0o644)
         return stored_ports[name]
+
+
+def _check_stored_ports(ports: object, count: int, where: str) -> list[int]:
+    if not (
+        isinstance(ports, list) and len(ports) == count and all(map(is_port, ports))
+    ):
+        raise StorageError(f"{where}: a list of {count} port numbers is needed")
+    for port in ports:
+        try:
+            choose_free_port(port)
+        except UnsafeOperationError:
+            raise UnsafeOperationError(
+                f"{where}: port {port} is taken or forbidden; free it, because the "
+                "cluster has stored its nodes' ports"
+            ) from None
+    return ports

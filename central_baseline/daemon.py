@@ -8,6 +8,7 @@ central down` or a failed start.
 
 import asyncio
 import json
+import logging
 import os
 import select
 import signal
@@ -15,6 +16,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +27,7 @@ from chandlery.central_baseline.errors import (
     ProcessStartError,
     UnsafeOperationError,
 )
+from chandlery.central_baseline.servers.environment import using_own_database
 from chandlery.central_baseline.supervisor import DeploymentPlan, Supervisor
 from chandlery.common.documents import parse_json, write_json
 from chandlery.common.install_info import PYTHON_MODULE_COMMAND
@@ -32,7 +35,7 @@ from chandlery.common.processes.children import ProcessManager
 from chandlery.common.processes.control import send_blocking_request
 from chandlery.common.processes.descriptor import write_deployment_descriptor
 from chandlery.common.processes.meter import ResourceMeter, is_process_alive
-from chandlery.common.processes.supervisor import kill_leftover_processes
+from chandlery.common.processes.supervisor import kill_leftover_processes, log_to_stderr
 
 SHUTDOWN_TIMEOUT_S = 60.0
 SHUTDOWN_POLL_INTERVAL_S = 0.05
@@ -63,6 +66,7 @@ def start_daemon(settings: DeploymentSettings, timeout_s: float) -> dict[str, An
         "chandlery.central_baseline.daemon",
         str(layout.settings_file),
         str(write_fd),
+        str(timeout_s),
     ]
     with layout.log_file("supervisor").open("ab") as log:
         daemon = subprocess.Popen(
@@ -75,7 +79,9 @@ def start_daemon(settings: DeploymentSettings, timeout_s: float) -> dict[str, An
         )
     os.close(write_fd)
     try:
-        reply = _wait_for_daemon_startup_result(read_fd, timeout_s)
+        # The daemon enforces the timeout itself, because it knows what it waits for. It
+        # stops the servers before it reports a failure.
+        reply = _wait_for_daemon_startup_result(read_fd, timeout_s + SHUTDOWN_TIMEOUT_S)
     except BaseException:
         # Do not leave the daemon running after Ctrl-C or a timeout.
         daemon.send_signal(signal.SIGTERM)
@@ -139,17 +145,23 @@ def stop_deployment(folder: Path) -> list[str] | None:
 def _wait_for_daemon_startup_result(
     read_fd: int, timeout_s: float
 ) -> dict[str, Any] | None:
-    """Read the JSON message in which the daemon reports whether it started.
+    """Read the JSON message in which the daemon reports whether it started, and print
+    the warnings that precede it.
 
     Return None if the daemon exited without sending the message.
     """
-    ready, _, _ = select.select([read_fd], [], [], timeout_s)
-    if not ready:
-        raise ProcessStartError(f"the topology was not up after {timeout_s:.0f} s")
-    line = os.read(read_fd, 65536)
-    label = "the supervisor's report"
-    reply: dict[str, Any] | None = parse_json(line, label) if line else None
-    return reply
+    deadline = time.monotonic() + timeout_s
+    with open(read_fd, "rb", buffering=0, closefd=False) as pipe:
+        while select.select([pipe], [], [], max(0, deadline - time.monotonic()))[0]:
+            if not (line := pipe.readline()):
+                return None
+            message: dict[str, Any] = parse_json(line, "the supervisor's report")
+            if "warning" not in message:
+                return message
+            print(message["warning"], file=sys.stderr, flush=True)
+    raise ProcessStartError(
+        f"the supervisor did not respond for {timeout_s:.0f} s; see logs/supervisor.log"
+    )
 
 
 def _make_start_error(
@@ -165,7 +177,9 @@ def _make_start_error(
 
 
 async def run_deployment_until_shutdown(
-    settings: DeploymentSettings, on_ready: ReadyCallback
+    settings: DeploymentSettings,
+    on_ready: ReadyCallback,
+    start_timeout_s: float | None = None,
 ) -> list[str]:
     """Run a topology until shutdown, and return the names of the stopped components."""
     # Import `compose` inside this function, because the import loads all server
@@ -175,8 +189,9 @@ async def run_deployment_until_shutdown(
 
     layout = DirectoryLayout(settings.folder)
     layout.claim_for_topology(settings.rung)
-    lock = layout.lock()
-    try:
+    with layout.lock(), ExitStack() as stack:
+        if settings.database_dsn is None:
+            stack.enter_context(using_own_database())
         kill_leftover_processes(layout.folder)
         meter = ResourceMeter(str(layout.folder))
         plan = build_deployment_plan(settings, layout)
@@ -186,10 +201,10 @@ async def run_deployment_until_shutdown(
             write_json(layout.admin_config_file, dict(plan.admin_config))
             on_ready(plan)
 
-        supervisor = Supervisor(plan, ProcessManager(meter.on_process_exit), meter)
+        supervisor = Supervisor(
+            plan, ProcessManager(meter.on_process_exit), meter, start_timeout_s
+        )
         return await supervisor.supervise(layout.control_socket, publish)
-    finally:
-        lock.close()
 
 
 def _publish_deployment_descriptor(plan: DeploymentPlan, folder: Path) -> None:
@@ -213,30 +228,49 @@ def _publish_deployment_descriptor(plan: DeploymentPlan, folder: Path) -> None:
     )
 
 
-def main(settings_file: Path, report_to: int) -> int:
-    """Run the daemon. It writes one JSON line to the file descriptor `report_to` when
-    the topology is up or has failed to start.
-    """
+class _StartReport(logging.Handler):
+    """Sends warnings, and then the result of the start, to the waiting command."""
 
-    def report(document: dict[str, object]) -> None:
-        os.write(report_to, json.dumps(document).encode() + b"\n")
-        os.close(report_to)
+    def __init__(self, pipe_fd: int) -> None:
+        super().__init__(logging.WARNING)
+        self._pipe_fd: int | None = pipe_fd
+
+    def emit(self, record: logging.LogRecord) -> None:
+        log_to_stderr(record.getMessage())
+        with suppress(BrokenPipeError):  # The log has the warning.
+            self._send({"warning": record.getMessage()})
+
+    def finish(self, result: dict[str, object]) -> None:
+        self._send(result)
+        if self._pipe_fd is not None:
+            os.close(self._pipe_fd)
+            self._pipe_fd = None
+
+    def _send(self, message: dict[str, object]) -> None:
+        if self._pipe_fd is not None:
+            os.write(self._pipe_fd, json.dumps(message).encode() + b"\n")
+
+
+def main(settings_file: Path, report_to: int, timeout_s: float | None = None) -> int:
+    """Run the daemon. It writes JSON lines to the file descriptor `report_to`. The last
+    one says that the topology is up or has failed to start.
+    """
+    report = _StartReport(report_to)
+    logging.getLogger("chandlery").addHandler(report)
 
     def on_ready(plan: DeploymentPlan) -> None:
-        report({"urls": [endpoint.url for endpoint in plan.endpoints]})
+        report.finish({"urls": [endpoint.url for endpoint in plan.endpoints]})
 
     try:
-        asyncio.run(
-            run_deployment_until_shutdown(
-                DeploymentSettings.load(settings_file), on_ready
-            )
-        )
+        settings = DeploymentSettings.load(settings_file)
+        asyncio.run(run_deployment_until_shutdown(settings, on_ready, timeout_s))
     except (CentralError, OSError) as error:
         code = getattr(error, "exit_code", 4)
-        report({"error": str(error), "exit_code": code})
+        log_to_stderr(str(error))
+        report.finish({"error": str(error), "exit_code": code})
         return int(code)
     return 0
 
 
 if __name__ == "__main__":
-    sys.exit(main(Path(sys.argv[1]), int(sys.argv[2])))
+    sys.exit(main(Path(sys.argv[1]), int(sys.argv[2]), *map(float, sys.argv[3:])))

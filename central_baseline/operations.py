@@ -20,7 +20,6 @@ Source: Patroni 4.1 documentation, "REST API" (/cluster, /switchover).
 import asyncio
 import base64
 import json
-import os
 import subprocess
 import tempfile
 import time
@@ -52,6 +51,7 @@ from chandlery.central_baseline.servers.binaries import (
     find_companion_tool,
     postgres_data_folders,
 )
+from chandlery.central_baseline.servers.environment import client_environment
 from chandlery.central_baseline.servers.patroni import (
     CLUSTER_STATUS_TIMEOUT_S,
     LEADER_LEASE_S,
@@ -254,7 +254,8 @@ def _describe_cluster_health(
     if lagging_nodes:
         lines.append(
             f"{_format_english_list(lagging_nodes)} must catch up before serving as a "
-            "synchronous standby"
+            "synchronous standby; a standby whose log says that a WAL segment was "
+            "removed must be cloned again (central_baseline/README.md)"
         )
     return lines
 
@@ -477,8 +478,10 @@ def _post_to_admin_api(
             "Authorization": f"Bearer {admin_config['token']}",
         },
     )
+    # The request has the admin token, so it must not go to the user's HTTP proxy.
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     try:
-        with urllib.request.urlopen(request, timeout=ADMIN_API_TIMEOUT_S) as reply:
+        with opener.open(request, timeout=ADMIN_API_TIMEOUT_S) as reply:
             reply_body: dict[str, Any] = json.load(reply)
     except urllib.error.HTTPError as error:
         error_body = json.load(error)["error"]
@@ -601,7 +604,7 @@ def run_postgres_tool(
             *args,
             f"--dbname=postgresql://{SUPERUSER}@{db_address}",
         ],
-        env={**os.environ, "PGPASSWORD": layout.secrets().superuser},
+        env={**client_environment(layout), "PGPASSWORD": layout.secrets().superuser},
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,

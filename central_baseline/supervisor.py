@@ -7,8 +7,9 @@ stopped on purpose is not restarted.
 """
 
 import asyncio
+import logging
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
@@ -18,9 +19,11 @@ from chandlery.central_baseline.errors import (
     UsageError,
 )
 from chandlery.common.processes.children import ProcessManager
-from chandlery.common.processes.component import Component
+from chandlery.common.processes.component import Component, RunState
 from chandlery.common.processes.meter import ResourceMeter
 from chandlery.common.processes.supervisor import AlwaysRestart, ComponentSupervisor
+
+LOG = logging.getLogger(__name__)
 
 
 class ComponentRegistry(Protocol):
@@ -104,6 +107,8 @@ class DeploymentPlan:
     # Returns True once the shop can serve requests. It is polled after all servers have
     # started, because they may still be connecting to each other.
     readiness_check: Callable[[], Awaitable[bool]] = _default_readiness_check
+    # Returns the component and the error that made the last readiness check fail.
+    readiness_problem: Callable[[], str] = lambda: "see the logs of its app servers"
 
     @property
     def startup_stages(self) -> StartupStages:
@@ -116,8 +121,20 @@ class DeploymentPlan:
 PERIODIC_TASK_INTERVAL_S = 1.0
 READINESS_TIMEOUT_S = 30.0
 READINESS_POLL_INTERVAL_S = 0.05
+SLOW_START_REPORT_INTERVAL_S = 15.0
 
 PeriodicTask = Callable[[ComponentRegistry], Awaitable[None]]
+
+
+async def _run_until_first_error(steps: Iterable[Coroutine[Any, Any, None]]) -> None:
+    """Run steps concurrently. The first error cancels the others, and is raised."""
+    tasks = [asyncio.create_task(step) for step in steps]
+    try:
+        await asyncio.gather(*tasks)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
 
 
 class Supervisor(ComponentSupervisor):
@@ -126,10 +143,15 @@ class Supervisor(ComponentSupervisor):
     operations = ("list", "kill", "pause", "resume", "restart", "scale", "shutdown")
 
     def __init__(
-        self, plan: DeploymentPlan, processes: ProcessManager, meter: ResourceMeter
+        self,
+        plan: DeploymentPlan,
+        processes: ProcessManager,
+        meter: ResourceMeter,
+        start_timeout_s: float | None = None,
     ) -> None:
         super().__init__(processes, meter, AlwaysRestart())
         self.plan = plan
+        self._start_timeout_s = start_timeout_s
         self._background_tasks: list[asyncio.Task[None]] = []
         for stage in plan.startup_stages:
             for component in stage:
@@ -140,18 +162,23 @@ class Supervisor(ComponentSupervisor):
 
         Raises ProcessStartError if the start fails or times out.
         """
-        await self.plan.pre_start_hook()
-        tasks = [
-            asyncio.ensure_future(self._start_stages_in_order(group))
-            for group in self.plan.parallel_startup_groups
-        ]
+        reporter = asyncio.create_task(self._report_slow_start())
         try:
-            await asyncio.gather(*tasks)
-            await self._wait_until_serving()
+            async with asyncio.timeout(self._start_timeout_s) as timeout:
+                await self.plan.pre_start_hook()
+                await _run_until_first_error(
+                    map(self._start_stages_in_order, self.plan.parallel_startup_groups)
+                )
+                await self._wait_until_serving()
+        except TimeoutError:
+            if not timeout.expired():
+                raise
+            heading = f"the topology was not up after {self._start_timeout_s:.0f} s"
+            raise ProcessStartError(
+                "\n".join([heading, *self._pending_starts()])
+            ) from None
         finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            reporter.cancel()
         self._background_tasks = [
             asyncio.ensure_future(self._run_periodically(task))
             for task in self.plan.periodic_tasks
@@ -159,16 +186,40 @@ class Supervisor(ComponentSupervisor):
 
     async def _start_stages_in_order(self, group: StartupStages) -> None:
         for stage in group:
-            await self.start_components_concurrently(stage)
+            await _run_until_first_error(map(self._start_naming_errors, stage))
+
+    async def _start_naming_errors(self, component: Component) -> None:
+        try:
+            await self._start_and_log_component(component)
+        except CentralError as error:
+            if str(error).startswith(f"{component.name}: "):
+                raise
+            raise type(error)(f"{component.name}: {error}") from None
+
+    def _pending_starts(self) -> list[str]:
+        """Return a line for each component that keeps the shop from being up."""
+        lines = []
+        for component in self.components.values():
+            if component.state in (RunState.STARTING, RunState.DEAD):
+                lines.append(component.describe_pending_start())
+        if all(c.state is RunState.STOPPED for c in self.components.values()):
+            return ["database: the existing server has not finished the shop's setup"]
+        return lines or [self.plan.readiness_problem()]
+
+    async def _report_slow_start(self) -> None:
+        while True:
+            await asyncio.sleep(SLOW_START_REPORT_INTERVAL_S)
+            for line in self._pending_starts():
+                LOG.warning("still starting: %s", line)
 
     async def _wait_until_serving(self) -> None:
         deadline = time.monotonic() + READINESS_TIMEOUT_S
         while not await self.plan.readiness_check():
             if time.monotonic() > deadline:
                 raise ProcessStartError(
-                    f"all components are running, but after "
+                    f"all components have started, but after "
                     f"{READINESS_TIMEOUT_S:.0f} s the shop is not ready: "
-                    "see the logs of its app servers"
+                    + "\n".join(self._pending_starts())
                 )
             await asyncio.sleep(READINESS_POLL_INTERVAL_S)
 

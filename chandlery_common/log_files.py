@@ -7,6 +7,7 @@ children.
 
 import fcntl
 import os
+import re
 import shutil
 import signal
 import stat
@@ -74,3 +75,38 @@ def _reopen_logs(paths_by_fd: dict[int, Path]) -> None:
             new_fd = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
             os.dup2(new_fd, fd)
             os.close(new_fd)
+
+
+class LogTail:
+    """Reads the end of what is appended to a log from now on."""
+
+    MAX_BYTES = 64 * 1024
+    MAX_LINE_CHARS = 400
+    # The patterns of errors, the most severe first.
+    ERROR_PATTERNS = (r"\b(PANIC|FATAL|CRITICAL|ALERT|emerg)\b", r"(?i)error\b")
+    # PostgreSQL logs these for every client that comes too early or leaves.
+    ROUTINE_PATTERN = r"the database system is|terminating connection|to client lost"
+
+    def __init__(self, path: Path | None) -> None:
+        self.path = path
+        self._offset = path.stat().st_size if path and path.is_file() else 0
+
+    def text(self) -> str:
+        if self.path is None or not self.path.is_file():
+            return ""
+        with self.path.open("rb") as file:
+            size = file.seek(0, os.SEEK_END)
+            was_truncated = size < self._offset
+            file.seek(max(0 if was_truncated else self._offset, size - self.MAX_BYTES))
+            return file.read(self.MAX_BYTES).decode(errors="replace")
+
+    def last_error(self) -> str:
+        """Return the last of the most severe errors, or "" if there is none."""
+        lines = self.text().splitlines()
+        for pattern in self.ERROR_PATTERNS:
+            for line in reversed(lines):
+                if re.search(pattern, line) and not re.search(
+                    self.ROUTINE_PATTERN, line
+                ):
+                    return " ".join(line.split())[: self.MAX_LINE_CHARS]
+        return ""

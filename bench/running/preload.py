@@ -121,7 +121,13 @@ async def _vacuum(folder: Path) -> None:
     url = f"postgresql://{host_list}/{DATABASE_NAME}"
     try:
         connection = await asyncpg.connect(
-            url, user=SUPERUSER, password=password, target_session_attrs="primary"
+            url,
+            user=SUPERUSER,
+            password=password,
+            target_session_attrs="primary",
+            # The user's PGSSLMODE and PGSSLNEGOTIATION are for other databases.
+            ssl=False,
+            direct_tls=False,
         )
         try:
             for statement in VACUUM_AND_CHECKPOINT_STATEMENTS:

@@ -119,6 +119,7 @@ def build_deployment_plan(
     # If the shop has several hosts, the benchmark waits until it serves.
     if not addressing.cluster_placement:
         plan.readiness_check = tier.is_serving
+        plan.readiness_problem = lambda: tier.serving_problem
     plan.pre_start_hook = partial(
         _install_shop_on_existing_server, plan, settings, secrets
     )

@@ -255,7 +255,7 @@ class PatroniClusterInitializer:
                     # of changing its primary.
                     if time.monotonic() > deadline:
                         raise ProcessStartError(
-                            f"the cluster has no primary: {error}"
+                            f"the cluster could not be set up on a primary: {error}"
                         ) from error
                     await asyncio.sleep(CLUSTER_SETUP_RETRY_INTERVAL_S)
 

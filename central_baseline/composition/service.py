@@ -13,7 +13,6 @@ hosts.
 """
 
 import asyncio
-import os
 import re
 import signal
 import sys
@@ -30,6 +29,7 @@ from chandlery.central_baseline.addresses import is_custom_app_healthy
 from chandlery.central_baseline.composition.web_tier import WebTier
 from chandlery.central_baseline.db.database import STATEMENT_ERROR_TYPES
 from chandlery.central_baseline.errors import ProcessStartError
+from chandlery.central_baseline.servers.environment import LIBPQ_VARIABLES, exported
 from chandlery.central_baseline.servers.haproxy import DatabaseProxy
 from chandlery.common.ports import LOOPBACK_HOST, WILDCARD_HOSTS
 from chandlery.common.processes.children import Command
@@ -130,22 +130,15 @@ class CustomAppProcess:
                     await proxy.wait_until_primary_found()
 
     def command(self) -> Command:
-        # The user's PG variables, such as PGSERVICE, describe some other database.
-        pg_variables = (name for name in os.environ if re.fullmatch(r"PG[A-Z]+", name))
-        unset_flags = [
-            f"-u{name}" for name in pg_variables if name not in self.environment
-        ]
-        argv = (
-            "env",
-            *unset_flags,
-            *expand_custom_app_command(self.command_args, self.environment),
-        )
+        # `env` applies the assignments with which a command may begin.
+        argv = ("env", *expand_custom_app_command(self.command_args, self.environment))
         return Command(
             argv,
             self.environment,
             self.folder,
             cpu_affinity=self.cores,
             log_path=self.log_file,
+            hidden_env=exported(LIBPQ_VARIABLES),
         )
 
     async def is_ready(self) -> bool:
@@ -177,6 +170,9 @@ class CustomAppComponent(Component):
     ) -> None:
         super().__init__(name, role, servers)
         self._startup_lock_dsn, self._password = lock_dsn, password
+
+    def describe_pending_start(self) -> str:
+        return super().describe_pending_start().replace(self._password, REDACTED)
 
     async def start(self) -> None:
         dsn, self._startup_lock_dsn = self._startup_lock_dsn, None

@@ -36,7 +36,8 @@ from dataclasses import asdict, dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
-from urllib.parse import urlsplit
+
+import aiohttp
 
 from chandlery.central_baseline.addresses import fetch_http_status
 from chandlery.central_baseline.composition.addressing import (
@@ -57,6 +58,7 @@ from chandlery.central_baseline.config import (
 )
 from chandlery.central_baseline.dns import EdgeAddress, ZoneSettings
 from chandlery.central_baseline.errors import StorageError, UsageError
+from chandlery.central_baseline.generated import GeneratedFile, write_generated_files
 from chandlery.central_baseline.rungs import Topology
 from chandlery.central_baseline.servers.caches import EdgeServer, EdgeServerSettings
 from chandlery.central_baseline.servers.haproxy import (
@@ -74,7 +76,7 @@ from chandlery.central_baseline.supervisor import (
 )
 from chandlery.central_baseline.web.settings import WebSettings
 from chandlery.common.dns import resolve_ipv4_addresses
-from chandlery.common.documents import UnreadableInputError, write_json
+from chandlery.common.documents import UnreadableInputError
 from chandlery.common.install_info import PYTHON_MODULE_COMMAND
 from chandlery.common.keystore import load_delivery_key, uncompressed_public_key
 from chandlery.common.ports import LOOPBACK_HOST, find_free_ports
@@ -134,7 +136,9 @@ class PythonServer:
         """Write the server's settings to a file that only its owner can read, because
         the settings may contain passwords.
         """
-        await asyncio.to_thread(write_json, self._settings_file, self._settings_json)
+        path = self._settings_file
+        file = GeneratedFile(json.dumps(self._settings_json, indent=2) + "\n")
+        write_generated_files(path.parent, {path.name: file}, is_per_start=True)
 
     def command(self) -> Command:
         module = f"chandlery.central_baseline.{self.module}"
@@ -217,6 +221,7 @@ WaitUntilInRotationCallback = Callable[[str], Awaitable[None]]
 # checks its health every half second, and needs two failed checks to stop routing to
 # it.
 DRAIN_DURATION_S = 1.5
+READINESS_REQUEST_TIMEOUT_S = 5.0
 
 
 @dataclass
@@ -239,6 +244,9 @@ class WebTier:
     listen_addresses: ListenAddresses = LOOPBACK_ADDRESSES
     # The path of the health check, if the app servers run a user's service.
     custom_app_health_path: str | None = None
+    # The app server and the error that made `is_serving` return False.
+    serving_problem: str = field(default="the app servers are not ready", init=False)
+    _name_by_admin_url: dict[str, str] = field(default_factory=dict, init=False)
 
     def build_processes(self, name: str, port: int) -> list[ServerProcess]:
         """Return the processes that make up one app server.
@@ -308,7 +316,9 @@ class WebTier:
             admin_addresses = [(host, self.listen_addresses.allocate_ports(name, 2)[1])]
         else:
             admin_addresses = [(host, port) for port in find_free_ports(workers, host)]
-        self.admin_urls += [listen_url(*address) for address in admin_addresses]
+        urls = [listen_url(*address) for address in admin_addresses]
+        self.admin_urls += urls
+        self._name_by_admin_url |= dict.fromkeys(urls, name)
         return admin_addresses + [
             (LOOPBACK_HOST, port)
             for port in find_free_ports(workers - len(admin_addresses))
@@ -316,12 +326,20 @@ class WebTier:
 
     async def is_serving(self) -> bool:
         """Return True if every app server can reach its database."""
-        for url in self.admin_urls:
-            url_parts = urlsplit(url)
-            status = await fetch_http_status(
-                str(url_parts.hostname), url_parts.port or 0, "/ready"
-            )
-            if status != 200:
+        timeout = aiohttp.ClientTimeout(total=READINESS_REQUEST_TIMEOUT_S)
+        async with aiohttp.ClientSession(timeout=timeout) as http:
+            for url in self.admin_urls:
+                try:
+                    async with http.get(f"{url}/ready") as response:
+                        if response.status == 200:
+                            continue
+                        reason = (await response.json()).get("because", response.reason)
+                except (aiohttp.ClientError, TimeoutError) as error:
+                    reason = str(error) or "it does not respond"
+                name = self._name_by_admin_url[url]
+                self.serving_problem = (
+                    f"{name}: {reason}; log {self.layout.log_file(name)}"
+                )
                 return False
         return True
 

@@ -270,7 +270,9 @@ class ManifestOptions:
     has_dynamic_ips: bool = True
     # Names of the database and roles to create on an existing PostgreSQL server.
     database_names: DatabaseAndRoleNames = DEFAULT_DATABASE_NAMES
-    includes_etcd: bool = False  # True if the manifests include their own etcd cluster.
+    # True if the manifests include their own etcd cluster. With None, `write_manifests`
+    # decides (see lease_store.py).
+    includes_etcd: bool | None = None
     # The addresses at which the benchmark reaches the deployment.
     benchmark_target_hosts: tuple[str, ...] = ()
 

@@ -2,12 +2,14 @@
 
     write_manifests(build_manifest_options("replicated"), "compose", folder)
 
-Writing again keeps the passwords, so that a running shop can be reconfigured. Secrets
-go into separate files, which `.gitignore` lists. A non-empty directory that holds no
-manifests is rejected.
+Writing again keeps the passwords, the lease store and the user's edits (see
+generated.py), so that a running shop can be reconfigured. Secrets go into separate
+files, which `.gitignore` lists. A non-empty directory that holds no manifests is
+rejected.
 """
 
 import json
+import tempfile
 from base64 import b64encode
 from dataclasses import asdict, replace
 from pathlib import Path
@@ -17,8 +19,13 @@ from jinja2 import Environment, FileSystemLoader, StrictUndefined
 from chandlery.central_baseline.composition.web_tier import (
     public_key_for_delivery_addresses,
 )
-from chandlery.central_baseline.config import DeploymentSecrets, read_json_object
+from chandlery.central_baseline.config import (
+    DeploymentSecrets,
+    read_json_object,
+    read_secret,
+)
 from chandlery.central_baseline.errors import UnsafeOperationError, UsageError
+from chandlery.central_baseline.generated import GeneratedFile, write_generated_files
 from chandlery.central_baseline.manifests.blueprint import (
     ADMIN_PORT,
     COMPOSE_SUBNET_PREFIX,
@@ -45,13 +52,14 @@ from chandlery.central_baseline.manifests.image import (
     dockerfile,
     image_tag,
 )
+from chandlery.central_baseline.manifests.lease_store import with_lease_store
 from chandlery.central_baseline.manifests.target import (
     admin_ports,
     shop_urls_for_compose,
     shop_urls_for_kubernetes,
     write_benchmark_target_files,
 )
-from chandlery.common.documents import write_file_atomically, write_json
+from chandlery.common.documents import write_json
 
 NETWORK_NAMESPACE_CONTAINER = Container(
     "address", ("sleep", "infinity"), memory_mb=16, stop_grace_period_s=1
@@ -106,6 +114,8 @@ JINJA_ENVIRONMENT.globals |= {
 DOCKERFILE_LINE_TO_INSTALL_ETCD = (
     "COPY --from=quay.io/coreos/etcd:v3.5.21 /usr/local/bin/etcd /usr/local/bin/\n"
 )
+READABLE = 0o644
+"""The mode of the files that containers read, because they run as another user."""
 SECRETS_FILE = "secrets.json"
 GITIGNORE_TEXT = "secrets/\nsecrets.yaml\nsecrets.json\ndelivery.pem\nadmin.json\n"
 SYSTEMD_UNIT_TEMPLATE = """\
@@ -136,48 +146,73 @@ def write_manifests(options: ManifestOptions, form: str, folder: Path) -> list[P
     options = replace(
         _resolve_region_ip_options(options, form), has_dynamic_ips=form == "compose"
     )
+    options = with_lease_store(options, form, folder)
+    # Find invalid options before the secrets make the directory a deployment's.
+    _benchmark_files(
+        build_deployment_model(options, ManifestSecrets.generate(), ""),
+        options,
+        form,
+        "",
+    )
     folder.mkdir(parents=True, exist_ok=True)
     secrets = _load_or_create_secrets(folder)
     model = build_deployment_model(
         options, secrets, public_key_for_delivery_addresses(folder)
     )
-    _write_file_ignoring_umask(folder / ".gitignore", GITIGNORE_TEXT)
+    etcd_line = DOCKERFILE_LINE_TO_INSTALL_ETCD if options.includes_etcd else ""
+    files = {
+        ".gitignore": GeneratedFile(GITIGNORE_TEXT, READABLE),
+        "Dockerfile": GeneratedFile(dockerfile() + etcd_line, READABLE),
+        **_benchmark_files(model, options, form, secrets.rung.admin_token),
+    }
     if form == "compose":
-        host_port_of = ComposeNetworks(model).published_host_port
+        # The secret files must be world-readable, because the containers run as another
+        # user. Protect them by restricting access to their directory instead.
+        (folder / "secrets").mkdir(exist_ok=True)
+        (folder / "secrets").chmod(0o700)
+        files |= _compose_files(model, folder)
+        main_files = ["compose.yaml"]
+    else:
+        files |= _kubernetes_files(model)
+        main_files = ["kubernetes.yaml", "secrets.yaml"]
+    write_generated_files(folder, files)
+    return [folder / name for name in ("Dockerfile", *main_files, "descriptor.json")]
+
+
+def _benchmark_files(
+    model: DeploymentModel, options: ManifestOptions, form: str, token: str
+) -> dict[str, GeneratedFile]:
+    hosts = options.benchmark_target_hosts
+    if form == "compose":
         urls = shop_urls_for_compose(
-            model, options.benchmark_target_hosts, host_port_of
+            model, hosts, ComposeNetworks(model).published_host_port
         )
         admin_host = model.admin_host or LOOPBACK_HOST
     else:
-        urls, admin_host = (
-            shop_urls_for_kubernetes(model, options.benchmark_target_hosts),
-            LOOPBACK_HOST,
+        urls = shop_urls_for_kubernetes(model, hosts)
+        admin_host = LOOPBACK_HOST
+    with tempfile.TemporaryDirectory() as staging:
+        descriptor = write_benchmark_target_files(
+            Path(staging), model, urls, admin_host, token
         )
-    descriptor = write_benchmark_target_files(
-        folder, model, urls, admin_host, secrets.rung.admin_token
-    )
-    _write_file_ignoring_umask(
-        folder / "Dockerfile",
-        dockerfile() + DOCKERFILE_LINE_TO_INSTALL_ETCD * options.includes_etcd,
-    )
-    if form == "compose":
-        return [
-            folder / "Dockerfile",
-            _write_docker_compose_files(model, folder),
-            descriptor,
-        ]
-    _write_file_ignoring_umask(
-        folder / "kubernetes.yaml", render_template("kubernetes", model)
-    )
-    _write_file_ignoring_umask(
-        folder / "secrets.yaml", render_template("secrets", model), 0o600
-    )
+        return {
+            "descriptor.json": GeneratedFile(descriptor.read_text(), READABLE),
+            "admin.json": GeneratedFile(Path(staging, "admin.json").read_text()),
+        }
+
+
+def _kubernetes_files(model: DeploymentModel) -> dict[str, GeneratedFile]:
+    files = {
+        "kubernetes.yaml": GeneratedFile(
+            render_template("kubernetes", model), READABLE
+        ),
+        "secrets.yaml": GeneratedFile(render_template("secrets", model)),
+    }
     if model.cluster_members:
-        _write_file_ignoring_umask(
-            folder / "upgrade.sh", render_template("upgrade", model, "sh"), 0o755
+        files["upgrade.sh"] = GeneratedFile(
+            render_template("upgrade", model, "sh"), 0o755
         )
-    names = ("Dockerfile", "kubernetes.yaml", "secrets.yaml")
-    return [*(folder / name for name in names), descriptor]
+    return files
 
 
 def render_template(
@@ -282,26 +317,20 @@ class ComposeNetworks:
         return dependencies
 
 
-def _write_docker_compose_files(model: DeploymentModel, folder: Path) -> Path:
-    for unit in model.units:
-        for container in unit.containers:
-            for file in container.files:
-                path = folder / config_file_path(unit, container, file)
-                path.parent.mkdir(parents=True, exist_ok=True)
-                _write_file_ignoring_umask(path, file.text)
-    # The secret files must be world-readable, because the containers run as another
-    # user. Protect them by restricting access to their directory instead.
-    (folder / "secrets").chmod(0o700)
-    _write_file_ignoring_umask(
-        folder / "compose.yaml", render_template("compose", model)
-    )
+def _compose_files(model: DeploymentModel, folder: Path) -> dict[str, GeneratedFile]:
+    texts = {
+        config_file_path(unit, container, file): file.text
+        for unit in model.units
+        for container in unit.containers
+        for file in container.files
+    }
+    texts["compose.yaml"] = render_template("compose", model)
     name = f"chandlery-{model.topology_name}.service"
     escaped_dir = str(folder.resolve()).replace("%", "%%")
-    text = SYSTEMD_UNIT_TEMPLATE.format(
+    texts[name] = SYSTEMD_UNIT_TEMPLATE.format(
         folder=escaped_dir, name=name, rung=model.topology_name
     )
-    _write_file_ignoring_umask(folder / name, text)
-    return folder / "compose.yaml"
+    return {path: GeneratedFile(text, READABLE) for path, text in texts.items()}
 
 
 def _resolve_region_ip_options(
@@ -344,12 +373,7 @@ def _load_or_create_secrets(folder: Path) -> ManifestSecrets:
         return secrets
     document = read_json_object(path)
     return ManifestSecrets(
-        DeploymentSecrets(**document["rung"]), document["raft"], document["cache"]
+        DeploymentSecrets.from_document(document.get("rung"), path),
+        read_secret(document, "raft", path),
+        read_secret(document, "cache", path),
     )
-
-
-def _write_file_ignoring_umask(path: Path, text: str, mode: int = 0o644) -> None:
-    write_file_atomically(path, text, mode)
-    # Set the mode regardless of the umask. The containers run as another user and must
-    # be able to read their files.
-    path.chmod(mode)

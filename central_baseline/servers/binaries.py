@@ -36,12 +36,14 @@ from functools import cache
 from pathlib import Path
 
 from chandlery.central_baseline.errors import UsageError
+from chandlery.central_baseline.generated import GeneratedFile, write_generated_files
 from chandlery.central_baseline.servers.builds import (
     MIRROR_ENV_VAR,
     Build,
     install_build,
     locked_build,
 )
+from chandlery.central_baseline.servers.environment import SERVER_VARIABLES, exported
 from chandlery.common.documents import user_cache_subfolder, write_file_atomically
 from chandlery.common.install_info import extras_install_hint
 from chandlery.common.processes.children import Command, SystemAccount
@@ -404,6 +406,8 @@ class ThirdPartyServer:
 
     program: ServerProgram
     stop_signal = signal.SIGTERM
+    # True if the configuration names ports that are chosen anew at each start.
+    has_config_per_start = True
 
     def __init__(
         self, folder: Path, log: Path, address: str, data: Iterable[Path] = ()
@@ -421,8 +425,14 @@ class ThirdPartyServer:
         """Write the configuration files, readable only by the server's user."""
         self.state_dir.mkdir(parents=True, exist_ok=True)
         self.os_account.make_owner_of_path(self.state_dir)
-        for name, text in self.config_files().items():
-            self.write_config_file(name, text)
+        files = {
+            name: GeneratedFile(text) for name, text in self.config_files().items()
+        }
+        write_generated_files(
+            self.state_dir, files, is_per_start=self.has_config_per_start
+        )
+        for name in files:
+            self.os_account.make_owner_of_path(self.state_dir / name)
 
     def config_files(self) -> dict[str, str]:
         """Return the text of each configuration file, keyed by file name."""
@@ -438,7 +448,11 @@ class ThirdPartyServer:
         """Return the command that runs the program with these arguments."""
         argv = (str(self.executable), *args)
         return Command(
-            argv, os_account=self.os_account, log_path=self.log_path, cpu_affinity=cores
+            argv,
+            os_account=self.os_account,
+            log_path=self.log_path,
+            cpu_affinity=cores,
+            hidden_env=exported(SERVER_VARIABLES),
         )
 
     async def after_ready(self) -> None:

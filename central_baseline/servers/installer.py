@@ -9,6 +9,7 @@ with the packages that were already downloaded. No script of a package is run.
 """
 
 import asyncio
+import ctypes
 import fcntl
 import os
 import shutil
@@ -129,6 +130,13 @@ class _Progress(InstallerReporter):
 
 
 async def _download_and_link(build: Build, cache: Path) -> None:
+    try:
+        client = rattler.Client([RetryMiddleware()])
+    except (OSError, ValueError) as error:
+        raise OSError(
+            f"HTTPS is not available ({error}); install the system's CA certificates, "
+            "or check SSL_CERT_FILE"
+        ) from None
     packages = build.packages
     if not packages:
         platform = conda_platform()
@@ -141,7 +149,7 @@ async def _download_and_link(build: Build, cache: Path) -> None:
             build.prefix(cache),
             cache_dir=cache / "packages",
             execute_link_scripts=False,
-            client=rattler.Client([RetryMiddleware()]),
+            client=client,
             reporter=progress,
         )
     )
@@ -171,7 +179,8 @@ def install(build: Build, cache: Path) -> None:
         asyncio.run(_download_and_link(build, cache))
         # rattler's records have the mirror's URL, which may contain a password.
         shutil.rmtree(prefix / "conda-meta")
-        os.sync()
+        if ctypes.CDLL(None, use_errno=True).syncfs(lock) != 0:
+            raise OSError(f"{cache}: {os.strerror(ctypes.get_errno())}")
         (prefix / COMPLETE_MARKER).touch()
     _report(f"installed {build.title} in {prefix}")
 

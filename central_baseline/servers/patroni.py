@@ -17,7 +17,10 @@ Source: Patroni 4.1 documentation, "YAML configuration", "Replication modes", "R
 import asyncio
 import base64
 import json
+import logging
+import re
 import signal
+import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from http import HTTPStatus
@@ -29,11 +32,17 @@ import aiohttp
 
 from chandlery.central_baseline.addresses import fetch_http_status
 from chandlery.central_baseline.config import DeploymentSecrets
+from chandlery.central_baseline.errors import ProcessStartError
 from chandlery.central_baseline.rungs import DatabaseServerSizing
 from chandlery.central_baseline.servers.binaries import (
     POSTGRES,
     ThirdPartyServer,
     find_executable,
+)
+from chandlery.central_baseline.servers.environment import (
+    ETCD_LOGIN_VARIABLES,
+    SERVER_VARIABLES,
+    exported,
 )
 from chandlery.central_baseline.servers.postgres import (
     INITDB_SYNC_METHOD,
@@ -42,8 +51,10 @@ from chandlery.central_baseline.servers.postgres import (
 )
 from chandlery.common.documents import UnreadableInputError, parse_json
 from chandlery.common.install_info import PYTHON_MODULE_COMMAND
+from chandlery.common.log_files import LogTail
 from chandlery.common.processes.children import Command
 
+LOG = logging.getLogger(__name__)
 CLUSTER_NAME = "shop"
 # This is the shortest leader lease that Patroni allows. A primary whose machine fails
 # is replaced when its lease expires.
@@ -54,6 +65,8 @@ REPLICATION_TIMEOUT_S = 5.0
 PATRONI_LOOP_WAIT_S = 1
 PATRONI_RETRY_TIMEOUT_S = 3
 CONFIG_PATCH_TIMEOUT_S = 5.0
+STANDBY_GRACE_S = 10.0
+"""Seconds that a start waits for a standby after the other nodes can accept orders."""
 MAX_SLOT_WAL_KEEP_SIZE = "2GB"
 """Maximum WAL that a node keeps for an absent standby. By default, PostgreSQL keeps it
 until the disk is full. A standby that falls further behind must be cloned again.
@@ -63,6 +76,11 @@ MULTI_REGION_INITDB_OPTIONS = {"wal-segsize": "1"}
 wait while a standby fetches the current segment from its start, once for each of the
 two timelines. Between regions, that takes many seconds with the default of 16 MB.
 """
+PERMANENT_ERROR_PATTERN = re.compile(
+    "unrecognized configuration parameter|invalid value for parameter|"
+    "outside the valid range for parameter|syntax error in file|could not access file|"
+    f'password authentication failed for user "{SUPERUSER}"'
+)
 REPLICATION_USER = "replicator"
 REWIND_USER = "rewinder"
 PGPASS_FILE = "pgpass"
@@ -196,6 +214,7 @@ class PatroniServer(ThirdPartyServer):
     # servers/patroni_patches.py makes Patroni skip that wait on SIGQUIT.
     quit_signal = signal.SIGQUIT
     start_timeout_s = 90.0
+    has_config_per_start = False
 
     def __init__(
         self,
@@ -213,34 +232,88 @@ class PatroniServer(ThirdPartyServer):
         self._node_config = place
         self._cluster_config = cluster
         self._on_cluster_ready = on_formed
-        self._has_joined_cluster = False
+        self._has_started = False
+        self._is_new_cluster = not any(
+            (data / "PG_VERSION").exists() for data in cluster.data_folders
+        )
+        self._others_serve_since_s: float | None = None
+        self._logs = {node.name: LogTail(node.log_path) for node in cluster.nodes}
 
     def config_files(self) -> dict[str, str]:
         config = patroni_config(self._node_config, self._cluster_config)
         return {"patroni.json": json.dumps(config, indent=2)}
 
     def command(self) -> Command:
+        hidden = exported(SERVER_VARIABLES)
+        if self._cluster_config.etcd_hosts:
+            hidden -= exported(ETCD_LOGIN_VARIABLES)
         return Command(
             (*PATRONI_COMMAND, str(self.state_dir / "patroni.json")),
             cwd=self.state_dir,
             env={"HOME": str(self.state_dir)},
             os_account=self.os_account,
             log_path=self.log_path,
+            hidden_env=hidden,
         )
 
     async def is_ready(self) -> bool:
         """Return True if this database node counts as started.
 
-        On its first start, the node must have joined the cluster. On later starts, it
-        is enough that Patroni responds. A restarted node may have to wait for an
-        election or for pg_rewind, and restarting it again would not speed that up.
+        On its first start, the node must have joined the cluster, unless an existing
+        cluster can serve without it. On later starts, it is enough that Patroni
+        responds. A restarted node may have to wait for an election or for pg_rewind,
+        and restarting it again would not speed that up.
         """
-        if not self._has_joined_cluster:
-            # Query only Patroni's /readiness endpoint, which works for both a primary
-            # and a standby. Querying more endpoints would slow down the node's start.
-            self._has_joined_cluster = await self._endpoint_returns_200("/readiness")
-            return self._has_joined_cluster
-        return await self._endpoint_returns_200("/liveness")
+        if self._has_started:
+            return await self._endpoint_returns_200("/liveness")
+        # Patroni's /readiness endpoint works for both a primary and a standby.
+        node = self._node_config
+        status = await fetch_http_status(node.host, node.rest_port, "/readiness")
+        if status == HTTPStatus.OK:
+            self._has_started = True
+        elif status is not None and not self._is_new_cluster:
+            self._has_started = await self._can_start_without_node()
+        return self._has_started
+
+    async def _can_start_without_node(self) -> bool:
+        """Return True, with a warning, once a primary and another standby have been
+        ready for `STANDBY_GRACE_S`. Raises ProcessStartError if no node can start.
+        """
+        node = self._node_config
+        others = [other for other in self._cluster_config.nodes if other != node]
+        statuses = [
+            await fetch_http_status(other.host, other.rest_port, "/readiness")
+            for other in others
+        ]
+        if statuses.count(HTTPStatus.OK) < 2 or await find_primary(others) is None:
+            self._others_serve_since_s = None
+            self._raise_if_no_node_can_start()
+            return False
+        if self._others_serve_since_s is None:
+            self._others_serve_since_s = time.monotonic()
+        if time.monotonic() - self._others_serve_since_s < STANDBY_GRACE_S:
+            return False
+        LOG.warning(
+            "%s has not caught up, so the shop starts without it; last error: %s. If "
+            "it stays behind, stop the shop and delete %s, and the next start clones "
+            "the primary",
+            node.name,
+            self._logs[node.name].last_error() or "none",
+            node.state_dir / "data",
+        )
+        return True
+
+    def _raise_if_no_node_can_start(self) -> None:
+        """Patroni keeps retrying after errors that only a user can correct."""
+        if all(
+            PERMANENT_ERROR_PATTERN.search(log.text()) for log in self._logs.values()
+        ):
+            lines = self._logs[self._node_config.name].text().splitlines()
+            errors = filter(PERMANENT_ERROR_PATTERN.search, lines)
+            raise ProcessStartError(
+                f"PostgreSQL fails on every node: {next(errors, '')}; "
+                f"log {self.log_path}"
+            )
 
     async def after_ready(self) -> None:
         await self._on_cluster_ready()

@@ -1,4 +1,4 @@
-"""Runs Patroni with five monkey patches.
+"""Runs Patroni with six monkey patches.
 
     python -m chandlery.central_baseline.servers.patroni_patches FILE
 
@@ -31,25 +31,36 @@ node records when it saw the latest renewal. A lease expires when the Raft leade
 seen no renewal for the lease's whole duration. The clocks then only need to run at the
 same rate.
 
+Clock: Patroni times its main loop, its retries and its own lease with the wall clock.
+If that clock is set back by an hour, the loop sleeps for an hour, and a primary neither
+renews its lease nor steps down. The patch gives Patroni a clock that never jumps.
+Patroni also recognizes PostgreSQL by its start time, which a jump invalidates, so the
+patch recognizes it by its working directory too.
+
 The rest of Patroni is unchanged. Source: patroni/postgresql/rewind.py (execute),
 patroni/ha.py (_is_healthiest_node, shutdown), patroni/dcs/raft.py (KVStoreTTL.set,
 __expire_keys), PostgreSQL manual, pg_rewind ("Warning").
 """
 
 import _socket
+import logging
 import os
 import signal
 import socket
 import sys
 import time
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import patroni.postgresql.rewind  # Must precede patroni.ha to avoid a circular import.
+import psutil
 from patroni import __main__ as program
 from patroni.dcs.raft import KVStoreTTL
 from patroni.ha import Ha
+from patroni.postgresql.postmaster import PostmasterProcess
 from patroni.postgresql.sync import SyncHandler
 
 # Restore `inet_ntop`, which pysyncobj (imported by Patroni) replaces with a Windows
@@ -57,14 +68,12 @@ from patroni.postgresql.sync import SyncHandler
 socket.inet_ntop = _socket.inet_ntop
 
 PatroniRewind = patroni.postgresql.rewind.Rewind
-FILE_TIMESTAMP_TOLERANCE_S = (
-    0.05  # File timestamps may lag the system clock by up to this much.
-)
 
 _ORIGINAL_PG_REWIND = PatroniRewind.pg_rewind
 _ORIGINAL_FETCH_STATUSES = Ha.fetch_nodes_statuses
 _ORIGINAL_SET_STANDBY_NAMES = SyncHandler.set_synchronous_standby_names
 _ORIGINAL_ON_RAFT_TICK = KVStoreTTL._onTick
+_ORIGINAL_FROM_PIDFILE = PostmasterProcess.from_pidfile
 PRIMARY_NODE_ROLE_NAMES = {"primary", "promoted"}
 # Artificial WAL positions that sort below and above all real ones. The low value is not
 # 0, because Patroni takes 0 to mean that the node is not running.
@@ -78,20 +87,19 @@ def run_pg_rewind(patronis: Any, connection: Any) -> bool:
     changed, delete PostgreSQL's `pg_control` file so that Patroni treats the data as
     damaged.
     """
-    started_s = time.time() - FILE_TIMESTAMP_TOLERANCE_S
+    data_dir = Path(patronis._postgresql.data_dir)
+    before = _file_versions(data_dir)
     if _ORIGINAL_PG_REWIND(patronis, connection):
         return True
-    data_dir = Path(patronis._postgresql.data_dir)
-    if has_folder_changed_since(data_dir, started_s):
+    if _file_versions(data_dir) != before:
         (data_dir / "global" / "pg_control").unlink(missing_ok=True)
     return False
 
 
-def has_folder_changed_since(folder: Path, since_s: float) -> bool:
-    """Return True if anything in `folder` was written or removed since `since_s`."""
-    return any(
-        path.lstat().st_ctime >= since_s for path in (folder, *folder.rglob("*"))
-    )
+def _file_versions(folder: Path) -> dict[Path, tuple[int, int]]:
+    """Return the change time and the size of everything in `folder`."""
+    stats = {path: path.lstat() for path in folder.rglob("*")}
+    return {path: (stat.st_ctime_ns, stat.st_size) for path, stat in stats.items()}
 
 
 def fetch_node_statuses(ha: Any, members: Any) -> list[Any]:
@@ -234,6 +242,29 @@ def patch_raft_lease_expiry() -> None:
     KVStoreTTL._KVStoreTTL__expire_keys = remove_expired_raft_keys
 
 
+def find_postmaster(data_dir: str) -> Any:
+    """Return the PostgreSQL server that runs in a data directory, or None."""
+    if postmaster := _ORIGINAL_FROM_PIDFILE(data_dir):
+        return postmaster
+    with suppress(psutil.Error, OSError):  # The pid is gone, or is another user's.
+        process = PostmasterProcess._from_pidfile(data_dir)
+        if (
+            process
+            and process.name() == "postgres"
+            and os.path.samefile(process.cwd(), data_dir)
+        ):
+            return process
+    return None
+
+
+def use_steady_clock() -> None:
+    """Make `time.time` advance steadily from now on, except in the log."""
+    logging.time = SimpleNamespace(**vars(time))  # type: ignore[attr-defined]
+    # CLOCK_BOOTTIME includes the time of a suspension, during which leases expire.
+    offset_s = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)
+    time.time = lambda: offset_s + time.clock_gettime(time.CLOCK_BOOTTIME)
+
+
 def apply_patches() -> None:
     """Apply all patches to Patroni in this process."""
     signal.signal(signal.SIGQUIT, on_sigquit)
@@ -241,6 +272,8 @@ def apply_patches() -> None:
     Ha.fetch_nodes_statuses = fetch_node_statuses
     SyncHandler.set_synchronous_standby_names = set_synchronous_standbys
     patch_raft_lease_expiry()
+    PostmasterProcess.from_pidfile = staticmethod(find_postmaster)
+    use_steady_clock()
 
 
 if __name__ == "__main__":

@@ -16,6 +16,7 @@ from chandlery.central_baseline.config import DatabasePasswords
 from chandlery.central_baseline.db.database import STATEMENT_ERROR_TYPES
 from chandlery.central_baseline.db.installation import SCRAM_ITERATIONS, scram_verifier
 from chandlery.central_baseline.db.migrations import migrate
+from chandlery.central_baseline.errors import ProcessStartError
 from chandlery.central_baseline.rungs import DatabaseServerSizing
 from chandlery.central_baseline.servers.binaries import (
     POSTGRES,
@@ -35,6 +36,10 @@ READINESS_PROBE_TIMEOUT_S = 2.0
 # One syncfs call is faster than one fsync per file. Linux has reported syncfs errors
 # since version 5.8.
 INITDB_SYNC_METHOD = "syncfs"
+COMMAND_LINE_SETTINGS = ("listen_addresses", "port", "hba_file")
+"""These differ between starts, so postgresql.conf omits them and can keep a user's
+edits. A path on the command line also needs no quoting.
+"""
 
 
 @dataclass(frozen=True)
@@ -65,6 +70,7 @@ class PostgresServer(ThirdPartyServer):
     # checkpoint.
     stop_signal = signal.SIGINT
     start_timeout_s = 120.0  # Crash recovery can take a long time.
+    has_config_per_start = False
 
     def __init__(
         self,
@@ -99,8 +105,12 @@ class PostgresServer(ThirdPartyServer):
 
     def command(self) -> Command:
         config = f"--config-file={self.state_dir / 'postgresql.conf'}"
+        settings = standalone_postgres_settings(
+            self._instance_config, self._database_sizing
+        )
+        options = (f"--{name}={settings[name]}" for name in COMMAND_LINE_SETTINGS)
         command = self.build_command(
-            "-D", str(self._data_dir), config, cores=self._cpu_affinity
+            "-D", str(self._data_dir), config, *options, cores=self._cpu_affinity
         )
         return replace(command, cwd=self.state_dir, env={"HOME": str(self.state_dir)})
 
@@ -111,6 +121,8 @@ class PostgresServer(ThirdPartyServer):
                 self._superuser_dsn("postgres"), timeout=READINESS_PROBE_TIMEOUT_S
             )
             await connection.close()
+        except asyncpg.InvalidAuthorizationSpecificationError as error:
+            raise login_refused_error(error) from None
         except STATEMENT_ERROR_TYPES:
             return False
         return True
@@ -140,9 +152,16 @@ class PostgresServer(ThirdPartyServer):
             f"--sync-method={INITDB_SYNC_METHOD}",
         )
         try:
-            await run(Command(argv, cwd=self.state_dir, os_account=self.os_account))
+            await run(replace(self.build_command(), argv=argv, cwd=self.state_dir))
         finally:
             password_file.unlink()
+
+
+def login_refused_error(error: Exception) -> ProcessStartError:
+    return ProcessStartError(
+        f"PostgreSQL refused the login: {error}; check that secrets.json belongs to "
+        "this data, and any changes to pg_hba.conf"
+    )
 
 
 def pg_hba_config(place: PostgresInstanceConfig) -> str:
@@ -161,6 +180,7 @@ def postgresql_conf_text(
     return "".join(
         f"{name} = '{value}'\n"
         for name, value in standalone_postgres_settings(place, size).items()
+        if name not in COMMAND_LINE_SETTINGS
     )
 
 

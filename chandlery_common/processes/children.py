@@ -91,6 +91,8 @@ class Command:
     cgroup: Path | None = None
     # The process receives this signal if its supervisor dies.
     parent_death_signal: signal.Signals = signal.SIGKILL
+    # The process does not inherit these environment variables.
+    hidden_env: frozenset[str] = frozenset()
 
 
 @dataclass
@@ -139,10 +141,15 @@ class ProcessManager:
 
     def start_child(self, command: Command) -> ChildProcess:
         """Start a command without waiting. Raises OSError if it cannot be run."""
+        inherited = {
+            name: value
+            for name, value in os.environ.items()
+            if name not in command.hidden_env
+        }
         with open(command.log_path or os.devnull, "ab") as log:
             popen = subprocess.Popen(
                 [*command.os_account.switch_user_argv, *command.argv],
-                env={**os.environ, **command.env},
+                env={**inherited, **command.env},
                 cwd=command.cwd,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
@@ -176,6 +183,7 @@ class ProcessManager:
                     command.cwd,
                     command.os_account,
                     log_path=log,
+                    hidden_env=command.hidden_env,
                 )
             )
             try:

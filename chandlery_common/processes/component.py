@@ -24,6 +24,7 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Protocol
 
+from chandlery.common.log_files import LogTail
 from chandlery.common.processes.children import (
     ChildProcess,
     Command,
@@ -69,7 +70,7 @@ class ServerProcess(Protocol):
 
     On every start, the supervisor calls `prepare`, runs `command`, polls `is_ready`
     until it returns True, and calls `after_ready`. `prepare` and `after_ready` must be
-    idempotent.
+    idempotent. `is_ready` may raise ProcessStartError if waiting cannot help.
     """
 
     @property
@@ -198,6 +199,8 @@ class Component:
         self._children: dict[str, ChildProcess] = {}
         self._started_at_s = 0.0
         self._state_lock = asyncio.Lock()
+        self._starting_server: ServerProcess | None = None
+        self._start_log = LogTail(None)
 
     def attach_to_supervisor(
         self, processes: ProcessManager, meter: ResourceMeter
@@ -249,6 +252,16 @@ class Component:
             self.state = RunState.RUNNING
             self.consecutive_failed_starts = 0
             self._started_at_s = time.monotonic()
+
+    def describe_pending_start(self) -> str:
+        """Say which server a start is waiting for, and give its last error."""
+        server = self._starting_server
+        if server is None:
+            return f"{self.name}: it waits for other components"
+        text = f"{self.name}: {server.name} at {server.address} is not ready"
+        if error := self._start_log.last_error():
+            text += f"; last error: {error}"
+        return f"{text}; log {self._start_log.path}" if self._start_log.path else text
 
     async def stop(self, hand_over: bool = True) -> None:
         """Stop the servers in reverse start order, and kill any that do not exit in
@@ -322,8 +335,11 @@ class Component:
             self.state = RunState.RUNNING
 
     async def _start_server(self, server: ServerProcess) -> None:
+        self._starting_server = server
+        self._start_log = LogTail(None)
         await server.prepare(self._process_manager.run_to_completion)
         command = server.command()
+        self._start_log = LogTail(command.log_path)
         env = {
             **command.env,
             COMPONENT_TAG_ENV_VAR: self._resource_meter.component_tag(self.name),
@@ -347,11 +363,10 @@ class Component:
                     if child.exit_code_future.done()
                     else f"was not ready after {timeout_s:.0f} s"
                 )
-                tail = ""
-                if command.log_path is not None and command.log_path.exists():
-                    tail = command.log_path.read_text(errors="replace")[
-                        -LOG_TAIL_CHARS:
-                    ]
+                tail = self._start_log.text()[-LOG_TAIL_CHARS:]
+                error = self._start_log.last_error()
+                if error not in " ".join(tail.split()):
+                    tail += f"\nlast error: {error}"
                 raise ProcessStartError(
                     f"{self.name}: {server.name} at {server.address} {cause}; "
                     f"log {command.log_path}:\n{tail.strip()}"

@@ -1,5 +1,6 @@
 """Tests that invalid settings are rejected before any directory is created."""
 
+import json
 import socket
 import subprocess
 from pathlib import Path
@@ -122,3 +123,28 @@ def test_port_in_use_is_rejected_with_its_number() -> None:
 def test_out_of_range_port_is_rejected() -> None:
     with pytest.raises(UsageError, match="between 1 and 65535"):
         choose_free_port(70000)
+
+
+@pytest.mark.parametrize("value", ["", None, 7, "top secret", "top@secret"])
+def test_invalid_secret_is_refused_with_its_key_and_kept(tmp_path, value):
+    layout = DirectoryLayout(tmp_path)
+    text = json.dumps(vars(layout.secrets()) | {"admin_token": value})
+    (tmp_path / "secrets.json").write_text(text)
+    with pytest.raises(StorageError, match="admin_token") as caught:
+        layout.secrets()
+    assert "top" not in str(caught.value)
+    assert (tmp_path / "secrets.json").read_text() == text
+
+
+@pytest.mark.parametrize("ports", [5432, [1, 2], ["1", 2, 3], [1, 2, 70000]])
+def test_invalid_stored_ports_are_refused_with_their_key(tmp_path, ports):
+    (tmp_path / "ports.json").write_text(json.dumps({"db1": ports}))
+    with pytest.raises(StorageError, match="db1"):
+        DirectoryLayout(tmp_path).load_or_allocate_ports("db1", 3)
+
+
+def test_local_shop_remembers_that_it_uses_etcd(tmp_path):
+    assert DirectoryLayout(tmp_path).stored_dcs() == "raft"
+    (tmp_path / "db1").mkdir()
+    (tmp_path / "db1/patroni.json").write_text('{"etcd3": {}}')
+    assert DirectoryLayout(tmp_path).stored_dcs() == "etcd3"

@@ -4,7 +4,6 @@ The patched agent distrusts half-rewound data, compares timelines before WAL pos
 requests a standby from the start, and can stop without contacting its peers.
 """
 
-import os
 import subprocess
 import sys
 from pathlib import Path
@@ -56,12 +55,10 @@ def test_pg_control_is_removed_only_if_pg_rewind_fails_after_changing_files(
     control.write_bytes(b"control")
     segment = tmp_path / "segment"
     segment.write_bytes(b"log")
-    monkeypatch.setattr(
-        patroni_patches, "FILE_TIMESTAMP_TOLERANCE_S", -60.0 if not began else 60.0
-    )
 
     def pg_rewind(patronis: object, connection: object) -> bool:
-        os.utime(segment)
+        if began:
+            segment.write_bytes(b"rewound")
         return ended
 
     monkeypatch.setattr(patroni_patches, "_ORIGINAL_PG_REWIND", pg_rewind)
@@ -153,3 +150,37 @@ def test_patched_shutdown_stops_postgres_without_contacting_other_nodes() -> Non
         )
     )
     assert done == ["cancel", "stop, at most 7 s"]
+
+
+NAP_AFTER_CLOCK_STEP = """
+import logging, time, types
+wall = [1e9]
+time.time = lambda: wall[0]
+from chandlery.central_baseline.servers.patroni_patches import apply_patches, program
+apply_patches()
+loop = types.SimpleNamespace(next_run=time.time(), loop_wait=600, watch=print)
+loop.dcs = loop.ha = loop
+wall[0] -= 3600
+program.Patroni.schedule_next_run(loop)
+"""
+
+
+def test_main_loop_does_not_sleep_longer_after_the_clock_is_set_back() -> None:
+    nap_s = subprocess.check_output([sys.executable, "-c", NAP_AFTER_CLOCK_STEP])
+    assert float(nap_s) <= 600
+
+
+@pytest.mark.parametrize("is_in_data", [True, False])
+def test_postmaster_with_a_wrong_start_time_is_recognized_by_its_directory(
+    tmp_path, is_in_data
+):
+    (tmp_path / "postgres").symlink_to("/bin/sh")
+    with subprocess.Popen(
+        [tmp_path / "postgres", "-c", "echo; read line"],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        cwd=tmp_path if is_in_data else "/",
+    ) as server:
+        server.stdout.readline()
+        (tmp_path / "postmaster.pid").write_text(f"{server.pid}\n{tmp_path}\n1000\n")
+        assert bool(patroni_patches.find_postmaster(str(tmp_path))) == is_in_data

@@ -11,8 +11,8 @@ import pytest
 
 from chandlery.central_baseline.errors import CentralError
 from chandlery.central_baseline.supervisor import DeploymentPlan, Supervisor
-from chandlery.common.processes.children import ProcessManager
-from chandlery.common.processes.component import Component
+from chandlery.common.processes.children import Command, ProcessManager
+from chandlery.common.processes.component import Component, ImmediatelyReadyServer
 from chandlery.common.processes.control import (
     MAX_REQUEST_BYTES,
     ControlServer,
@@ -190,3 +190,43 @@ async def test_shutdown_response_lists_the_stopped_components(control: Path) -> 
         "b",
         "a",
     ]
+
+
+class StuckServer(ImmediatelyReadyServer):
+    """A server that logs an error and never becomes ready."""
+
+    def __init__(self, log: Path) -> None:
+        super().__init__("stuck", Command(("sleep", "600"), log_path=log))
+        self.start_timeout_s = 600
+        log.write_text("PANIC: from an earlier start\n")
+
+    async def is_ready(self) -> bool:
+        with self.command().log_path.open("a") as log:
+            log.write("FATAL: no wax\nFATAL: the database system is starting up\n")
+        return False
+
+
+async def test_start_timeout_names_the_component_and_its_last_error(
+    processes, meter, tmp_path
+):
+    stuck = Component("db2", "database", [StuckServer(tmp_path / "log")])
+    plan = DeploymentPlan("test", [[[stuck]]], [], [], "none", {})
+    supervisor = Supervisor(plan, processes, meter, start_timeout_s=1)
+    with pytest.raises(CentralError, match=r"db2: .*FATAL: no wax"):
+        await supervisor.start()
+    await supervisor.stop()
+
+
+async def test_failed_start_does_not_wait_for_the_rest_of_its_stage(
+    processes, meter, tmp_path
+):
+    stuck = Component("db1", "database", [StuckServer(tmp_path / "log")])
+    missing = ImmediatelyReadyServer("none", Command((str(tmp_path / "none"),)))
+    stage = [stuck, Component("db2", "database", [missing])]
+    supervisor = Supervisor(
+        DeploymentPlan("test", [[stage]], [], [], "none", {}), processes, meter
+    )
+    with pytest.raises(CentralError, match="db2: "):
+        await supervisor.start()
+    await supervisor.stop()
+    assert meter.scan_component_pids("db1") == []
