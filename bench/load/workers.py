@@ -86,6 +86,7 @@ from chandlery.bench.load.generator import (
     PreciseTimer,
     new_event_loop,
 )
+from chandlery.bench.machine.cleanup import remove_folder_if_killed
 from chandlery.bench.results.descriptor import TargetDescriptor
 from chandlery.bench.results.folder import (
     CLUSTER_WORKERS_LABEL,
@@ -910,7 +911,10 @@ async def open_worker_pool(settings: WorkerSettings) -> AsyncIterator[WorkerPool
         async with connect_scheduler(settings.scheduler_address) as actors:
             yield await _wait_for_workers_and_start_pool(actors, settings.count)
         return
-    with tempfile.TemporaryDirectory(prefix="chandlery-load-") as temp_dir:
+    with (
+        tempfile.TemporaryDirectory(prefix="chandlery-load-") as temp_dir,
+        remove_folder_if_killed(Path(temp_dir)),
+    ):
         cluster = import_distributed().LocalCluster(
             n_workers=settings.count,
             threads_per_worker=1,
@@ -922,6 +926,7 @@ async def open_worker_pool(settings: WorkerSettings) -> AsyncIterator[WorkerPool
             scheduler_kwargs={"dashboard_address": "127.0.0.1:0"},
             memory_limit=0,
             local_directory=temp_dir,
+            env={"TMPDIR": temp_dir},
             asynchronous=True,
         )
         async with AsyncExitStack() as stack:

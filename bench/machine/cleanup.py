@@ -9,9 +9,10 @@ import fcntl
 import os
 import shutil
 import subprocess
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
+from typing import Self
 
 CGROUP_REMOVAL_TIMEOUT_S = 5.0
 CGROUP_REMOVAL_RETRY_DELAY_S = 0.25
@@ -41,62 +42,69 @@ for attempt in $(seq 30); do
     sleep 1
 done
 """
+UNMOUNT_SCRIPT = """
+trap '' HUP INT TERM
+read -r finished || umount --lazy "$0"
+"""
 
 
 class Watcher:
     """A shell script that outlives this process. It gets `argument` as $0, and reads
     either a line from `finish`, or the end of its input once every holder of `pipe_fd`
-    has died.
+    has died. Leaving a `with` block calls `finish`, which also closes `pass_fds`.
     """
 
     def __init__(
         self, script: str, argument: Path | str, pass_fds: Sequence[int] = ()
     ) -> None:
-        self._process = subprocess.Popen(
-            ["/bin/sh", "-c", script, argument],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.DEVNULL,
-            stderr=subprocess.DEVNULL,
-            pass_fds=pass_fds,
-            start_new_session=True,
-        )
-        assert self._process.stdin is not None
-        self.pipe_fd = self._process.stdin.fileno()
+        self._shared_fds = pass_fds
+        # Unlike a file object, a bare descriptor is not closed by garbage collection,
+        # which the script would mistake for the death of this process.
+        read_fd, self.pipe_fd = os.pipe()
+        with open(read_fd, "rb") as script_input:
+            self._process = subprocess.Popen(
+                ["/bin/sh", "-c", script, argument],
+                stdin=script_input,
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.DEVNULL,
+                pass_fds=pass_fds,
+                start_new_session=True,
+            )
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.finish()
 
     def finish(self) -> None:
         """Report an orderly end, and wait briefly. A slow script continues alone."""
+        with suppress(BrokenPipeError):  # The script was killed.
+            os.write(self.pipe_fd, b"finished\n")
+        for fd in (self.pipe_fd, *self._shared_fds):
+            os.close(fd)
         with suppress(subprocess.TimeoutExpired):
-            self._process.communicate(b"finished\n", CGROUP_REMOVAL_TIMEOUT_S)
+            self._process.wait(CGROUP_REMOVAL_TIMEOUT_S)
 
 
-@contextmanager
-def temporary_cgroup(folder: Path) -> Iterator[None]:
-    """Create a cgroup, and remove it and its children afterwards. Raises OSError."""
+def temporary_cgroup(folder: Path) -> Watcher:
+    """Create a cgroup, which the watcher removes with its children. Raises OSError."""
     folder.mkdir()
-    watcher = Watcher(CLEANUP_SCRIPT, folder)
-    try:
-        yield
-    finally:
-        watcher.finish()
+    return Watcher(CLEANUP_SCRIPT, folder)
 
 
-@contextmanager
-def remove_folder_if_killed(folder: Path) -> Iterator[int]:
-    """Remove `folder` if this process dies inside the block. Yield a file descriptor;
-    the removal also waits for every process that inherits it.
+def remove_folder_if_killed(folder: Path) -> Watcher:
+    """Remove `folder` if this process dies before the watcher is finished. The removal
+    also waits for every process that inherits the watcher's `pipe_fd`.
     """
     unlocked_path = folder / f"{OWNER_LOCK_FILE}.new"
-    with unlocked_path.open("w") as lock:
-        # Another run must never find the file before it is locked. On a file system
-        # without locks, the folder stays unmarked.
-        with suppress(OSError):
-            fcntl.flock(lock, fcntl.LOCK_EX)
-            unlocked_path.rename(folder / OWNER_LOCK_FILE)
-        watcher = Watcher(FOLDER_CLEANUP_SCRIPT, folder, [lock.fileno()])
-        try:
-            yield watcher.pipe_fd
-        finally:
-            watcher.finish()
+    lock_fd = os.open(unlocked_path, os.O_CREAT | os.O_WRONLY, 0o600)
+    # Another run must never find the file before it is locked. On a file system without
+    # locks, the folder stays unmarked.
+    with suppress(OSError):
+        fcntl.flock(lock_fd, fcntl.LOCK_EX)
+        unlocked_path.rename(folder / OWNER_LOCK_FILE)
+    return Watcher(FOLDER_CLEANUP_SCRIPT, folder, [lock_fd])
 
 
 def remove_abandoned_folders(root: Path) -> None:

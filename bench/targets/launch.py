@@ -51,6 +51,8 @@ from chandlery.bench.faults.devices import (
 )
 from chandlery.bench.faults.equipment import FaultTools, LinkRelays
 from chandlery.bench.machine.cleanup import (
+    UNMOUNT_SCRIPT,
+    Watcher,
     remove_abandoned_folders,
     remove_folder_if_killed,
 )
@@ -176,7 +178,7 @@ class Launcher:
 
     async def start(self) -> RunningTarget:
         """Start the target and wait until it is ready, or raise TargetError."""
-        folder_in_use_fd = self._exit_stack.enter_context(
+        folder_watcher = self._exit_stack.enter_context(
             remove_folder_if_killed(self._temp_folder)
         )
         await asyncio.to_thread(remove_abandoned_folders, self._temp_folder.parent)
@@ -198,7 +200,7 @@ class Launcher:
             argv.append(self._synthetic_settings)
         log = self._log_folder / "up.log"
         child = self._target_process = ChildProcess(argv, log, self._environment)
-        await child.start(pass_fds=[folder_in_use_fd])
+        await child.start(pass_fds=[folder_watcher.pipe_fd])
         await self._wait_until_serving(child, target_dir)
         descriptor = load_descriptor(target_dir / "descriptor.json")
         if (relays := self._fault_tools.relays) is not None:
@@ -354,6 +356,8 @@ class Launcher:
                     FillableTmpfsDisk.mount_at, target_dir / node.name
                 )
                 tools.fillable_disk_by_component[node.name] = disk
+                watcher = Watcher(UNMOUNT_SCRIPT, target_dir / node.name)
+                self._exit_stack.enter_context(watcher)
 
     async def _start_verifying_gateway(
         self, descriptor: TargetDescriptor, target_dir: Path

@@ -30,6 +30,7 @@ from chandlery.bench.targets.launch import Launcher
 async def main():
     launcher = Launcher("synthetic", pathlib.Path(sys.argv[1]), has_cgroups=True)
     target = await launcher.start()
+    del launcher
     cgroups = target.fault_tools.cgroups
     print(target.folder.parent, cgroups.folder if cgroups else "", flush=True)
     input()
@@ -88,7 +89,7 @@ def test_a_killed_benchmark_leaves_no_process_data_or_cgroup(tmp_path):
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     with subprocess.Popen([sys.executable, "-c", LAUNCH, tmp_path], **pipes) as run:
         folders = [Path(word) for word in run.stdout.readline().split()]
-        assert folders[0].is_dir()
+        assert (folders[0] / OWNER_LOCK_FILE).exists()
         processes = psutil.Process(run.pid).children(recursive=True)
         run.kill()
     wait_until(lambda: not any(folder.exists() for folder in folders))
