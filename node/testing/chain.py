@@ -29,7 +29,11 @@ from chandlery.node.devchain.output import (
     RPC_METHODS_TRACED_ON_FAILURE,
     ExecutionExplanation,
 )
-from chandlery.node.devchain.sources.project import SmartContractProject
+from chandlery.node.devchain.sources.project import (
+    ContractRegistry,
+    SmartContractProject,
+    project_root,
+)
 from chandlery.node.devchain.transact import TRANSACT_METHOD
 from chandlery.node.primitives.types import Hash32
 from chandlery.node.testing.abi import Account, Amount, to_address, to_wei
@@ -619,8 +623,15 @@ def _check_setting_types(settings: dict[str, Any]) -> None:
 class ChainCache:
     """A cache with one dev chain for each distinct combination of settings."""
 
-    def __init__(self, on_open: Callable[[DevNode], None] | None = None) -> None:
-        """Create an empty cache. `on_open` is called with each new chain's node."""
+    def __init__(
+        self,
+        on_open: Callable[[DevNode], None] | None = None,
+        open_project: Callable[[ContractRegistry], SmartContractProject] | None = None,
+    ) -> None:
+        """Create an empty cache. `on_open` is called with each new chain's node, and
+        `open_project` returns the project in which that chain looks for contracts.
+        """
+        self._open_project = open_project
         self._on_node_opened = on_open
         self._background_loop = BackgroundLoop()
         self._chains: dict[tuple[tuple[str, Any], ...], InProcessChain] = {}
@@ -637,6 +648,8 @@ class ChainCache:
                 self._background_loop, resolved, self._on_node_opened
             )
             chain = self._chains[key] = new_chain
+            if self._open_project is not None:
+                chain.project = self._open_project(chain.sources)
         return chain
 
     def close(self) -> None:
@@ -653,7 +666,8 @@ class DevChain(InProcessChain):
             vault = chain.deploy("Vault", chain.accounts[0], value=10**18)
 
     `project` is the folder in which `deploy` looks for contracts. It defaults to the
-    project that contains the working directory.
+    project that contains the working directory. `install_compilers` allows downloading
+    the solc or Vyper release that a contract's pragma needs.
 
     The other keywords are the options of `chandlery dev`: the fields of DevSettings,
     such as `hardfork="cancun"` or `balance="100 ether"`, and those of ForkSettings with
@@ -664,15 +678,22 @@ class DevChain(InProcessChain):
     RemoteChainError if its upstream node fails.
     """
 
-    def __init__(self, project: str | Path | None = None, **settings: Any) -> None:
+    def __init__(
+        self,
+        project: str | Path | None = None,
+        *,
+        install_compilers: bool = False,
+        **settings: Any,
+    ) -> None:
         background = BackgroundLoop()
         try:
             super().__init__(background, build_dev_settings(settings))
         except BaseException:
             background.stop()
             raise
-        if project is not None:
-            self.project = SmartContractProject(Path(project), self.sources)
+        if project is not None or install_compilers:
+            root = project_root(Path.cwd()) if project is None else Path(project)
+            self.project = SmartContractProject(root, self.sources, install_compilers)
 
     def __enter__(self) -> Self:
         return self

@@ -26,6 +26,7 @@ import os
 import sys
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from glob import glob
 from pathlib import Path
 from types import ModuleType
@@ -39,6 +40,10 @@ if TYPE_CHECKING:
     from eth_account.signers.local import LocalAccount
     from web3 import AsyncWeb3, Web3
 
+    from chandlery.node.devchain.sources.project import (
+        ContractRegistry,
+        SmartContractProject,
+    )
     from chandlery.node.testing.chain import ChainCache, InProcessChain
     from chandlery.node.testing.isolated import Isolated
     from chandlery.node.testing.network import QbftNetwork
@@ -303,6 +308,11 @@ def pytest_addoption(
         help=("the lcov file that --chandlery-coverage writes (default: lcov.info)"),
     )
     group.addoption(
+        "--chandlery-install-compilers",
+        action="store_true",
+        help="download the solc or Vyper release that a contract's pragma needs",
+    )
+    group.addoption(
         "--chandlery-fork-url",
         metavar="URL[@BLOCK]",
         help=f"fork all dev chains from this node; also {FORK_URL_OPTION}, unless the "
@@ -489,9 +499,35 @@ def _devchains(pytestconfig: pytest.Config) -> Iterator["ChainCache"]:
         from chandlery.node.testing.chain import ChainCache
 
     gas_plugin = pytestconfig.pluginmanager.get_plugin(GAS_COVERAGE_PLUGIN_NAME)
-    cache = ChainCache(gas_plugin and gas_plugin.attach_to_dev_node)
+    cache = ChainCache(
+        gas_plugin and gas_plugin.attach_to_dev_node,
+        partial(_open_project, pytestconfig),
+    )
     yield cache
     cache.close()
+
+
+def _open_project(
+    config: pytest.Config, sources: "ContractRegistry"
+) -> "SmartContractProject":
+    """Return the project that contains the tests, wherever pytest was started."""
+    from chandlery.node.devchain.sources.project import (
+        SmartContractProject,
+        project_root,
+    )
+
+    # pytest's root may be a monorepo, or merely the directory in which it was started.
+    paths = [
+        os.path.normpath(config.invocation_params.dir / argument.partition("::")[0])
+        for argument in config.args
+    ]
+    tests = Path(os.path.commonpath(paths or [config.rootpath]))
+    if not tests.is_relative_to(config.rootpath):
+        tests = config.rootpath
+    root = project_root(tests, default=config.rootpath)
+    return SmartContractProject(
+        root, sources, config.getoption("chandlery_install_compilers")
+    )
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
@@ -653,9 +689,10 @@ def make_qbft_network(
 
         directory = tmp_path_factory.mktemp("qbft")
         network = QbftNetwork(directory, validators, seed, settings)
-        network.sources.add(
-            _default_chain_settings(request.config)["sources"].contracts
-        )
+        sources = _default_chain_settings(request.config)["sources"]
+        network.sources.add(sources.supplied_contracts)
+        network.sources.add_for_tracing(sources.contracts)
+        network.project = _open_project(request.config, network.sources)
         networks.append(network)
         stashed.append(network)
         network.start()

@@ -5,27 +5,27 @@ Both tools cache by content, so a build compiles only what has changed.
 
 import contextlib
 import fcntl
-import hashlib
 import os
+import re
 import shutil
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from chandlery.common.documents import (
     UnreadableInputError,
+    parse_json,
     read_json,
     read_toml,
-    user_cache_subfolder,
 )
 from chandlery.node.devchain.sources.files import (
-    is_source_newer_than_output,
+    MTIME_RESOLUTION_NS,
     npm_package_paths,
-    write_cache_entry,
 )
 from chandlery.node.devchain.sources.source_map import SourcesError
 
@@ -36,6 +36,16 @@ HARDHAT_CONFIG_FILE_NAMES = tuple(
 )
 BUILD_TIMEOUT_S = 1_800
 """A large project can take many minutes to compile with `via_ir`."""
+FORGE_CACHE_FILE_NAME = "solidity-files-cache.json"
+MAX_FORGE_CACHE_BYTES = 256 * 1024 * 1024
+HARDHAT_OUTPUT_QUERY = 'console.log("\\nartifacts=" + config.paths.artifacts)\n'
+
+
+class BuildOutput(NamedTuple):
+    """A build's output folder, and the paths of the artifacts that belong to it."""
+
+    folder: Path
+    artifacts: list[str]
 
 
 @dataclass(frozen=True)
@@ -49,32 +59,65 @@ class BuildTool:
     """The path of the program, or None if it is not installed."""
     config_files: Sequence[Path]
     output_dir: Path
+    """The usual output folder. A build reports the actual one."""
 
-    def build(self) -> None:
+    def build(self) -> BuildOutput:
         """Compile the project. Raises SourcesError with the tool's output."""
         sys.stderr.write(f"running `{self.command_for_display}` in {self.root}\n")
-        _, errors = run_compiler(
-            [str(self.executable_path), self.command_for_display.split()[-1]], self.root
-        )
+        if self.config_files[0].name != FOUNDRY_CONFIG_FILE_NAME:
+            return self._build_with_hardhat()
+        try:
+            return self._build_with_forge()
+        except (UnreadableInputError, ValueError, LookupError, TypeError) as error:
+            raise SourcesError(
+                f"forge's report of its build cannot be read: {error}"
+            ) from None
+
+    def _run(self, *arguments: str, stdin_text: str = "") -> str:
+        command = [str(self.executable_path), *arguments]
+        output, errors = run_compiler(command, self.root, stdin_text)
         # forge's npm wrapper exits with 0 even if the build has failed.
         if any(line.startswith("Error:") for line in errors.splitlines()):
             raise SourcesError(
                 f"`{self.command_for_display}` failed:\n{errors.strip()}"
             )
-        write_cache_entry(self._settings_fingerprint_path, self._settings_fingerprint())
+        return output
 
-    def settings_may_have_changed(self, artifact: Path) -> bool:
-        """Return whether the settings may have changed since `artifact` was built."""
-        try:
-            return bool(
-                read_json(self._settings_fingerprint_path)
-                != self._settings_fingerprint()
+    def _build_with_forge(self) -> BuildOutput:
+        started_ns = time.time_ns() - MTIME_RESOLUTION_NS
+        self._run("build")
+        config = parse_json(self._run("config", "--json"), "forge's configuration")
+        folder = self.root / config["out"]
+        if not config["cache"]:  # The build has then written every artifact anew.
+            files = folder.rglob("*.sol/*.json")
+            written = [file for file in files if file.stat().st_mtime_ns >= started_ns]
+            return BuildOutput(folder, sorted(map(str, written)))
+        # forge leaves old artifacts behind, but its cache lists the current ones.
+        cache = self.root / config["cache_path"] / FORGE_CACHE_FILE_NAME
+        sources = (
+            read_json(cache, MAX_FORGE_CACHE_BYTES)["files"] if cache.exists() else {}
+        )
+        artifacts = [
+            str(folder / path)
+            for source, entry in sources.items()
+            if (self.root / source).exists()
+            for path in _forge_artifact_paths(entry["artifacts"])
+        ]
+        return BuildOutput(folder, artifacts)
+
+    def _build_with_hardhat(self) -> BuildOutput:
+        self._run("compile")
+        folder = self.output_dir
+        # Starting Hardhat again takes seconds, so it is asked only in case of doubt.
+        if b"paths" in self.config_files[0].read_bytes() or not folder.exists():
+            output = self._run(
+                "console", "--no-compile", stdin_text=HARDHAT_OUTPUT_QUERY
             )
-        except UnreadableInputError:  # Only the user has built this project so far.
-            return any(
-                is_source_newer_than_output(file, artifact)
-                for file in self.config_files
-            )
+            if (match := re.search(r"^artifacts=(.+)$", output, re.MULTILINE)) is None:
+                raise SourcesError(f"Hardhat did not name its output folder:\n{output}")
+            folder = Path(match[1])
+        # Hardhat removes obsolete artifacts itself.
+        return BuildOutput(folder, sorted(map(str, folder.rglob("*.sol/*.json"))))
 
     @contextlib.contextmanager
     def hold_build_lock(self) -> Iterator[None]:
@@ -85,17 +128,14 @@ class BuildTool:
                 fcntl.flock(file, fcntl.LOCK_EX)
             yield
 
-    @property
-    def _settings_fingerprint_path(self) -> Path:
-        name = hashlib.sha256(bytes(self.output_dir.absolute())).hexdigest()[:32]
-        return user_cache_subfolder("builds") / f"{name}.json"
 
-    def _settings_fingerprint(self) -> dict[str, str]:
-        content = b"\0".join(file.read_bytes() for file in self.config_files)
-        return {
-            "files": hashlib.sha256(content).hexdigest(),
-            "profile": _foundry_profile(),
-        }
+def _forge_artifact_paths(entry: Any) -> Iterator[str]:
+    """Yield the paths in a cache entry, whose nesting depends on forge's version."""
+    if isinstance(entry, dict):
+        for value in entry.values():
+            yield from _forge_artifact_paths(value)
+    elif isinstance(entry, str) and entry.endswith(".json"):
+        yield entry
 
 
 def detect_build_tools(root: Path) -> list[BuildTool]:

@@ -17,7 +17,7 @@ IGNORED_FOLDERS = frozenset(
 )
 """Directories that are not searched for contracts, in addition to hidden ones."""
 MAX_INDEXED_FILES = 100_000
-INDEXED_FILE_SUFFIXES = (".vy", ".vyi", ".sol", ".json")
+INDEXED_FILE_SUFFIXES = (".vy", ".vyi", ".sol", ".json", ".toml")
 MTIME_RESOLUTION_NS = 20_000_000
 """Two writes within one tick of the kernel's clock can get the same timestamp."""
 
@@ -36,7 +36,7 @@ def file_revision(path: Path | str) -> FileRevision:
 
 
 class FileIndex:
-    """The source and JSON files below a folder, in sorted order."""
+    """The source, JSON and TOML files below a folder, in sorted order."""
 
     def __init__(self, root: Path) -> None:
         self._root = root

@@ -2,9 +2,12 @@
 
     vault = SmartContractProject(Path()).find_contract("Vault")
 
-A contract whose build is missing or outdated is compiled with Vyper, with the project's
-build tool or else with solc. Without a compiler the lookup fails, so that outdated code
-never runs. It also fails if a name could mean two different builds.
+A name is looked up in the project's own sources, then in its prebuilt artifacts, and
+then in its dependencies. The lookup fails if the first of these that has the name has
+it twice. Earlier lookups never affect the result.
+
+Sources are compiled with Vyper, with the project's build tool or else with solc. Where
+the build tool is absent, a prebuilt artifact is used unless it is known to be stale.
 """
 
 import contextlib
@@ -25,9 +28,13 @@ from chandlery.common.documents import (
 from chandlery.node.devchain.sources.build_tools import (
     FOUNDRY_CONFIG_FILE_NAME,
     HARDHAT_CONFIG_FILE_NAMES,
+    BuildOutput,
     BuildTool,
     detect_build_tools,
+    foundry_settings,
 )
+from chandlery.node.devchain.sources.builds import build_once
+from chandlery.node.devchain.sources.compilers import INSTALL_COMPILER_HINT
 from chandlery.node.devchain.sources.files import (
     FileIndex,
     FileRevision,
@@ -45,7 +52,10 @@ from chandlery.node.devchain.sources.registry import (
     read_contracts,
 )
 from chandlery.node.devchain.sources.solc import compile_solidity, installed_compilers
-from chandlery.node.devchain.sources.solidity import MAX_ARTIFACT_FILE_BYTES
+from chandlery.node.devchain.sources.solidity import (
+    BUILD_INFO_FOLDER,
+    MAX_ARTIFACT_FILE_BYTES,
+)
 from chandlery.node.devchain.sources.source_map import (
     CompiledContract,
     SourcesError,
@@ -68,6 +78,8 @@ PROJECT_ROOT_MARKERS = (
     ".git",
 )
 """The files and directories that mark the root of a project."""
+DEPENDENCY_FOLDERS = ("lib", "dependencies")
+"""The folders in which forge and Soldeer install dependencies."""
 SOLC_COMMAND = (
     "solc --combined-json abi,bin,bin-runtime,metadata,srcmap,srcmap-runtime {} > {}"
 )
@@ -88,15 +100,21 @@ class ContractNotFound(SourcesError):
 class SmartContractProject:
     """Finds and compiles the contracts in a project's folder."""
 
-    def __init__(self, root: Path, sources: ContractRegistry | None = None) -> None:
-        """Search `root`. Contracts that are found are added to `sources`."""
+    def __init__(
+        self,
+        root: Path,
+        sources: ContractRegistry | None = None,
+        install_compilers: bool = False,
+    ) -> None:
+        """Search `root`. Contracts that are found are added to `sources`.
+
+        `install_compilers` allows downloading the compiler that a pragma asks for.
+        """
         self.root = root.absolute()
         self.contract_registry = ContractRegistry() if sources is None else sources
         self._file_index = FileIndex(self.root)
-        self._file_revisions_at_last_build: object = None
-        """The state of the files after the last build. A build tool may leave a source
-        out, which must not cause a build for every lookup.
-        """
+        self._may_install_compilers = install_compilers
+        self._dependency_prefixes: tuple[str, ...] = ()
 
     def find_contract(self, name: str) -> CompiledContract:
         """Return a contract by its name or its artifact's path. Raises SourcesError.
@@ -107,13 +125,16 @@ class SmartContractProject:
         tools = detect_build_tools(self.root)
         with tools[0].hold_build_lock() if tools else contextlib.nullcontext():
             self._file_index.rescan_if_changed()
+            self._dependency_prefixes = tuple(
+                _dependency_prefixes(self.root, self._file_index)
+            )
             if artifact := ARTIFACT_PATH_PATTERN.fullmatch(name):
                 contract = self._find_contract_by_artifact_path(
                     artifact["path"], artifact["own"], tools
                 )
             else:
                 contract = self._find_contract_by_name(name, tools)
-        self.contract_registry.add([contract])
+        self.contract_registry.add_for_tracing([contract])
         return contract
 
     def contracts(self) -> Iterator[CompiledContract]:
@@ -151,6 +172,12 @@ class SmartContractProject:
         self, path: str, contract_name: str | None, tools: Sequence[BuildTool]
     ) -> CompiledContract:
         file = self.root / path
+        is_in_package = enclosing_npm_package_dir(file) or any(
+            npm_package_paths(self.root, path)
+        )
+        output = None
+        if not is_in_package and (_is_artifact(file) or not file.is_file()):
+            output = self._run_build_tool(tools)
         if not file.is_file():
             same_name_files = [
                 json_file
@@ -162,13 +189,15 @@ class SmartContractProject:
                 if len(same_name_files) == 1
                 else next(npm_package_paths(self.root, path), file)
             )
-        for tool in tools:
-            if (
-                tool.executable_path
-                and tool.output_dir in file.parents
-                and (not file.exists() or self._needs_build(_read_artifact(file), tool))
-            ):
-                tool.build()
+        if (
+            output
+            and output.folder in file.parents
+            and str(file) not in output.artifacts
+        ):
+            raise SourcesError(
+                f"{path} is not part of the current build of "
+                f"`{tools[0].command_for_display}`"
+            )
         contracts = _read_artifact(file) or read_contracts(file)
         candidates = [
             build for build in contracts if contract_name in (None, build.name)
@@ -178,8 +207,12 @@ class SmartContractProject:
                 ", ".join(sorted(build.name for build in contracts)) or "no contract"
             )
             raise SourcesError(f"{file} has {names}: select one as {file.name}:NAME")
-        if not enclosing_npm_package_dir(file) and (
-            changed := candidates[0].find_changed_sources()
+        if enclosing_npm_package_dir(file) or (
+            output and output.folder in file.parents
+        ):
+            return candidates[0]
+        if changed := candidates[0].find_changed_sources() or self._removed_imports(
+            candidates[0]
         ):
             raise self._outdated_build_error(candidates[0], changed)
         return candidates[0]
@@ -196,159 +229,237 @@ class SmartContractProject:
             else ""
         )
         contract_name = (file_match and file_match["own"]) or Path(path or name).stem
-        candidates = (
-            self._find_and_compile_vyper(path, f"{contract_name}.vy")
-            or self._find_or_compile_solidity(path, contract_name, tools)
-            or self._find_and_compile_vyper(path, f"{contract_name}.vyi")
-            or self._find_contract_outside_project(path, contract_name)
-        )
+        sources = self._own_sources(path, contract_name)
+        if deployable := [file for file in sources if _has_code(file, contract_name)]:
+            return self._compile_own_source(deployable, contract_name, tools)
+        return self._find_without_own_code(path, contract_name, sources, tools)
+
+    def _find_without_own_code(
+        self,
+        path: str,
+        contract_name: str,
+        interfaces: Sequence[Path],
+        tools: Sequence[BuildTool],
+    ) -> CompiledContract:
+        """Return a prebuilt contract, one of the project's own `interfaces`, or else a
+        dependency's contract.
+        """
+        built = self._find_in_build(tools, path, contract_name)
+        built_names = {build.full_name for build in built}
+        prebuilt = [
+            build
+            for build in self._find_prebuilt(path, contract_name, tools)
+            if build.full_name not in built_names
+        ]
+        # A project often declares an interface for an artifact of the same name.
+        if any(
+            build.creation_code_hex and not self._changed_sources(build)
+            for build in prebuilt
+        ):
+            return self._select_current_build(prebuilt)
+        if interfaces:
+            return self._compile_own_source(interfaces, contract_name, tools)
+        candidates = self._find_in_dependencies(path, contract_name, built)
+        # A stale artifact gives way only to a new build of the same source.
+        stale_names = {build.full_name for build in prebuilt if build.creation_code_hex}
+        if stale_names:
+            candidates = [
+                build for build in candidates if build.full_name in stale_names
+            ]
+        if prebuilt and not any(build.creation_code_hex for build in candidates):
+            return self._select_current_build(prebuilt)
         if not candidates:
             raise self._not_found_error(path, contract_name)
-        return self._select_current_build(
-            _select_contracts_by_name(candidates, path, contract_name) or candidates
+        return self._select_only_build(candidates)
+
+    def _run_build_tool(self, tools: Sequence[BuildTool]) -> BuildOutput | None:
+        """Return the build tool's current output, or None if no tool is installed."""
+        if not tools or tools[0].executable_path is None:
+            return None
+        output = build_once(
+            tools[0], self._file_index[".sol"] + self._file_index[".vy"]
+        )
+        self._file_index.rescan_if_changed()
+        return output
+
+    def _find_in_build(
+        self, tools: Sequence[BuildTool], path: str, contract_name: str
+    ) -> list[CompiledContract]:
+        """Return the contracts of this name that an installed build tool compiles."""
+        if (output := self._run_build_tool(tools)) is None:
+            return []
+        # forge writes Vault.0.8.30.json if it uses several compilers.
+        files = [
+            Path(file)
+            for file in output.artifacts
+            if os.path.basename(file).startswith(f"{contract_name}.")
+        ]
+        return _select_contracts_by_name(
+            _read_artifact_files(files), path, contract_name
         )
 
-    def _find_and_compile_vyper(
-        self, path: str, file_name: str
-    ) -> list[CompiledContract]:
-        modules = self._file_index[".vy"] + self._file_index[".vyi"]
-        sources = [
-            module
-            for module in modules
-            if module.name == file_name
-            and _is_path_suffix_of(path, self._path_relative_to_root(module))
+    def _compile_own_source(
+        self, sources: Sequence[Path], contract_name: str, tools: Sequence[BuildTool]
+    ) -> CompiledContract:
+        """Return the contract that the project defines in one of `sources`."""
+        paths = list(map(self._path_relative_to_root, sources))
+        if len(paths) == 1 and not paths[0].endswith(".sol"):
+            return self._compile_vyper(sources[0])
+        if len(paths) == 1 and (nested := self._nested_project(sources[0])):
+            return nested.find_contract(f"{sources[0]}:{contract_name}")
+        built = {
+            path: self._find_in_build(tools, path, contract_name) for path in paths
+        }
+        built_paths = [
+            path for path in paths if any(build.path == path for build in built[path])
         ]
-        return [
-            contract
-            for source in sources
-            for contract in compile_vyper(source, self.root, modules)
-        ]
-
-    def _find_or_compile_solidity(
-        self, path: str, contract_name: str, tools: Sequence[BuildTool]
-    ) -> list[CompiledContract]:
-        """Return a contract's builds, after compiling it if necessary and possible."""
-        candidates = self._find_contracts_in_artifacts(path, contract_name, tools)
-        tool = tools[0] if tools and tools[0].executable_path else None
-        is_unbuilt = self._has_uncompiled_source_file(candidates, path, contract_name)
-        if tool and (
-            self._needs_build(candidates, tool)
-            or (
-                is_unbuilt
-                and self._file_revisions_at_last_build != self._file_revisions()
+        if built_paths:
+            # A file that the tool leaves out, such as a flattened copy, does not count.
+            paths = [
+                path
+                for path in paths
+                if path in built_paths or not path.endswith(".sol")
+            ]
+        if len(paths) > 1:
+            raise _ambiguous_name_error(
+                contract_name, [f"{path}:{contract_name}" for path in paths]
             )
+        if built_paths:
+            return self._select_only_build(built[paths[0]])
+        return self._compile_without_build_tool(paths[0], contract_name, tools)
+
+    def _nested_project(self, source: Path) -> "SmartContractProject | None":
+        """Return the Foundry or Hardhat project in a subfolder that has `source`."""
+        for folder in source.parents[: source.parents.index(self.root)]:
+            if detect_build_tools(folder):
+                return SmartContractProject(
+                    folder, self.contract_registry, self._may_install_compilers
+                )
+        return None
+
+    def _compile_without_build_tool(
+        self, path: str, contract_name: str, tools: Sequence[BuildTool]
+    ) -> CompiledContract:
+        """Return a Solidity source's current artifact, or else compile it with solc."""
+        source = self.root / path
+        candidates = [
+            build
+            for build in self._find_prebuilt("", contract_name, tools)
+            if bool(build.creation_code_hex) == _has_code(source, contract_name)
+        ]
+        prebuilt = [
+            build for build in candidates if _is_path_suffix_of(build.path, source)
+        ]
+        prebuilt = prebuilt or [
+            build for build in candidates if self._may_be_build_of(build, source)
+        ]
+        is_current = not all(map(self._changed_sources, prebuilt))
+        if not is_current and (
+            compiled := self._compile_with_solc(path, contract_name)
         ):
-            tool.build()
-            self._file_index.rescan_if_changed()
-            self._file_revisions_at_last_build = self._file_revisions()
-            candidates = self._find_contracts_in_artifacts(path, contract_name, tools)
-        if (tool or not is_unbuilt) and not all(map(self._changed_sources, candidates)):
-            return candidates
-        names = (
-            self._source_units_defining_contract(path, contract_name)
-            if installed_compilers(self.root)
-            else ()
-        )
-        builds = (
-            contract
-            for name in names
-            for contract in compile_solidity(name, self.root)
-            if contract.path == name
-        )
-        if compiled := _select_contracts_by_name(builds, "", contract_name):
-            return compiled
-        # An older build of a file that has moved must not stand in for the new file.
-        if (
-            candidates
-            and is_unbuilt
-            and not any(map(self._can_check_build_freshness, candidates))
-        ):
+            return compiled[0]
+        if not prebuilt:
             raise self._not_found_error(path, contract_name)
-        return candidates
+        return self._select_current_build(prebuilt)
 
-    def _can_check_build_freshness(self, contract: CompiledContract) -> bool:
-        """Return whether a build can be compared with its source, or is outdated."""
-        source = find_source(contract.path, contract.artifact_path or self.root)
-        return bool(
-            (source and contract.has_source_hashes()) or self._changed_sources(contract)
+    def _may_be_build_of(self, build: CompiledContract, source: Path) -> bool:
+        """Return whether an artifact that does not name `source` may come from it."""
+        if not build.path.endswith(".sol") or build.artifact_path is None:
+            return True
+        # The artifact may have been compiled in another folder layout.
+        return not (
+            build.path.startswith(("@", "npm/"))
+            or self._is_in_dependency(self.root / build.path)
+            or find_source(build.path, build.artifact_path)
+            or is_source_newer_than_output(source, build.artifact_path)
         )
 
-    def _find_contracts_in_artifacts(
+    def _compile_with_solc(
+        self, path: str, contract_name: str
+    ) -> list[CompiledContract]:
+        """Return the contract in a list, which is empty if there is no compiler."""
+        if not (self._may_install_compilers or installed_compilers(self.root)):
+            return []
+        contracts = compile_solidity(path, self.root, self._may_install_compilers)
+        return _select_contracts_by_name(contracts, path, contract_name)
+
+    def _compile_vyper(self, source: Path) -> CompiledContract:
+        modules = self._file_index[".vy"] + self._file_index[".vyi"]
+        return compile_vyper(source, self.root, modules, self._may_install_compilers)[0]
+
+    def _find_prebuilt(
         self, path: str, contract_name: str, tools: Sequence[BuildTool]
     ) -> list[CompiledContract]:
-        """Return a contract's builds. The build tool's own hides copies elsewhere."""
-        # forge writes Vault.0.8.30.json if it uses several compilers. A user who runs
-        # the compiler by hand may choose any file name.
-        files = (
+        """Search the project's artifacts, and then those that the user has supplied."""
+        files = [
             file
-            for file in self._file_index[".json"]
-            if file.name.startswith(f"{contract_name}.") or not _is_artifact(file)
-        )
+            for file in self._artifact_files(contract_name)
+            if not self._is_in_dependency(file)
+        ]
+        if output := self._run_build_tool(tools):
+            # Other profiles and earlier settings leave outdated output folders behind.
+            files = [
+                file
+                for file in files
+                if output.folder not in file.parents
+                and not self._is_in_output_folder(file)
+            ]
         candidates = _select_contracts_by_name(
             _read_artifact_files(files), path, contract_name
         )
+        # The output of a tool that is not installed still hides copies elsewhere.
         tool_builds = [
             build for build in candidates if _is_in_build_tool_output(tools, build)
         ]
         names = {build.full_name for build in tool_builds}
-        return tool_builds + [
-            build for build in candidates if build.full_name not in names
+        others = [build for build in candidates if build.full_name not in names]
+        supplied = _select_contracts_by_name(
+            self.contract_registry.supplied_contracts, path, contract_name
+        )
+        return tool_builds + others or [
+            build for build in supplied if not self._is_from_project_file(build)
         ]
 
-    def _needs_build(
-        self, candidates: Sequence[CompiledContract], tool: BuildTool
-    ) -> bool:
-        tool_artifacts = (
-            build.artifact_path
-            for build in candidates
-            if _is_in_build_tool_output([tool], build)
-        )
-        is_reconfigured = any(
-            map(tool.settings_may_have_changed, filter(None, tool_artifacts))
-        )
-        return is_reconfigured or any(map(self._changed_sources, candidates))
-
-    def _file_revisions(self) -> object:
-        return list(map(file_revision, self._file_index[".sol"])), self._file_index[
-            ".json"
+    def _artifact_files(self, contract_name: str) -> list[Path]:
+        """Return the JSON files that may contain a contract of this name."""
+        # A user who runs the compiler by hand may choose any file name.
+        return [
+            file
+            for file in self._file_index[".json"]
+            if file.name.startswith(f"{contract_name}.") or not _is_artifact(file)
         ]
 
-    def _has_uncompiled_source_file(
-        self, candidates: Sequence[CompiledContract], path: str, contract_name: str
-    ) -> bool:
-        """Return whether a source defines a contract `contract_name` that no build
-        covers.
-        """
-        if not candidates:
-            return bool(self._source_units_defining_contract(path, contract_name))
-        builds = [build for build in candidates if build.creation_code_hex]
-        return any(
-            read_solidity(source).deployability_by_contract[contract_name]
-            and not any(_is_path_suffix_of(build.path, source) for build in builds)
-            and all(
-                is_source_newer_than_output(source, build.artifact_path)
-                for build in builds
-                if build.artifact_path
-            )
-            for source in self._project_files_defining_contract(path, contract_name)
-        )
+    def _is_in_output_folder(self, file: Path) -> bool:
+        """Return whether a build tool wrote a file into a folder of the root."""
+        folder = self.root / file.relative_to(self.root).parts[0]
+        return _is_artifact(file) and (folder / BUILD_INFO_FOLDER).is_dir()
+
+    def _is_in_dependency(self, file: Path) -> bool:
+        return str(file).startswith(self._dependency_prefixes)
+
+    def _own_sources(self, path: str, contract_name: str) -> list[Path]:
+        """Return the project's own source files that define a contract."""
+        vyper_files = self._vyper_sources(path, contract_name)
+        files = [file for file in vyper_files if not self._is_in_dependency(file)]
+        files += self._project_files_defining_contract(path, contract_name)
+        return [file for file in files if file == self.root / path] or files
+
+    def _vyper_sources(self, path: str, contract_name: str) -> list[Path]:
+        return [
+            file
+            for file in self._file_index[".vy"] + self._file_index[".vyi"]
+            if file.stem == contract_name and _is_path_suffix_of(path, file)
+        ]
 
     def _project_files_defining_contract(
         self, path: str, contract_name: str
     ) -> list[Path]:
-        """Return the project's own Solidity files that define the contract
-        `contract_name`.
-        """
-        lib_prefix = f"{self.root / 'lib'}{os.sep}"
-        files = (
-            file
-            for file in self._file_index[".sol"]
-            if not str(file).startswith(lib_prefix)
-        )
+        """Return the project's own Solidity files that define a contract."""
         return [
             file
-            for file in files
-            if _is_path_suffix_of(path, file)
+            for file in self._file_index[".sol"]
+            if not self._is_in_dependency(file)
+            and _is_path_suffix_of(path, file)
             and contract_name in read_solidity(file).deployability_by_contract
         ]
 
@@ -379,34 +490,39 @@ class SmartContractProject:
             and contract_name in files[source].deployability_by_contract
         ]
 
-    def _find_contract_outside_project(
-        self, path: str, contract_name: str
+    def _find_in_dependencies(
+        self, path: str, contract_name: str, built: Sequence[CompiledContract]
     ) -> list[CompiledContract]:
-        """Search the contracts that are already loaded, and then the npm packages."""
-        loaded = (
-            build
-            for build in self.contract_registry.contracts
-            if not self._is_from_project_file(build)
-        )
-        if self._project_files_defining_contract(path, contract_name):
-            loaded = (
-                build
-                for build in loaded
-                if not (
-                    build.artifact_path
-                    and enclosing_npm_package_dir(build.artifact_path)
-                )
+        """Return the dependencies' contracts of this name, given the build tool's."""
+        compiled = list(built) or [
+            contract
+            for name in self._source_units_defining_contract(path, contract_name)
+            for contract in self._compile_with_solc(name, contract_name)
+        ]
+        compiled += map(self._compile_vyper, self._vyper_sources(path, contract_name))
+        if not compiled:
+            files = filter(self._is_in_dependency, self._artifact_files(contract_name))
+            prebuilt = _select_contracts_by_name(
+                _read_artifact_files(files), path, contract_name
             )
-            return _select_contracts_by_name(loaded, path, contract_name)
-        return _select_contracts_by_name(
-            loaded, path, contract_name
-        ) or _select_contracts_by_name(
-            _find_contracts_in_packages(
-                _installed_npm_dependencies(self.root), contract_name
-            ),
-            path,
-            contract_name,
-        )
+            compiled = [build for build in prebuilt if not build.find_changed_sources()]
+        # A package's artifact is the same contract as the source in that package.
+        sources = [
+            find_source(build.path, self.root / "package.json") for build in compiled
+        ]
+        compiled_packages = set(map(enclosing_npm_package_dir, filter(None, sources)))
+        packages = [
+            package
+            for package in _installed_npm_dependencies(self.root)
+            if package not in compiled_packages
+        ]
+        published = [
+            build
+            for build in _find_contracts_in_packages(packages, contract_name)
+            if build.creation_code_hex or not compiled
+        ]
+        published = _select_contracts_by_name(published, path, contract_name)
+        return _select_contracts_by_name(compiled + published, "", contract_name)
 
     def _is_from_project_file(self, contract: CompiledContract) -> bool:
         """Return whether a loaded contract came from a file that lookups read anew."""
@@ -427,6 +543,7 @@ class SmartContractProject:
             return [contract.path]
         if (
             changed := contract.find_changed_sources()
+            or self._removed_imports(contract)
         ) or not contract.creation_code_hex:
             return changed
         if contract.has_source_hashes() and contract.path.endswith(".sol"):
@@ -450,6 +567,26 @@ class SmartContractProject:
             if is_source_newer_than_output(self.root / name, contract.artifact_path)
         ]
 
+    def _removed_imports(self, contract: CompiledContract) -> list[str]:
+        """Return the missing files that a contract imports from its own top folder.
+
+        Other missing files prove nothing, because dependencies need not be installed.
+        """
+        if not contract.path.endswith(".sol"):
+            return []
+        imports = ImportResolver(self.root)
+        names = {
+            imports.resolve_import_path(path, importer)
+            for importer, file in imports.transitive_imports([contract.path]).items()
+            for path in file.import_paths
+        }
+        return sorted(
+            name
+            for name in names
+            if Path(name).parent.parts[:1] == Path(contract.path).parent.parts[:1]
+            and imports.find_source_file(name) is None
+        )
+
     def _is_orphaned_artifact(self, contract: CompiledContract) -> bool:
         """Return whether a build tool left the artifact of a removed source behind."""
         folder = self.root / contract.path.partition("/")[0]
@@ -465,25 +602,31 @@ class SmartContractProject:
         candidates = [
             build for build in candidates if not self._is_orphaned_artifact(build)
         ] or candidates
-        contract_name = candidates[0].name
-        if len(names := sorted({build.full_name for build in candidates})) > 1:
-            if not all(map(QUALIFIED_NAME_PATTERN.fullmatch, names)):
-                names = list(map(self._unambiguous_contract_name, candidates))
-            raise SourcesError(
-                f"there are several contracts called {contract_name}: use "
-                f"{' or '.join(names)}"
-            )
+        self._require_one_source(candidates)
         current = [build for build in candidates if not self._changed_sources(build)]
         if not current:
             raise self._outdated_build_error(
                 candidates[0], self._changed_sources(candidates[0])
             )
-        if len({build.creation_code_hex for build in current}) > 1:
-            files = " or ".join(map(self._unambiguous_contract_name, current))
+        return self._select_only_build(current)
+
+    def _select_only_build(
+        self, candidates: Sequence[CompiledContract]
+    ) -> CompiledContract:
+        """Return one of `candidates` if all are the same build. Raises SourcesError."""
+        self._require_one_source(candidates)
+        if len({build.creation_code_hex for build in candidates}) > 1:
+            files = " or ".join(map(self._unambiguous_contract_name, candidates))
             raise SourcesError(
-                f"there are different builds of {contract_name}: use {files}"
+                f"there are different builds of {candidates[0].name}: use {files}"
             )
-        return max(current, key=lambda build: build.source_file_count)
+        return max(candidates, key=lambda build: build.source_file_count)
+
+    def _require_one_source(self, candidates: Sequence[CompiledContract]) -> None:
+        if len(names := sorted({build.full_name for build in candidates})) > 1:
+            if not all(map(QUALIFIED_NAME_PATTERN.fullmatch, names)):
+                names = list(map(self._unambiguous_contract_name, candidates))
+            raise _ambiguous_name_error(candidates[0].name, names)
 
     # -- libraries
 
@@ -496,7 +639,7 @@ class SmartContractProject:
             f"__{placeholder}__": self._find_library(placeholder, made)
             for placeholder in placeholders
         }
-        self.contract_registry.add(libraries.values())
+        self.contract_registry.add_for_tracing(libraries.values())
         return libraries
 
     def _find_library(
@@ -589,7 +732,10 @@ class SmartContractProject:
     def _outdated_build_error(
         self, contract: CompiledContract, changed: Sequence[str]
     ) -> SourcesError:
-        change_kind = "removed" if self._is_orphaned_artifact(contract) else "changed"
+        is_removed = self._is_orphaned_artifact(
+            contract
+        ) or changed == self._removed_imports(contract)
+        change_kind = "removed" if is_removed else "changed"
         source = (
             contract.path
             if QUALIFIED_NAME_PATTERN.fullmatch(contract.path)
@@ -645,14 +791,39 @@ class SmartContractProject:
         if path.endswith(".vy"):
             return "deploy it by name, which compiles it"
         if tools := detect_build_tools(self.root):
-            install_note = (
-                "" if tools[0].executable_path else ", which is not installed here"
-            )
-            return f"run `{tools[0].command_for_display}`{install_note}"
+            command = tools[0].command_for_display
+            if tools[0].executable_path:
+                return f"import it from a source that `{command}` compiles"
+            return f"run `{command}`, which is not installed here"
         command = SOLC_COMMAND.format(
             *map(shlex.quote, (path, f"{Path(path).stem}.json"))
         )
-        return f"run `{command}`, or `npm install solc` and deploy it by name"
+        return f"{INSTALL_COMPILER_HINT}, or run `npm install solc` or `{command}`"
+
+
+def _ambiguous_name_error(contract_name: str, choices: Sequence[str]) -> SourcesError:
+    return SourcesError(
+        f"there are several contracts called {contract_name}: "
+        f"use {' or '.join(choices)}"
+    )
+
+
+def _has_code(source: Path, contract_name: str) -> bool:
+    """Return whether a source's contract is neither an interface nor abstract."""
+    if source.suffix == ".sol":
+        return read_solidity(source).deployability_by_contract[contract_name]
+    return source.suffix == ".vy"
+
+
+def _dependency_prefixes(root: Path, index: FileIndex) -> Iterator[str]:
+    """Yield the path prefixes of dependencies, also of nested Foundry projects."""
+    for folder in (*DEPENDENCY_FOLDERS, *foundry_settings(root).get("libs", ())):
+        yield f"{root / str(folder)}{os.sep}"
+    for file in index[".toml"]:
+        if file.name == FOUNDRY_CONFIG_FILE_NAME:
+            yield from (
+                f"{file.parent / folder}{os.sep}" for folder in DEPENDENCY_FOLDERS
+            )
 
 
 def _select_contracts_by_name(
@@ -750,9 +921,12 @@ def _read_artifact_at_revision(
         return []
 
 
-def project_root(start: Path) -> Path:
-    """Return the nearest project root at or above `start`, or else `start` itself."""
+def project_root(start: Path, default: Path | None = None) -> Path:
+    """Return the nearest project root at or above `start`.
+
+    If there is none, return `default`, or else `start` itself.
+    """
     for folder in (start, *start.absolute().parents):
         if any((folder / name).exists() for name in PROJECT_ROOT_MARKERS):
             return folder
-    return start
+    return default or start

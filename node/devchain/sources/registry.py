@@ -53,6 +53,8 @@ class ContractRegistry:
 
     def __init__(self, maps: Iterable[SourceMap] = ()) -> None:
         self._contracts: dict[tuple[str, str, str], CompiledContract] = {}
+        self.supplied_contracts: list[CompiledContract] = []
+        """The contracts that the user has supplied, as with `devchain_sources`."""
         self._error_decoder: AbiDecoder | None = None
         self._fallback_error_decoder = AbiDecoder(())
         self.load_fallback_error_decoder: Callable[[], AbiDecoder] | None = None
@@ -78,8 +80,14 @@ class ContractRegistry:
         return registry
 
     def add(self, contracts: Iterable[CompiledContract]) -> None:
-        """Add compiled contracts. If a contract is added twice, keep the copy whose
-        source map covers more files.
+        """Add contracts that the user supplies, which can then be deployed by name."""
+        contracts = list(contracts)
+        self.supplied_contracts += contracts
+        self.add_for_tracing(contracts)
+
+    def add_for_tracing(self, contracts: Iterable[CompiledContract]) -> None:
+        """Add contracts without affecting what a name means. If a contract is added
+        twice, keep the copy whose source map covers more files.
         """
         for contract in contracts:
             key = contract.path, contract.name, contract.runtime_code_hex

@@ -26,6 +26,10 @@ from chandlery.node.devchain.sources.build_tools import (
     foundry_settings,
     run_compiler,
 )
+from chandlery.node.devchain.sources.compilers import (
+    INSTALL_COMPILER_HINT,
+    install_solc,
+)
 from chandlery.node.devchain.sources.files import write_cache_entry
 from chandlery.node.devchain.sources.imports import ImportResolver
 from chandlery.node.devchain.sources.solidity import (
@@ -66,6 +70,8 @@ def installed_compilers(root: Path) -> list[str]:
     managed = [
         path for pattern in SOLC_INSTALL_GLOBS for path in Path.home().glob(pattern)
     ]
+    if solcx_folder := os.environ.get("SOLCX_BINARY_PATH"):
+        managed += Path(solcx_folder).glob("solc-v*")
     managed.sort(
         key=lambda file: [*map(int, re.findall(r"\d+", file.name))], reverse=True
     )
@@ -80,11 +86,13 @@ def installed_compilers(root: Path) -> list[str]:
     )
 
 
-def compile_solidity(name: str, root: Path) -> list[CompiledContract]:
+def compile_solidity(
+    name: str, root: Path, may_install: bool = False
+) -> list[CompiledContract]:
     """Return the contracts of the source file `name` and of the files that it imports.
 
-    The first compiler that the version pragmas allow is used. Raises SourcesError with
-    the compiler's messages.
+    The first compiler that the version pragmas allow is used. If there is none,
+    `may_install` allows a download. Raises SourcesError with the compiler's messages.
     """
     requests, errors = _compiler_inputs(name, root), []
     for program in installed_compilers(root):
@@ -97,10 +105,15 @@ def compile_solidity(name: str, root: Path) -> list[CompiledContract]:
         if not build.errors:
             return build.contracts
         if SOLC_VERSION_MISMATCH_MESSAGE not in build.errors:
-            errors = [build.errors]
-            break
+            raise SourcesError(f"{name} cannot be compiled:\n{build.errors}")
         errors.append(build.errors)
-    raise SourcesError("\n".join((f"{name} cannot be compiled:", *errors)))
+    if may_install:
+        sources = ImportResolver(root).transitive_imports([name])
+        install_solc(source.text for source in sources.values())
+        return compile_solidity(name, root)
+    raise SourcesError(
+        "\n".join((f"{name} cannot be compiled:", *errors, INSTALL_COMPILER_HINT))
+    )
 
 
 def _compiler_inputs(name: str, root: Path) -> list[str]:

@@ -25,6 +25,8 @@ BRANCH_KEYWORD_PATTERN = re.compile(r"(?:if|elif|for|while|require|assert)\b")
 GENERIC_REVERT_FAILURE_KIND = "fallback function"
 FAILING_OPCODES = frozenset({0xFD, 0xFE})
 """The opcodes REVERT and INVALID, with which a contract fails deliberately."""
+HARDHAT_NPM_PATH_PATTERN = re.compile(r"^npm/(@?[^@]+)@[^/]+")
+"""Matches the package and version with which Hardhat 3 begins a dependency's path."""
 MAX_PARENT_DIRS_SEARCHED = 5
 """Maximum number of folders above an artifact that are searched for source files."""
 MIN_CODE_BYTES_FOR_PREFIX_MATCH = 8
@@ -214,6 +216,7 @@ def find_source(name: str, near: Path) -> Path | None:
     the working directory, and their npm packages. The sources of a package's output are
     searched only among the packages.
     """
+    name = HARDHAT_NPM_PATH_PATTERN.sub(r"\1", name)
     folders = [*near.absolute().parents[:MAX_PARENT_DIRS_SEARCHED], Path()]
     for folder in (*folders, *(parent / NPM_PACKAGES_FOLDER for parent in folders)):
         is_eligible = (

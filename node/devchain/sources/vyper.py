@@ -7,11 +7,8 @@ semantics/analysis/imports.py.
 """
 
 import hashlib
-import importlib.metadata
-import importlib.util
 import os
 import re
-import shutil
 import subprocess
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -27,7 +24,7 @@ from chandlery.common.documents import (
     read_text,
     user_cache_subfolder,
 )
-from chandlery.common.install_info import pip_install_hint
+from chandlery.node.devchain.sources.compilers import VyperCompiler, select_vyper
 from chandlery.node.devchain.sources.files import (
     is_source_newer_than_output,
     write_cache_entry,
@@ -159,7 +156,8 @@ class _SourceIdRegistry:
         self, folder: Path, contract_dir: Path, dots: int, module: str
     ) -> None:
         module_path = module.replace(".", "/")
-        search_dirs = [contract_dir, Path(), *map(Path, sys.path)]
+        output_dir = self._compiler_output_path.parent
+        search_dirs = [contract_dir, output_dir, Path(), *map(Path, sys.path)]
         if dots:
             search_dirs = [folder / ("../" * (dots - 1))]
         for suffix in IMPORT_FILE_SUFFIXES:
@@ -335,12 +333,12 @@ _LOADED_CONTRACTS: dict[
 
 
 def compile_vyper(
-    source: Path, root: Path, modules: Iterable[Path]
+    source: Path, root: Path, modules: Iterable[Path], may_install: bool = False
 ) -> list[CompiledContract]:
     """Compile the file `source` in the project `root`, or load its cached output.
 
-    `modules` are the project's Vyper files. Raises SourcesError with the compiler's
-    message.
+    `modules` are the project's Vyper files. `may_install` allows a download of the
+    compiler that the pragma asks for. Raises SourcesError with the compiler's message.
     """
     name = os.path.relpath(source, root)
     artifact_path = root.absolute() / "compiled.json"
@@ -348,15 +346,20 @@ def compile_vyper(
     hashes, contracts = _LOADED_CONTRACTS.get((artifact_path, name), ({}, []))
     if inputs <= hashes.keys() and hashes == _source_file_hashes(hashes):
         return contracts
-    cached = _read_cached_compiler_output(_cache_file_path(source), inputs)
-    document = cached or _run_vyper(name, root)
+    compiler = select_vyper(
+        name, "\n".join(_read_source_lines(source)), root, may_install
+    )
+    version = str(compiler.version)
+    cache_path = _cache_file_path(root, name)
+    cached = _read_cached_compiler_output(cache_path, inputs, version)
+    document = cached or _run_vyper(compiler, name, root)
     hashes = _source_file_hashes(
         inputs
         | {str(path) for path in source_and_import_paths(document, artifact_path)}
     )
     if cached is None:
-        entry = {"compiler": _compiler_version(), "files": hashes, "told": document}
-        write_cache_entry(_cache_file_path(source), entry)
+        entry = {"compiler": version, "files": hashes, "told": document}
+        write_cache_entry(cache_path, entry)
     if source.suffix == ".vyi":
         contracts = [make_abi_only_contract(name, tuple(document[name]["abi"]))]
     else:
@@ -377,21 +380,22 @@ def make_abi_only_contract(
     )
 
 
-def _run_vyper(name: str, root: Path) -> dict[str, Any]:
-    command = [sys.executable, "-m", "vyper"]
-    if importlib.util.find_spec("vyper") is None:
-        program = shutil.which("vyper")
-        if program is None:
-            raise SourcesError(
-                f"{name} has to be compiled, and there is no Vyper compiler: "
-                + pip_install_hint("vyper")
-            )
-        command = [program]
+def _run_vyper(compiler: VyperCompiler, name: str, root: Path) -> dict[str, Any]:
     is_interface = name.endswith(".vyi")
-    command += ["-f", "abi" if is_interface else "combined_json", name]
+    command = [
+        *compiler.command,
+        "-f",
+        "abi" if is_interface else "combined_json",
+        name,
+    ]
     try:
         completed = subprocess.run(
-            command, cwd=root, capture_output=True, text=True, timeout=COMPILE_TIMEOUT_S
+            command,
+            cwd=root,
+            env=compiler.environment,
+            capture_output=True,
+            text=True,
+            timeout=COMPILE_TIMEOUT_S,
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         raise SourcesError(f"{name} cannot be compiled: {error}") from None
@@ -401,22 +405,11 @@ def _run_vyper(name: str, root: Path) -> dict[str, Any]:
     return {name: {"abi": output}} if is_interface else dict(output)
 
 
-def _compiler_version() -> str:
-    """Return a string that identifies the installed Vyper compiler.
-
-    The string is the Python package's version. If the package is not installed, it is
-    the path and modification time of the `vyper` program.
-    """
-    try:
-        return importlib.metadata.version("vyper")
-    except importlib.metadata.PackageNotFoundError:
-        program = Path(shutil.which("vyper") or "")
-        return f"{program} {program.stat().st_mtime_ns}" if program.name else ""
-
-
-def _cache_file_path(source: Path) -> Path:
-    name = hashlib.sha256(str(source.absolute()).encode()).hexdigest()[:32]
-    return user_cache_subfolder("vyper") / f"{name}.json"
+def _cache_file_path(root: Path, name: str) -> Path:
+    # The environment matters, because modules are also imported from its packages.
+    key = repr((sys.prefix, root.absolute(), name))
+    digest = hashlib.sha256(key.encode()).hexdigest()[:32]
+    return user_cache_subfolder("vyper") / f"{digest}.json"
 
 
 def _source_file_hashes(files: Iterable[str]) -> dict[str, str]:
@@ -429,12 +422,14 @@ def _source_file_hashes(files: Iterable[str]) -> dict[str, str]:
     return digests
 
 
-def _read_cached_compiler_output(path: Path, inputs: set[str]) -> dict[str, Any] | None:
+def _read_cached_compiler_output(
+    path: Path, inputs: set[str], version: str
+) -> dict[str, Any] | None:
     """Return the cached compiler output if all of its inputs are unchanged."""
     try:
         cached = read_json(path, MAX_COMPILER_OUTPUT_BYTES, MAX_JSON_DEPTH)
         hashes: Mapping[str, str] = cached["files"]
-        is_same = cached["compiler"] == _compiler_version() and inputs <= hashes.keys()
+        is_same = cached["compiler"] == version and inputs <= hashes.keys()
         if is_same and hashes == _source_file_hashes(hashes):
             return dict(cached["told"])
     except (UnreadableInputError, LookupError, TypeError, AttributeError):
