@@ -152,7 +152,10 @@ def _fetch_trace(url: str, tx_hash: str, tracer: Mapping[str, Any]) -> Any:
 def _call_tree_lines(
     url: str, sources: Any, receipt: Mapping[str, Any], trace: Mapping[str, Any]
 ) -> Iterator[str]:
-    from chandlery.node.devchain.output import describe_failing_source_line
+    from chandlery.node.devchain.output import (
+        describe_failing_source_line,
+        trace_last_steps,
+    )
     from chandlery.node.devchain.sources.interfaces import parse_address
     from chandlery.node.devchain.traces import ContractsInTrace, call_tree_lines
     from chandlery.node.primitives.keccak import to_checksum_address
@@ -171,9 +174,13 @@ def _call_tree_lines(
     yield ""
     yield from call_tree_lines(trace, contracts, _colorize)
     if trace.get("error") and sources:
-        steps = _fetch_trace(url, receipt["transactionHash"], OPCODE_TRACE_OPTIONS)[
-            "structLogs"
-        ]
+        tx_hash = receipt["transactionHash"]
+        steps = trace_last_steps(
+            trace,
+            lambda tracer: _fetch_trace(
+                url, tx_hash, {**OPCODE_TRACE_OPTIONS, **tracer.options}
+            ),
+        )["structLogs"]
         line = describe_failing_source_line(
             sources, trace, steps, lambda address: codes.get(address, b"")
         )

@@ -392,6 +392,15 @@ class MiningChain(Chain):
             )
         return await self.transaction_intake.submit(raws)
 
+    async def submit_unbatched(self, raw: bytes) -> Hash32 | TxError:
+        """Submit like `submit_allowing_unsigned`, without waiting for other
+        transactions. On a fork, the sender's account must have been fetched.
+        """
+        waiter = self.transaction_intake.add([raw])
+        self.transaction_intake.flush()
+        [result] = await waiter
+        return result
+
     async def submit_zero_fee_transaction(self, raw: bytes) -> Hash32 | TxError:
         """Submit a transaction that pays no fee.
 
@@ -409,9 +418,10 @@ class MiningChain(Chain):
                 fee = self.header_rules.base_fee_after(self.head)
                 self.block_settings = replace(self.block_settings, waived_base_fee=fee)
             self.block_settings = replace(self.block_settings, next_base_fee=0)
-            waiter = self.transaction_intake.submit([raw])
+            waiter = self.transaction_intake.add([raw])
             # Restore the base fee if the transaction was rejected.
             self._update_base_fee_waiver()
+        self.transaction_intake.flush()
         [result] = await waiter
         return result
 
@@ -653,6 +663,8 @@ class MiningChain(Chain):
         Return None if the block is too large, or if it needs state from the upstream
         node.
         """
+        if self.runs_blocking_work_inline and self.forked_block_header is None:
+            return draft.build_block()
         if len(draft.selected_transactions.hashes) > SMALL_BLOCK_MAX_TRANSACTIONS:
             return None
         entries = map(self.pool.get_entry, draft.selected_transactions.hashes)
@@ -667,7 +679,7 @@ class MiningChain(Chain):
         )
 
     def next_block_env(self) -> BlockEnv:
-        timestamp = self.clock.next_timestamp(self.head.timestamp)
+        timestamp = self.clock.show_next_timestamp(self.head.timestamp)
         coinbase, randao = (
             self.block_settings.coinbase,
             self.block_settings.next_prev_randao,
@@ -947,14 +959,17 @@ class TransactionBatcher:
         """Add transactions to the pool, and return a future with a hash or an error for
         each of them.
         """
-        loop = asyncio.get_running_loop()
-        waiter: SubmitResultsFuture = loop.create_future()
-        results = self._chain.add_to_pool(raws)
-        if not self._incoming_batch.waiters:
-            loop.call_soon(self._process_incoming_batches)
-        self._incoming_batch.add(results, waiter)
+        waiter = self.add(raws)
         if len(self._incoming_batch.results) >= MAX_BATCH_TRANSACTIONS:
-            self._process_incoming_batches()
+            self.flush()
+        elif len(self._incoming_batch.waiters) == 1:
+            asyncio.get_running_loop().call_soon(self.flush)
+        return waiter
+
+    def add(self, raws: Sequence[bytes]) -> SubmitResultsFuture:
+        """Like `submit`, but the caller must call `flush` before it awaits anything."""
+        waiter: SubmitResultsFuture = asyncio.get_running_loop().create_future()
+        self._incoming_batch.add(self._chain.add_to_pool(raws), waiter)
         return waiter
 
     def stop(self) -> None:
@@ -962,7 +977,8 @@ class TransactionBatcher:
         for task in self._tasks:
             task.cancel()
 
-    def _process_incoming_batches(self) -> None:
+    def flush(self) -> None:
+        """Close the current batch, and mine it if automine is on."""
         batch, self._incoming_batch = self._incoming_batch, _SubmissionBatch()
         if not batch.waiters:
             return

@@ -10,7 +10,7 @@ A virtual clock ignores the wall clock: time moves only with blocks and on reque
 
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 WALL_CLOCK_MODE, VIRTUAL_CLOCK_MODE, AUTO_CLOCK_MODE = CLOCK_MODES = (
     "wall",
@@ -40,6 +40,8 @@ class ClockState:
     """Whether the user has changed the clock since the latest block was mined."""
     virtual_now_s: int | None = None
     """The time that replaces the wall clock while the clock is virtual."""
+    shown_timestamp_s: int = field(default=0, compare=False)
+    """The latest timestamp that a running "auto" clock has given to a pending block."""
 
 
 class TimestampTooEarly(ValueError):
@@ -72,6 +74,16 @@ class DevClock:
         self._min_timestamp_interval_s = 0 if is_shared else 1
         """Minimum number of seconds between two blocks."""
         self.state = ClockState()
+        self._test_start_s: int | None = None
+        """The wall clock at the start of the current test, if it counts."""
+
+    def on_test_started(self) -> None:
+        """Let an "auto" clock keep the time that has passed before this test."""
+        self._test_start_s = self._wall_clock()
+
+    def on_latest_block_read(self) -> None:
+        """Let an "auto" clock count from the latest block, which the test now knows."""
+        self._test_start_s = None
 
     def reset(self, first_s: int) -> None:
         """Undo all adjustments. `first_s` is the timestamp of the first block."""
@@ -88,7 +100,7 @@ class DevClock:
 
     def _switch_to_virtual_time(self, at_s: int) -> None:
         """Turn an "auto" clock that is still running into a virtual one at `at_s`."""
-        if self._mode == AUTO_CLOCK_MODE and self.state.virtual_now_s is None:
+        if self._is_auto_and_running:
             self.state = replace(self.state, virtual_now_s=at_s - self.state.offset_s)
 
     def advance_by_mining_interval(self, interval_s: int, parent_s: int) -> None:
@@ -107,8 +119,25 @@ class DevClock:
                 max(parent_s, state.user_set_timestamp_s) + state.timestamp_interval_s
             )
         return max(
-            parent_s + self._min_timestamp_interval_s, self._now_s() + state.offset_s
+            parent_s + self._min_timestamp_interval_s,
+            self._now_s() + state.offset_s,
+            state.shown_timestamp_s,
         )
+
+    def show_next_timestamp(self, parent_s: int) -> int:
+        """Return the next block's timestamp, and never fall behind it afterwards."""
+        timestamp_s = self.next_timestamp(parent_s)
+        if (
+            self._is_auto_and_running
+            and timestamp_s > parent_s + self.timestamp_interval_s
+            and timestamp_s != self.state.shown_timestamp_s
+        ):
+            self.state = replace(self.state, shown_timestamp_s=timestamp_s)
+        return timestamp_s
+
+    @property
+    def _is_auto_and_running(self) -> bool:
+        return self._mode == AUTO_CLOCK_MODE and self.state.virtual_now_s is None
 
     @property
     def timestamp_interval_s(self) -> int:
@@ -131,6 +160,7 @@ class DevClock:
                 next_block_timestamp_s=None,
                 offset_s=offset,
                 user_set_timestamp_s=0,
+                shown_timestamp_s=0,
             )
         if self.state.is_adjusted_since_last_block:
             self.state = replace(self.state, is_adjusted_since_last_block=False)
@@ -140,10 +170,13 @@ class DevClock:
 
         `parent_s` is the latest block's timestamp. Mining many blocks in one second can
         push that timestamp ahead of the clock. The seconds are then added to `parent_s`
-        instead. An "auto" clock stops at `parent_s`, so that a pause since the latest
-        block does not count.
+        instead. An "auto" clock stops at `parent_s` or at the start of the test,
+        whichever is later, so that a pause within a test does not count.
         """
-        self._switch_to_virtual_time(parent_s)
+        stop_s = parent_s
+        if self._test_start_s is not None:
+            stop_s = max(stop_s, self._test_start_s + self.state.offset_s)
+        self._switch_to_virtual_time(stop_s)
         now, state = self._now_s(), self.state
         from_s = max(now + state.offset_s, parent_s)
         state = replace(

@@ -63,6 +63,10 @@ class StateViewWithGasPrice:
     def __init__(self, view: StateView, price: int) -> None:
         self._state_view, self._gas_price = view, price
 
+    def on_state(self, view: StateView) -> StateView:
+        """Return a view of another state with the same gas price."""
+        return cast("StateView", StateViewWithGasPrice(view, self._gas_price))
+
     def call(self, call: Call, env: BlockEnv, overrides: StateOverrides) -> CallResult:
         """Run a call and discard its changes."""
         call, overrides = apply_gas_price_to_call(
@@ -190,23 +194,14 @@ class EthCallHandlersWithFees(StateMethods):
         )
         return prepared_call._replace(state_view=cast("StateView", view), block_env=env)
 
-    async def trace_call_or_estimate(
-        self, raw: Any, is_estimate: bool, tracer: TracerConfig
-    ) -> Any:
-        """Trace the call that eth_call or eth_estimateGas runs for the parameters
+    async def prepare_call_or_estimate(
+        self, raw: Any, is_estimate: bool
+    ) -> PreparedCall:
+        """Return the call that eth_call or eth_estimateGas runs for the parameters
         `raw`. Raises RpcError.
         """
-        if is_estimate:
-            params = Params(raw, 4)
-            block_id = None if params.raw_value(1) is None else params.block_id(1)
-            prepared_call = await self._prepare_call(params, block_id)
-        else:
-            prepared_call = await self._prepare_call_from_params(raw)
-        try:
-            return await self._chain.run_blocking(
-                lambda: prepared_call.state_view.trace_call(
-                    *prepared_call.args_for_state_view, tracer
-                )
-            )
-        except ValueError as error:
-            raise server_error(str(error)) from None
+        if not is_estimate:
+            return await self._prepare_call_from_params(raw)
+        params = Params(raw, 4)
+        block_id = None if params.raw_value(1) is None else params.block_id(1)
+        return await self._prepare_call(params, block_id)

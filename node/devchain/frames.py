@@ -1,21 +1,25 @@
 """Finds the code and the source line of each frame in a callTracer result."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple, TypeAlias, cast
 
 from chandlery.node.devchain.sources.interfaces import parse_address
 from chandlery.node.devchain.sources.registry import MAX_STEPS_TO_SEARCH_FOR_FAILURE
 from chandlery.node.devchain.sources.source_map import SourceMap
+from chandlery.node.execution.faults import INSTRUCTIONS
 from chandlery.node.primitives.types import Address
 
 CallFrame: TypeAlias = Mapping[str, Any]
 """One call in the result of geth's callTracer."""
 OpcodeSteps: TypeAlias = Sequence[Mapping[str, Any]]
-"""The `structLogs` of an opcode-level trace."""
+"""The `structLogs` of an opcode-level trace, or the last part of them."""
 
 CALL_OPCODES = frozenset(
     {"CALL", "CALLCODE", "DELEGATECALL", "STATICCALL", "CREATE", "CREATE2"}
 )
+INSTRUCTIONS_BY_NAME = {entry.name: entry for entry in INSTRUCTIONS.values()}
+OWN_FAILURE_KEY = "isOwnFailure"
+"""The key with which `mark_own_failures` marks a frame."""
 DELEGATION_PREFIX = bytes.fromhex("ef0100")
 """The prefix of the code of an account that delegates to a contract (EIP-7702)."""
 
@@ -37,6 +41,7 @@ class FailedCall(NamedTuple):
         code_of: Callable[[Address], bytes],
     ) -> "FailedCall":
         """Read the code of the called contracts with `code_of`."""
+        mark_own_failures(call_tree, steps)
         codes: dict[Address, bytes] = {}
         for frame in walk_frames(call_tree):
             if not frame.get("to") or (address := called_address(frame)) in codes:
@@ -82,6 +87,8 @@ def frame_output(frame: CallFrame) -> bytes:
 
 def reverting_subcall(frame: CallFrame) -> CallFrame | None:
     """Return the subcall whose revert data a failed frame has passed on, if any."""
+    if frame.get(OWN_FAILURE_KEY):
+        return None
     calls = frame.get("calls") or ()
     # Empty revert data identifies no subcall, so only the last one can be the cause.
     for call in reversed(calls if frame_output(frame) else calls[-1:]):
@@ -98,26 +105,100 @@ def frame_that_caused_revert(frame: CallFrame) -> CallFrame:
 
 
 class _CallFrameTrace:
-    """The program counters of one frame."""
+    """The instructions of one frame, newest first."""
 
     def __init__(self, frame: CallFrame) -> None:
         self.frame = frame
         self.program_counters: list[int] = []
-        self.subcalls = iter(frame.get("calls") or ())
-        self.start_step_by_subcall_id: dict[int, int] = {}
-        """Maps the `id` of each subcall to the length of `program_counters` when it
-        began.
-        """
+        self.opcodes: list[str] = []
+        self._unmatched_subcalls = [
+            call for call in frame.get("calls") or () if call["type"] in CALL_OPCODES
+        ]
+        self._step_by_subcall_id: dict[int, int] = {}
+
+    def match_previous_subcall(self) -> CallFrame | None:
+        """Return the subcall of the instruction that will be added next."""
+        if not self._unmatched_subcalls:
+            return None
+        subcall = self._unmatched_subcalls.pop()
+        self._step_by_subcall_id[id(subcall)] = len(self.program_counters)
+        return subcall
 
     def source_line(self, source_map: SourceMap) -> str | None:
+        pcs = self.program_counters
         cause = reverting_subcall(self.frame) if self.frame.get("error") else None
-        end = self.start_step_by_subcall_id.get(id(cause), len(self.program_counters))
-        recent_pcs = self.program_counters[
-            max(0, end - MAX_STEPS_TO_SEARCH_FOR_FAILURE) : end
-        ][::-1]
+        start = self._step_by_subcall_id.get(id(cause), 0)
+        # If the trace begins within the subcall, use the instruction before its return.
+        recent_pcs = pcs[start : start + MAX_STEPS_TO_SEARCH_FOR_FAILURE] or [
+            pcs[-1] - 1
+        ]
         if self.frame.get("error") and cause is None:
             return source_map.describe_failure(recent_pcs, frame_output(self.frame))
         return source_map.describe_last_statement(recent_pcs)
+
+
+def _split_steps_by_frame(
+    call_tree: CallFrame, steps: OpcodeSteps
+) -> list[_CallFrameTrace]:
+    """Match the steps to their frames, backwards, as the first steps may be missing."""
+    runs = [_CallFrameTrace(call_tree)]
+    stack = runs[:]
+    for step in reversed(steps):
+        while step["depth"] > len(stack):
+            subcall = stack[-1].match_previous_subcall()
+            if subcall is None:  # The two traces disagree, so any line could be wrong.
+                return []
+            runs.append(_CallFrameTrace(subcall))
+            stack.append(runs[-1])
+        has_run_code = step["depth"] < len(stack)
+        del stack[step["depth"] :]
+        run = stack[-1]
+        # A call instruction on which its own frame ended has started no subcall.
+        if step["op"] in CALL_OPCODES and not has_run_code and run.opcodes:
+            run.match_previous_subcall()
+        run.program_counters.append(step["pc"])
+        run.opcodes.append(step["op"])
+    return [run for run in runs if run.opcodes]
+
+
+def mark_own_failures(call_tree: CallFrame, steps: OpcodeSteps) -> None:
+    """Mark each frame that caught a subcall's failure, and then failed by itself.
+
+    The call tree alone cannot show this if both have the same revert data. A frame that
+    passes data on reads its size from the return data or from memory, whereas the size
+    of a frame's own error is a constant or is computed.
+    """
+    if reverting_subcall(call_tree) is None:
+        return
+    for run in _split_steps_by_frame(call_tree, steps):
+        error = run.frame.get("error")
+        if not error or (subcall := reverting_subcall(run.frame)) is None:
+            continue
+        if run.opcodes[0] == "REVERT":
+            origin = _origin_of_revert_size(run.opcodes)
+            is_own = origin not in ("RETURNDATASIZE", "MLOAD")
+        else:  # A subcall that halts leaves its caller almost no gas.
+            is_own = not error.startswith("out of gas") or "revert" in subcall["error"]
+        cast("dict[str, Any]", run.frame)[OWN_FAILURE_KEY] = is_own
+
+
+def _origin_of_revert_size(opcodes: Sequence[str]) -> str | None:
+    """Return the opcode that produced a REVERT's size; `opcodes` are newest first."""
+    position = 1  # The size is the second word on the stack.
+    for name in opcodes[1:]:
+        # Some clients name an opcode differently, such as SHA3.
+        if (instruction := INSTRUCTIONS_BY_NAME.get(name)) is None:
+            return None
+        deepest = instruction.pop_count - 1
+        if name.startswith("DUP"):
+            position = position - 1 if position else deepest
+        elif name.startswith("SWAP"):
+            position = {0: deepest, deepest: 0}.get(position, position)
+        elif position < instruction.push_count:
+            return name
+        else:
+            position += instruction.pop_count - instruction.push_count
+    return None
 
 
 def source_lines_by_frame_id(
@@ -127,22 +208,8 @@ def source_lines_by_frame_id(
 
     It is the line that failed or made the failing call, or else the last one that ran.
     """
-    runs = [_CallFrameTrace(failed_call.call_tree)]
-    stack = runs[:]
-    subcall: CallFrame | None = None
-    for step in failed_call.opcode_steps:
-        if step["depth"] > len(stack):
-            if subcall is None:  # The two traces disagree, so any line could be wrong.
-                return {}
-            runs.append(_CallFrameTrace(subcall))
-            stack.append(runs[-1])
-        del stack[step["depth"] :]
-        run = stack[-1]
-        run.program_counters.append(step["pc"])
-        subcall = next(run.subcalls, None) if step["op"] in CALL_OPCODES else None
-        if subcall is not None:
-            run.start_step_by_subcall_id[id(subcall)] = len(run.program_counters)
-    maps = ((run, map_of(run.frame)) for run in runs if run.program_counters)
+    runs = _split_steps_by_frame(failed_call.call_tree, failed_call.opcode_steps)
+    maps = ((run, map_of(run.frame)) for run in runs)
     lines = (
         (run, run.source_line(source_map)) for run, source_map in maps if source_map
     )

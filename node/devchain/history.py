@@ -13,7 +13,7 @@ test removes both sets of blocks. The fixture's blocks are then mined again with
 same transactions, numbers and timestamps.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import NamedTuple
@@ -35,8 +35,10 @@ from chandlery.node.execution.executor import (
     BlockInvalid,
     BuildLimits,
     ExecutorFailed,
+    StateView,
     TxError,
 )
+from chandlery.node.execution.select import open_dev_executor
 from chandlery.node.primitives.types import Address
 from chandlery.node.rpc.errors import server_error
 from chandlery.node.txpool.queues import PoolEntry
@@ -294,6 +296,32 @@ class Checkpoints:
             changes.append(newest.step)
             newest = newest.previous_entry
         return changes[::-1]
+
+    def retain_latest_state(self, has_gas_cap: bool) -> Callable[[], StateView]:
+        """Return a function that gives a view of the current state at any later time.
+
+        If the chain has undone that state by then, the function replays the changes on
+        a new executor. So they must have been recorded since the genesis block.
+        """
+        chain = self._chain
+        executor = chain.executor
+        genesis = chain.genesis
+        chain_id = chain.chain_id
+        entry = self._newest_history_entry
+        view = chain.view(chain.head.digest)
+
+        def open_view() -> StateView:
+            _, undone = _find_where_histories_diverge(self._newest_history_entry, entry)
+            if chain.executor is executor and not undone:
+                return view
+            new_executor = open_dev_executor(executor.name, genesis, has_gas_cap)
+            copy = MiningChain(ChainStartingPoint.create(genesis, new_executor))
+            _, changes = _find_where_histories_diverge(None, entry)
+            for change in [*changes, ("chain_id", chain_id)]:
+                copy.apply_chain_change(change)
+            return copy.view(copy.head.digest)
+
+        return open_view
 
     async def capture(self) -> Checkpoint:
         """Return a checkpoint of the current state."""

@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import (
-    Awaitable,
     Callable,
     Coroutine,
     Iterable,
@@ -12,6 +11,7 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
+from dataclasses import replace
 from functools import partial, wraps
 from typing import Any, NamedTuple
 
@@ -27,6 +27,10 @@ from chandlery.node.devchain.frames import (
     OpcodeSteps,
     called_address,
     frame_that_caused_revert,
+    is_creation,
+    mark_own_failures,
+    reverting_subcall,
+    source_lines_by_frame_id,
 )
 from chandlery.node.devchain.later_forks import (
     INVALID_OPCODE_MESSAGE,
@@ -36,7 +40,6 @@ from chandlery.node.devchain.later_forks import (
 from chandlery.node.devchain.sources.interfaces import AbiDecoder, parse_address
 from chandlery.node.devchain.sources.project import (
     ContractRegistry,
-    last_program_counters_at_depth,
 )
 from chandlery.node.devchain.traces import (
     CONSOLE_ADDRESS_SUFFIX,
@@ -53,6 +56,7 @@ from chandlery.node.execution.calls import (
 )
 from chandlery.node.execution.executor import StateView, TracerConfig, UnknownState
 from chandlery.node.primitives.types import Address, Hash32
+from chandlery.node.rpc.call_arguments import PreparedCall
 from chandlery.node.rpc.dispatch import HandlersByMethod, RpcMethodHandler
 from chandlery.node.rpc.errors import EXECUTION_REVERTED, RpcError, server_error
 from chandlery.node.rpc.formats import created_contract_address
@@ -62,10 +66,14 @@ CALL_TRACER = TracerConfig("callTracer", {"onlyTopCall": False})
 OPCODE_TRACER = TracerConfig("", {"disableStack": True, "disableStorage": True})
 
 
-MAX_OPCODE_TRACE_GAS = 3_000_000
-"""A call that runs out of gas after more than this is not traced opcode by opcode."""
+MAX_OPCODE_TRACE_GAS = 400_000
+"""Of a failure that used more gas, only the last TRACED_LAST_STEPS steps are traced."""
+TRACED_LAST_STEPS = 100_000
+SKIP_ALL_STEPS = 2**53 - 1
+TRACING_SLOWDOWN = 10
+"""The factor by which a call's time limit grows when the call is traced."""
 
-TracedCallRunner = Callable[[TracerConfig], Awaitable[Any]]
+TracedCallRunner = Callable[[TracerConfig], Any]
 """A function that runs a call with the given tracer and returns the trace."""
 
 
@@ -184,7 +192,7 @@ class ExecutionExplainer:
             steps: list[Any] = [None] * len(traces)
             if any(map(self._needs_opcode_trace, traces)):
                 steps = await chain.run_blocking(
-                    lambda: _opcode_traces(view, encoded, len(traces))
+                    lambda: self._trace_block_steps(view, encoded, traces)
                 )
         except (UnknownState, ValueError):
             return []
@@ -193,16 +201,57 @@ class ExecutionExplainer:
             for trace, tx_steps in zip(traces, steps, strict=True)
         ]
 
-    async def explain_call(self, trace: TracedCallRunner) -> ExecutionExplanation:
-        """Return a call's console output and failure reason. Raises RpcError.
+    def _trace_block_steps(
+        self, view: StateView, block: bytes, trees: Sequence[Mapping[str, Any]]
+    ) -> list[Any]:
+        if self._subscriber_needs_opcode_trace and len(trees) > 1:
+            with contextlib.suppress(ValueError):  # One trace may be too long.
+                return view.trace_block(block, OPCODE_TRACER)
 
-        `trace` is a function that re-executes the call with the given tracer.
-        """
-        tree, steps = await trace(CALL_TRACER), None
-        if self._needs_opcode_trace(tree) and not is_possible_infinite_loop(tree):
-            with contextlib.suppress(RpcError):  # The opcode trace may be too long.
-                steps = await trace(OPCODE_TRACER)
+        def trace(index: int, tracer: TracerConfig) -> Any:
+            return view.trace_block(block, tracer, index)[0]
+
+        return [
+            self._trace_steps(tree, partial(trace, index))
+            for index, tree in enumerate(trees)
+        ]
+
+    def _trace_steps(self, tree: Mapping[str, Any], trace: TracedCallRunner) -> Any:
+        """Return the opcode trace, or None if it is not needed or takes too long."""
+        if not self._needs_opcode_trace(tree):
+            return None
+        if self._subscriber_needs_opcode_trace:
+            with contextlib.suppress(ValueError):
+                return trace(OPCODE_TRACER)
+            if not tree.get("error"):
+                return None
+        with contextlib.suppress(ValueError):
+            return trace_last_steps(tree, trace)
+        return None
+
+    def _trace_call(self, prepared: PreparedCall) -> tuple[Any, Any]:
+        view, call, env, overrides = prepared
+        call = replace(call, timeout_ms=call.timeout_ms * TRACING_SLOWDOWN)
+        trace = partial(view.trace_call, call, env, overrides)
+        tree = trace(CALL_TRACER)
+        return tree, self._trace_steps(tree, trace)
+
+    async def explain_call(self, prepared: PreparedCall) -> ExecutionExplanation:
+        """Return a call's console output and failure reason. Raises TraceError."""
+        tree, steps = await self._chain.run_blocking(
+            partial(self._trace_call, prepared)
+        )
         return self._build_explanation(self._chain.head.digest, tree, steps)
+
+    def explain_earlier_call(
+        self, prepared: PreparedCall, view: StateView
+    ) -> ExecutionExplanation:
+        """Explain a call on the state `view`. Blocks, and raises TraceError."""
+        tree, steps = self._trace_call(prepared)
+        struct_logs = steps["structLogs"] if steps else ()
+        return explain_trace(
+            self._contract_registry, self._hardfork, tree, struct_logs, view.code
+        )
 
     def _build_explanation(
         self,
@@ -217,8 +266,9 @@ class ExecutionExplainer:
         """
         struct_logs = steps["structLogs"] if steps else None
         if self._trace_subscriber is not None:
+            all_steps = None if steps and "stepCount" in steps else struct_logs
             self._trace_subscriber(
-                CapturedTrace(digest, trace, struct_logs, is_transaction)
+                CapturedTrace(digest, trace, all_steps, is_transaction)
             )
 
         def code_of(address: Address) -> bytes:
@@ -232,10 +282,21 @@ class ExecutionExplainer:
         )
 
 
-def is_possible_infinite_loop(trace: Mapping[str, Any]) -> bool:
-    """Return whether a call ran out of so much gas that it may be an endless loop."""
-    is_out_of_gas = str(trace.get("error")).startswith("out of gas")
-    return is_out_of_gas and int(trace["gasUsed"], 16) > MAX_OPCODE_TRACE_GAS
+def trace_last_steps(tree: Mapping[str, Any], trace: TracedCallRunner) -> Any:
+    """Return a call's opcode trace, or only its end if it may be too long.
+
+    `tree` is the call's result from callTracer. The errors of `trace` are passed on.
+    """
+    if int(tree["gasUsed"], 16) <= MAX_OPCODE_TRACE_GAS:
+        return trace(OPCODE_TRACER)
+
+    def trace_after(steps: int) -> Any:
+        return trace(TracerConfig("", {**OPCODE_TRACER.options, "skipSteps": steps}))
+
+    counted = trace_after(SKIP_ALL_STEPS)
+    if "stepCount" not in counted:  # Other clients and older builds ignore the option.
+        return counted
+    return trace_after(max(0, counted["stepCount"] - TRACED_LAST_STEPS))
 
 
 def explain_trace(
@@ -280,34 +341,13 @@ def explain_trace(
     )
 
 
-def _opcode_traces(view: StateView, block: bytes, count: int) -> list[Any]:
-    """Return each transaction's opcode trace, or None for a trace that is too long."""
-    try:
-        return view.trace_block(block, OPCODE_TRACER)
-    except ValueError:
-        if count == 1:
-            return [None]
-    steps: list[Any] = []
-    for index in range(count):
-        try:
-            steps += view.trace_block(block, OPCODE_TRACER, index)
-        except ValueError:
-            steps.append(None)
-    return steps
-
-
 def failing_frame_and_depth(trace: Mapping[str, Any]) -> tuple[Mapping[str, Any], int]:
-    """Return the call in which a failure began, and its depth below the top call.
-
-    If a call reverts with the same data as its last subcall, the failure is attributed
-    to that subcall.
-    """
-    frame, depth = trace, 0
-    while frame.get("calls"):
-        last = frame["calls"][-1]
-        if not last.get("error") or last.get("output") != frame.get("output"):
-            break
-        frame, depth = last, depth + 1
+    """Return the call in which a failure began, and its depth below the top call."""
+    frame = trace
+    depth = 0
+    while (cause := reverting_subcall(frame)) is not None:
+        frame = cause
+        depth += 1
     return frame, depth
 
 
@@ -318,17 +358,17 @@ def describe_failing_source_line(
     code_of: Callable[[Address], bytes],
 ) -> str | None:
     """Return the source line at which a traced call began to fail, if known."""
-    frame, depth = failing_frame_and_depth(trace)
-    pcs = last_program_counters_at_depth(steps, depth)
-    if not pcs:
-        return None
-    output = bytes.fromhex(str(frame.get("output", "0x"))[2:])
-    if frame["type"].startswith("CREATE"):
-        creation_map = sources.creation_source_map(bytes.fromhex(frame["input"][2:]))
-        return creation_map.describe_failure(pcs, output) if creation_map else None
-    return sources.describe_failing_line(
-        code_of(parse_address(frame["to"])), pcs, output
+    mark_own_failures(trace, steps)
+    cause = frame_that_caused_revert(trace)
+    if is_creation(cause):
+        source_map = sources.creation_source_map(bytes.fromhex(cause["input"][2:]))
+    else:
+        source_map = sources.source_map_for_code(code_of(called_address(cause)))
+    lines = source_lines_by_frame_id(
+        FailedCall(trace, steps, {}),
+        lambda frame: source_map if frame is cause else None,
     )
+    return lines.get(id(cause))
 
 
 def describe_failure(trace: Mapping[str, Any], errors: AbiDecoder | None = None) -> str:
@@ -405,6 +445,10 @@ class ChainActivityLogger:
         """Whether to log hints that a contract needs a later hard fork. A subscriber
         that shows the hints itself sets this to False.
         """
+        self.on_untraced_revert: Callable[[str, PreparedCall], None] | None = None
+        """If set, it gets the method and the call of a revert on the latest state,
+        which is then traced only if the log or a subscriber needs that.
+        """
         self._logged_hints: set[str] = set()
         self._unsubscribe = chain.new_heads_topic.subscribe(self._on_new_block)
 
@@ -437,6 +481,24 @@ class ChainActivityLogger:
             self._buffer_lines(f"  {source}: {explained.failure_reason}")
         if explained.failing_source_line:
             self._buffer_lines(f"    {explained.failing_source_line}")
+
+    async def explain_and_log_call(
+        self, method: str, prepared: PreparedCall, is_revert_on_head: bool
+    ) -> tuple[str, ...]:
+        """Trace and log a call, and return its hard fork hints. Raises TraceError."""
+        if (
+            is_revert_on_head
+            and self.on_untraced_revert is not None
+            and not self._is_logging_enabled
+            and not self.explainer.must_trace_successful_calls
+            and self._chain.forked_block_header is None
+            and not len(self._chain.pool)
+        ):
+            self.on_untraced_revert(method, prepared)
+            return ()
+        explanation = await self.explainer.explain_call(prepared)
+        self.log_explanation(method, explanation)
+        return explanation.hardfork_hints
 
     @property
     def _is_logging_enabled(self) -> bool:
@@ -565,7 +627,7 @@ class EthCallLogger:
                     (*EVM_HALT_ERROR_PREFIXES, ESTIMATE_FAILED_MESSAGE)
                 )
                 if can_explain and (error.code == EXECUTION_REVERTED or is_halt):
-                    hints = await self._trace_and_log_call(name, raw)
+                    hints = await self._trace_and_log_call(name, raw, not is_halt)
                     # Add the hint only to "invalid opcode" errors. Revert messages must
                     # stay unchanged, because clients parse them.
                     if hints and is_invalid:
@@ -577,20 +639,20 @@ class EthCallLogger:
 
         return run
 
-    async def _trace_and_log_call(self, name: str, params: Any) -> tuple[str, ...]:
+    async def _trace_and_log_call(
+        self, name: str, params: Any, is_revert: bool = False
+    ) -> tuple[str, ...]:
         """Trace and log a call. Return a hint for each opcode or precompile in the call
         that needs a later hard fork.
         """
         if name == ETH_SEND_TRANSACTION_METHOD:
             params = [{"from": self._default_sender, **Params(params, 1).object(0)}]
-        with contextlib.suppress(RpcError):  # Tracing may time out.
-            explanation = await self._activity_logger.explainer.explain_call(
-                partial(
-                    self._eth_call_methods.trace_call_or_estimate,
-                    params,
-                    name != ETH_CALL_METHOD,
-                )
+        with contextlib.suppress(RpcError, ValueError):  # Tracing may time out.
+            prepared = await self._eth_call_methods.prepare_call_or_estimate(
+                params, name != ETH_CALL_METHOD
             )
-            self._activity_logger.log_explanation(name, explanation)
-            return explanation.hardfork_hints
+            is_on_head = Params(params, 4).raw_value(1) in (None, "latest")
+            return await self._activity_logger.explain_and_log_call(
+                name, prepared, is_revert and is_on_head
+            )
         return ()

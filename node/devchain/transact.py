@@ -19,27 +19,21 @@ ether for them. Sponsoring needs automine.
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from chandlery.node.chain.block import decode_receipt, gas_used_per_transaction
 from chandlery.node.chain.transaction import Transaction
+from chandlery.node.devchain.blocks import SealedBlock
 from chandlery.node.devchain.chain import MiningChain, SubmitResult
 from chandlery.node.devchain.fees import (
-    StateViewWithGasPrice,
-    apply_gas_price_to_call,
     simulation_gas_price,
 )
+from chandlery.node.devchain.trials import TrialOutcome, TrialRunner
 from chandlery.node.devchain.wallet import WalletMethods
 from chandlery.node.execution.executor import (
-    TOUCHED_STATE_TRACER,
     AccountOverride,
     BlockEnv,
     Call,
-    CallResult,
-    StateOverrides,
-    StateView,
-    TracerConfig,
     TxError,
 )
 from chandlery.node.primitives.secp256k1 import PrivateKey
@@ -64,6 +58,13 @@ same block may change the state and make this one more expensive.
 """
 
 
+class KnownOutput(NamedTuple):
+    """A block with one successful transaction, and that transaction's return data."""
+
+    block: SealedBlock
+    output: bytes
+
+
 class ChandleryTransactHandler:
     """Implements the method `chandlery_transact`."""
 
@@ -78,6 +79,8 @@ class ChandleryTransactHandler:
         self._addresses_with_private_key = {key.address for key in keys}
         self.sponsored_transaction_hashes: set[str] = set()
         """The hashes of the transactions whose fee the chain has paid."""
+        self.last_known_output: KnownOutput | None = None
+        """The latest transaction's output, if it was mined exactly as it was tried."""
 
     def method_table(self) -> HandlersByMethod:
         """Return the handlers by method name."""
@@ -97,17 +100,36 @@ class ChandleryTransactHandler:
         if call.sender not in self._addresses_with_private_key:
             chain.impersonated_accounts |= {call.sender}
         async with self._wallet.sender_locks.lock_for_sender(call.sender):
+            self.last_known_output = None
+            is_first_in_block = chain.forked_block_header is None and not len(
+                chain.pool
+            )
+            parent = chain.head.digest if is_first_in_block else None
+            snapshot_id = chain.executor.mark() if is_first_in_block else None
             env, view = await chain.state_for_next_transaction(call.sender)
             full_request = {"gas": hex(call.gas), **_drop_null_fields(request)}
             _, tx = await fill_transaction(chain, full_request, self._gas_cap)
-            tx, payer = await chain.run_blocking(
-                partial(self._plan_gas_and_payer, call, tx, env, view, has_gas)
+            tx, payer, tried = await chain.run_blocking(
+                lambda: self._plan_gas_and_payer(
+                    call, tx, env, TrialRunner(view, env, parent), has_gas
+                )
             )
             if request.get("nonce") is None:  # It may have changed in the meantime.
                 nonce = await chain.read(lambda: chain.next_nonce(call.sender))
-                tx = replace(tx, nonce=nonce)
+                if nonce != tx.nonce:
+                    tx = replace(tx, nonce=nonce)
             if payer == FEE_PAYER_SENDER:
                 result = await self._submit_transaction(tx, call.sender)
+                mined = chain.mined_blocks[-1]
+                if (
+                    tried is not None
+                    and not tx.blob_hashes
+                    and mined.transaction_hashes == (result,)
+                    and mined.pre_state_snapshot_id == snapshot_id
+                    and BlockEnv.from_header(mined.header) == env
+                    and mined.header.gas_used == tried.result.gas_used
+                ):
+                    self.last_known_output = KnownOutput(mined, tried.result.output)
             elif payer == FEE_PAYER_CHAIN_SPONSORED:
                 result = await self._sponsor_gas_cost(
                     tx, call.sender, simulation_gas_price(tx, env)
@@ -127,49 +149,54 @@ class ChandleryTransactHandler:
         return hex_data(result)
 
     def _plan_gas_and_payer(
-        self, call: Call, tx: Transaction, env: BlockEnv, view: StateView, has_gas: bool
-    ) -> tuple[Transaction, str]:
-        """Return the transaction with its gas limit, and who pays its fee.
+        self,
+        call: Call,
+        tx: Transaction,
+        env: BlockEnv,
+        trials: TrialRunner,
+        has_gas: bool,
+    ) -> tuple[Transaction, str, TrialOutcome | None]:
+        """Return the transaction with its gas limit, who pays its fee, and its expected
+        outcome if it was tried.
 
         This method does blocking work. Raises RpcError if a transaction without a gas
         limit of its own would fail.
         """
-        price, call = simulation_gas_price(tx, env), replace(call, gas_price=0)
+        price = simulation_gas_price(tx, env)
+        gas = call.gas if has_gas else min(call.gas, trials.max_gas)
+        call = replace(call, gas=gas, gas_price=0)
         expected = None
         if not has_gas:
-            call, expected = self._choose_gas_limit(call, env, view, price)
+            expected = trials.run_prepaid(call, price)
+            raise_on_call_failure(expected.result)
+            if not self._chain.automine:
+                call = _with_sufficient_gas(call, trials, price, expected)
             tx = replace(tx, gas_limit=call.gas)
-        can_pay = view.balance(call.sender) >= tx.gas_limit * tx.max_fee + tx.value
-        if can_pay and call.sender in self._addresses_with_private_key:
-            paid_call = replace(call, gas_price=price)
-            if (
-                expected is None
-                or _run_call_with_storage_trace(view, paid_call, env, {}) == expected
-            ):
-                return tx, FEE_PAYER_SENDER
-        free_result = _run_call_with_storage_trace(view, call, env, {})
+        can_pay = (
+            call.sender in self._addresses_with_private_key
+            and trials.view.balance(call.sender) >= tx.gas_limit * tx.max_fee + tx.value
+        )
+        if can_pay and (
+            expected is None or trials.run(replace(call, gas_price=price)) == expected
+        ):
+            return tx, FEE_PAYER_SENDER, expected
+        free = trials.run(call)
         if self._chain.automine and not len(self._chain.pool):
-            expected = expected or _run_call_with_gas_prepaid(view, call, env, price)
-            return (
-                tx,
-                FEE_PAYER_NONE
-                if free_result == expected
-                else FEE_PAYER_CHAIN_SPONSORED,
-            )
-        if free_result.error and not has_gas:
+            expected = expected or trials.run_prepaid(call, price)
+            payer = FEE_PAYER_NONE if free == expected else FEE_PAYER_CHAIN_SPONSORED
+            return tx, payer, expected
+        if free.result.error and not has_gas:
             raise server_error(
                 "the transaction fails at a base fee of zero, and its sender pays no "
                 "fee: send it from a funded account, or turn automine on"
             )
-        return tx, FEE_PAYER_NONE
+        return tx, FEE_PAYER_NONE, free
 
     async def _submit_transaction(
         self, tx: Transaction, sender: Address
     ) -> SubmitResult:
-        [result] = await self._chain.submit_allowing_unsigned(
-            [self._wallet.encode_raw_transaction(tx, sender)]
-        )
-        return result
+        raw = self._wallet.encode_raw_transaction(tx, sender)
+        return await self._chain.submit_unbatched(raw)
 
     async def _sponsor_gas_cost(
         self, tx: Transaction, sender: Address, price: int
@@ -201,62 +228,22 @@ class ChandleryTransactHandler:
             {account: AccountOverride(balance=balance)}
         )
 
-    def _choose_gas_limit(
-        self, call: Call, env: BlockEnv, view: StateView, price: int
-    ) -> tuple[Call, CallResult]:
-        """Choose a gas limit for `call`. Return the updated call and its outcome.
 
-        With automine, the call gets the maximum gas. Without automine, several
-        transactions must fit into one block. The call then gets a smaller limit,
-        provided that its outcome stays the same. This method does blocking work. Raises
-        RpcError if the call fails.
-        """
-        call = replace(call, gas=min(call.gas, view.scratch(env).max_gas))
-        max_gas_outcome = _run_call_with_gas_prepaid(view, call, env, price)
-        # Rerun the call without a tracer to get the standard error message.
-        if max_gas_outcome.error:
-            raise_on_call_failure(
-                StateViewWithGasPrice(view, price).call(call, env, {})
-            )
-        gas = (
-            max(max_gas_outcome.gas_used_before_refunds, max_gas_outcome.gas_used)
-            * 3
-            // 2
-            + EXTRA_GAS_ADDED_TO_ESTIMATE
-        )
-        while gas < call.gas and not self._chain.automine:
-            if (
-                _run_call_with_gas_prepaid(view, replace(call, gas=gas), env, price)
-                == max_gas_outcome
-            ):
-                return replace(call, gas=gas), max_gas_outcome
-            gas *= 2
-        return call, max_gas_outcome
+def _with_sufficient_gas(
+    call: Call, trials: TrialRunner, price: int, expected: TrialOutcome
+) -> Call:
+    """Lower a call's gas limit, provided that its outcome stays the same.
+
+    Without automine, several transactions must fit into one block.
+    """
+    gas_used = max(expected.result.gas_used_before_refunds, expected.result.gas_used)
+    gas = gas_used * 3 // 2 + EXTRA_GAS_ADDED_TO_ESTIMATE
+    while gas < call.gas:
+        if trials.run_prepaid(replace(call, gas=gas), price) == expected:
+            return replace(call, gas=gas)
+        gas *= 2
+    return call
 
 
 def _drop_null_fields(request: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in request.items() if value is not None}
-
-
-def _run_call_with_gas_prepaid(
-    view: StateView, call: Call, env: BlockEnv, price: int
-) -> CallResult:
-    """Return a call's outcome at a gas price that the sender does not have to pay."""
-    call, overrides = apply_gas_price_to_call(view, call, {}, price)
-    return _run_call_with_storage_trace(view, call, env, overrides)
-
-
-def _run_call_with_storage_trace(
-    view: StateView, call: Call, env: BlockEnv, overrides: StateOverrides
-) -> CallResult:
-    """Run a call and return its result. The result's `trace` field holds the storage
-    slots that the call accessed.
-    """
-    scratch = view.scratch(env)
-    if overrides:
-        scratch.edit(overrides)
-    result = scratch.run(call, TracerConfig(TOUCHED_STATE_TRACER))
-    accounts = result.trace["accounts"] if result.trace else {}
-    return replace(
-        result, trace={address: state["slots"] for address, state in accounts.items()}
-    )

@@ -60,6 +60,10 @@ class TrialRunner:
             state.edit(overrides)
         if not self._has_state_root:
             result = state.run(call, TracerConfig(TOUCHED_STATE_TRACER))
+            if result.error:  # Only an untraced run has the standard error message.
+                state = self._state.copy()
+                state.edit(overrides or {})
+                return TrialOutcome(state.run(call), None)
             accounts = result.trace["accounts"] if result.trace else {}
             slots = {address: account["slots"] for address, account in accounts.items()}
             return TrialOutcome(replace(result, trace=None), slots)

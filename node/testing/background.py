@@ -1,13 +1,16 @@
 """An event loop on its own thread, for the chains and relays that tests use.
 
 Tests are synchronous or have their own event loops, so these objects need a separate
-one.
+one. Handing work to that thread costs more than most contract calls, so a caller may
+also run a coroutine itself while the loop is idle.
 """
 
 import asyncio
+import selectors
 import threading
-from collections.abc import Coroutine
-from typing import TYPE_CHECKING, Any, TypeVar
+import types
+from collections.abc import Coroutine, Generator
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
@@ -15,13 +18,69 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 THREAD_JOIN_TIMEOUT_S = 10.0
+IDLE_LOOP_TIMEOUT_S = 0.005
+"""Seconds that a caller waits for the loop to become idle before it queues its work."""
+
+
+class _UnlockingSelector(selectors.DefaultSelector):
+    """A selector that releases a lock for as long as it waits for events."""
+
+    def __init__(self, lock: threading.Lock) -> None:
+        super().__init__()
+        self._lock = lock
+
+    def select(
+        self, timeout: float | None = None
+    ) -> list[tuple[selectors.SelectorKey, int]]:
+        self._lock.release()
+        try:
+            return super().select(timeout)
+        finally:
+            self._lock.acquire()
+
+
+class _SharedEventLoop(asyncio.SelectorEventLoop):
+    """An event loop whose objects any thread may use while it holds `lock`."""
+
+    def __init__(self) -> None:
+        self.lock = threading.Lock()
+        self.has_new_callbacks = False
+        super().__init__(_UnlockingSelector(self.lock))
+        self.set_debug(False)  # The debug mode rejects calls from other threads.
+
+    def run_forever(self) -> None:
+        with self.lock:
+            super().run_forever()
+
+    def call_soon(self, *arguments: Any, **options: Any) -> asyncio.Handle:
+        self.has_new_callbacks = True
+        return super().call_soon(*arguments, **options)
+
+    def call_at(self, *arguments: Any, **options: Any) -> asyncio.TimerHandle:
+        self.has_new_callbacks = True
+        return super().call_at(*arguments, **options)
+
+
+async def _resume(
+    work: Coroutine[Any, Any, T], awaited: asyncio.Future[Any] | None
+) -> T:
+    """Finish a coroutine that was started outside a task and now awaits `awaited`."""
+
+    # A plain `await` refuses a coroutine that is already waiting.
+    @types.coroutine
+    def remaining_steps() -> Generator[Any, Any, T]:
+        return (yield from work.__await__())
+
+    if awaited is not None:
+        await asyncio.wait([awaited])
+    return await remaining_steps()
 
 
 class BackgroundLoop:
     """An event loop that runs on a background thread."""
 
     def __init__(self) -> None:
-        self._loop = asyncio.new_event_loop()
+        self._loop = _SharedEventLoop()
         self._thread = threading.Thread(
             target=self._loop.run_forever, name="chandlery-testing", daemon=True
         )
@@ -33,6 +92,30 @@ class BackgroundLoop:
         Do not call this from the loop's own thread.
         """
         return self._submit_coroutine(work).result(timeout_s)
+
+    def run_directly(self, work: Coroutine[Any, Any, T]) -> T:
+        """Like `run`, but use the calling thread until the coroutine has to wait.
+
+        Until then there is no task, so `work` must use neither `asyncio.timeout` nor a
+        TaskGroup.
+        """
+        loop = self._loop
+        if not (loop.is_running() and loop.lock.acquire(timeout=IDLE_LOOP_TIMEOUT_S)):
+            return self.run(work)
+        callers_loop = asyncio._get_running_loop()
+        try:
+            loop.has_new_callbacks = False
+            asyncio._set_running_loop(loop)
+            awaited = work.send(None)
+        except StopIteration as finished:
+            return cast("T", finished.value)
+        finally:
+            must_wake_loop = loop.has_new_callbacks
+            loop.lock.release()
+            asyncio._set_running_loop(callers_loop)
+            if must_wake_loop:
+                loop.call_soon_threadsafe(lambda: None)
+        return self.run(_resume(work, awaited))
 
     async def call(self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the loop, and await its result from another event loop."""

@@ -6,17 +6,18 @@ import textwrap
 import traceback
 import warnings
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import fields, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, Self, TypeAlias, TypeVar
 
 import orjson
 
 from chandlery.node.chain.block import decode_receipt
 from chandlery.node.devchain.blocks import ChainChange
 from chandlery.node.devchain.clock import AUTO_CLOCK_MODE
+from chandlery.node.devchain.fees import StateViewWithGasPrice
 from chandlery.node.devchain.history import (
     Checkpoints,
     RecordedChainChange,
@@ -29,17 +30,27 @@ from chandlery.node.devchain.output import (
     RPC_METHODS_TRACED_ON_FAILURE,
     ExecutionExplanation,
 )
+from chandlery.node.devchain.sources.interfaces import AbiDecoder
 from chandlery.node.devchain.sources.project import (
     ContractRegistry,
     SmartContractProject,
     project_root,
 )
 from chandlery.node.devchain.transact import TRANSACT_METHOD
+from chandlery.node.execution.calls import revert_reason
+from chandlery.node.execution.executor import TraceError
 from chandlery.node.primitives.types import Hash32
+from chandlery.node.rpc.call_arguments import PreparedCall
+from chandlery.node.rpc.errors import RpcError
+from chandlery.node.rpc.formats import (
+    PrecedingTransactionTotals,
+    hex_data,
+    receipt_json,
+)
 from chandlery.node.testing.abi import Account, Amount, to_address, to_wei
 from chandlery.node.testing.background import BackgroundLoop
 from chandlery.node.testing.calls import params_to_json
-from chandlery.node.testing.contracts import ContractApiMixin
+from chandlery.node.testing.contracts import ContractApiMixin, KnownSuccess
 from chandlery.node.testing.isolated import Isolated, SavedChainState
 from chandlery.node.testing.lazy_imports import (
     defer_ecc_pairing_imports,
@@ -48,6 +59,7 @@ from chandlery.node.testing.lazy_imports import (
 )
 from chandlery.node.testing.reverts import (
     DevChainError,
+    Reverted,
     is_execution_failure,
     make_client_side_error,
 )
@@ -58,7 +70,11 @@ if TYPE_CHECKING:
 
     from chandlery.node.testing.web3_clients import InProcessWeb3
 
+ResultT = TypeVar("ResultT")
+FailureExplainer: TypeAlias = Callable[[], ExecutionExplanation]
+"""A function that explains a failure, and may first have to trace it."""
 
+GET_BLOCK_METHOD = "eth_getBlockByNumber"
 MAX_REPORTED_FAILURES = 20
 """Limits the size of a failed test's report. The report lists at most this many failed
 calls, and the failed transactions of at most this many blocks.
@@ -78,10 +94,10 @@ OPEN_CHAINS: list["InProcessChain"] = []
 """All open dev chains in this process. The pytest plugin restores their state after
 each test.
 """
-CURRENT_REQUEST_TRACES: ContextVar[list[ExecutionExplanation] | None] = ContextVar(
+CURRENT_REQUEST_TRACES: ContextVar[list[FailureExplainer] | None] = ContextVar(
     "CURRENT_REQUEST_TRACES", default=None
 )
-"""Collects the execution traces of the JSON-RPC request in progress, so that an error
+"""Collects the failed executions of the JSON-RPC request in progress, so that an error
 can show the failing source line.
 """
 
@@ -116,7 +132,7 @@ class InProcessChain(ContractApiMixin):
         self._last_saved_state: SavedChainState | None = None
         self._test_start_height = 0
         self._console_lines: deque[str] = deque()
-        self._failed_calls: deque[tuple[str, ExecutionExplanation]] = deque(
+        self._failed_calls: deque[tuple[str, FailureExplainer]] = deque(
             maxlen=MAX_REPORTED_FAILURES
         )
         self._node.activity_logger.explanation_topic.subscribe(
@@ -130,6 +146,11 @@ class InProcessChain(ContractApiMixin):
             self._node.chain.runs_blocking_work_inline
         ) = True
         self._is_in_hypothesis_example = False
+        self._has_gas_cap = settings.has_gas_cap
+        # A stored chain's earlier blocks are not recorded, so they cannot be replayed.
+        if settings.directory is None:
+            self._node.activity_logger.on_untraced_revert = self._record_untraced_revert
+        self._tell_clock_about_block_reads()
         super().__init__(settings.sources)
         OPEN_CHAINS.append(self)
 
@@ -154,14 +175,74 @@ class InProcessChain(ContractApiMixin):
         # Use orjson, because it raises an error for input that would crash the process
         # in the standard json module.
         body = orjson.dumps(request, option=orjson.OPT_NON_STR_KEYS)
-        traces: list[ExecutionExplanation] = []
+        traces: list[FailureExplainer] = []
         response = json.loads(self._handle_rpc_request(body, traces))
         if "error" not in response:
             return response["result"]
-        if not is_execution_failure(response["error"]):
-            raise DevChainError(response["error"])
-        explanation = next((trace for trace in traces if trace.failure_reason), None)
-        raise self.to_reverted_error(response["error"], explanation)
+        raise self._to_exception(response["error"], traces)
+
+    def _call_method(self, method: str, *params: Any) -> Any:
+        """Call a JSON-RPC method's handler directly, on the calling thread."""
+        self._isolate_hypothesis_example()
+        traces: list[FailureExplainer] = []
+        try:
+            return self._run(self._run_handler(method, list(params), traces))
+        except RpcError as rpc_error:
+            error = rpc_error.to_json()
+        finally:
+            self._flush_console_output()
+        raise self._to_exception(error, traces)
+
+    async def _run_handler(
+        self, method: str, params: list[Any], traces: list[FailureExplainer]
+    ) -> Any:
+        self._request_count += 1
+        CURRENT_REQUEST_TRACES.set(traces)
+        try:
+            return await self._node.dispatcher.handlers([method])[method](params)
+        finally:
+            await self._node.activity_logger.wait_until_idle()
+
+    def _run(self, work: Coroutine[Any, Any, ResultT]) -> ResultT:
+        if self._url is not None:  # Only the loop's own thread may write to sockets.
+            return self._background_loop.run(work)
+        return self._background_loop.run_directly(work)
+
+    def _to_exception(
+        self, error: Mapping[str, Any], traces: Sequence[FailureExplainer]
+    ) -> DevChainError:
+        if not is_execution_failure(error):
+            return DevChainError(error)
+
+        def trace() -> Reverted:
+            return self.to_reverted_error(error, traces[0]() if traces else None)
+
+        # Any other reason depends on the failing line or on the emitter's ABI.
+        if (
+            revert_reason(bytes.fromhex(str(error.get("data") or "0x")[2:]))
+            and not self._node.activity_logger.explainer.must_trace_successful_calls
+        ):
+            return Reverted(error, AbiDecoder(()), None, trace_later=trace)
+        return trace()
+
+    def _known_success(self, transaction: str) -> KnownSuccess | None:
+        known = self._node.transact_rpc_methods.last_known_output
+        if known is None or hex_data(known.block.transaction_hashes[0]) != transaction:
+            return None
+        mined = known.block
+
+        def format_receipt() -> dict[str, Any]:
+            header = mined.header
+            blob_fee = self._node.chain.blob_base_fee(
+                header.excess_blob_gas, header.number
+            )
+            receipt = decode_receipt(mined.receipts[0])
+            preceding = PrecedingTransactionTotals(0, 0)
+            return receipt_json(
+                mined.block, 0, receipt, mined.senders[0], preceding, blob_fee
+            )
+
+        return KnownSuccess(hex_data(known.output), format_receipt)
 
     @property
     def w3(self) -> "InProcessWeb3":
@@ -264,8 +345,8 @@ class InProcessChain(ContractApiMixin):
         Return "" if no transaction failed.
         """
         all_failures = [
-            *self._failed_calls,
-            *self._background_loop.run(self._describe_failed_transactions()),
+            *((source, explain()) for source, explain in list(self._failed_calls)),
+            *self._run(self._describe_failed_transactions()),
         ]
         lines = [_format_execution_failure(*failure) for failure in all_failures]
         if all_failures and (failed_call := all_failures[-1][1].failed_call):
@@ -293,7 +374,8 @@ class InProcessChain(ContractApiMixin):
 
         Contracts' view functions and the next block see the new time. Unless the
         setting `clock` is "wall", the seconds count from the latest block, and the wall
-        clock no longer affects the time.
+        clock no longer affects the time. In a test that has neither mined nor fetched
+        that block, they count from the start of the test.
         """
         self.request("evm_increaseTime", seconds)
 
@@ -306,9 +388,7 @@ class InProcessChain(ContractApiMixin):
             or self._last_saved_state.request_count_when_saved != self._request_count
             or self._can_state_change_externally
         ):
-            self._last_saved_state = self._background_loop.run(
-                self._capture_chain_state()
-            )
+            self._last_saved_state = self._run(self._capture_chain_state())
         self._test_start_height = self._node.chain.head.number
         self._failed_calls.clear()
         return self._last_saved_state
@@ -319,7 +399,7 @@ class InProcessChain(ContractApiMixin):
             rest.request_count_when_saved != self._request_count
             or self._can_state_change_externally
         ):
-            self._background_loop.run(self._restore_saved_state(rest))
+            self._run(self._restore_saved_state(rest))
             self._last_saved_state = rest._replace(
                 request_count_when_saved=self._request_count
             )
@@ -327,7 +407,7 @@ class InProcessChain(ContractApiMixin):
 
     def is_in_state(self, rest: SavedChainState) -> bool:
         """Return whether the chain is still in the saved state `rest`."""
-        return self._background_loop.run(self._capture_chain_state())[1:] == rest[1:]
+        return self._run(self._capture_chain_state())[1:] == rest[1:]
 
     @property
     def steps(self) -> list[ChainChange]:
@@ -386,7 +466,7 @@ class InProcessChain(ContractApiMixin):
         return [key.address for key in self._node.account_private_keys]
 
     def _handle_rpc_request(
-        self, body: bytes, traces: list[ExecutionExplanation] | None = None
+        self, body: bytes, traces: list[FailureExplainer] | None = None
     ) -> bytes:
         self._isolate_hypothesis_example()
         response = self._background_loop.run(self._dispatch_rpc_request(body, traces))
@@ -400,7 +480,7 @@ class InProcessChain(ContractApiMixin):
         return response
 
     async def _dispatch_rpc_request(
-        self, body: bytes, traces: list[ExecutionExplanation] | None = None
+        self, body: bytes, traces: list[FailureExplainer] | None = None
     ) -> bytes:
         self._request_count += 1
         CURRENT_REQUEST_TRACES.set(traces)
@@ -413,17 +493,66 @@ class InProcessChain(ContractApiMixin):
     ) -> None:
         source, explanation = labelled_trace
         self._console_lines += explanation.console_output
-        traces = CURRENT_REQUEST_TRACES.get()
-        if traces is not None:
-            traces.append(explanation)
         if explanation.failure_reason:
-            self.last_execution_failure = explanation
+            self._record_failure(source, _already_traced(explanation))
         # Issue hard fork hints as warnings only if the call succeeded. A failed call
         # already has the hints in its exception.
         else:
             self._queued_warnings += explanation.hardfork_hints
-        if explanation.failure_reason and source in RPC_METHODS_TRACED_ON_FAILURE:
-            self._failed_calls.append((source, explanation))
+
+    def _record_failure(self, source: str, explain: FailureExplainer) -> None:
+        self._explain_last_failure = explain
+        if (traces := CURRENT_REQUEST_TRACES.get()) is not None:
+            traces.append(explain)
+        if source in RPC_METHODS_TRACED_ON_FAILURE:
+            self._failed_calls.append((source, explain))
+
+    def _record_untraced_revert(self, method: str, prepared: PreparedCall) -> None:
+        """Record a revert without tracing it, because most reverts are expected."""
+        open_view = self._checkpoints.retain_latest_state(self._has_gas_cap)
+        explainer = self._node.activity_logger.explainer
+        explanation: ExecutionExplanation | None = None
+
+        def trace() -> ExecutionExplanation:
+            call_view = view = open_view()
+            original_view: object = prepared.state_view
+            if isinstance(original_view, StateViewWithGasPrice):
+                call_view = original_view.on_state(view)
+            try:
+                return explainer.explain_earlier_call(
+                    prepared._replace(state_view=call_view), view
+                )
+            except TraceError as error:
+                return ExecutionExplanation(
+                    [], f"execution reverted (no trace: {error})"
+                )
+
+        def explain() -> ExecutionExplanation:
+            nonlocal explanation
+            if explanation is None:
+                explanation = (
+                    trace()
+                    if self.is_closed
+                    else self._run(self._node.chain.run_blocking(trace))
+                )
+            return explanation
+
+        self._record_failure(method, explain)
+
+    def _tell_clock_about_block_reads(self) -> None:
+        chain = self._node.chain
+        [handler] = self._node.dispatcher.handlers([GET_BLOCK_METHOD]).values()
+
+        async def get_block(params: Any) -> Any:
+            block = await handler(params)
+            if params[0] in ("latest", hex(chain.head.number)):
+                chain.clock.on_latest_block_read()
+            return block
+
+        self._node.dispatcher.add_handlers({GET_BLOCK_METHOD: get_block})
+
+    def on_test_started(self) -> None:
+        self._node.chain.clock.on_test_started()
 
     def _flush_console_output(self) -> None:
         """Print the contracts' queued console output, and issue queued warnings.
@@ -443,7 +572,7 @@ class InProcessChain(ContractApiMixin):
         """Return a mined transaction's console output and failure reason, or None if it
         cannot be traced.
         """
-        return self._background_loop.run(
+        return self._run(
             self._explain_mined_transaction(bytes.fromhex(transaction[2:]))
         )
 
@@ -535,12 +664,17 @@ class InProcessChain(ContractApiMixin):
                 # Record the failed transactions now, because restoring the chain
                 # removes them. pytest needs them for the test's report, which it writes
                 # after the last Hypothesis example.
-                self._failed_calls += self._background_loop.run(
+                for source, explanation in self._run(
                     self._describe_failed_transactions()
-                )
+                ):
+                    self._failed_calls.append((source, _already_traced(explanation)))
                 self.restore_state(state)
 
         control.cleanup(restore)
+
+
+def _already_traced(explanation: ExecutionExplanation) -> FailureExplainer:
+    return lambda: explanation
 
 
 def _stacklevel_of_user_code() -> int:

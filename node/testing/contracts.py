@@ -14,11 +14,11 @@ the function's decoded result. `vault.w3` is the web3.py object for the same con
 import re
 import sys
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import cached_property, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from chandlery.common.documents import did_you_mean_hint
 from chandlery.node.devchain.output import ExecutionExplanation
@@ -364,16 +364,14 @@ class Function:
         try:
             yield
         except Reverted as error:
+            if error.output.startswith((ERROR_STRING_SELECTOR, PANIC_SELECTOR)):
+                raise
             is_emitter = error.emitter is None or error.emitter == self._contract
             prefers_abi = (
                 is_interface(self._compiled_contract)
                 or not error.is_decoded_with_emitter_abi
             )
-            if (
-                is_emitter
-                and prefers_abi
-                and not error.output.startswith(ERROR_STRING_SELECTOR)
-            ):
+            if is_emitter and prefers_abi:
                 error.decode_custom_error(AbiDecoder(self._contract.abi))
             raise
 
@@ -388,6 +386,13 @@ def _abi_only_contract(abi: Entries) -> CompiledContract:
 
 def _address_bytes(address: str) -> types.Address:
     return types.Address(bytes.fromhex(address[2:]))
+
+
+class KnownSuccess(NamedTuple):
+    """The outcome of a successful transaction, for which no request is needed."""
+
+    output: str
+    format_receipt: Callable[[], Mapping[str, Any]]
 
 
 class Receipt:
@@ -409,6 +414,7 @@ class Receipt:
         self._compiled_contract = made or _abi_only_contract(entries)
         self._receipt_json: Mapping[str, Any] | None = None
         self._is_gas_sponsored = chain.is_gas_sponsored(digest)
+        self._known_success = chain._known_success(digest)
         self.hash = HexString(digest)
 
     def __repr__(self) -> str:
@@ -417,8 +423,10 @@ class Receipt:
     @property
     def is_mined(self) -> bool:
         """Whether the transaction is in a block."""
+        if self._known_success:
+            return True
         if self._receipt_json is None:
-            self._receipt_json = self._chain.request(
+            self._receipt_json = self._chain._call_method(
                 "eth_getTransactionReceipt", self.hash
             )
         return self._receipt_json is not None
@@ -426,6 +434,8 @@ class Receipt:
     @property
     def raw(self) -> Mapping[str, Any]:
         """The result of eth_getTransactionReceipt, with hex strings for numbers."""
+        if self._known_success and self._receipt_json is None:
+            self._receipt_json = self._known_success.format_receipt()
         if not self.is_mined or self._receipt_json is None:
             raise make_client_side_error(NOT_MINED_MESSAGE)
         return self._receipt_json
@@ -433,7 +443,7 @@ class Receipt:
     @property
     def status(self) -> int:
         """The status code: 1 for success and 0 for failure."""
-        return int(self.raw["status"], 16)
+        return 1 if self._known_success else int(self.raw["status"], 16)
 
     @property
     def block_number(self) -> int:
@@ -469,9 +479,11 @@ class Receipt:
     @cached_property
     def return_value(self) -> Any:
         """The function's decoded result. Raises Reverted if the transaction failed."""
+        if self._known_success:
+            return decode_return_data(self._abi_outputs, self._known_success.output)
         if not self.status:
             raise self._chain.revert_error_for_transaction(self.hash)
-        trace = self._chain.request(
+        trace = self._chain._call_method(
             "debug_traceTransaction", self.hash, TRACER_WITHOUT_SUBCALLS
         )
         return decode_return_data(self._abi_outputs, trace.get("output", "0x"))
@@ -486,10 +498,9 @@ class ContractApiMixin(ABC):
         sources.load_fallback_error_decoder = lambda: self.project.error_decoder()
         self.last_receipt: Receipt | None = None
         """The Receipt of the latest deployment or contract transaction, if any."""
-        self.last_execution_failure: ExecutionExplanation | None = None
-        """The failure reason and source line of the latest failed call, if it was
-        traced.
-        """
+        self._explain_last_failure: Callable[[], ExecutionExplanation | None] | None = (
+            None
+        )
         self._deployed_libraries: dict[str, list[tuple[Address, str]]] = {}
         """Maps a library's creation code to a list of its deployments. Each deployment
         is a pair (address, runtime code).
@@ -499,6 +510,25 @@ class ContractApiMixin(ABC):
     @abstractmethod
     def request(self, method: str, *params: Any) -> Any:
         """Call a JSON-RPC method and return its result."""
+
+    def _call_method(self, method: str, *params: Any) -> Any:
+        """Like `request`, for parameters that are already plain JSON values."""
+        return self.request(method, *params)
+
+    def _known_success(self, transaction: str) -> KnownSuccess | None:
+        """Return the outcome of the transaction that was just sent, if it is known."""
+        return None
+
+    @property
+    def last_execution_failure(self) -> ExecutionExplanation | None:
+        """The failure reason and source line of the latest failed call, if it was
+        traced.
+        """
+        return self._explain_last_failure() if self._explain_last_failure else None
+
+    @last_execution_failure.setter
+    def last_execution_failure(self, explanation: ExecutionExplanation | None) -> None:
+        self._explain_last_failure = lambda: explanation
 
     @abstractmethod
     def client(self) -> "Web3":
@@ -536,12 +566,12 @@ class ContractApiMixin(ABC):
 
     def balance(self, account: Account) -> int:
         """Return the balance of an address, account or contract, in wei."""
-        wei = self.request("eth_getBalance", to_address(account), "latest")
+        wei = self._call_method("eth_getBalance", to_address(account), "latest")
         return AmountComparableInt(wei, 16)
 
     def code_at(self, account: Account) -> bytes:
         """Return the code at an address, which is empty for an ordinary account."""
-        code = self.request("eth_getCode", to_address(account), "latest")
+        code = self._call_method("eth_getCode", to_address(account), "latest")
         return HexComparableBytes.fromhex(code[2:])
 
     def first_local_block(self) -> int:
@@ -670,7 +700,7 @@ class ContractApiMixin(ABC):
         """
         code = self._linked_creation_code(compiled)
         for address, runtime in self._deployed_libraries.get(code, ()):
-            if self.request("eth_getCode", address, "latest") == runtime:
+            if self._call_method("eth_getCode", address, "latest") == runtime:
                 return address
         receipt = self._send_creation_transaction(
             options_to_transaction_fields({}, self.default_sender), code, compiled
@@ -680,7 +710,7 @@ class ContractApiMixin(ABC):
         return address
 
     def _record_library_deployment(self, code: str, address: Address) -> None:
-        deployment = address, self.request("eth_getCode", address, "latest")
+        deployment = address, self._call_method("eth_getCode", address, "latest")
         if deployment not in self._deployed_libraries.setdefault(code, []):
             self._deployed_libraries[code].append(deployment)
 
@@ -714,7 +744,7 @@ class ContractApiMixin(ABC):
 
     def send(self, request: Mapping[str, Any]) -> str:
         """Send a JSON-RPC transaction object, and return the transaction's hash."""
-        return str(self.request(TRANSACT_METHOD, request))
+        return str(self._call_method(TRANSACT_METHOD, request))
 
     def is_gas_sponsored(self, transaction: str) -> bool:
         """Return whether the chain paid the fee of the transaction with this hash."""
@@ -724,8 +754,10 @@ class ContractApiMixin(ABC):
         """Run a call on the latest or else the pending block; return its output."""
         if is_view:
             overrides = self.block_overrides_for_calls()
-            return str(self.request("eth_call", request, "latest", None, overrides))
-        return str(self.request("eth_call", request, "pending"))
+            return str(
+                self._call_method("eth_call", request, "latest", None, overrides)
+            )
+        return str(self._call_method("eth_call", request, "pending"))
 
     def require_contract_deployed(self, contract: Contract, block: str) -> None:
         """Raise DevChainError if there is no code at a contract's address.
@@ -735,7 +767,7 @@ class ContractApiMixin(ABC):
         """
         # Check the latest block first, because the pending block is slower to read.
         for block_tag in dict.fromkeys(("latest", block)):
-            if self.request("eth_getCode", contract.address, block_tag) != "0x":
+            if self._call_method("eth_getCode", contract.address, block_tag) != "0x":
                 return
         raise make_client_side_error(
             f"{contract!r} has no code: the address is wrong, or its deployment was "
@@ -775,7 +807,7 @@ class ContractApiMixin(ABC):
 
     def revert_error_for_transaction(self, transaction: str) -> Reverted:
         """Build the Reverted exception for a mined transaction that failed."""
-        trace = self.request(
+        trace = self._call_method(
             "debug_traceTransaction", transaction, TRACER_WITHOUT_SUBCALLS
         )
         message, data = trace.get("error", "failed"), trace.get("output", "0x")
@@ -801,9 +833,9 @@ class ContractApiMixin(ABC):
         """
         __tracebackhide__ = True
         _validate_expected_revert(reason, arguments)
-        height, caught = int(self.request("eth_blockNumber"), 16), CaughtRevert()
+        height, caught = int(self._call_method("eth_blockNumber"), 16), CaughtRevert()
         revert: Reverted | None = None
-        self.last_execution_failure = None
+        self._explain_last_failure = None
         try:
             yield caught
         except Reverted as error:

@@ -16,11 +16,12 @@ MAX_CACHED_ABIS = 2_000
 class Event(Mapping[Any, Any]):
     """A decoded event, read as `event.amount`, `event["from"]` or `event[0]`.
 
-    It equals a dict or a tuple of the same values. `event.emitter` is the address of
-    the contract that emitted it, as is `event.address` unless a field has that name.
+    It equals a dict or a tuple of the same values, but never an event of another type.
+    `event.emitter` is the address of the contract that emitted it, as is
+    `event.address` unless a field has that name.
     """
 
-    __slots__ = ("__dict__", "__emitter", "__has_names", "__title")
+    __slots__ = ("__dict__", "__emitter", "__has_names", "__signature", "__title")
 
     def __init__(
         self,
@@ -28,7 +29,9 @@ class Event(Mapping[Any, Any]):
         fields: Mapping[str, Any],
         emitter: str | None = None,
         has_names: bool = True,
+        signature: str = "",
     ) -> None:
+        self.__signature = signature
         self.__title, self.__emitter, self.__has_names = name, emitter, has_names
         # Event fields become attributes, so a field named `values` hides
         # Mapping.values.
@@ -66,6 +69,11 @@ class Event(Mapping[Any, Any]):
         return len(vars(self))
 
     def __eq__(self, other: object) -> bool:
+        if isinstance(other, Event):
+            # An event that a test has constructed has a name, but no signature.
+            signatures = {self.__signature, other.__signature} - {""}
+            if self.__title != other.__title or len(signatures) > 1:
+                return False
         if isinstance(other, Mapping):
             if not self.__has_names and set(other) != set(self):
                 raise TypeError(self.__missing(""))
@@ -171,6 +179,7 @@ class _DeclaredEvent:
             self.abi_entry.name,
             dict(zip(keys, values, strict=True)),
             log.get("address"),
+            signature=self.abi_entry.signature,
         )
 
 
@@ -381,4 +390,10 @@ def _decode_log_as_event(
     if event is None or (has_names and len(entries) == 1):
         return event
     fields = {f"_{i}": value for i, value in enumerate(vars(event).values())}
-    return Event(matching[0].abi_entry.name, fields, log["address"], has_names=False)
+    return Event(
+        matching[0].abi_entry.name,
+        fields,
+        log["address"],
+        has_names=False,
+        signature=signatures.pop(),
+    )

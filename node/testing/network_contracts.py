@@ -16,10 +16,9 @@ from chandlery.node.chain.genesis import ConsensusConfig
 from chandlery.node.chain.hardforks import Hardfork
 from chandlery.node.devchain.output import (
     CALL_TRACER,
-    OPCODE_TRACER,
     ExecutionExplanation,
     explain_trace,
-    is_possible_infinite_loop,
+    trace_last_steps,
 )
 from chandlery.node.devchain.sources.project import ContractRegistry
 from chandlery.node.devchain.transact import EXTRA_GAS_ADDED_TO_ESTIMATE
@@ -159,9 +158,12 @@ class NetworkContractApiMixin(ContractApiMixin):
             return bytes(self.code_at(address))
 
         steps = []
-        if trace.get("error") and not is_possible_infinite_loop(trace):
+        if trace.get("error"):
             with contextlib.suppress(DevChainError):  # The trace may be too long.
-                steps = run_tracer(OPCODE_TRACER.options)["structLogs"]
+                traced = trace_last_steps(
+                    trace, lambda tracer: run_tracer(tracer.options)
+                )
+                steps = traced["structLogs"]
         return explain_trace(
             self.sources,
             self._consensus_config.initial_evm_rules.fork,

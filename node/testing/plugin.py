@@ -56,6 +56,12 @@ TEST_SCOPE_DEPTH = 4
 """
 
 
+def _open_chains() -> Sequence["InProcessChain"]:
+    """Return the open dev chains, without importing anything if there are none."""
+    module = sys.modules.get("chandlery.node.testing.chain")
+    return module.OPEN_CHAINS if module else ()
+
+
 class _SavedChainsForScope:
     """The saved dev chain states of one pytest scope: a test, class, module or package.
 
@@ -72,8 +78,7 @@ class _SavedChainsForScope:
         """Save the state of each open dev chain, unless it is already saved for this
         scope.
         """
-        module = sys.modules.get("chandlery.node.testing.chain")
-        for chain in module.OPEN_CHAINS if module else ():
+        for chain in _open_chains():
             if chain not in self.isolation_by_chain:
                 self.isolation_by_chain[chain] = chain.isolated().__enter__()
 
@@ -144,6 +149,12 @@ class IsolationPlugin:
             if scope.depth >= depth and not scope.is_isolation_suspended:
                 scope.begin()
         return result
+
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_runtest_setup(self) -> None:
+        """Let the chains' clocks keep the time that earlier tests have taken."""
+        for chain in _open_chains():
+            chain.on_test_started()
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_call(self, item: pytest.Item) -> None:

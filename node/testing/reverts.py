@@ -118,36 +118,61 @@ class Reverted(DevChainError):
         line: str | None,
         hints: Sequence[str] = (),
         format_tree: Callable[[], str] = str,
+        trace_later: "Callable[[], Reverted] | None" = None,
     ) -> None:
+        """`trace_later` returns the same failure with its trace. It is called when the
+        source line, the emitter or the call tree is first needed.
+        """
         super().__init__(error)
         self.output = HexComparableBytes.fromhex(str(self.data or "0x")[2:])
-        self.emitter: abi.Address | None = None
         self.is_decoded_with_emitter_abi = False
-        self._format_call_tree, self._custom_error_signature = format_tree, ""
-        self.line, self.hints = line, tuple(hints)
-        halt = classify_evm_halt(self.args[0])
-        # The source line can explain only a deliberate failure (REVERT or INVALID).
-        # Ignore the line for other failures, such as running out of gas.
-        source = line or "" if halt in ("", "invalid opcode") else ""
-        kind, comment = (
-            FAILURE_KIND_PATTERN.match(source),
-            DEV_COMMENT_PATTERN.search(source),
-        )
-        self._dev_comment = comment["text"].strip() if comment else ""
-        self.kind = kind["kind"] if kind else ""
-        self.name, self.arguments = "", abi.make_struct((), ())
+        self.hints = tuple(hints)
+        self.name = ""
+        self.arguments = abi.make_struct((), ())
+        self._line = line
+        self._format_call_tree = format_tree
+        self._trace_later = trace_later
+        self._custom_error_signature = ""
         self._error_parameters: Sequence[Any] = ()
-        self.reason = halt or self._dev_comment
+        self._evm_halt_kind = classify_evm_halt(self.args[0])
+        self.reason = (
+            revert_reason(self.output) or self._evm_halt_kind or self._dev_comment
+        )
         self.decode_custom_error(
             PANIC_DECODER if self.output.startswith(PANIC_SELECTOR) else errors
         )
-        self.reason = revert_reason(self.output) or self.reason
-        self._evm_halt_kind = halt
+
+    @cached_property
+    def _traced(self) -> "Reverted | None":
+        return self._trace_later() if self._trace_later else None
+
+    @cached_property
+    def line(self) -> str | None:
+        return self._traced.line if self._traced else self._line
+
+    @cached_property
+    def emitter(self) -> abi.Address | None:
+        return self._traced.emitter if self._traced else None
 
     @cached_property
     def call_tree(self) -> str:
         """The decoded calls, each with its arguments, result and source line."""
-        return self._format_call_tree()
+        return self._traced.call_tree if self._traced else self._format_call_tree()
+
+    @property
+    def _line_of_failed_check(self) -> str:
+        """The source line, if the failure was deliberate (REVERT or INVALID)."""
+        return self.line or "" if self._evm_halt_kind in ("", "invalid opcode") else ""
+
+    @cached_property
+    def kind(self) -> str:
+        match = FAILURE_KIND_PATTERN.match(self._line_of_failed_check)
+        return match["kind"] if match else ""
+
+    @property
+    def _dev_comment(self) -> str:
+        match = DEV_COMMENT_PATTERN.search(self._line_of_failed_check)
+        return match["text"].strip() if match else ""
 
     def decode_custom_error(self, errors: AbiDecoder) -> None:
         """Decode the revert data as a custom error, if the ABI `errors` declares it.
@@ -193,11 +218,11 @@ class Reverted(DevChainError):
             descriptions = (
                 self.reason,
                 self.name,
-                self.kind,
+                self._custom_error_signature,
                 message,
                 f"dev: {message}",
             )
-            is_match = reason in descriptions or reason == self._custom_error_signature
+            is_match = reason in descriptions or reason == self.kind
         else:  # An error that no known ABI declares is a reason too.
             is_bare = not self.output or self.output.startswith(ERROR_STRING_SELECTOR)
             is_match = is_bare and not self.reason and not self.name

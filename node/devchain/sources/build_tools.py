@@ -27,6 +27,10 @@ from chandlery.node.devchain.sources.files import (
     MTIME_RESOLUTION_NS,
     npm_package_paths,
 )
+from chandlery.node.devchain.sources.solidity import (
+    MAX_ARTIFACT_FILE_BYTES,
+    MAX_JSON_DEPTH,
+)
 from chandlery.node.devchain.sources.source_map import SourcesError
 
 FOUNDRY_CONFIG_FILE_NAME = "foundry.toml"
@@ -37,7 +41,6 @@ HARDHAT_CONFIG_FILE_NAMES = tuple(
 BUILD_TIMEOUT_S = 1_800
 """A large project can take many minutes to compile with `via_ir`."""
 FORGE_CACHE_FILE_NAME = "solidity-files-cache.json"
-MAX_FORGE_CACHE_BYTES = 256 * 1024 * 1024
 HARDHAT_OUTPUT_QUERY = 'console.log("\\nartifacts=" + config.paths.artifacts)\n'
 
 
@@ -94,16 +97,40 @@ class BuildTool:
             return BuildOutput(folder, sorted(map(str, written)))
         # forge leaves old artifacts behind, but its cache lists the current ones.
         cache = self.root / config["cache_path"] / FORGE_CACHE_FILE_NAME
-        sources = (
-            read_json(cache, MAX_FORGE_CACHE_BYTES)["files"] if cache.exists() else {}
-        )
-        artifacts = [
-            str(folder / path)
+        entries = self._read_forge_cache(cache)
+        # That cache ignores remappings, although they affect the code.
+        samples = {entry.get("build_id"): folder / entry["path"] for entry in entries}
+        if any(
+            self._has_other_remappings(file, config["remappings"])
+            for file in samples.values()
+        ):
+            cache.unlink()
+            self._run("build")
+            entries = self._read_forge_cache(cache)
+        return BuildOutput(folder, [str(folder / entry["path"]) for entry in entries])
+
+    def _read_forge_cache(self, cache: Path) -> list[dict[str, str]]:
+        """Return the path and the build id of each Solidity artifact."""
+        if not cache.exists():  # There was nothing to compile.
+            return []
+        sources = read_json(cache, MAX_ARTIFACT_FILE_BYTES)["files"]
+        return [
+            artifact
             for source, entry in sources.items()
-            if (self.root / source).exists()
-            for path in _forge_artifact_paths(entry["artifacts"])
+            if source.endswith(".sol") and (self.root / source).exists()
+            for artifact in _forge_artifact_entries(entry["artifacts"])
         ]
-        return BuildOutput(folder, artifacts)
+
+    def _has_other_remappings(self, artifact: Path, remappings: Sequence[str]) -> bool:
+        def normalize(remapping: str) -> tuple[str, Path]:
+            prefix, _, target = remapping.partition("=")
+            return prefix.rpartition(":")[2].rstrip("/"), (self.root / target).resolve()
+
+        document = read_json(artifact, MAX_ARTIFACT_FILE_BYTES, MAX_JSON_DEPTH)
+        if not (metadata := document.get("metadata")):
+            return False
+        recorded = metadata["settings"].get("remappings", ())
+        return set(map(normalize, recorded)) != set(map(normalize, remappings))
 
     def _build_with_hardhat(self) -> BuildOutput:
         self._run("compile")
@@ -129,13 +156,15 @@ class BuildTool:
             yield
 
 
-def _forge_artifact_paths(entry: Any) -> Iterator[str]:
-    """Yield the paths in a cache entry, whose nesting depends on forge's version."""
-    if isinstance(entry, dict):
-        for value in entry.values():
-            yield from _forge_artifact_paths(value)
-    elif isinstance(entry, str) and entry.endswith(".json"):
+def _forge_artifact_entries(entry: Any) -> Iterator[dict[str, str]]:
+    """Yield a source's artifacts, whose nesting depends on forge's version."""
+    if isinstance(entry, str):
+        yield {"path": entry}
+    elif isinstance(entry.get("path"), str):
         yield entry
+    else:
+        for value in entry.values():
+            yield from _forge_artifact_entries(value)
 
 
 def detect_build_tools(root: Path) -> list[BuildTool]:

@@ -21,9 +21,8 @@ from chandlery.node.devchain.sources.files import (
     file_revision,
     npm_package_paths,
 )
-from chandlery.node.devchain.sources.source_map import SourcesError
+from chandlery.node.devchain.sources.source_map import STRING_PATTERN, SourcesError
 
-STRING_PATTERN = r""""(?:[^"\\\n]|\\.)*"|'(?:[^'\\\n]|\\.)*'"""
 COMMENT_PATTERN = re.compile(rf"({STRING_PATTERN})|//[^\n]*|/\*.*?\*/", re.DOTALL)
 IMPORT_OR_CONTRACT_PATTERN = re.compile(
     rf"""{STRING_PATTERN}|\bimport\b[^;"']*(?P<path>{STRING_PATTERN})"""

@@ -8,7 +8,7 @@ immutable variables and library addresses over placeholder zeros.
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cached_property, lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -36,6 +36,17 @@ starts with the compiled bytecode. Below this size, the two must be identical.
 
 
 JUMPI = 0x57
+CHECK_KEYWORD_PATTERN = re.compile(r"(?:assert|require|raise|revert)\b")
+STRING_PATTERN = r""""(?:[^"\\\n]|\\.)*"|'(?:[^'\\\n]|\\.)*'"""
+VYPER_TOKEN_PATTERN = re.compile(
+    rf"(?P<quotes>\"{{3}}|'{{3}}).*?(?P=quotes)|{STRING_PATTERN}|(?P<comment>#[^\n]*)"
+    r"|\\\n|[()\[\]\n]",
+    re.DOTALL,
+)
+SOLIDITY_TOKEN_PATTERN = re.compile(
+    rf"/\*.*?\*/|{STRING_PATTERN}|(?P<comment>//[^\n]*)|[()\[\]\n]", re.DOTALL
+)
+"""Both match brackets and line ends, and the text within which those do not count."""
 
 
 class SourcesError(Exception):
@@ -54,6 +65,56 @@ class SourceFile:
     def line_text(self, line: int) -> str:
         """Return the stripped text of the 1-based `line`."""
         return self.lines[line - 1].strip() if line <= len(self.lines) else ""
+
+    def statement_at(self, line: int) -> tuple[int, str]:
+        """Return the line number and the text with which to show a failing `line`.
+
+        A check of several lines is joined into one. Of any other statement, the line
+        itself is shown. Either way, the text ends with the statement's `dev:` comment.
+        """
+        pattern = (
+            SOLIDITY_TOKEN_PATTERN
+            if self.path.endswith(".sol")
+            else VYPER_TOKEN_PATTERN
+        )
+        comments = _multiline_statements(self.lines, pattern).get(line)
+        if comments is None:
+            return line, self.line_text(line)
+        is_check = CHECK_KEYWORD_PATTERN.match(self.line_text(min(comments)))
+        shown = list(comments) if is_check else [line]
+        parts = [
+            self.line_text(number).removesuffix(comments[number]).rstrip("\\ \t")
+            for number in shown
+        ]
+        dev_comments = [
+            text for text in (comments[line], *comments.values()) if "dev:" in text
+        ]
+        return shown[0], " ".join(filter(None, parts + dev_comments[:1]))
+
+
+@lru_cache(100)
+def _multiline_statements(
+    lines: tuple[str, ...], tokens: re.Pattern[str]
+) -> dict[int, dict[int, str]]:
+    """Map each line of a multi-line statement to the comments of all its lines."""
+    statements: dict[int, dict[int, str]] = {}
+    comments = {}
+    first = line = 1
+    depth = 0
+    for token in tokens.finditer("\n".join(lines) + "\n"):
+        if token["comment"]:
+            comments[line] = token["comment"].strip()
+        elif token[0] in ("(", "["):
+            depth += 1
+        elif token[0] in (")", "]"):
+            depth -= 1
+        elif token[0] == "\n" and depth == 0:
+            if line > first:
+                statement = {n: comments.get(n, "") for n in range(first, line + 1)}
+                statements |= dict.fromkeys(statement, statement)
+            first = line + 1
+        line += token[0].count("\n")
+    return statements
 
 
 FailingLineFinder = Callable[[Sequence[int], bytes], tuple[SourceFile, int] | None]
@@ -205,7 +266,8 @@ class SourceMap:
 
 
 def _format_location(file: SourceFile, line: int, kind: str = "") -> str:
-    parts = [f"{file.path}:{line}", f"({kind})" if kind else "", file.line_text(line)]
+    line, text = file.statement_at(line)
+    parts = [f"{file.path}:{line}", f"({kind})" if kind else "", text]
     return " ".join(part for part in parts if part)
 
 

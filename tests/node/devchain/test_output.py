@@ -86,7 +86,7 @@ def test_revert_is_attributed_to_the_innermost_call_with_the_same_revert_data() 
 def test_revert_is_not_attributed_to_an_inner_call_whose_revert_was_caught() -> None:
     for trace in (
         failed("0x02", failed("0x01")),
-        failed("0x01", failed("0x01"), {"output": "0x"}),
+        failed("0x", failed("0x"), {"output": "0x"}),
     ):
         assert failing_frame_and_depth(trace) == (trace, 0)
 

@@ -213,3 +213,15 @@ def test_qbft_network_executes_contracts_under_its_configured_hardfork(
     else:
         with pytest.raises(Reverted, match='hardfork="osaka"'):
             zeros.go()
+
+
+def test_events_of_different_types_are_unequal_despite_equal_fields(make):
+    def emit(name, kind):
+        declared = item("event", name, f"{kind} amount")
+        box = make(logging(f"{name}({kind})"), function("go", kind), declared)
+        return box.go.transact(7).events[name][0]
+
+    paid = emit("Paid", "uint256")
+    assert paid == emit("Paid", "uint256") == {"amount": 7}
+    assert paid != emit("Refunded", "uint256")
+    assert paid != emit("Paid", "uint8")

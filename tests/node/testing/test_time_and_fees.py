@@ -66,6 +66,32 @@ def test_default_clock_freezes_after_a_test_sets_the_time(project_chain, wall, m
     assert mined_at(project_chain) == wall.now
 
 
+def test_increase_time_keeps_the_time_that_passed_before_the_test(project_chain, wall):
+    mined_at(project_chain)
+    wall.now += 1_000
+    project_chain.on_test_started()
+    project_chain.increase_time(50)
+    assert mined_at(project_chain) == wall.now + 50
+
+
+def test_increase_time_counts_from_a_block_that_the_test_has_fetched(
+    project_chain, wall
+):
+    wall.now += 1_000
+    project_chain.on_test_started()
+    block = project_chain.request("eth_getBlockByNumber", "latest", False)
+    project_chain.increase_time(50)
+    assert mined_at(project_chain) == int(block["timestamp"], 16) + 50
+
+
+def test_time_never_falls_behind_what_a_call_has_seen(project_chain, make, wall):
+    clock = make(returning("42"), function("now", "", "uint256"))
+    wall.now += 1_000
+    seen = clock.now.call()
+    project_chain.increase_time(50)
+    assert clock.now() == seen == wall.now
+
+
 @with_settings({"clock": "wall"})
 def test_wall_clock_keeps_running_after_increase_time(project_chain, wall):
     project_chain.increase_time(50)

@@ -90,3 +90,11 @@ def test_transaction_from_a_node_managed_account_is_signed_by_the_node(
     own = client.eth.accounts[0]
     sent = client.eth.send_transaction({"from": own, "to": TO, "value": 1})
     assert client.eth.get_transaction(sent)["from"] == own
+
+
+@pytest.mark.slow
+def test_web3_normalizes_ens_names():
+    """web3.py cannot do this with version 18 of pyunormalize."""
+    from ens.utils import normalize_name
+
+    assert normalize_name("Cafe\u0301.ETH") == "caf\u00e9.eth"

@@ -92,7 +92,6 @@ def test_a_contract_is_compiled_again_only_after_an_import_changes(
             write(source, {"Rates.sol": RATES % rate})
             assert chain.deploy("Vault").rate() == rate
             assert tool.rstrip("23") in capsys.readouterr().err
-        make_newer(source / "Main.sol")
         assert chain.deploy("Vault").rate() == 2
         assert tool == "solc" or chain.deploy("Other")
         assert not capsys.readouterr().err
@@ -183,6 +182,42 @@ class TestWithoutACompiler:
         )
         with pytest.raises(SourcesError, match=r"Vault\.sol was removed"):
             SmartContractProject(tmp_path).find_contract("Vault")
+
+    @pytest.mark.parametrize("name", ["Vault", "Vault.json"])
+    def test_an_artifact_is_refused_after_its_import_was_removed(self, tmp_path, name):
+        write(
+            tmp_path,
+            {"Vault.sol": VAULT % "./Rates.sol", "Vault.json": OUTPUTS["combined"]},
+        )
+        with pytest.raises(SourcesError, match=r"Rates\.sol was removed"):
+            SmartContractProject(tmp_path).find_contract(name)
+
+    def test_an_own_contract_hides_dependencies_of_the_same_name(self, tmp_path):
+        files = {
+            "Vault.sol": "contract Vault {}",
+            "Vault.json": OUTPUTS["combined"],
+            "lib/a/Vault.vy": "",
+            "lib/b/Vault.sol": "contract Vault {}",
+            "lib/b/Vault.json": CODE | {"bin": "6002"},
+        }
+        write(tmp_path, files)
+        project = SmartContractProject(tmp_path)
+        assert project.find_contract("Vault").creation_code_hex == "6001"
+        write(tmp_path, {"Vault.vy": ""})
+        with pytest.raises(SourcesError, match=r"Vault.vy:Vault or Vault.sol:Vault"):
+            project.find_contract("Vault")
+
+    def test_an_earlier_lookup_does_not_resolve_an_ambiguous_name(self, tmp_path):
+        files = {
+            "package.json": {"dependencies": {"a": "*", "b": "*"}},
+            "node_modules/a/Vault.json": CODE,
+            "node_modules/b/Vault.json": CODE | {"bin": "6002"},
+        }
+        write(tmp_path, files)
+        project = SmartContractProject(tmp_path)
+        assert project.find_contract("b/Vault.json").creation_code_hex == "6002"
+        with pytest.raises(SourcesError, match=r"a/Vault.json or .*b/Vault.json"):
+            project.find_contract("Vault")
 
     def test_missing_library_error_names_the_library(self, tmp_path):
         links = {"src/Rates.sol": {"Rates": [{"start": 1, "length": 20}]}}

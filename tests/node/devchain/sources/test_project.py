@@ -153,6 +153,9 @@ def test_duplicate_contract_name_is_resolved_by_qualified_path(
     other = {"contractName": "Box", "sourceName": "old/Box.sol", "abi": content["abi"]}
     codes = {"bytecode": "0x60", "deployedBytecode": "0x60"}
     write(artifact.parents[2] / "old/Box.sol/Box.json", {**other, **codes})
+    assert SmartContractProject(project).find_contract("Box").path == BOX
+    (project / BOX).unlink()
+    (project / "src").rename(project / "elsewhere")
     with pytest.raises(SourcesError, match=r"use old/Box.sol:Box or src/Box.sol:Box"):
         SmartContractProject(project).find_contract("Box")
     assert (

@@ -1,0 +1,1 @@
+"""The contracts and tests that `tools.contract_figures` runs with each tool."""
