@@ -54,10 +54,12 @@ from chandlery.bench.results.document import (
     quantile_name,
 )
 from chandlery.bench.results.folder import RunFolder, read_json
+from tools.contract_figures import comparison_blocks
 
 REPOSITORY_ROOT = Path(__file__).parents[1]
 RESULTS_DIR = REPOSITORY_ROOT / "docs" / "results"
 COMPONENT_FIGURES_PATH = RESULTS_DIR / "components.json"
+CONTRACT_FIGURES_PATH = RESULTS_DIR / "contracts.json"
 PUBLISHED_SCENARIO_NAMES = ("standard", "scaling", "world")
 """The published scenarios. The README has a table of `standard` and a chart of
 `scaling`.
@@ -99,7 +101,9 @@ def render_pages(runs: RunsByScenario) -> dict[Path, str]:
         RESULTS_DIR / "README.md": render_index_page(runs),
         readme: _replace_generated_block(readme, summary),
         performance: _replace_generated_block(
-            performance, component_table_blocks(COMPONENT_FIGURES_PATH)
+            performance,
+            component_table_blocks(COMPONENT_FIGURES_PATH)
+            + contract_table_blocks(CONTRACT_FIGURES_PATH),
         ),
     }
 
@@ -304,6 +308,11 @@ def component_table_blocks(path: Path) -> list[ReportBlock]:
         ),
         ReportTable(("Metric", "Value", "Method"), rows),
     ]
+
+
+def contract_table_blocks(path: Path) -> list[ReportBlock]:
+    """Return the comparison of contract tests that is stored in `path`, if any."""
+    return comparison_blocks(read_json(path)) if path.exists() else []
 
 
 def main() -> None:

@@ -39,6 +39,7 @@ from tools.republish import PUBLISHED_SCENARIO_NAMES, REPOSITORY_ROOT
 WORK_DIR = REPOSITORY_ROOT / "runs" / "results"
 COMPONENT_FIGURE_GROUPS = ("executors", "devchain", "history")
 """The groups of figures that `tools.component_figures` measures."""
+CONTRACT_TESTS_STEP = "contracts"
 PATHS_NOT_AFFECTING_RESULTS = (
     "*.md",
     "docs",
@@ -207,7 +208,11 @@ def measure_group_of_components(
     group: str, folder: Path, run: PythonModuleRunner
 ) -> None:
     """Measure one group of component figures into `folder`. Raises BenchError."""
-    if code := run("tools.component_figures", group, "--to", folder / FIGURES_FILE):
+    if group == CONTRACT_TESTS_STEP:
+        code = run("tools.contract_figures", "--to", folder / FIGURES_FILE)
+    else:
+        code = run("tools.component_figures", group, "--to", folder / FIGURES_FILE)
+    if code:
         raise BenchError(f"measuring '{group}' failed with exit code {code}")
 
 
@@ -247,7 +252,11 @@ def run_unfinished_measurements(
     installation is noticed early.
     """
     provenance = record_or_verify_provenance(root, work_dir)
-    steps = (*COMPONENT_FIGURE_GROUPS, *reversed(PUBLISHED_SCENARIO_NAMES))
+    steps = (
+        CONTRACT_TESTS_STEP,
+        *COMPONENT_FIGURE_GROUPS,
+        *reversed(PUBLISHED_SCENARIO_NAMES),
+    )
     for number, name in enumerate(steps, 1):
         folder, title = work_dir / name, f"== {number}/{len(steps)} {name}"
         if (folder / FINISHED_MARKER_FILE).exists():
@@ -296,6 +305,10 @@ def store_measurements(work_dir: Path, provenance: dict[str, Any]) -> None:
     data = {"commit": provenance["commit"], "machine": provenance["machine"]}
     data |= {"packages": packages, "figures": figures}
     write_json(republish.COMPONENT_FIGURES_PATH, data)
+    contracts = read_json(work_dir / CONTRACT_TESTS_STEP / FIGURES_FILE)
+    write_json(
+        republish.CONTRACT_FIGURES_PATH, {**contracts, "commit": provenance["commit"]}
+    )
 
 
 def main() -> int:

@@ -176,10 +176,10 @@ def _call_tree_lines(
     if trace.get("error") and sources:
         tx_hash = receipt["transactionHash"]
         steps = trace_last_steps(
-            trace,
             lambda tracer: _fetch_trace(
                 url, tx_hash, {**OPCODE_TRACE_OPTIONS, **tracer.options}
             ),
+            RpcResponseError,
         )["structLogs"]
         line = describe_failing_source_line(
             sources, trace, steps, lambda address: codes.get(address, b"")

@@ -66,9 +66,8 @@ CALL_TRACER = TracerConfig("callTracer", {"onlyTopCall": False})
 OPCODE_TRACER = TracerConfig("", {"disableStack": True, "disableStorage": True})
 
 
-MAX_OPCODE_TRACE_GAS = 400_000
-"""Of a failure that used more gas, only the last TRACED_LAST_STEPS steps are traced."""
 TRACED_LAST_STEPS = 100_000
+"""Number of steps that are kept of a failure whose whole trace is too long."""
 SKIP_ALL_STEPS = 2**53 - 1
 TRACING_SLOWDOWN = 10
 """The factor by which a call's time limit grows when the call is traced."""
@@ -220,13 +219,12 @@ class ExecutionExplainer:
         """Return the opcode trace, or None if it is not needed or takes too long."""
         if not self._needs_opcode_trace(tree):
             return None
-        if self._subscriber_needs_opcode_trace:
-            with contextlib.suppress(ValueError):
-                return trace(OPCODE_TRACER)
-            if not tree.get("error"):
-                return None
         with contextlib.suppress(ValueError):
-            return trace_last_steps(tree, trace)
+            return (
+                trace_last_steps(trace, ValueError)
+                if tree.get("error")
+                else trace(OPCODE_TRACER)
+            )
         return None
 
     def _trace_call(self, prepared: PreparedCall) -> tuple[Any, Any]:
@@ -282,21 +280,20 @@ class ExecutionExplainer:
         )
 
 
-def trace_last_steps(tree: Mapping[str, Any], trace: TracedCallRunner) -> Any:
-    """Return a call's opcode trace, or only its end if it may be too long.
+def trace_last_steps(trace: TracedCallRunner, refusal: type[Exception]) -> Any:
+    """Return a call's opcode trace, or only its end if it is too long.
 
-    `tree` is the call's result from callTracer. The errors of `trace` are passed on.
+    `trace` raises `refusal` for such a trace. So does this function, if the node or the
+    executor is too old to skip steps.
     """
-    if int(tree["gasUsed"], 16) <= MAX_OPCODE_TRACE_GAS:
+    with contextlib.suppress(refusal):
         return trace(OPCODE_TRACER)
 
     def trace_after(steps: int) -> Any:
         return trace(TracerConfig("", {**OPCODE_TRACER.options, "skipSteps": steps}))
 
-    counted = trace_after(SKIP_ALL_STEPS)
-    if "stepCount" not in counted:  # Other clients and older builds ignore the option.
-        return counted
-    return trace_after(max(0, counted["stepCount"] - TRACED_LAST_STEPS))
+    step_count = trace_after(SKIP_ALL_STEPS).get("stepCount", 0)
+    return trace_after(max(0, step_count - TRACED_LAST_STEPS))
 
 
 def explain_trace(

@@ -14,7 +14,7 @@ from functools import cache, lru_cache
 from operator import itemgetter
 from typing import Any, Self, TypeAlias, TypeGuard
 
-from chandlery.node.devchain.sources.interfaces import AbiParameter
+from chandlery.node.devchain.sources.interfaces import WORD_BYTES, AbiParameter
 from chandlery.node.primitives import keccak, types
 from chandlery.node.testing.comparable import (
     AmountComparableInt,
@@ -28,6 +28,12 @@ INT_OR_BYTES_TYPE_PATTERN = re.compile(r"(uint|int|bytes)(\d*)")
 ABI_TYPES_ENCODED_AS_BYTES = {"string": "bytes", "function": "bytes24"}
 """Maps an ABI type to the bytes type with which it is encoded and decoded. Strings are
 handled as bytes because a Solidity string need not be valid UTF-8.
+"""
+BITS_BY_WORD_TYPE = {"bool": 1, "address": 160} | {
+    f"uint{bits}": bits for bits in range(8, 257, 8)
+}
+"""The types that are encoded as one unsigned word. Most calls have no others, and then
+skip eth_abi, which would take longer than their execution.
 """
 MAX_REPR_CHARACTERS = 100
 MAX_CACHED_ADDRESSES = 10_000
@@ -228,10 +234,17 @@ def _make_struct_class(keys: tuple[str, ...]) -> type[Struct]:
 
 def encode(parameters: Sequence[AbiParameter], values: Sequence[Any]) -> bytes:
     """ABI-encode one value for each parameter. Raises ArgumentError."""
-    from eth_abi.abi import encode  # eth_abi is slow to import.
-
     keyed_values = zip(parameters, values, parameter_names(parameters), strict=True)
     valid_values = [_validate_argument(*args) for args in keyed_values]
+    if all(parameter.canonical_type in BITS_BY_WORD_TYPE for parameter in parameters):
+        return b"".join(
+            value.rjust(WORD_BYTES, b"\0")
+            if isinstance(value, bytes)
+            else value.to_bytes(WORD_BYTES)
+            for value in valid_values
+        )
+    from eth_abi.abi import encode  # eth_abi is slow to import.
+
     return encode(_eth_abi_type_names(parameters), valid_values)
 
 
@@ -274,6 +287,20 @@ def _encode_for_topic_hash(parameter: AbiParameter, value: Any) -> bytes:
     if parameter.canonical_type in ("string", "bytes"):
         return bytes(value) + bytes(-len(value) % 32)
     return encode(_eth_abi_type_names([parameter]), [value])
+
+
+def decode_word(kind: str, data: bytes) -> Any:
+    """Decode one valid value of a type in BITS_BY_WORD_TYPE, or else return None."""
+    bits = BITS_BY_WORD_TYPE.get(kind)
+    if (
+        bits is None
+        or len(data) != WORD_BYTES
+        or (word := int.from_bytes(data)) >> bits
+    ):
+        return None
+    if kind == "address":
+        return _to_checksummed_address(f"{word:040x}")
+    return bool(word) if kind == "bool" else AmountComparableInt(word)
 
 
 def decode(parameters: Sequence[AbiParameter], data: bytes) -> Struct:

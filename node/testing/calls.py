@@ -62,6 +62,8 @@ def bind_arguments(
             problems.append(f"{title}{_format_parameter_list(item)}: {error}")
     if not matching:
         raise ArgumentError("\n".join(problems))
+    if len(matching) == 1:
+        return matching[0]
     # Text goes to an overload with a string parameter before it counts as an amount.
     matching = [
         bound for bound in matching if not bound.has_amount_string_argument
@@ -184,8 +186,13 @@ def decode_return_data(outputs: Abi, data: str) -> Any:
 
     Raises DevChainError if the data does not match `outputs`.
     """
-    parameters = AbiEntry.from_json({"outputs": outputs}).outputs
     raw = bytes.fromhex(data[2:])
+    if (
+        len(outputs) == 1
+        and (word := abi.decode_word(outputs[0]["type"], raw)) is not None
+    ):
+        return word
+    parameters = AbiEntry.from_json({"outputs": outputs}).outputs
     try:
         values = abi.decode(parameters, raw)
     except ValueError as error:

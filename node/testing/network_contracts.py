@@ -161,7 +161,7 @@ class NetworkContractApiMixin(ContractApiMixin):
         if trace.get("error"):
             with contextlib.suppress(DevChainError):  # The trace may be too long.
                 traced = trace_last_steps(
-                    trace, lambda tracer: run_tracer(tracer.options)
+                    lambda tracer: run_tracer(tracer.options), DevChainError
                 )
                 steps = traced["structLogs"]
         return explain_trace(

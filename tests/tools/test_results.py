@@ -23,7 +23,15 @@ from tools.results import (
     run_unfinished_measurements,
 )
 
-STEPS = ["executors", "devchain", "history", "world", "scaling", "standard"]
+STEPS = [
+    "contracts",
+    "executors",
+    "devchain",
+    "history",
+    "world",
+    "scaling",
+    "standard",
+]
 
 
 def commit(root: Path, name: str, text: str = "changed") -> None:
@@ -59,7 +67,7 @@ class FakeRunner:
 
     def __call__(self, module: str, *words) -> int:
         if module != "chandlery":
-            self.calls.append(words[0])
+            self.calls.append(words[-1].parent.name)
             return 0
         is_new = words[1] == "--scenario"
         run = RunFolder.create(words[4], words[2]).path if is_new else words[2]
@@ -93,7 +101,7 @@ def test_interrupted_measurement_resumes_without_repeating_finished_runs(root, w
     (root / "README.md").write_text("not committed")
     assert run_unfinished_measurements(root, work, run)["commit"] == first
     run_unfinished_measurements(root, work, run)
-    assert run.calls == [*STEPS[:5], "resume scaling", "standard"]
+    assert run.calls == [*STEPS[:6], "resume scaling", "standard"]
 
 
 def test_crashed_benchmark_run_is_resumed_on_the_next_invocation(root, work):
@@ -110,7 +118,7 @@ def test_benchmark_with_a_missing_program_is_retried_once_before_raising(root, w
     run = FakeRunner(world=["missing"], scaling=["missing", "missing"])
     with pytest.raises(BenchError, match="single: no such program"):
         run_unfinished_measurements(root, work, run)
-    assert run.calls[3:] == ["world", "resume world", "scaling", "resume scaling"]
+    assert run.calls[4:] == ["world", "resume world", "scaling", "resume scaling"]
 
 
 @pytest.mark.parametrize("outcome", ["invalid", "error"])
@@ -118,7 +126,7 @@ def test_incomplete_benchmark_run_is_resumed_at_most_once(root, work, outcome):
     run = FakeRunner(scaling=[outcome] * 3)
     run_unfinished_measurements(root, work, run)
     run_unfinished_measurements(root, work, run)
-    assert run.calls == [*STEPS[:5], "resume scaling", "standard"]
+    assert run.calls == [*STEPS[:6], "resume scaling", "standard"]
 
 
 @pytest.mark.parametrize("name", ["node/main.py", "node/new.py"])
