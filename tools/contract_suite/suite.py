@@ -12,12 +12,12 @@ HYPOTHESIS_EXAMPLES = 50
 
 @pytest.fixture(scope="module")
 def token(tool: Any) -> Any:
-    return tool.deploy("Token", SUPPLY)
+    return tool.deploy("SuiteToken", SUPPLY)
 
 
 @pytest.fixture(scope="module")
 def vault(tool: Any, token: Any) -> Any:
-    return tool.deploy("Vault", token.address)
+    return tool.deploy("SuiteVault", token.address)
 
 
 def test_transfer(tool: Any, token: Any, repetition: int) -> None:

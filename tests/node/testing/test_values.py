@@ -155,7 +155,7 @@ def test_anonymous_event_is_decoded_only_if_unambiguous(make):
     quiet = item("event", "Quiet", "uint256 n", anonymous=True)
     desk = make(code, go, note, quiet)
     desk.go(7)
-    assert desk.events.Quiet == desk.events.Note == [{"n": 7}]
+    assert desk.events.Quiet == [{"n": 7}] == desk.events.Note
     twins = make(code, go, quiet, {**quiet, "name": "Twin"})
     twins.go(7)
     with pytest.raises(ValueError, match=r"Quiet.* or Twin"):
