@@ -74,7 +74,12 @@ def test_each_damaged_node_file_is_repaired_or_reported_with_advice(
     for file in files:
         for damage in DAMAGES:
             damage(network / file.relative_to(made))
-            repair_network(network)
+            messages = repair_network(network)
+            if file.name == "node.toml" and damage is cut:
+                # What remains of the file may hold the user's edits.
+                assert "move it away" in messages[0]
+                (network / NODE / file.name).unlink()
+                repair_network(network)
             said = asyncio.run(opened(network / NODE))
             if said or file.name in NOT_MENDED:
                 assert file.name in NOT_MENDED, (file, damage, said)
