@@ -95,7 +95,7 @@ class LostSafetyLogRecovery:
         passed_count = sum(
             claim + BLOCKS_TO_WAIT_BEFORE_SIGNING <= status.height for claim in claims
         )
-        if not passed_count or passed_count + 1 < quorum(len(status.validators)):
+        if passed_count < quorum(len(status.validators)):
             self._polls_awaiting_peer_blocks = 0
             return None
         self._polls_awaiting_peer_blocks += 1
@@ -110,7 +110,7 @@ class LostSafetyLogRecovery:
         """Record the validators' heights, and return those that count so far."""
         others = set(status.validators) - {self._own_address}
         heights = {p.address: p.height for p in status.peers if p.address in others}
-        has_quorum = len(heights) + 1 >= quorum(len(status.validators))
+        has_quorum = len(heights) >= quorum(len(status.validators))
         self._connected_poll_count_by_peer = {
             peer: self._connected_poll_count_by_peer.get(peer, 0) + 1
             for peer in heights
@@ -145,10 +145,11 @@ async def wait_until_safe_to_sign(driver: Driver, own: Address) -> int:
 
     - Before losing its log, the node signed only at heights whose parent block a quorum
       had committed.
-    - Any quorum that is connected now shares an honest validator with that earlier
-      quorum. So the node signed at most one height above the highest height that the
-      connected quorum reports.
-    - The function waits until the other validators have built blocks beyond that.
+    - Any quorum of other validators shares an honest validator with that earlier
+      quorum. So the node signed at most two heights above the highest height that they
+      report. The node must not count itself: it may be the only honest member of both
+      quorums, and it has forgotten its height.
+    - The function waits until the other validators have built the blocks up to there.
     - Any quorum suffices. Higher claims by the remaining validators are waited for too,
       but only for MAX_POLLS_AWAITING_PEER_BLOCKS, because they may be false.
 

@@ -14,7 +14,8 @@ model). This implementation differs from it as follows:
    After an outage, a missing proposer therefore costs the base timeout, not the cap.
    A PROPOSAL also restarts the timer. All timeouts double from block to block until
    they are twice the time that the last block took; otherwise every round would fail
-   on an overloaded machine.
+   on an overloaded machine or a slow network. That time counts from the PROPOSAL of the
+   deciding round, even if this node has left that round.
 4. A round cannot get a quorum if too many validators are already in later rounds. The
    f+1 rule does not always help, because a single validator may be far ahead. Such a
    round times out early if it has no PROPOSAL. On the timeout, the node jumps a bounded

@@ -105,6 +105,9 @@ class QbftEngine:
         block from every validator.
         """
         self._height_consensus: SingleHeightConsensus | None = None
+        self._block_duration_ms = 0
+        """The latest measured time from a block's PROPOSAL to its finality."""
+        self._backoff_exponent = 0
 
     def step(self, event: Event) -> list[Effect]:
         """Process one event and return the effects to perform, in order."""
@@ -161,12 +164,16 @@ class QbftEngine:
         missed_turns = count_missed_proposer_turns(
             event.recent_coinbases, validators, proposer
         )
-        backoff_exponent = self._round_timeout_backoff_exponent(event)
+        self._adapt_timeouts(event)
         self._recent_finalized_block_hashes.appendleft(event.parent.digest)
         self._record_whether_proposer_missed_turn(event.parent)
         self._proposer_timeout_tracker.forget_former_validators(validators)
         wait_ms = self._proposer_timeout_tracker.proposal_wait_ms(
-            self._config, proposer, missed_turns, backoff_exponent
+            self._config,
+            proposer,
+            missed_turns,
+            self._backoff_exponent,
+            self._block_duration_ms,
         )
         state = HeightState(
             parent=event.parent,
@@ -175,7 +182,7 @@ class QbftEngine:
             may_sign=not refusal,
             signing_refusal_reason=refusal,
             turns_missed_by_proposer=missed_turns,
-            timeout_backoff_exponent=backoff_exponent,
+            timeout_backoff_exponent=self._backoff_exponent,
             message_log=ConsensusMessageStore(validators),
             proposal_timeout_ms=wait_ms,
         )
@@ -186,25 +193,25 @@ class QbftEngine:
         for peer, message in self._future_messages.pop_messages_for_height(number):
             self._height_consensus.on_message(peer, message)
 
-    def _round_timeout_backoff_exponent(self, event: NewHeight) -> int:
-        """Return how many times to double the round timeouts at the new height.
+    def _adapt_timeouts(self, event: NewHeight) -> None:
+        """Decide how many times to double the round timeouts at the new height.
 
         Timeouts grow after a slow block, because otherwise every round would time out
-        on an overloaded machine. The result grows by at most one per block. A single
-        block may be slow only because validators were offline, and that should not
-        raise the timeouts to their maximum.
+        on an overloaded machine or a slow network. They double at most once per block.
+        A single block may be slow only because validators were offline, and that should
+        not raise the timeouts to their maximum. A block whose PROPOSAL this node has
+        not seen leaves them unchanged.
         """
-        previous = (
-            self._height_consensus.state if self._height_consensus is not None else None
+        if self._height_consensus is None:
+            return
+        proposed_at_ms = self._height_consensus.state.proposed_at_ms(
+            event.parent.digest
         )
-        if previous is None or previous.accepted_proposal is None:
-            return 0
-        if previous.accepted_proposal.block.digest != event.parent.digest:
-            return 0
-        exponent = self._config.timeout_doublings_needed(
-            event.at_ms - previous.proposal_accepted_at_ms
-        )
-        return min(exponent, previous.timeout_backoff_exponent + 1)
+        if proposed_at_ms is None:
+            return
+        self._block_duration_ms = event.at_ms - proposed_at_ms
+        needed = self._config.timeout_doublings_needed(self._block_duration_ms)
+        self._backoff_exponent = min(needed, self._backoff_exponent + 1)
 
     def _record_whether_proposer_missed_turn(self, parent: Header) -> None:
         """Record whether the new final block `parent` came from the validator that was

@@ -105,6 +105,11 @@ class BlockValidated:
     disagrees with this node's clock, or executing it took too long. The proposer is not
     penalized in that case.
     """
+    depends_on_executor: bool = False
+    """Whether the block was rejected because of the result of its transactions. The
+    proposer is not penalized, because this node's executor may be the faulty one, and
+    validators that banned each other would lose their quorum.
+    """
 
 
 @dataclass(frozen=True, slots=True)

@@ -795,7 +795,7 @@ class SingleHeightConsensus:
             not latest or latest.signed.payload.round < message.signed.payload.round
         )
         if is_newer and is_justified_proposal(message, state.validators, state.parent):
-            state.latest_justified_proposal = message
+            state.record_justified_proposal(message, self._outbox.now_ms)
 
     def _accept_proposal(self, peer: Address | None, message: ProposalMessage) -> None:
         """Accept the PROPOSAL for its round and request validation of its block."""
@@ -804,7 +804,8 @@ class SingleHeightConsensus:
             self.round_manager.enter_round(round_)
         else:
             self.round_manager.on_proposal_accepted()
-        state.accepted_proposal = state.latest_justified_proposal = message
+        state.accepted_proposal = message
+        state.record_justified_proposal(message, self._outbox.now_ms)
         state.proposal_accepted_at_ms = self._outbox.now_ms
         state.phase = RoundPhase.VALIDATING
         state.remember_block(message.block)
@@ -848,7 +849,8 @@ class SingleHeightConsensus:
         proposal = self.state.accepted_proposal
         if proposal is None or proposal.block.digest != event.digest:
             return
-        if not event.depends_on_clock and proposal.signed.author != self._own_address:
+        may_be_honest = event.depends_on_clock or event.depends_on_executor
+        if not may_be_honest and proposal.signed.author != self._own_address:
             reason = f"it proposed an invalid block: {event.reason}"
             self._outbox.report_peer_violation(proposal.signed.author, reason)
 

@@ -408,6 +408,10 @@ class HeightState:
     """The latest PROPOSAL that passed QBFT's justification check. This node keeps the
     message after its round has ended, because peers may still need to have it relayed.
     """
+    proposal_arrivals: dict[int, tuple[Hash32, int]] = field(default_factory=dict)
+    """The block hash and arrival time of the latest MAX_RETAINED_ROUNDS justified
+    PROPOSALs, by round. On a slow network, a round's COMMITs arrive after its timeout.
+    """
 
     def __post_init__(self) -> None:
         self.height = self.parent.number + 1
@@ -424,6 +428,26 @@ class HeightState:
         self.own_proposal_justification = None
         self.is_quorum_in_current_round = False
         self.requested_block_hashes.clear()
+
+    def record_justified_proposal(self, message: ProposalMessage, at_ms: int) -> None:
+        """Record the PROPOSAL of a later round than any before."""
+        self.latest_justified_proposal = message
+        payload = message.signed.payload
+        self.proposal_arrivals[payload.round] = (payload.digest, at_ms)
+        if len(self.proposal_arrivals) > MAX_RETAINED_ROUNDS:
+            del self.proposal_arrivals[min(self.proposal_arrivals)]
+
+    def proposed_at_ms(self, digest: Hash32) -> int | None:
+        """Return when the PROPOSAL that made this block final arrived, or None. For a
+        block from sync, whose round is unknown here, the latest PROPOSAL counts.
+        """
+        certificate = self.commit_certificate
+        for round_ in sorted(self.proposal_arrivals, reverse=True):
+            proposed, at_ms = self.proposal_arrivals[round_]
+            is_final_round = certificate is None or certificate.round == round_
+            if proposed == digest and is_final_round:
+                return at_ms
+        return None
 
     def has_block_body(self, digest: Hash32) -> bool:
         """Return whether this node has the whole block, and not only its header."""

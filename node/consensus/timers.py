@@ -195,7 +195,8 @@ class ProposerTimeouts:
     to propose. It gets the full timeout again once it resumes sending messages.
 
     If a validator is online but misses turns anyway, each missed turn halves its
-    timeout.
+    timeout. The timeout stays above the duration of the last block, because a PROPOSAL
+    crosses the same links as the votes.
     """
 
     def __init__(self) -> None:
@@ -260,20 +261,24 @@ class ProposerTimeouts:
         proposer: Address,
         missed: int,
         patience: int,
+        block_duration_ms: int = 0,
     ) -> int:
         """Return how many milliseconds to wait for the PROPOSAL of `proposer` in round
         0.
 
         `missed` is the number of turns in a row that this proposer has recently missed.
+        `block_duration_ms` is the time from the last block's PROPOSAL to its finality.
         """
         full_ms = config.proposal_timeout_ms(0, patience)
         longest_ms = max(self._proposal_delays_ms.values(), default=0)
         shortened_ms = min(full_ms, 3 * longest_ms // 2 + OFFLINE_PROPOSER_GRACE_MS)
         if not missed:
             return full_ms
-        if self._last_signed_height_by_validator.get(
-            proposer, 0
-        ) > self._last_missed_height_by_proposer.get(proposer, 0):
+        signed_height = self._last_signed_height_by_validator.get(proposer, -1)
+        missed_height = self._last_missed_height_by_proposer.get(proposer, 0)
+        if signed_height >= missed_height:
+            shortened_ms = max(shortened_ms, min(full_ms, 2 * block_duration_ms))
+        if signed_height > missed_height:
             missed = self._turns_missed_while_online.get(proposer, 0)
         elif longest_ms:
             return shortened_ms

@@ -35,6 +35,7 @@ from chandlery.node.driver.context import (
     DriverSettings,
     DriverTasks,
 )
+from chandlery.node.driver.disputes import DisputedTransaction
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.driver.loop import EngineLoop
 from chandlery.node.driver.pacing import BlockPacer
@@ -118,6 +119,8 @@ class DriverStatus:
     """Whether a block became final since this node started."""
     needs_snapshot: bool = False
     """Whether this node is behind, and no peer that is ahead has its next block."""
+    disputed_transactions: tuple[DisputedTransaction, ...] = ()
+    """The transactions that were dropped because the validators disagree on them."""
 
 
 class Driver:
@@ -308,6 +311,7 @@ class Driver:
             sync_target_height=sync.target_height(),
             is_syncing=sync.is_syncing(),
             needs_snapshot=sync.needs_snapshot(),
+            disputed_transactions=self._proposal_handler.disputes.disputed_transactions(),
             executable_transaction_count=executable,
             nonce_gapped_transaction_count=gapped,
             is_disk_full=context.is_disk_full,
@@ -375,6 +379,7 @@ class Driver:
 
     def _on_head(self, has_new_validators: bool) -> None:
         self._body_fetcher.on_head()
+        self._proposal_handler.disputes.on_head()
         self.peer_dispatcher.sync_runner.resume_sync_from_head()
         bloom = int.from_bytes(self.head.header.logs_bloom, "big")
         if (

@@ -21,6 +21,7 @@ from chandlery.node.consensus.messages import BlockReference
 from chandlery.node.consensus.timers import MAX_BLOCK_SIZE_HALVINGS
 from chandlery.node.driver.body_fetcher import BodyFetcher, VerifiedBlock
 from chandlery.node.driver.context import DriverContext, ExecutedBlock
+from chandlery.node.driver.disputes import DisputeTracker
 from chandlery.node.execution.executor import (
     BlockEnv,
     BlockInvalid,
@@ -108,6 +109,7 @@ class ProposalHandler:
     def __init__(self, context: DriverContext, fetching: BodyFetcher) -> None:
         self._context = context
         self._body_fetcher = fetching
+        self.disputes = DisputeTracker(context)
         self._active_validations: dict[Hash32, ValidateBlock] = {}
         self._block_hash_awaiting_validation: Hash32 | None = None
         """The block of the latest ValidateBlock, for whose verdict the engine waits."""
@@ -171,6 +173,7 @@ class ProposalHandler:
         await self._cache_body(
             ExecutedBlock(reference, built.block, raw_txs, built.execution_result)
         )
+        self.disputes.on_block_executed(reference)
         now_ms = context.now_ms
         context.post_event(BlockBuilt(now_ms, effect.height, effect.round, reference))
 
@@ -190,7 +193,9 @@ class ProposalHandler:
             if effect.halvings < MAX_BLOCK_SIZE_HALVINGS
             else limits.max_gas
         )
-        selection = pool.select_for_block(gas, limits.max_bytes, env.base_fee_per_gas)
+        selection = self.disputes.select_for_block(
+            gas, limits.max_bytes, env.base_fee_per_gas
+        )
         infos = [entry.info for entry in map(pool.get_entry, selection.hashes) if entry]
         if limits.max_gas < gas and infos:
             largest = max(info.gas_limit for info in infos)
@@ -343,15 +348,29 @@ class ProposalHandler:
                 return
             has_quorum = _has_quorum_voted_for_block(self._active_validations[digest])
             violation = "" if has_quorum else self._new_proposal_violation(verified)
+            if violation:
+                self._post_validation_result(
+                    self._active_validations[digest], violation
+                )
+                return
             try:
-                reason = violation or await self._execute_block(verified)
-                self._post_validation_result(self._active_validations[digest], reason)
+                reason = await self._execute_block(verified)
             except ExecutionTimeout as error:
                 # A timeout does not prove that the block is invalid, because other
                 # nodes may be faster. So the proposer is not penalized.
+                self.disputes.on_block_executed(verified.reference)
                 self._post_validation_result(
-                    self._active_validations[digest], str(error), True
+                    self._active_validations[digest], str(error), depends_on_clock=True
                 )
+                return
+            self.disputes.on_block_executed(
+                verified.reference, reason[:MAX_ERROR_DETAIL_CHARACTERS]
+            )
+            self._post_validation_result(
+                self._active_validations[digest],
+                reason,
+                depends_on_executor=bool(reason) and bool(verified.block.transactions),
+            )
 
     def _new_proposal_violation(self, verified: VerifiedBlock) -> str:
         """Return why a block that no quorum has voted for is refused, or ""."""
@@ -428,7 +447,11 @@ class ProposalHandler:
         return None
 
     def _post_validation_result(
-        self, effect: ValidateBlock, reason: str = "", depends_on_clock: bool = False
+        self,
+        effect: ValidateBlock,
+        reason: str = "",
+        depends_on_clock: bool = False,
+        depends_on_executor: bool = False,
     ) -> None:
         # Block sync may have stored this height and replaced the parent's state during
         # the execution. A failure then says nothing about the block.
@@ -436,11 +459,17 @@ class ProposalHandler:
             return
         if effect.height == self._context.head_height + 1:
             self._context.post_event(
-                self._validation_result_event(effect, reason, depends_on_clock)
+                self._validation_result_event(
+                    effect, reason, depends_on_clock, depends_on_executor
+                )
             )
 
     def _validation_result_event(
-        self, effect: ValidateBlock, reason: str = "", depends_on_clock: bool = False
+        self,
+        effect: ValidateBlock,
+        reason: str = "",
+        depends_on_clock: bool = False,
+        depends_on_executor: bool = False,
     ) -> BlockValidated:
         return BlockValidated(
             at_ms=self._context.now_ms,
@@ -450,6 +479,7 @@ class ProposalHandler:
             reason=reason,
             certified=effect.certified,
             depends_on_clock=depends_on_clock,
+            depends_on_executor=depends_on_executor,
         )
 
     async def _fetch_block_and_notify_engine(self, effect: ObtainBlock) -> None:

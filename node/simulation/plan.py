@@ -79,6 +79,10 @@ It applies only if the simulation has no distant hosts and its seed is at least
 MIN_SEED_FOR_LAN_LATENCY. Lower seeds are excluded because tests and tutorials depend on
 their exact faults.
 """
+CONSTANT_DELAY_PROBABILITY = 0.5
+"""The probability that a suitable simulation ends with a constant delay."""
+MAX_CONSTANT_DELAY_MS = 2_000
+"""The longest supported one-way delay: a quarter of the maximum round timeout."""
 
 
 class FaultKind(StrEnum):
@@ -127,6 +131,7 @@ class FaultKind(StrEnum):
     LOST_DISK = "blocks and safety log lost"
     DROP_INBOUND_MESSAGES = "receives nothing"
     DROP_OUTBOUND_MESSAGES = "sends nothing"
+    CONSTANT_DELAY = "constant delay after recovery"
 
 
 RESTORE_FAULTS = (
@@ -394,7 +399,7 @@ def plan_from_seed(seed: int, size: int | None = None) -> SimulationPlan:
     else:
         plan = plan_with_independent_faults(seed, size)
     if style > 1 - INDEPENDENT_FAULTS_ONLY_PROBABILITY:
-        return plan
+        return _maybe_add_constant_delay(plan)
     # The faults of an incident begin together, because independent faults would rarely
     # hit the same block.
     at_s = round(random.uniform(FAULTS_START_AT_S, FAULTS_END_AT_S - 4), 3)
@@ -406,7 +411,37 @@ def plan_from_seed(seed: int, size: int | None = None) -> SimulationPlan:
         _mid_round_power_cuts,
     ):
         plan = replace(plan, faults=(*plan.faults, *draw(plan, random, at_s)))
-    return plan
+    return _maybe_add_constant_delay(plan)
+
+
+def _maybe_add_constant_delay(plan: SimulationPlan) -> SimulationPlan:
+    """Sometimes delay all or some validators, if nothing else can make rounds fail."""
+    random = Random(f"{plan.seed}/delay")
+    lasting_kinds = (
+        FaultKind.MISSING_LINK,
+        FaultKind.SETTINGS_CHANGE,
+        FaultKind.LOST_SAFETY_LOG,
+        FaultKind.FOREIGN_SAFETY_LOG,
+    )
+    harmless_kinds = (FaultKind.KILL, FaultKind.ADD_HONEST_FOLLOWER)
+    is_disturbed = plan.possible_equivocators or any(
+        fault.kind in lasting_kinds
+        or (fault.is_permanent and fault.kind not in harmless_kinds)
+        for fault in plan.faults
+    )
+    if is_disturbed or random.random() >= CONSTANT_DELAY_PROBABILITY:
+        return plan
+    count = random.choice(
+        (plan.validator_count, random.randint(1, plan.validator_count))
+    )
+    delay = Fault(
+        plan.faults_end_at_s,
+        math.inf,
+        FaultKind.CONSTANT_DELAY,
+        tuple(sorted(random.sample(plan.validators, count))),
+        float(random.randint(MAX_WAN_DELAY_MS, MAX_CONSTANT_DELAY_MS)),
+    )
+    return replace(plan, faults=(*plan.faults, delay))
 
 
 def plan_with_independent_faults(seed: int, size: int | None = None) -> SimulationPlan:

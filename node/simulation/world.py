@@ -3,7 +3,7 @@
 A simulation has two phases. In the first, the scheduled faults occur. In the second,
 only Byzantine behaviour, missing links and the permanent faults outside a quorum
 remain. The clients must then finish, and every healthy host must finalize new blocks
-before a deadline.
+before a deadline. Some plans then add a constant delay (`constant_delay`).
 """
 
 import asyncio
@@ -29,6 +29,7 @@ from chandlery.node.simulation.clients import (
     client_account_address,
     submit_transaction_burst,
 )
+from chandlery.node.simulation.constant_delay import check_constant_delay
 from chandlery.node.simulation.history import CONSENSUS_MESSAGE_TYPES, SimulationHistory
 from chandlery.node.simulation.host import Host, SharedHostEnvironment
 from chandlery.node.simulation.machine.disk import PowerCutTiming
@@ -65,6 +66,7 @@ OPERATOR_ACCOUNT_INDEX, TRANSACTION_BURST_ACCOUNT_INDEX, FIRST_CLIENT_ACCOUNT_IN
     1,
     2,
 )
+FUNDED_ACCOUNT_COUNT = 8
 LOAD_DURATION_AFTER_FAULTS_S = 2.0
 FAULT_RECOVERY_SLACK_S = 6.0
 """Seconds added to the deadline by which the network must recover after the faults end.
@@ -120,7 +122,10 @@ def simulation_genesis(size: int, founded_s: int = -10) -> Genesis:
     return make_genesis(
         chain_id=CHAIN_ID,
         validators=[host_signer_address(name) for name in HOST_NAMES[:size]],
-        balances={client_account_address(number): 10**24 for number in range(8)},
+        balances={
+            client_account_address(number): 10**24
+            for number in range(FUNDED_ACCOUNT_COUNT)
+        },
         consensus=simulation_consensus_config(size),
         timestamp=START_UNIX_TIME_S + founded_s,
     )
@@ -268,6 +273,8 @@ class SimulatedCluster:
         await asyncio.gather(*map(self._restart_host, list(self.hosts.values())))
         self._spawn_clients()
         for fault in self.plan.faults:
+            if fault.kind is FaultKind.CONSTANT_DELAY:
+                continue
             begin = (
                 self._faults_awaiting_trigger.append
                 if fault.trigger_message_type
@@ -294,6 +301,19 @@ class SimulatedCluster:
                     f"waits for nonce {client.nonce}"
                 )
         self._record_when_finalization_resumed()
+        for fault in self.plan.faults:
+            # The extra time must not let a network pass that missed its deadline.
+            if fault.kind is FaultKind.CONSTANT_DELAY and self._can_simulation_end():
+                await self._run_constant_delay(fault)
+
+    async def _run_constant_delay(self, fault: Fault) -> None:
+        """Check the rounds under a constant delay, on an idle or a busy chain."""
+        if self._seeded_random("load under delay").choice((False, True)):
+            client = self._new_client(FUNDED_ACCOUNT_COUNT - 1, "client under delay")
+            self._spawn_task(client.run(True))
+        await check_constant_delay(
+            fault, self.healthy_hosts, self.network, self.history
+        )
 
     async def _wait_until_faults_end(self) -> None:
         await asyncio.sleep(self.plan.faults_end_at_s - self.loop.time())

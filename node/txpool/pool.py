@@ -7,7 +7,7 @@ signatures or read state; the caller passes in decoded transactions, nonces and
 balances. The rules for selection, replacement and eviction are in `queues.py`.
 """
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import islice
 
@@ -348,14 +348,18 @@ class TxPool:
     # Selection and queries
 
     def select_for_block(
-        self, gas: int, max_bytes: int, base_fee: int
+        self,
+        gas: int,
+        max_bytes: int,
+        base_fee: int,
+        is_eligible: Callable[[Hash32], bool] | None = None,
     ) -> TransactionsForBlock:
         """Return the best transactions for the next block, in execution order (see
         `queues.select_best_transactions`). They stay in the pool until
         `on_block_finalized` reports them as included.
         """
         return select_best_transactions(
-            self._sender_queues.values(), gas, max_bytes, base_fee
+            self._sender_queues.values(), gas, max_bytes, base_fee, is_eligible
         )
 
     def has_executable_transaction(self, base_fee: int) -> bool:

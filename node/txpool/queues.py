@@ -5,7 +5,7 @@ Refusals use geth's wording.
 """
 
 import heapq
-from collections.abc import Container, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import NamedTuple, TypeAlias
@@ -450,13 +450,18 @@ class SenderQueue:
 
 
 def select_best_transactions(
-    queues: Iterable[SenderQueue], gas: int, max_bytes: int, base_fee: int
+    queues: Iterable[SenderQueue],
+    gas: int,
+    max_bytes: int,
+    base_fee: int,
+    is_eligible: Callable[[Hash32], bool] | None = None,
 ) -> TransactionsForBlock:
     """Return the best executable transactions that could fit into a block.
 
     Only execution shows how much gas a transaction uses, so each one is counted with
     MIN_TRANSACTION_GAS here, and the executor takes as many as really fit. A sender is
-    skipped if its next transaction cannot fit or does not cover the base fee.
+    skipped if its next transaction cannot fit, does not cover the base fee, or has a
+    hash that `is_eligible` rejects.
 
     Transactions are ordered by effective tip, keeping each sender's nonces in order. At
     equal tips, every sender's n-th transaction precedes any sender's (n+1)-th, and then
@@ -476,7 +481,8 @@ def select_best_transactions(
     heapq.heapify(heap)
     while heap and gas >= MIN_TRANSACTION_GAS:
         _, queue_position, _, nonce, queue, (info, raw, _, _) = heap[0]
-        if info.gas_limit > gas or len(raw) > max_bytes:
+        is_excluded = is_eligible is not None and not is_eligible(info.hash)
+        if is_excluded or info.gas_limit > gas or len(raw) > max_bytes:
             heapq.heappop(heap)
             continue
         gas -= MIN_TRANSACTION_GAS

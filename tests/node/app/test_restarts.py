@@ -85,9 +85,19 @@ def test_recovering_validator_may_sign_once_a_peer_drops_its_inflated_height() -
 
 
 def test_peer_lying_about_its_height_delays_signing_only_for_a_limited_time() -> None:
-    returning, seen = settled(10, 10, 10**12), status(12, 12, 12, 10**12)
+    """Five of the six other validators are a quorum without the liar."""
+    others = [Address(bytes([n]) * 20) for n in range(11, 17)]
+
+    def seen(height: int) -> Seen:
+        peers = [PeerInfo(address, "there", False, height) for address in others[1:]]
+        liar = PeerInfo(others[0], "there", False, 10**12)
+        return Seen(height, False, (liar, *peers), (OWN, *others))
+
+    returning = LostSafetyLogRecovery(OWN)
+    for _ in range(POLLS_BEFORE_TRUSTING_PEER_HEIGHT):
+        assert returning.last_height_unsafe_to_sign(seen(10)) is None
     found = [
-        returning.last_height_unsafe_to_sign(seen)
+        returning.last_height_unsafe_to_sign(seen(12))
         for _ in range(MAX_POLLS_AWAITING_PEER_BLOCKS + 1)
     ]
     assert found == [None] * MAX_POLLS_AWAITING_PEER_BLOCKS + [13]
@@ -106,9 +116,9 @@ def test_validator_that_lost_its_safety_log_does_not_sign_with_too_few_peers() -
 
 
 def test_validator_that_lost_its_safety_log_does_not_sign_on_a_stalled_chain() -> None:
-    returning = settled(10, 10)
+    returning = settled(10, 10, 10)
     for _ in range(1_000):
-        assert returning.last_height_unsafe_to_sign(status(10, 10, 10)) is None
+        assert returning.last_height_unsafe_to_sign(status(10, 10, 10, 10)) is None
 
 
 PUBLIC = PublicRpcConfig(port=443, certificate="tls/cert.pem", key="tls/key.pem")
@@ -189,3 +199,13 @@ def test_certificate_expiry_is_reported_before_and_after_the_date() -> None:
     assert mentions(soon, "9 days", "renew")
     (late,) = describe_faults({**well(), "certificate_days_left": -1.0})
     assert "has expired" in late
+
+
+def test_recovering_validator_does_not_count_itself_in_the_quorum() -> None:
+    """It reached block 50 with a liar and an absent validator. The third is behind."""
+    returning = settled(10, 10)
+    for _ in range(3 * MAX_POLLS_AWAITING_PEER_BLOCKS):
+        assert returning.last_height_unsafe_to_sign(status(12, 12, 12)) is None
+    for _ in range(3 * MAX_POLLS_AWAITING_PEER_BLOCKS):
+        assert returning.last_height_unsafe_to_sign(status(12, 12, 12, 50)) is None
+    assert returning.last_height_unsafe_to_sign(status(52, 52, 52, 52)) == 53
