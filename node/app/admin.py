@@ -5,14 +5,18 @@ other address, anyone who can reach the port may read it.
 """
 
 from collections.abc import Callable, Iterable
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 from aiohttp import web
 
 from chandlery.common.ports import bind_error_advice, describe_bind_error
+from chandlery.node.app.diagnosis import describe_faults
 from chandlery.node.config import MetricsConfig
 from chandlery.node.metrics import NodeCollector, render_metrics
 from chandlery.node.rpc.access import HostAllowlist, is_ip_literal, is_loopback_host
+
+if TYPE_CHECKING:
+    from chandlery.node.app.status_types import NodeStatusJson
 
 PROMETHEUS_CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
@@ -96,6 +100,8 @@ class AdminServer:
         status = self._get_node_status()
         ready = status["ready"]
         body = {"ready": ready, "height": status["head"]["height"]}
+        if not ready:
+            body["findings"] = describe_faults(cast("NodeStatusJson", status))
         return web.json_response(body, status=200 if ready else 503)
 
     async def _serve_metrics(self, request: web.Request) -> web.Response:

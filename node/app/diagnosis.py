@@ -1,4 +1,6 @@
-"""Diagnoses a node and its network from `qbft_status`, for `doctor` and the log.
+"""Diagnoses a node and its network from `qbft_status`.
+
+`doctor`, `status`, `network status`, `/ready` and the log all use this diagnosis.
 
     for sentence in describe_faults(status): ...  # faults
     for sentence in informational_messages(status): ...  # not faults
@@ -365,7 +367,34 @@ def describe_faults(status: NodeStatusJson) -> list[str]:
     """Return a message for each problem that the node's status reveals, the most
     serious first.
     """
-    return [finding.message for finding in find_all_faults(status)]
+    messages = [finding.message for finding in find_all_faults(status)]
+    if messages or status.get("ready", True) or status.get("starts_in_s"):
+        return messages
+    return [
+        "this node is not ready: too few peers confirm that block "
+        f"{status['head']['height']} is the newest; check its connections"
+    ]
+
+
+def is_chain_halted(status: NodeStatusJson) -> bool:
+    """Return whether a block is overdue, or too few validators sign to produce one."""
+    signer_count = sum(
+        row.get("has_log", True) and row.get("signs", True)
+        for row in status["validators"]
+    )
+    return status["head"]["overdue"] or signer_count < status["quorum"]
+
+
+def is_converging(status: NodeStatusJson) -> bool:
+    """Return whether the node has a problem that is normal just after a start or a
+    reconnection.
+    """
+    return (
+        not status.get("ready", True)
+        or bool(_absent_validators(status))
+        or any(_peer_and_sync_findings(status))
+        or any(_diagnose_local_signing(status))
+    )
 
 
 def find_all_faults(status: NodeStatusJson) -> list[Finding]:
@@ -381,6 +410,7 @@ def network_wide_faults(status: NodeStatusJson) -> list[Finding]:
     # A node that is stuck in the past cannot judge today's chain and validators.
     if not status.get("needs_snapshot"):
         faults += [*_stall_findings(status), *_missing_validator_findings(status)]
+    faults += _disputed_transaction_findings(status)
     others = (*clock_skew_findings(status), *outdated_validator_findings(status))
     return faults + [Finding(*pair) for pair in others]
 
@@ -601,6 +631,17 @@ def _shared_validator_key_findings(status: NodeStatusJson) -> Iterator[Finding]:
             )
 
 
+def _disputed_transaction_findings(status: NodeStatusJson) -> Iterator[Finding]:
+    for row in status.get("disputed_transactions", ()):
+        detail = f" ({row['reason']})" if row["reason"] else ""
+        yield Finding(
+            f"transaction {row['hash']} is disputed",
+            f"the validators disagree about transaction {row['hash']}{detail}, so it "
+            f"was dropped at block {row['height']}: run the same release and executor "
+            "on all validators, report the bug, and submit the transaction again",
+        )
+
+
 def _double_signing_findings(status: NodeStatusJson) -> Iterator[Finding]:
     if status.get("evidence"):
         yield Finding(
@@ -654,13 +695,32 @@ def _peer_and_sync_findings(status: NodeStatusJson) -> Iterator[Finding]:
                 "it signs: check the network between them; other validators relay "
                 "their messages meanwhile",
             )
-    if syncing := status.get("syncing"):
+    if peers := _peers_claiming_pruned_blocks(status):
+        yield Finding(
+            NEEDS_SNAPSHOT_FINDING_ID,
+            f"according to {', '.join(peers)}, the chain is ahead and block "
+            f"{status['head']['height'] + 1} is pruned, but too few validators confirm "
+            "that: add more nodes to [p2p] peers; if it is true, this node needs "
+            "`chandlery restore NODE_DIR FILE` with a newer snapshot",
+        )
+    elif syncing := status.get("syncing"):
         current, highest = (
             int(syncing[k], 16) for k in ("currentBlock", "highestBlock")
         )
         yield Finding(
             CATCHING_UP_FINDING_ID, f"catching up: block {current} of {highest}"
         )
+
+
+def _peers_claiming_pruned_blocks(status: NodeStatusJson) -> list[str]:
+    """Return the peers ahead of a syncing node, if all have pruned its next block."""
+    if not status.get("syncing"):
+        return []
+    height = status["head"]["height"]
+    ahead = [p for p in status.get("peers", ()) if (p.get("height") or 0) > height]
+    if all((peer.get("oldest") or 0) > height + 1 for peer in ahead):
+        return [peer["address"] for peer in ahead]
+    return []
 
 
 def _make_needs_snapshot_finding(status: NodeStatusJson) -> Finding:

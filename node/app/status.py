@@ -8,6 +8,7 @@ from enum import StrEnum
 from importlib.metadata import version
 from types import MappingProxyType
 
+from chandlery.node.app.diagnosis import is_chain_halted
 from chandlery.node.app.status_types import (
     ChainRestartStatus,
     ConsensusStatus,
@@ -59,7 +60,7 @@ def status_json(
     expected_s = status.consensus_config.empty_block_period_ms / 1000
     age_s = status.last_commit_age_ms / 1000
     is_overdue = age_s > BLOCK_PERIODS_UNTIL_OVERDUE * expected_s
-    return {
+    result: NodeStatusJson = {
         "node": hex_data(own),
         "role": _node_role(status, own),
         "version": PACKAGE_VERSION,
@@ -92,16 +93,23 @@ def status_json(
         "unreachable": _unreachable_peers_json(peers),
         "syncing": _syncing_json(status),
         "needs_snapshot": status.needs_snapshot,
-        "ready": status.is_at_network_head and not is_overdue,
+        "ready": status.is_at_network_head,
         "pool": {
             "executable": status.executable_transaction_count,
             "gapped": status.nonce_gapped_transaction_count,
         },
+        "disputed_transactions": [
+            {"hash": hex_data(tx.hash), "height": tx.height, "reason": tx.reason}
+            for tx in status.disputed_transactions
+        ],
         "disk_full": status.is_disk_full,
         "dropped_events": status.dropped_event_count,
         "evidence": status.equivocation_proof_count,
         "foreign_signature_age_s": _ms_to_seconds(status.unlogged_signature_age_ms),
     }
+    if is_chain_halted(result):
+        result["ready"] = False
+    return result
 
 
 def _unreachable_peers_json(peers: Mapping[Address, PeerDetails]) -> dict[str, str]:

@@ -4,7 +4,9 @@ Hashes and addresses are 0x-prefixed hex. A node of an earlier release lacks som
 so code that reads another node's status uses `get` for all but the oldest ones.
 """
 
-from typing import Any, NotRequired, TypedDict
+from typing import Any, NotRequired, TypedDict, cast
+
+from chandlery.common.commands import CommandError
 
 ChainSettingsJson = dict[str, Any]
 """A chain's settings from some height on, as `ChainSettingsChange.to_json` returns
@@ -84,6 +86,14 @@ class PoolStatus(TypedDict):
     gapped: int
 
 
+class DisputeStatus(TypedDict):
+    """A transaction on whose result the validators disagree."""
+
+    hash: str
+    height: int
+    reason: str
+
+
 class DiskStatus(TypedDict):
     """The space on the node's disk."""
 
@@ -117,6 +127,7 @@ class NodeStatusJson(TypedDict):
     needs_snapshot: bool
     ready: bool
     pool: PoolStatus
+    disputed_transactions: NotRequired[list[DisputeStatus]]
     disk_full: bool
     dropped_events: int
     evidence: int
@@ -129,3 +140,23 @@ class NodeStatusJson(TypedDict):
     python_optimized: NotRequired[bool | None]
     executor_cpu_s: NotRequired[float | None]
     disk: NotRequired[DiskStatus | None]
+
+
+STATUS_FIELD_TYPES = {"head": dict, "consensus": dict, "pool": dict, "validators": list}
+
+
+def validate_node_status(status: Any, url: str) -> NodeStatusJson:
+    """Return `status` if it comes from a validator or follower. Raises CommandError for
+    a dev chain or any other server.
+    """
+    if isinstance(status, dict):
+        if status.get("dev"):
+            raise CommandError(
+                f"{url} is a development chain, which has no validator network"
+            )
+        if all(
+            isinstance(status.get(name), kind)
+            for name, kind in STATUS_FIELD_TYPES.items()
+        ):
+            return cast("NodeStatusJson", status)
+    raise CommandError(f"{url} returned a status that this version does not understand")

@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 
 RECONNECT_TIMEOUT_S = 30.0
 POLL_INTERVAL_S = 0.2
+MESSAGE_DELAYS_PER_ROUND = 4
+"""A round carries the transaction, the PROPOSAL, the PREPAREs and the COMMITs."""
 _DURATION_PATTERN = re.compile(r"([0-9]{1,9})|([0-9]{0,9}\.?[0-9]{1,9}) ?(ms|s)")
 
 
@@ -81,6 +83,8 @@ def run(arguments: argparse.Namespace) -> int:
     _wait_until_links_reflect_faults(
         directory, faults, response["routes"], set(stopped)
     )
+    if arguments.op == "delay":
+        _warn_if_timeouts_are_too_short(directory, request["delay_ms"])
     if arguments.json:
         print_json({"op": arguments.op, "faults": faults.as_json()})
         return int(ExitCode.OK)
@@ -93,6 +97,25 @@ def run(arguments: argparse.Namespace) -> int:
         remedy = "resume" if state == "paused" else "restart"
         print(f"{name} is {state} until you run `{command} {remedy} {name}`")
     return int(ExitCode.OK)
+
+
+def _warn_if_timeouts_are_too_short(directory: Path, delay_ms: int) -> None:
+    from chandlery.node.chain.genesis import load_genesis
+    from chandlery.node.networks.layout import (
+        first_node_with_readable_config,
+        read_network,
+    )
+
+    node = first_node_with_readable_config(read_network(directory))
+    consensus = load_genesis(node.directory).consensus
+    max_timeout_ms = consensus.round_timeout_ms * consensus.round_timeout_cap_factor
+    if MESSAGE_DELAYS_PER_ROUND * delay_ms > max_timeout_ms:
+        print(
+            f"The genesis caps round timeouts at {max_timeout_ms} ms, which is enough "
+            f"for a delay of {max_timeout_ms // MESSAGE_DELAYS_PER_ROUND} ms. Blocks "
+            "may now need several rounds or stop.",
+            file=sys.stderr,
+        )
 
 
 def _build_fault_request(arguments: argparse.Namespace) -> dict[str, Any]:

@@ -32,8 +32,8 @@ from chandlery.node.cli.network_options import (
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    from chandlery.node.cli.health import Diagnosis, NodeObservation
     from chandlery.node.networks.layout import LocalNode
-    from chandlery.node.networks.link_faults import LinkFaults
 
 
 def configure_init(parser: argparse.ArgumentParser) -> None:
@@ -100,7 +100,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         (
             "status",
             run_status,
-            "show each node's process and height, and active faults",
+            "show each node's process and height, active faults and problems",
         ),
     ):
         action = actions.add_parser(name, help=text)
@@ -113,8 +113,10 @@ def configure(parser: argparse.ArgumentParser) -> None:
 def run_up(arguments: argparse.Namespace) -> int:
     """Start the network, and return once its nodes respond.
 
-    With --foreground, run until Ctrl-C instead.
+    With --foreground, run until Ctrl-C instead. The exit code is 1 if a node that has
+    a directory does not respond, or if a partition halts the chain.
     """
+    from chandlery.node.cli.health import diagnose_directory
     from chandlery.node.networks.layout import (
         create_network,
         first_node_with_readable_config,
@@ -144,13 +146,19 @@ def run_up(arguments: argparse.Namespace) -> int:
         run_network_in_foreground(directory, nodes, arguments.keep_alive)
         return 0
     start_errors = start_background_network(directory, nodes, arguments.keep_alive)
-    rows, faults = _fetch_network_status(directory)
+    diagnosis = diagnose_directory(directory)
+    rows = list(map(_node_row, diagnosis.observations))
     for message in (*start_errors, *_quorum_status_lines(directory, rows)):
         print(message, file=sys.stderr)
-    code = _print_network_status(directory, rows, faults, arguments.json)
+    _print_network_status(directory, diagnosis, arguments.json)
     if not arguments.json:
         _print_next_steps(directory, rows)
-    return code
+    has_started = all(
+        seen.status or not seen.node.directory.exists()
+        for seen in diagnosis.observations
+    )
+    is_up = has_started and not diagnosis.is_halted_by_partition
+    return int(ExitCode.OK if is_up else ExitCode.CHECK_FAILED)
 
 
 def _prepare_stopped_network(directory: Path, arguments: argparse.Namespace) -> None:
@@ -246,25 +254,33 @@ def run_down(arguments: argparse.Namespace) -> int:
 
 
 def run_status(arguments: argparse.Namespace) -> int:
-    """Print one row per node, and the active faults. The exit code is 1 if any node
-    does not respond, or if a partition halts the chain.
+    """Print one row per node, the active faults and the findings of `doctor`. The exit
+    code is 1 if there is a finding.
     """
-    directory: Path = arguments.directory
-    return _print_network_status(
-        directory, *_fetch_network_status(directory), arguments.json
-    )
+    from chandlery.node.cli.health import diagnose_directory
+
+    diagnosis = diagnose_directory(arguments.directory)
+    _print_network_status(arguments.directory, diagnosis, arguments.json)
+    return int(ExitCode.CHECK_FAILED if diagnosis.findings else ExitCode.OK)
 
 
 def _print_network_status(
-    directory: Path, rows: list[dict[str, Any]], faults: "LinkFaults", as_json: bool
-) -> int:
+    directory: Path, diagnosis: "Diagnosis", as_json: bool
+) -> None:
     from chandlery.node.networks.roster import read_roles_of_partly_added_nodes
 
-    halt_message = _describe_halt_by_partition(rows, faults)
-    healthy = not halt_message and all(row["height"] is not None for row in rows)
+    rows = list(map(_node_row, diagnosis.observations))
+    faults = diagnosis.link_faults
     if as_json:
-        print_json({"nodes": rows, "healthy": healthy, "faults": faults.as_json()})
-        return int(ExitCode.OK if healthy else ExitCode.CHECK_FAILED)
+        print_json(
+            {
+                "nodes": rows,
+                "healthy": not diagnosis.findings,
+                "findings": diagnosis.findings,
+                "faults": faults.as_json(),
+            }
+        )
+        return
     keys = ("name", "state", "pid", "height", "round", "peers", "url")
     print_table(
         ("node", *keys[1:-1], "JSON-RPC"),
@@ -273,7 +289,6 @@ def _print_network_status(
     followers = [row["name"] for row in rows if row["role"] == "follower"]
     notes = [
         followers and f"followers: {', '.join(followers)}",
-        *(f"{row['name']}: {row['fault']}" for row in rows if row["fault"]),
         *{row["starts"] for row in rows},
         *(
             f"{name} is being added; if that was interrupted, run `chandlery network "
@@ -281,97 +296,45 @@ def _print_network_status(
             for name, role in read_roles_of_partly_added_nodes(directory).items()
         ),
         *faults.describe(),
-        halt_message,
+        *diagnosis.findings,
     ]
     for note in filter(None, notes):
         print(note)
-    return int(ExitCode.OK if healthy else ExitCode.CHECK_FAILED)
 
 
-def _describe_halt_by_partition(
-    rows: list[dict[str, Any]], faults: "LinkFaults"
-) -> str:
-    """Return a message if a partition leaves no group with a quorum, or else ""."""
-    from chandlery.node.chain.validators import quorum
+def _node_row(seen: "NodeObservation") -> dict[str, Any]:
+    """Return a node's row, whose height is None if the node did not respond."""
+    from chandlery.node.networks.layout import FOLLOWER_ROLE, VALIDATOR_ROLE
 
-    validators = _validator_rows(rows)
-    signers = [
-        r["name"] for r in validators if not (r["height"] is None or r["silent"])
-    ]
-    # The chain may have validators whose directory is lost or elsewhere.
-    highest_row = max(
-        rows, key=lambda row: -1 if row["height"] is None else row["height"]
-    )
-    count = highest_row["validators"] or max(1, len(validators))
-    largest_group, needed = len(faults.largest_connected_group(signers)), quorum(count)
-    if not faults.partition or largest_group >= needed:
-        return ""
-    return (
-        f"the chain is halted: the largest group has {largest_group} of {count} "
-        f"validators signing, and {needed} are needed"
-    )
-
-
-def _fetch_network_status(directory: Path) -> "tuple[list[dict[str, Any]], LinkFaults]":
-    """Return a row for each node, and the faults in the links between them."""
-    from chandlery.common.jsonrpc import call
-    from chandlery.common.processes.children import ControlRequestError
-    from chandlery.common.processes.control import (
-        CONTROL_SOCKET_FILE,
-        send_blocking_request,
-    )
-    from chandlery.node.config import load_config
-    from chandlery.node.networks.layout import (
-        FOLLOWER_ROLE,
-        VALIDATOR_ROLE,
-        read_network,
-    )
-    from chandlery.node.networks.link_faults import LinkFaults
-
-    nodes = read_network(directory)
-    try:
-        listing = send_blocking_request(directory / CONTROL_SOCKET_FILE, "list")
-    except ControlRequestError:
-        listing = {}  # Nodes run by `chandlery start` have no supervisor.
-    processes = {row["name"]: row for row in listing.get("components", ())}
-    rows = []
-    for node in nodes:
-        process = processes.get(node.name, {})
-        row: dict[str, Any] = {
-            "name": node.name,
-            "address": "0x" + node.address.hex(),
-            "role": node.role,
-            "url": node.rpc_url,
-            "fault": node.fault,
-            "state": process.get("state", "not supervised"),
-            "pid": process.get("pid"),
-            "exit": process.get("exit"),
-            "height": None,
-            "round": None,
-            "peers": None,
-            "silent": None,
-            "validators": None,
-            "starts": "",
-        }
-        if process.get("state") != "paused":
-            try:
-                token = "" if node.fault else load_config(node.directory).rpc.token
-                status = call(node.rpc_url, "qbft_status", timeout_s=3, token=token)
-                if status["node"] != row["address"]:
-                    raise CommandError("a node of another network has this port")
-                row["height"] = status["head"]["height"]
-                row["round"] = status["consensus"]["round"]
-                row["peers"] = len(status["peers"])
-                row["validators"] = len(status["validators"])
-                is_member = any(member["self"] for member in status["validators"])
-                row["role"] = VALIDATOR_ROLE if is_member else FOLLOWER_ROLE
-                if is_member and not status["consensus"].get("can_sign", True):
-                    row["silent"] = status["consensus"]["signing"]
-                row["starts"] = describe_genesis_countdown(status)
-            except CommandError:
-                pass  # Leave the height as None to show that the node did not respond.
-        rows.append(row)
-    return rows, LinkFaults(**listing.get("faults", {}))
+    node = seen.node
+    default_state = "not supervised" if node.directory.exists() else "missing"
+    row: dict[str, Any] = {
+        "name": node.name,
+        "address": "0x" + node.address.hex(),
+        "role": node.role,
+        "url": node.rpc_url,
+        "fault": node.fault,
+        "state": seen.process.get("state", default_state),
+        "pid": seen.process.get("pid"),
+        "exit": seen.process.get("exit"),
+        "height": None,
+        "round": None,
+        "peers": None,
+        "silent": None,
+        "validators": None,
+        "starts": "",
+    }
+    if status := seen.status:
+        row["height"] = status["head"]["height"]
+        row["round"] = status["consensus"]["round"]
+        row["peers"] = len(status["peers"])
+        row["validators"] = len(status["validators"])
+        is_member = any(member["self"] for member in status["validators"])
+        row["role"] = VALIDATOR_ROLE if is_member else FOLLOWER_ROLE
+        if is_member and not status["consensus"].get("can_sign", True):
+            row["silent"] = status["consensus"]["signing"]
+        row["starts"] = describe_genesis_countdown(status)
+    return row
 
 
 FAULT_OPERATION_HELP = {

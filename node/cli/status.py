@@ -3,9 +3,9 @@ diagnoses its problems.
 """
 
 import argparse
+from contextlib import suppress
 from pathlib import Path
-from shlex import quote
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 from chandlery.common.commands import (
     CommandError,
@@ -14,26 +14,25 @@ from chandlery.common.commands import (
     print_json,
     print_table,
 )
-from chandlery.common.jsonrpc import NoResponseError, call
+from chandlery.common.jsonrpc import call
 from chandlery.common.node_urls import (
     is_node_directory,
     node_argument_or_default,
     parse_directory_argument,
 )
 from chandlery.node.app.diagnosis import (
-    NETWORK_STATUS_COMMAND_HINT,
     describe_faults,
     describe_genesis_countdown,
     informational_messages,
-    local_node_faults,
     min_network_latency_ms,
-    network_wide_faults,
     unoptimized_python_notices,
 )
+from chandlery.node.app.status_types import STATUS_FIELD_TYPES as STATUS_FIELD_TYPES
 from chandlery.node.app.status_types import (
     NodeStatusJson,
     ValidatorStatus,
 )
+from chandlery.node.app.status_types import validate_node_status as validate_node_status
 from chandlery.node.cli.arguments import (
     add_node_argument,
     get_node_url_or_directory,
@@ -41,9 +40,6 @@ from chandlery.node.cli.arguments import (
 
 if TYPE_CHECKING:
     from chandlery.node.networks.layout import LocalNode
-
-
-STATUS_FIELD_TYPES = {"head": dict, "consensus": dict, "pool": dict, "validators": list}
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
@@ -66,6 +62,10 @@ def run(arguments: argparse.Namespace) -> int:
         arguments.url = read_nodes_in_directory(folder)[0].rpc_url
     status = fetch_node_status(arguments.url, folder)
     if arguments.json:
+        # The status of a dev chain is printed without a diagnosis.
+        with suppress(CommandError):
+            findings = describe_faults(validate_node_status(status, arguments.url))
+            status = {**status, "healthy": not findings, "findings": findings}
         print_json(status)
         return 0
     status = validate_node_status(status, arguments.url)
@@ -85,6 +85,9 @@ def run(arguments: argparse.Namespace) -> int:
             for row in status["validators"]
         ],
     )
+    if findings := describe_faults(status):
+        print()
+        print("\n".join(findings))
     return 0
 
 
@@ -111,23 +114,6 @@ def fetch_node_status(url: str, node: Path | None = None) -> Any:
 
         token = load_config(node, environment={}).rpc.token
     return call(url, "qbft_status", token=token)
-
-
-def validate_node_status(status: Any, url: str) -> NodeStatusJson:
-    """Return `status` if it comes from a validator or follower. Raises CommandError for
-    a dev chain or any other server.
-    """
-    if isinstance(status, dict):
-        if status.get("dev"):
-            raise CommandError(
-                f"{url} is a development chain, which has no validator network"
-            )
-        if all(
-            isinstance(status.get(name), kind)
-            for name, kind in STATUS_FIELD_TYPES.items()
-        ):
-            return cast("NodeStatusJson", status)
-    raise CommandError(f"{url} returned a status that this version does not understand")
 
 
 def status_summary_rows(status: NodeStatusJson) -> list[tuple[str, str]]:
@@ -184,7 +170,11 @@ def run_doctor(arguments: argparse.Namespace) -> int:
     arguments.url = node_argument_or_default(get_node_url_or_directory(arguments))
     folder = parse_directory_argument(arguments.url)
     if folder is not None:
-        faults, notes = _diagnose_nodes(folder)
+        from chandlery.node.cli.health import diagnose_directory
+
+        diagnosis = diagnose_directory(folder)
+        faults = diagnosis.findings
+        notes = diagnosis.remarks
     else:
         status = validate_node_status(fetch_node_status(arguments.url), arguments.url)
         faults = describe_faults(status)
@@ -199,104 +189,3 @@ def run_doctor(arguments: argparse.Namespace) -> int:
         for message in [*(faults or ["all is well"]), *notes]:
             print(message)
     return int(ExitCode.CHECK_FAILED if faults else ExitCode.OK)
-
-
-def _diagnose_nodes(directory: Path) -> tuple[list[str], list[str]]:
-    """Diagnose all nodes in a directory, and return a list of problems and a list of
-    informational remarks.
-
-    Each node's status is checked for that node's own problems. Network-wide problems
-    are taken from the status of the node with the highest block.
-    """
-    faults, notes = [], []
-    statuses: list[tuple[LocalNode, NodeStatusJson]] = []
-    nodes = read_nodes_in_directory(directory)
-    for node in nodes:
-        try:
-            status = fetch_node_status(node.rpc_url, node.directory)
-        except NoResponseError:
-            remedy = _unresponsive_node_advice(node)
-            faults.append(f"{node.name} does not answer at {node.rpc_url}: {remedy}")
-        else:
-            statuses.append((node, validate_node_status(status, node.rpc_url)))
-    if statuses:
-        _, newest_status = max(
-            statuses, key=lambda item: int(item[1]["head"]["height"])
-        )
-        faults += [
-            _prefix_addresses_with_names(f.message, nodes)
-            for f in network_wide_faults(newest_status)
-        ]
-    for node, status in statuses:
-        faults += [f"{node.name}: {f.message}" for f in local_node_faults(status)]
-        notes += [f"{node.name}: {notice}" for notice in informational_messages(status)]
-    notes += unoptimized_python_notices(
-        {node.name: status for node, status in statuses}
-    )
-    advice = _stopped_validators_advice(directory)
-    notes += _describe_injected_faults(directory)
-    return [
-        fault.replace(NETWORK_STATUS_COMMAND_HINT, advice) for fault in faults
-    ], notes
-
-
-def _describe_injected_faults(directory: Path) -> list[str]:
-    """Describe the faults that `chandlery fault` has put into a network's links."""
-    from chandlery.common.processes.children import ControlRequestError
-    from chandlery.node.networks.supervisor import active_link_faults
-
-    try:
-        lines = active_link_faults(directory).describe()
-    except ControlRequestError:  # No supervisor runs these nodes.
-        return []
-    heal_hint = f"`chandlery fault {quote(str(directory))} heal` ends it"
-    return [f"{line}; {heal_hint}" for line in lines]
-
-
-def _stopped_validators_advice(directory: Path) -> str:
-    """Return advice on how to investigate validators that are not running.
-
-    For a local network, the advice names a command that lists its nodes. For a single
-    node, the advice refers the user to the other validators' operators.
-    """
-    if is_node_directory(directory):
-        return "their operators can find the cause with `chandlery doctor`"
-    return f"`chandlery network status {quote(str(directory))}` shows which nodes run"
-
-
-def _unresponsive_node_advice(node: "LocalNode") -> str:
-    """Return advice for a node of a local network that does not respond."""
-    from chandlery.common.processes.children import ControlRequestError
-    from chandlery.common.processes.control import (
-        CONTROL_SOCKET_FILE,
-        send_blocking_request,
-    )
-
-    network_dir, log_path = node.directory.parent, node.directory / "logs/node.log"
-    quoted_dir = quote(str(network_dir))
-    try:
-        rows = send_blocking_request(network_dir / CONTROL_SOCKET_FILE, "list")[
-            "components"
-        ]
-    except ControlRequestError:
-        command = f"chandlery start {quote(str(node.directory))}"
-        if (network_dir / "descriptor.json").exists():
-            command = f"chandlery network up {quoted_dir}"
-    else:
-        state = next((row["state"] for row in rows if row["name"] == node.name), "")
-        if state == "paused":
-            return (
-                f"it is paused; run `chandlery fault {quoted_dir} resume {node.name}`"
-            )
-        if state in {"starting", "running"}:
-            return f"its process runs and may still be starting; see {log_path}"
-        command = f"chandlery fault {quoted_dir} restart {node.name}"
-    return f"start it with `{command}`, and see {log_path} for why it stopped"
-
-
-def _prefix_addresses_with_names(message: str, nodes: "list[LocalNode]") -> str:
-    """Insert each node's name before its address in a sentence."""
-    for node in nodes:
-        address = "0x" + node.address.hex()
-        message = message.replace(address, f"{node.name} {address}")
-    return message

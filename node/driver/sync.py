@@ -98,14 +98,42 @@ class SyncRunner:
 
     def is_syncing(self) -> bool:
         """Return whether this node downloads missing blocks, or cannot get them."""
-        is_downloading = (
+        if self._is_next_block_unavailable():
+            return self.needs_snapshot() or not self._is_head_confirmed_by_a_validator()
+        return (
             self.state_machine.is_sync_in_progress
             and self.target_height() > self._context.head_height
         )
-        return is_downloading or self.needs_snapshot()
 
     def needs_snapshot(self) -> bool:
-        """Return whether peers are ahead, but none of them has the next block."""
+        """Return whether enough peers are ahead to believe them, and none of them has
+        the next block.
+
+        That takes more than f validators, or for a follower several peers that it has
+        dialled and that no validator contradicts.
+        """
+        if not self._is_next_block_unavailable():
+            return False
+        context = self._context
+        validators = context.head.validators
+        ahead = self._credible_peer_heights_above_head()
+        validator_count = sum(peer in validators for peer in ahead)
+        if self._is_head_confirmed_by_a_validator():
+            return validator_count > max(1, validators.max_faulty)
+        dialled_count = sum(
+            peer.address in ahead and not peer.inbound
+            for peer in context.ports.network.peers()
+        )
+        return validator_count > validators.max_faulty or (
+            dialled_count > 1 and not context.is_validator
+        )
+
+    def _is_head_confirmed_by_a_validator(self) -> bool:
+        validators = self._context.head.validators
+        return any(peer in validators for peer in self._in_sync_peers())
+
+    def _is_next_block_unavailable(self) -> bool:
+        """Return whether peers claim to be ahead, but none has the next block."""
         if (
             self.state_machine.is_applying_block
             or not self._credible_peer_heights_above_head()

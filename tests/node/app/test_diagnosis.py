@@ -9,6 +9,7 @@ from chandlery.node.app.diagnosis import (
     describe_faults,
     find_all_faults,
     informational_messages,
+    is_chain_halted,
     min_network_latency_ms,
 )
 from tests.common.wording import mentions
@@ -336,3 +337,18 @@ def test_minimum_latency_is_unknown_if_round_trip_times_are_missing() -> None:
     assert min_network_latency_ms(half_told) is None
     assert mentions(" ".join(informational_messages(half_told)), "100 ms")
     assert not describe_faults(half_told)
+
+
+def test_follower_of_one_pruned_peer_is_told_of_the_unconfirmed_claim() -> None:
+    status = follower(
+        peers=[{"address": "0xbb", "height": 701, "oldest": 100}],
+        syncing={"currentBlock": "0x9", "highestBlock": hex(701)},
+    )
+    [sentence] = describe_faults(status)
+    assert mentions(sentence, "0xbb", "block 10", "confirm", "chandlery restore")
+
+
+def test_chain_without_a_quorum_is_halted_before_a_block_is_overdue() -> None:
+    assert not is_chain_halted(well(rows={"0xbb": GONE}))
+    assert is_chain_halted(well(rows={"0xbb": GONE, "0xcc": GONE}))
+    assert is_chain_halted(standing())

@@ -1,6 +1,7 @@
 """Tests of `chandlery doctor` and its exit codes, given a node URL or a directory."""
 
 import json
+import shutil
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -14,7 +15,7 @@ from chandlery.node.cli.main import main
 from chandlery.node.cli.status import validate_node_status
 from chandlery.node.networks.layout import LocalNode, NetworkPlan, create_network
 from tests.common.wording import mentions
-from tests.node.app.statuses import changed, follower, well
+from tests.node.app.statuses import changed, follower, standing, well
 
 TOKEN = "a-token-of-the-nodes-folder"
 
@@ -23,6 +24,7 @@ class Answering(ThreadingHTTPServer):
     """A fake node that serves one method and requires a token."""
 
     status: dict[str, Any]
+    address = "0xaa"
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -31,7 +33,8 @@ class Handler(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         self.rfile.read(int(self.headers["Content-Length"]))
         is_known = self.headers.get("Authorization") == f"Bearer {TOKEN}"
-        answer = {"jsonrpc": "2.0", "id": 1, "result": self.server.status}
+        status = {**self.server.status, "node": self.server.address}
+        answer = {"jsonrpc": "2.0", "id": 1, "result": status}
         body = json.dumps(answer).encode()
         self.send_response(200 if is_known else 401)
         self.send_header("Content-Length", str(len(body)))
@@ -62,6 +65,7 @@ def places(tmp_path: Path, node: Answering) -> list[LocalNode]:
     file = places[0].directory / "node.toml"
     port = places[0].rpc_url.rpartition(":")[2]
     file.write_text(file.read_text().replace(port, str(node.server_port)))
+    node.address = "0x" + places[0].address.hex()
     return places
 
 
@@ -163,3 +167,46 @@ def test_node_status_check_rejects_a_dev_chain_or_a_malformed_response(
 ) -> None:
     with pytest.raises(CommandError, match=words):
         validate_node_status(status, "http://127.0.0.1:8545")
+
+
+DISPUTE = {"hash": "0xd15b", "height": 7, "reason": "state root"}
+
+
+@pytest.mark.parametrize(
+    ("status", "cause"),
+    [
+        (well(), ""),
+        (standing(), "no block"),
+        (well(rows={"0xbb": {"signs": False}}), "missing: 0xbb"),
+        (well(ready=False), "not ready"),
+        (well(disputed_transactions=[DISPUTE]), "transaction 0xd15b"),
+    ],
+)
+def test_all_commands_give_the_same_diagnosis(
+    places, node, capsys, monkeypatch, status, cause
+):
+    monkeypatch.setattr("chandlery.node.cli.health.CONVERGENCE_TIMEOUT_S", 0)
+    network = places[0].directory.parent
+    shutil.rmtree(places[1].directory)
+    (network / "descriptor.json").unlink()
+    node.status = status
+    for *command, directory in (
+        ("doctor", network),
+        ("network", "status", network),
+        ("status", network),
+        ("status", places[0].directory),
+    ):
+        code = main([*command, str(directory), "--json"])
+        said = json.loads(capsys.readouterr().out)
+        assert code == int(bool(cause) and directory == network)
+        assert said["healthy"] == (not cause)
+        assert [cause in text for text in said["findings"]] == ([True] if cause else [])
+
+
+def test_network_status_lists_a_validator_whose_directory_is_lost(places, node, capsys):
+    node.status = well()
+    shutil.rmtree(places[1].directory)
+    assert main(["network", "status", str(places[0].directory.parent), "--json"]) == 1
+    said = json.loads(capsys.readouterr().out)
+    assert [row["state"] for row in said["nodes"]] == ["not supervised", "missing"]
+    assert mentions(said["findings"][0], "node2", "chandlery restore")

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from chandlery.node.app.diagnosis import describe_faults
+from chandlery.node.app.status import status_json
 from chandlery.node.chain.block import Block
 from chandlery.node.chain.contracts import MAX_VALIDATORS
 from chandlery.node.consensus.codec import sign_draft_message
@@ -360,5 +362,31 @@ def test_node_stays_in_sync_when_one_of_its_few_peers_claims_a_false_height(
             status = net.drivers[A].status()
             assert (status.is_at_network_head, status.needs_snapshot) == (True, False)
             assert status.sync_target_height == status.height
+
+    net.run(change, scenario)
+
+
+@pytest.mark.parametrize("lost", [(C,), (B, C)], ids=["contradicted", "only peer"])
+def test_one_peers_claim_does_not_hide_the_lost_quorum(net: Net, lost) -> None:
+    def change(sender: Address, to: Address, sent: WireMessage) -> WireMessage | None:
+        if sender == D and isinstance(sent, Status):
+            net.send(D, to, OldestBlock(10**9))
+            return replace(sent, height=10**12)
+        is_withheld = sender == D and not isinstance(sent, OldestBlock)
+        return None if is_withheld else sent
+
+    def status():
+        context = net.drivers[A].peer_dispatcher.context
+        return status_json(net.drivers[A].status(), context.genesis, A, context.now_ms)
+
+    async def scenario() -> None:
+        await net.reach(A, 1)
+        for node in lost:
+            for other in {A, B, C, D} - {node}:
+                net.hub.set_link_delay(node, other)
+        await asyncio.sleep(60)
+        assert not status()["needs_snapshot"]
+        assert not status()["ready"]
+        assert "no quorum" in describe_faults(status())[0]
 
     net.run(change, scenario)
