@@ -10,7 +10,7 @@ model). This implementation differs from it as follows:
 2. Round timeouts are capped, and the messages of a stalled round are retransmitted. In
    the model, timeouts double without limit and the network loses no messages.
 3. The round timer restarts once a quorum is present in the round. Only failed rounds
-   that had a quorum double the timeout, and it is not doubled for an absent proposer.
+   with a live quorum double the timeout, and it is not doubled for an absent proposer.
    After an outage, a missing proposer therefore costs the base timeout, not the cap.
    A PROPOSAL also restarts the timer. All timeouts double from block to block until
    they are twice the time that the last block took; otherwise every round would fail

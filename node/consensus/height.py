@@ -274,12 +274,10 @@ class RoundManager:
         if kind is TimerKind.FIRST_ROUND_START:
             self._start_first_round()
         elif kind is TimerKind.ROUND:
-            was_live = (
-                state.is_quorum_in_current_round or state.accepted_proposal is not None
-            )
-            state.timed_out_active_round_count = (
-                state.timed_out_active_round_count + 1 if was_live else 0
-            )
+            if self._is_round_active():
+                state.timed_out_active_round_count += 1
+            else:
+                state.timed_out_active_round_count = 0
             round_ = self._choose_round_after_timeout()
             if round_ > state.round + 1:
                 state.round_entered_speculatively = round_
@@ -287,6 +285,18 @@ class RoundManager:
             self._broadcast_evidence_of_later_round()
         else:
             self._resend_round_messages()
+
+    def _is_round_active(self) -> bool:
+        """Return whether more time could have helped the round that has timed out.
+
+        On a slow network, the validators of a quorum may all be live without ever being
+        in the same round. Only longer timeouts bring them together.
+        """
+        state = self._state
+        if state.is_quorum_in_current_round or state.accepted_proposal is not None:
+            return True
+        live_count = 1 + len(self._rounds_of_live_validators())
+        return state.round > 0 and live_count >= state.validators.quorum
 
     def _choose_round_after_timeout(self) -> int:
         """Return the round to enter after a timeout.

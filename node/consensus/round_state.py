@@ -388,7 +388,7 @@ class HeightState:
     """
     timed_out_active_round_count: int = 0
     """Number of consecutive rounds that timed out despite being active. A round is
-    active once a quorum of validators has reached it or its PROPOSAL has been accepted.
+    active if its PROPOSAL was accepted or, after round 0, if a quorum is live.
     """
     round_timeout_doublings: int = 0
     """Number of times that the current round's timeout is doubled. These doublings are

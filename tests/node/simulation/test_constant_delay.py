@@ -1,6 +1,7 @@
 """Tests that blocks return to round 0 after a sudden, constant delay."""
 
 import math
+from dataclasses import replace
 
 import pytest
 
@@ -30,6 +31,12 @@ def test_blocks_return_to_round_0_after_a_sudden_delay(hosts, delay_ms):
 
 def test_proposer_that_is_due_again_after_a_missed_turn_is_not_presumed_offline():
     assert not complaint(simulate(delayed("AB", 1_525, seed=43, size=2)))
+
+
+def test_delayed_validator_that_the_quorum_needs_meets_the_others_in_one_round():
+    plan = delayed("A", 1_773, seed=120)
+    kill = Fault(0.5, math.inf, FaultKind.KILL, ("B",))
+    assert not complaint(simulate(replace(plan, faults=(*plan.faults, kill))))
 
 
 def test_checker_reports_timeouts_that_do_not_adapt(monkeypatch):
