@@ -97,7 +97,9 @@ async def test_new_proposal_with_list_recipient_is_refused_and_reported(
         for node in others:
             await node.reach(5)
             assert not any(node.store.header_at(h).gas_used for h in range(1, 6))
-            assert any("invalid block" in why for _, why in node.mesh.reports)
+            # The native executor itself refuses the block, which carries no penalty.
+            is_reported = any("invalid block" in why for _, why in node.mesh.reports)
+            assert is_reported == (executor_of is not native)
         assert len(old.pool) == 1
 
 
