@@ -172,10 +172,12 @@ class WorkloadAdapter(ABC):
     async def _run_setup_for_each_user(self, progress: ProgressCallback) -> None:
         function, count = type(self.workload).setup_user, len(self.user_ids)
         # The first user goes alone, so that a mistake is made only once.
+        began_s = time.monotonic()
         await self.run_workload_method_once(function, 0, is_write=True)
-        for first in range(1, count, SETUP_CONCURRENCY):
+        size = self._setup_batch_size(time.monotonic() - began_s)
+        for first in range(1, count, size):
             progress(f"setting up user {first} of {count}")
-            numbers = range(first, min(first + SETUP_CONCURRENCY, count))
+            numbers = range(first, min(first + size, count))
             calls = [
                 self.run_workload_method_once(function, n, is_write=True)
                 for n in numbers
@@ -183,6 +185,10 @@ class WorkloadAdapter(ABC):
             for result in await asyncio.gather(*calls, return_exceptions=True):
                 if isinstance(result, BaseException):
                     raise result
+
+    def _setup_batch_size(self, first_user_s: float) -> int:
+        """Return how many users to set up concurrently, given the first one's time."""
+        return SETUP_CONCURRENCY
 
     async def run_workload_method_once(
         self, function: Function, number: int, is_write: bool, name: str = ""
@@ -321,9 +327,7 @@ class WorkloadAdapter(ABC):
         """
         name = user.operation.step.operation
         failure = user._failed_write
-        rules = self.audit_rules
-        must_write = name in rules.keyed_operations or name in rules.id_operations
-        if user.writes or not must_write:
+        if user.writes or name not in self.audit_rules.writing_operations:
             return None
         if failure is not None and failure.outcome is RequestOutcome.FAILED:
             was_sent_before = any(write.unanswered for write in user._write_records)
@@ -400,13 +404,12 @@ class WorkloadAdapter(ABC):
         if not overrides_hook(type(self.workload), "read_back"):
             return Counter()
         ids = {id_: None for op in sent for write in op.writes for id_ in write.ids}
-        keyed = [op for op in sent if op.name not in self.audit_rules.id_operations]
-        stored = await self.read_back([op.key for op in keyed], list(ids))
+        stored = await self.read_back([op.key for op in sent], list(ids))
         # Suffixes need a call of their own, because a read-back that searches by prefix
         # would otherwise return their records twice.
         with_suffix = [
             operation.key + suffix
-            for operation in keyed
+            for operation in sent
             for suffix in operation.carriers_by_suffix()
             if suffix and operation.key + suffix not in stored
         ]

@@ -79,6 +79,8 @@ class AuditRules:
     keyed_operations: set[str] = field(default_factory=set)
     """The operations that store `user.key`."""
     id_operations: set[str] = field(default_factory=set)
+    writing_operations: set[str] = field(default_factory=set)
+    """The operations whose records came from an acknowledged write request."""
     creating_requests: set[tuple[str, str]] = field(default_factory=set)
     """The operation and request of each write that got an id from the server."""
     storing_carriers: set[KeyCarrier] = field(default_factory=set)
@@ -130,8 +132,7 @@ class WriteMatcher:
         self.writes: list[AuditedWrite] = []
         self.unidentified_count = 0
         for operation in operations:
-            if operation.name not in rules.id_operations:
-                self._match_keys_and_hashes(operation)
+            self._match_keys_and_hashes(operation)
         self._match_ids()
         self._explain_unmatched_records()
 
@@ -160,7 +161,9 @@ class WriteMatcher:
         return carrier.without_numbers() in self._storing_kinds
 
     def _match_keys_and_hashes(self, operation: SentOperation) -> None:
-        writes = operation.writes
+        # An operation without a write request, such as one that changes the target
+        # with a GET, counts as one write.
+        writes = operation.writes or [WriteRecord("", operation.outcome)]
         carriers = {"": {}, **operation.carriers_by_suffix()}
         copies_by_suffix = self._count_copies(operation.key, carriers)
         may_have_written = operation.outcome != "failed"
@@ -211,12 +214,14 @@ class WriteMatcher:
     def _must_have_stored_key(self, operation: SentOperation) -> bool:
         """Return whether the key is due, whichever request may have carried it."""
         outcomes = {write.outcome for write in operation.writes}
-        is_complete = operation.outcome == "ok" and outcomes == {"ok"}
+        is_complete = operation.outcome == "ok" and outcomes <= {"ok"}
         return is_complete and operation.name in self._rules.keyed_operations
 
     def _match_ids(self) -> None:
         claims = defaultdict(list)
         for operation in self._operations:
+            if operation.name not in self._rules.id_operations:
+                continue
             for write in operation.writes:
                 for id_ in write.ids:
                     claims[normalize_reference(id_)].append((operation, write))

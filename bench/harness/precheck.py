@@ -244,11 +244,16 @@ class Precheck:
             if sent.key in stored:
                 rules.keyed_operations.add(sent.name)
             self._learn_key_carriers(tried, stored)
-        elif sent.ids:
+        has_ids = bool(sent.ids) and all(
+            id_ in stored and id_ not in own_keys for id_ in sent.ids
+        )
+        if (own_keys or has_ids) and tried.user.writes:
+            rules.writing_operations.add(sent.name)
+        if has_ids:
             rules.id_operations.add(sent.name)
-            tried.audited_writes = [write for write in sent.writes if write.ids]
+            tried.audited_writes += [write for write in sent.writes if write.ids]
             rules.creating_requests.update(
-                (sent.name, write.request) for write in tried.audited_writes
+                (sent.name, write.request) for write in sent.writes if write.ids
             )
         unaudited = dict.fromkeys(
             write.request

@@ -22,6 +22,7 @@ from chandlery.bench.clients.web import (
 )
 from chandlery.bench.harness.adapter import (
     NO_USER_CODE,
+    SETUP_CONCURRENCY,
     SETUP_RETRY_POLICY,
     SETUP_TIMEOUT_S,
     WorkloadAdapter,
@@ -67,6 +68,10 @@ SECRET_HEADER_PATTERN = re.compile(
     "auth|key|token|secret|cookie|password", re.IGNORECASE
 )
 SECRET_LENGTH_TO_REDACT_MIN = 8
+SETUP_BATCH_S = 2.0
+"""Seconds of work that concurrent `setup_user` calls may queue at a service. Logins
+hash passwords slowly on purpose, and too many would exceed a load balancer's timeout.
+"""
 SERVICE_CLIENT_NUMBER = -1
 """Stands for `setup` and `read_back` among the users' numbers."""
 REFUSED_HOST_STATUSES = (
@@ -425,6 +430,11 @@ class ServiceWorkloadAdapter(WorkloadAdapter):
         """Return names that a service which outlives the trial has not seen before."""
         run_id = secrets.token_hex(4)
         return [f"user-{run_id}-{number}" for number in range(count)]
+
+    def _setup_batch_size(self, first_user_s: float) -> int:
+        if first_user_s * SETUP_CONCURRENCY <= SETUP_BATCH_S:
+            return SETUP_CONCURRENCY
+        return max(1, int(SETUP_BATCH_S / first_user_s))
 
     async def check_before_load(self, progress: ProgressCallback) -> None:
         """Try the workload, and verify that the service uses its database."""

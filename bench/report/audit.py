@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Sequence
 
 from chandlery.bench.analysis.orders import ANOMALY_CATEGORIES, OrderVerdict
-from chandlery.bench.analysis.run import RunResult
+from chandlery.bench.analysis.run import RunResult, SweepAudit
 from chandlery.bench.analysis.terms import (
     SHOP_WORDING,
     WorkloadWording,
@@ -87,14 +87,13 @@ def _anomaly_lists(result: RunResult) -> Iterator[CollapsedDetails]:
     """Yield a list of the lost, duplicated and unexpected writes of each trial."""
     header = ("result", "key, id or hash", "operation", "request", "user", "began at")
     for target in result.measured_targets:
-        for trial in target.trials:
+        for trial in target.audited_loads:
+            label = "sweep load" if isinstance(trial, SweepAudit) else "trial"
             anomalies = trial.order_verdict.anomalies if trial.order_verdict else ()
             if not anomalies:
                 continue
             rows = [_anomaly_row(*item) for item in anomalies[:ANOMALIES_LISTED_MAX]]
-            title = (
-                f"Writes that failed the audit on {target.name}, trial {trial.number}"
-            )
+            title = f"Anomalous writes on {target.name}, {label} {trial.number}"
             if len(rows) < len(anomalies):
                 title += f": {len(rows)} of {len(anomalies):,}; its audit.json has all"
             yield CollapsedDetails(title, [ReportTable(header, rows)])

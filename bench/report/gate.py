@@ -152,7 +152,7 @@ def _condition_for_unaudited_target(
     reasons += [trial.unaudited_reason for trial in target.trials]
     reason = next(filter(None, reasons), "")
     advice = "add a read-back"
-    verdicts = filter(None, (trial.order_verdict for trial in target.trials))
+    verdicts = filter(None, (load.order_verdict for load in target.audited_loads))
     if count := sum(verdict.unidentified_count for verdict in verdicts):
         reason = f"{format_count(count, 'acknowledged write')} without an id"
         advice = "call user.record_id()"

@@ -81,6 +81,8 @@ class Website:
         if request.path == "/redirect":
             headers = {"Location": request.query["to"]}
             return web.Response(status=int(request.query["status"]), headers=headers)
+        if request.path == "/add" and action != "lose":
+            self.notes.append(request.query["key"])
         if request.path == "/echo":
             return web.Response(body=await request.read())
         if request.path == "/upload":
@@ -230,6 +232,22 @@ async def test_write_is_audited_if_a_concurrent_request_fails_first(site):
     adapter = await site.adapter(f'await gather(user.get("/a"), {WITH_KEY[6:]})')
     site.script.update({"GET /a": [404], "POST /notes": ["lose"]})
     assert (await verdict_of(adapter, await perform(adapter, "note"))).lost
+
+
+async def test_operation_that_writes_with_a_get_is_audited_by_its_key(site):
+    adapter = await site.adapter('await user.get("/add", params={"key": user.key})')
+    site.script["GET /add"] = ["lose"]
+    records = [await perform(adapter, "note") for _ in range(2)]
+    verdict = await verdict_of(adapter, *records)
+    assert (verdict.acknowledged_count, verdict.lost) == (2, (records[0].reference,))
+
+
+async def test_one_operation_can_store_a_key_and_return_an_id(site):
+    adapter = await site.adapter(f"{WITH_KEY}\n{WITH_ID}")
+    site.script["PUT /notes"] = ["lose"]
+    verdict = await verdict_of(adapter, await perform(adapter, "note"))
+    assert verdict.acknowledged_count == 2
+    assert [(k, w.request) for k, w in verdict.anomalies] == [("lost", "PUT /notes")]
 
 
 async def test_lost_write_is_found_although_its_id_was_given_out_again(site):
