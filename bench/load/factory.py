@@ -51,7 +51,7 @@ def make_adapter(
         service_workload,
         service,
         workload.user_code,
-        admin.get("dsn", "") if admin.get("service") else "",
+        _service_database_dsn(descriptor, admin),
     )
 
 
@@ -85,6 +85,16 @@ def _chain_adapter(
     return ChainWorkloadAdapter(
         workload.chain_workload_class(), chain, owner, seed, workload.user_code
     )
+
+
+def _service_database_dsn(descriptor: TargetDescriptor, admin: dict[str, Any]) -> str:
+    """Return the read-only login to the database that a service was given, or ""."""
+    dsn: str = admin.get("dsn", "") if admin.get("service") else ""
+    if not dsn or descriptor.has_external_database:
+        return dsn
+    # These options override the user's PG variables, which are for other databases.
+    options = "sslmode=disable&sslnegotiation=postgres&target_session_attrs=primary"
+    return f"{dsn.partition('?')[0]}?{options}"
 
 
 def _read_admin_config(folder: Path) -> dict[str, Any]:
