@@ -243,7 +243,7 @@ def judge_probe(raw: RawTrial, scenario: Scenario, number: int) -> ProbeResult:
 def blocks_per_s_between(raw: RawTrial, start_ns: float, end_ns: float) -> float:
     """Return the rate at which a chain finalized blocks in a period."""
     times_ns = (line.get("final_ns", -1) for line in raw.client_observations)
-    blocks = sum(start_ns <= at_ns < end_ns for at_ns in times_ns)
+    blocks: int = sum(start_ns <= at_ns < end_ns for at_ns in times_ns)
     return blocks * NS_PER_S / max(end_ns - start_ns, 1)
 
 

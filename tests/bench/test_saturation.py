@@ -84,6 +84,7 @@ def counted_round(truth, clients=0, sessions=10**6, outcome=RequestOutcome.OK, *
 def ordinary_scheduling(monkeypatch):
     """Virtual time never sleeps, so real-time priority would starve other tests."""
     monkeypatch.setattr("os.sched_setscheduler", lambda *_: None, raising=False)
+    monkeypatch.setattr("chandlery.bench.load.generator.LAG_SAMPLE_INTERVAL_MS", 1000)
 
 
 @pytest.mark.slow
