@@ -114,9 +114,12 @@ class ClientController:
                 flat.append(latest)
             if _is_queued_beyond_slo(previous, latest):
                 break
-        # Stay one doubling beyond the last rise, unless that overloads the target.
-        if flat and RISING_GAIN * flat[0].sessions_per_s > last_rise.sessions_per_s:
-            return flat[0].clients
+        # Spare clients keep the target busy through short stalls. Take the most that
+        # did not overload it, but only the first doubling may exceed the SLO.
+        for level in reversed(flat):
+            has_fallen = RISING_GAIN * level.sessions_per_s <= last_rise.sessions_per_s
+            if not has_fallen and (level is flat[0] or not level.is_beyond_slo):
+                return level.clients
         return last_rise.clients
 
     async def hold_for_count(self, clients: int) -> Observation:

@@ -176,7 +176,7 @@ def test_terminal_shows_a_progress_bar_and_one_line_per_result(tmp_path: Path) -
         )
     )
     *lines, _ = (line.rpartition("\r")[2] for line in stream.getvalue().split("\n"))
-    _, trial, sweep = lines
+    trial, sweep = (line for line in lines if "synthetic" in line)
     assert mentions(trial, "p50", "lost")
     assert mentions(sweep, "load sweep", "at least")
     assert re.search(r"\|#*-+\|", stream.getvalue())

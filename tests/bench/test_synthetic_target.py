@@ -333,6 +333,7 @@ fault = [{kind = "pause", duration_s = 3}, {kind = "kill", at_s = 20, duration_s
 start_sessions_per_s = 25
 rounds = 1
 steps = [0.6]
+server_cores = 0
 warmup_s = 1
 measured_s = 4
 """
