@@ -37,7 +37,11 @@ from chandlery.bench.report.page import (
 )
 from chandlery.bench.report.sections import TRUST_NOTE_FOR_SHOP
 from chandlery.bench.report.summary import plain_target_description
-from chandlery.bench.report.throughput import describe_cpu_allowance, throughput_cell
+from chandlery.bench.report.throughput import (
+    describe_cpu_allowance,
+    peak_cell,
+    throughput_cell,
+)
 from chandlery.bench.report.trust import trust_table
 from chandlery.bench.results.document import (
     NOT_AVAILABLE,
@@ -185,8 +189,9 @@ def readme_result_blocks(run: RunResult) -> list[ReportBlock]:
     experiments = group_fault_experiments(run)
     fault = FAULT_LABEL_BY_KIND[experiments[0].kind] if experiments else "failure"
     tail = _tail_latency_percentile_label(run)
+    throughput_kind = "Peak" if _has_peaks(run) else "Maximum sustained"
     header = (
-        *("Setup", "Maximum sustained throughput, orders/s"),
+        *("Setup", f"{throughput_kind} throughput, orders/s"),
         *("Order latency p50, ms", f"{tail}, ms"),
         *(f"Outage after a {fault}", "Detection timeout", "Orders lost"),
     )
@@ -224,6 +229,10 @@ def readme_scaling_blocks(run: RunResult) -> list[ReportBlock]:
     ]
 
 
+def _has_peaks(run: RunResult) -> bool:
+    return any(target.peak_rounds for target in run.targets)
+
+
 def _tail_latency_percentile_label(run: RunResult) -> str:
     """Return "p99", or "p95" if the trials had too few orders for a p99."""
     trials = [
@@ -240,13 +249,13 @@ def _tail_latency_percentile_label(run: RunResult) -> str:
 
 def _readme_results_row(run: RunResult, target: TargetResult) -> ReportRow:
     trials = target.valid_trials_at(run.equal_rate_load_names[0])
-    audits = [trial.order_verdict for trial in target.trials]
+    audits = [load.order_verdict for load in target.audited_loads]
     outage = next(
         (e.worst_outage(target.name) for e in group_fault_experiments(run)), None
     )
     cells = [
         f"{plain_target_description(target)} (`{target.name}`)",
-        throughput_cell(run, target),
+        peak_cell(run, target) or throughput_cell(run, target),
         median_cell(trials, "order_latency_ms_p50"),
         median_cell(trials, f"order_latency_ms_{_tail_latency_percentile_label(run)}"),
         outage and outage_cell(outage),
@@ -265,8 +274,11 @@ def _run_conditions_text(run: RunResult) -> str:
     slo = run.scenario.slo_for_load_sweep
     release = release_label(run.manifest)
     sentences = (
-        "Throughput ranges from the highest tested rate at which orders and reads had "
-        f"a {quantile_name(slo.order_quantile)} latency within "
+        "Peak throughput is the median of several rounds at saturation, followed by "
+        "the lowest and the highest round."
+        if _has_peaks(run)
+        else "Throughput ranges from the highest tested rate at which orders and "
+        f"reads had a {quantile_name(slo.order_quantile)} latency within "
         f"{format_milliseconds(slo.order_latency_ms)} to the first rate that missed "
         "it.",
         describe_cpu_allowance(run.cpu_allowance),

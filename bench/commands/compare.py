@@ -597,7 +597,7 @@ def new_manifest(
     data = dataclasses.asdict(scenario)
     source = data.pop("source")
     return {
-        "schema": 1,
+        "schema": 2,
         "run": folder.path.name,
         "started_at": time.time(),
         "targets": [spec.name for spec in specs],

@@ -115,6 +115,7 @@ def _fully_measured_condition(
         [*result.load_level_names, *(t.load_name for t in target.trials)]
     )
     missing_loads = [name for name in names if not target.valid_trials_at(name)]
+    has_invalid_sweep = bool(target.peak_rounds) and not target.has_valid_sweep
     detail = "a valid trial at every load"
     if target.failure_reason is not None:
         detail = target.failure_reason
@@ -122,9 +123,11 @@ def _fully_measured_condition(
         detail = f"no valid trial at: {', '.join(missing_loads)}"
     elif target.is_sweep_aborted:
         detail = "the load sweep was aborted"
+    elif has_invalid_sweep:
+        detail = "the load sweep has no valid round"
     name, holds = (
         f"{target.name} measured",
-        not (missing_loads or target.is_sweep_aborted),
+        not (missing_loads or target.is_sweep_aborted or has_invalid_sweep),
     )
     return PassFailCondition(name, holds, detail, ExitCode.INVALID_MEASUREMENT)
 

@@ -102,23 +102,25 @@ class ClientController:
             if latest.is_rate_limited:
                 # Spare clients are idle, and let the target catch up after a stall.
                 return min(4 * latest.clients, CLIENTS_MAX)
-            previous = latest
-            latest = await self._try_clients(2 * previous.clients)
-            if _is_queued_beyond_slo(previous, latest):
+            latest = await self._try_clients(2 * latest.clients)
+            if _is_queued_beyond_slo(latest, last_rise):
                 # One stall looks the same, so observe once more before stopping.
                 latest = await self.observe(latest.clients, self._observation_s)
+            is_overloaded = _is_queued_beyond_slo(latest, last_rise)
             if latest.sessions_per_s > RISING_GAIN * last_rise.sessions_per_s:
                 last_rise = latest
                 flat.clear()
             else:
                 flat.append(latest)
-            if _is_queued_beyond_slo(previous, latest):
+            if is_overloaded:
                 break
-        # Spare clients keep the target busy through short stalls. Take the most that
-        # did not overload it, but only the first doubling may exceed the SLO.
+        # Spare clients keep the target busy through short stalls, so take the most that
+        # did no harm. Beyond the SLO, only one doubling that gained something is kept.
         for level in reversed(flat):
-            has_fallen = RISING_GAIN * level.sessions_per_s <= last_rise.sessions_per_s
-            if not has_fallen and (level is flat[0] or not level.is_beyond_slo):
+            if not level.is_beyond_slo:
+                if RISING_GAIN * level.sessions_per_s > last_rise.sessions_per_s:
+                    return level.clients
+            elif level is flat[0] and level.sessions_per_s > last_rise.sessions_per_s:
                 return level.clients
         return last_rise.clients
 
@@ -171,6 +173,6 @@ class ClientController:
         return status
 
 
-def _is_queued_beyond_slo(previous: Observation, doubled: Observation) -> bool:
-    is_queued = doubled.sessions_per_s <= UNQUEUED_GAIN * previous.sessions_per_s
-    return is_queued and doubled.is_beyond_slo
+def _is_queued_beyond_slo(level: Observation, last_rise: Observation) -> bool:
+    is_queued = level.sessions_per_s <= UNQUEUED_GAIN * last_rise.sessions_per_s
+    return is_queued and level.is_beyond_slo

@@ -7,13 +7,18 @@ import pytest
 
 from chandlery.bench.analysis.peak import Peak, PeakRound
 from chandlery.bench.analysis.published import read_run, save_results
+from chandlery.bench.analysis.run import analyse_run
+from chandlery.bench.commands.compare import RunRequest, measure_all_targets
 from chandlery.bench.errors import BenchError
+from chandlery.bench.load.workers import WorkerSettings
+from chandlery.bench.progress import Terminal
 from chandlery.bench.report.figures import run_as_json
 from chandlery.bench.report.gate import evaluate_gate_conditions, gate_exit_code
 from chandlery.bench.report.page import summary_lines
 from chandlery.bench.report.throughput import peak_text
 from chandlery.bench.results.folder import RunFolder
 from chandlery.bench.results.history import read_trial
+from chandlery.bench.running.session import run_event_loop
 from chandlery.bench.targets.launch import Launcher
 from chandlery.bench.targets.synthetic_target import SyntheticSettings
 from chandlery.bench.workload.reading import parse_scenario
@@ -131,6 +136,24 @@ def test_round_that_runs_out_of_sessions_is_audited_and_repeated(tmp_path):
     text = text.replace("measured_s = 0.5", "measured_s = 2").replace("[0.8]", "[]")
     (target,) = campaign(parse_scenario(text, "few.toml"), tmp_path).targets
     assert len(target.sweep_audits) > len(target.peak().rounds) == 1
+
+
+@pytest.mark.slow
+def test_several_generators_share_the_closed_loop_and_its_audit(tmp_path):
+    sweep = SWEEP.replace("rounds = 2", "rounds = 1").replace("[0.8]", "[]")
+    scenario = tiny(sweep, steps=ORDER_FIRST)
+    request = RunRequest(
+        scenario, ("synthetic",), tmp_path, 5, workers=WorkerSettings(2)
+    )
+    result = analyse_run(run_event_loop(measure_all_targets(request, Terminal())))
+    (counted,) = result.targets[0].peak().rounds
+    raw = read_trial(result.folder / f"targets/synthetic/knee-{counted.number}")
+    first, second = (
+        t.started_session_count for t in raw.typed_metadata.totals_per_generator
+    )
+    assert min(first, second) > 0
+    verdict = result.targets[0].sweep_audits[-1].order_verdict
+    assert verdict.acknowledged_count == verdict.stored_count == first + second
 
 
 @pytest.mark.slow
