@@ -68,8 +68,11 @@ def audit_section(result: RunResult) -> Section:
         "soft",
     )
     checks = CollapsedDetails("Every check", [_correctness_check_table(result)])
-    details = [*_finding_paragraphs(result), *_anomaly_lists(result)]
-    return Section(title, [ReportTable(header, rows), note, *details, checks])
+    findings = _finding_paragraphs(result)
+    anomalies = _anomaly_lists(result)
+    return Section(
+        title, [ReportTable(header, rows), note, *findings, *anomalies, checks]
+    )
 
 
 def _finding_paragraphs(result: RunResult) -> list[Paragraph]:
