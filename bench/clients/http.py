@@ -50,13 +50,20 @@ class JsonResponse:
     body: Any
     headers: dict[str, str]
 
+    def header(self, name: str) -> str | None:
+        """Return a header's value, or None. Case is ignored, as proxies change it."""
+        name = name.lower()
+        for candidate, value in self.headers.items():
+            if candidate.lower() == name:
+                return value
+        return None
+
     @property
     def retry_after_s(self) -> float | None:
         """The `Retry-After` seconds of a 429 or 503 response, or None."""
         if self.status not in (429, 503):
             return None
-        lowered_headers = {name.lower(): value for name, value in self.headers.items()}
-        return parse_retry_after_s(lowered_headers.get("retry-after", ""))
+        return parse_retry_after_s(self.header("Retry-After") or "")
 
     @property
     def error_reason(self) -> str:

@@ -3,7 +3,9 @@
 One request places and pays for an order. The order's reference is also its idempotency
 key, so a retry returns the first order. The durability of an acknowledged order is
 stated in the topology's descriptor. Accounts are created before the load and stay
-signed in, so no measured latency includes password hashing.
+signed in, so no measured latency includes password hashing. A session sends back the
+`X-Written` header of its last write, as the storefront does in a browser tab, and so
+reads its own writes from any web server.
 
 In topologies with edge servers, customers belong to regions and find the nearest edge
 server through DNS. Customers fail over between edge servers or load balancers by the
@@ -19,6 +21,7 @@ import ipaddress
 import random
 import secrets
 import time
+from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -89,6 +92,9 @@ SAFE_TO_RESEND_ERRORS = {"overloaded", "database_unavailable", "too_many_attempt
 # request may still have had an effect.
 GATEWAY_ERROR_STATUSES = {502, 504}
 OVERLOADED_REASON = "overloaded"
+LAST_WRITE_TIME_HEADER = "X-Written"
+SESSIONS_WITH_WRITES_MAX = 50_000
+"""Maximum number of sessions whose last write is remembered. The oldest is dropped."""
 
 
 class StaleCatalogue(BenchError):
@@ -322,11 +328,18 @@ class CentralShopWorkload(ServiceWorkload):
     def __init__(self, logins: CustomerLogins) -> None:
         self.logins = logins
         self.candle_designs: list[CandleDesign] = []
+        self._last_write_time_by_session: OrderedDict[int, str] = OrderedDict()
 
     @read
     async def browse(self, user: ServiceUser) -> None:
         """Read the whole catalogue, without decoding it."""
-        send = partial(user.send, "GET", "/api/catalogue", expected_key=b'"skus"')
+        send = partial(
+            user.send,
+            "GET",
+            "/api/catalogue",
+            headers=self._last_write_headers(user),
+            expected_key=b'"skus"',
+        )
         await _send_with_overload_retries(send, is_write=False)
 
     @write
@@ -388,14 +401,36 @@ class CentralShopWorkload(ServiceWorkload):
         """Send a customer's request, and sign in again if the shop asks for that."""
         customer = user.operation.session.customer
         auth_headers = self.logins.auth_headers(customer)
-        reply = await user.send(method, path, body, auth_headers)
+        reply = await self._send_in_session(user, method, path, body)
         if reply.status != 401 or reply.error_reason != SIGNED_OUT_REASON:
             return reply
         try:
             await self.logins.renew(customer, auth_headers)
         except BenchError:
             return reply
-        return await user.send(method, path, body, self.logins.auth_headers(customer))
+        return await self._send_in_session(user, method, path, body)
+
+    async def _send_in_session(
+        self, user: ServiceUser, method: str, path: str, body: object
+    ) -> JsonResponse:
+        """Send a request with the session's headers, and note the time of a write."""
+        session = user.operation.session
+        headers = {
+            **self.logins.auth_headers(session.customer),
+            **self._last_write_headers(user),
+        }
+        reply = await user.send(method, path, body, headers)
+        if written := reply.header(LAST_WRITE_TIME_HEADER):
+            write_times = self._last_write_time_by_session
+            write_times[session.number] = written
+            write_times.move_to_end(session.number)
+            if len(write_times) > SESSIONS_WITH_WRITES_MAX:
+                write_times.popitem(last=False)
+        return reply
+
+    def _last_write_headers(self, user: ServiceUser) -> dict[str, str]:
+        written = self._last_write_time_by_session.get(user.operation.session.number)
+        return {LAST_WRITE_TIME_HEADER: written} if written else {}
 
 
 async def _send_with_overload_retries(
@@ -602,12 +637,12 @@ class CentralAdapter(ServiceWorkloadAdapter):
         """
         if self._has_cache:
             await asyncio.sleep(CATALOGUE_EXPIRY_WAIT_S)
-        headers = {"X-Written": str(int(time.time() * 1000))}
+        headers = {LAST_WRITE_TIME_HEADER: str(int(time.time() * 1000))}
         urls = [f"{url}/api/catalogue" for url in self._endpoints.urls]
         reply = await self._endpoints.send_with_failover(
             0, 1, lambda index: self._http.request("GET", urls[index], headers=headers)
         )
-        if "age" in map(str.lower, reply.headers):
+        if reply.header("Age") is not None:
             raise StaleCatalogue(
                 "the shop reports a stale stock: no primary answers yet"
             )

@@ -211,9 +211,15 @@ async def _load_authorized_order(
 
     Raises an ApiError if the order does not exist or the caller may not read it.
     """
-    _, account = await authenticate_request(request)
+    services, account = await authenticate_request(request)
+    order_id = _parse_order_id(request)
     reader = choose_read_database(request, account.id)
-    stored = await orders.read_order(reader, _parse_order_id(request))
+    stored = await orders.read_order(reader, order_id)
+    if stored is None and reader is not services.read_router.primary:
+        # A replica may not have replayed an acknowledged order yet, so only the primary
+        # can say that an order does not exist. Without a primary, the response is 503.
+        reader = services.read_router.primary
+        stored = await orders.read_order(reader, order_id)
     if stored is None:
         raise api_error_for_rejection(RejectionReason.UNKNOWN_ORDER)
     if not can_read_order(account, stored.order):
