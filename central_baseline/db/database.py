@@ -42,6 +42,7 @@ from collections.abc import (
     Awaitable,
     Callable,
     Coroutine,
+    Iterable,
     Iterator,
     Sequence,
 )
@@ -368,6 +369,21 @@ def required_session_settings() -> dict[str, str]:
         "default_transaction_isolation": "read committed",
         "search_path": "public",
     }
+
+
+def as_text_array(values: Iterable[int | str | bytes | None]) -> list[str | None]:
+    """Encode an array for a parameter that is cast from text: `$1::text[]::bytea[]`.
+
+    asyncpg knows text[], but looks up every other array type once per connection. That
+    query costs the server as much CPU time as dozens of orders. It would run just when
+    a burst or a failover brings new connections into use, and delay commits so much
+    that still more connections are needed.
+    """
+    return [None if value is None else _as_text(value) for value in values]
+
+
+def _as_text(value: int | str | bytes) -> str:
+    return "\\x" + value.hex() if isinstance(value, bytes) else str(value)
 
 
 @asynccontextmanager

@@ -20,6 +20,7 @@ from chandlery.central_baseline.db.database import (
     DatabaseReader,
     DatabaseUnavailable,
     Row,
+    as_text_array,
     treat_lock_timeout_as_in_progress,
 )
 from chandlery.shop_contract.rules import (
@@ -48,9 +49,16 @@ LEFT JOIN skus k ON k.shape = $3 AND k.size = $4 AND k.scent = $5
 _PLACE_ORDER_SQL = (
     "SELECT * FROM place_order($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11)"
 )
-_PLACE_ORDERS_SQL = (
-    "SELECT * FROM place_orders($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11)"
-)
+# Every array is sent as text[], and none is returned; `as_text_array` says why.
+_PLACE_ORDERS_SQL = """
+SELECT unnest(placed_ids) AS id, unnest(placed_buyers) AS buyer,
+    unnest(placed_references) AS reference, now_s
+FROM place_orders(
+    $1::text[]::bigint[], $2::text[]::bytea[], $3::text[]::smallint[],
+    $4::text[]::smallint[], $5::text[]::smallint[], $6::text[]::integer[], $7,
+    $8::text[]::integer[], $9::text[]::bytea[], $10::text[]::boolean[],
+    $11::text[]::bigint[])
+"""
 _TRANSITION_ORDER_SQL = (
     "SELECT * FROM move_order($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12)"
 )
@@ -64,9 +72,11 @@ _DELIVERY_ADDRESS_SQL = (
     "SELECT coalesce(o.delivery, a.delivery) AS delivery FROM orders o "
     "JOIN accounts a ON a.id = o.account_id WHERE o.id = $1"
 )
-_ORDERS_BY_IDEMPOTENCY_KEYS_SQL = "SELECT * FROM settled_orders($1, $2)"
+_ORDERS_BY_IDEMPOTENCY_KEYS_SQL = (
+    "SELECT * FROM settled_orders($1, $2::text[]::bytea[])"
+)
 _CLOSE_IDEMPOTENCY_KEY_SQL = "SELECT * FROM close_reference($1, $2)"
-RECORD_PURCHASE_RETRIES_SQL = "SELECT * FROM replay_orders($1, $2)"
+RECORD_PURCHASE_RETRIES_SQL = "SELECT * FROM replay_orders($1, $2::text[]::bytea[])"
 # This query reads one order. FOR UPDATE makes the query wait until any concurrent
 # update of the order has finished. The row lock also makes the query a write
 # transaction.
@@ -174,11 +184,10 @@ async def insert_purchases(
         # so keep only the first.
         by_key.setdefault(purchase.idempotency_key, purchase)
     columns = zip(*map(_sql_arguments_for_purchase, by_key.values()), strict=True)
-    [row] = await database.write(_PLACE_ORDERS_SQL, *columns)
-    keys = zip(row["placed_buyers"] or (), row["placed_references"] or (), strict=True)
-    ids = dict(zip(keys, row["placed_ids"] or (), strict=True))
+    rows = await database.write(_PLACE_ORDERS_SQL, *map(as_text_array, columns))
+    ids = {(row["buyer"], row["reference"]): row["id"] for row in rows}
     return [
-        _new_stored_order(purchase, ids.pop(purchase.idempotency_key), row["now_s"])
+        _new_stored_order(purchase, ids.pop(purchase.idempotency_key), rows[0]["now_s"])
         if purchase.idempotency_key in ids
         else None
         for purchase in purchases
@@ -237,7 +246,9 @@ async def record_purchase_retry(
     The increment is a write, so it waits for a durable commit. A retry is therefore
     acknowledged with the same durability guarantee as the original request.
     """
-    rows = await database.write(RECORD_PURCHASE_RETRIES_SQL, account_id, [reference])
+    rows = await database.write(
+        RECORD_PURCHASE_RETRIES_SQL, account_id, as_text_array([reference])
+    )
     return order_from_row(rows[0]) if rows else None
 
 
@@ -252,7 +263,9 @@ async def read_orders_by_idempotency_keys(
     Raises EarlierRequestInProgressError if the wait times out.
     """
     return _orders_from_rows(
-        await database.write(_ORDERS_BY_IDEMPOTENCY_KEYS_SQL, account_id, references)
+        await database.write(
+            _ORDERS_BY_IDEMPOTENCY_KEYS_SQL, account_id, as_text_array(references)
+        )
     )
 
 
@@ -425,18 +438,21 @@ def _orders_from_rows(rows: Sequence[Row]) -> list[StoredOrder]:
 _DATA_TO_VALIDATE_ORDER_BATCH_SQL = """
 SELECT catalogue_version, paused,
     EXISTS (SELECT FROM accounts WHERE id = $1 AND delivery IS NOT NULL) AS profile,
-    ARRAY(SELECT reference FROM orders
-        WHERE account_id = $1 AND reference = ANY($2::bytea[])) AS taken,
+    ARRAY(SELECT encode(reference, 'hex') FROM orders
+        WHERE account_id = $1 AND reference = ANY($2::text[]::bytea[])) AS taken,
     (SELECT array_agg(kind || ':' || name ORDER BY kind, id) FROM options) AS names,
     (SELECT array_agg(ARRAY[shape, size, scent, price, stock]::text[]) FROM skus
         WHERE (shape, size, scent) IN (
-            SELECT * FROM unnest($3::smallint[], $4::smallint[], $5::smallint[]))
+            SELECT * FROM unnest($3::text[]::smallint[], $4::text[]::smallint[],
+                $5::text[]::smallint[]))
     ) AS skus
 FROM shop_state
 """
-_PLACE_ORDER_BATCH_SQL = (
-    "SELECT * FROM place_batch($1, $2, $3, $4, $5, $6, $7, $8, $9, $10)"
-)
+_PLACE_ORDER_BATCH_SQL = """
+SELECT * FROM place_batch(
+    $1, $2::text[]::bytea[], $3::text[]::smallint[], $4::text[]::smallint[],
+    $5::text[]::smallint[], $6::text[]::integer[], $7, $8, $9::text[]::bytea[], $10)
+"""
 
 
 async def read_data_to_validate_order_batch(
@@ -450,8 +466,8 @@ async def read_data_to_validate_order_batch(
     rows = await database.read(
         _DATA_TO_VALIDATE_ORDER_BATCH_SQL,
         account_id,
-        [request.reference for request in requests],
-        *([key[axis] for key in keys] for axis in range(3)),
+        as_text_array(request.reference for request in requests),
+        *(as_text_array(key[axis] for key in keys) for axis in range(3)),
     )
     catalogue = catalogue_from_row(rows[0])
     return PurchaseContext(
@@ -459,7 +475,7 @@ async def read_data_to_validate_order_batch(
         rows[0]["paused"],
         rows[0]["profile"],
         {design: catalogue.sku(design) for design in designs},
-        frozenset(rows[0]["taken"]),
+        frozenset(map(bytes.fromhex, rows[0]["taken"])),
     )
 
 
@@ -480,14 +496,14 @@ async def place_order_batch(
     rows = await database.write(
         _PLACE_ORDER_BATCH_SQL,
         account_id,
-        [order.reference for order in orders],
-        [order.design.shape for order in orders],
-        [order.design.size for order in orders],
-        [order.design.scent for order in orders],
-        [order.quantity for order in orders],
-        [str(order.unit_price) for order in orders],
+        as_text_array(order.reference for order in orders),
+        as_text_array(order.design.shape for order in orders),
+        as_text_array(order.design.size for order in orders),
+        as_text_array(order.design.scent for order in orders),
+        as_text_array(order.quantity for order in orders),
+        as_text_array(order.unit_price for order in orders),
         orders[0].catalogue_version,
-        envelopes,
+        as_text_array(envelopes),
         orders[0].deadline_s,
     )
     return [order_from_row(row) for row in rows]
@@ -499,7 +515,9 @@ async def record_retry_of_order_batch(
     """Return the existing orders for a retried batch of purchases, and increment their
     retry counts. `references` holds the purchases' idempotency keys.
     """
-    rows = await database.write(RECORD_PURCHASE_RETRIES_SQL, account_id, references)
+    rows = await database.write(
+        RECORD_PURCHASE_RETRIES_SQL, account_id, as_text_array(references)
+    )
     return [order_from_row(row) for row in rows]
 
 
