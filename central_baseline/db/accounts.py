@@ -177,16 +177,19 @@ async def open_session(database: Database, account: Account) -> str:
     return token
 
 
+_ACCOUNT_BY_SESSION_SQL = (
+    "SELECT a.id, a.name, a.roles FROM sessions s "
+    "JOIN accounts a ON a.id = s.account_id "
+    "WHERE s.token_hash = $1 AND s.expires_at > now()"
+)
+WARM_UP_READS = ((_ACCOUNT_BY_SESSION_SQL, b""),)
+
+
 async def find_account_by_session_token(
     database: DatabaseReader, token: str
 ) -> Account | None:
     """Return a session's account, or None if the token is unknown or expired."""
-    row = await database.read_row(
-        "SELECT a.id, a.name, a.roles FROM sessions s "
-        "JOIN accounts a ON a.id = s.account_id "
-        "WHERE s.token_hash = $1 AND s.expires_at > now()",
-        token_digest(token),
-    )
+    row = await database.read_row(_ACCOUNT_BY_SESSION_SQL, token_digest(token))
     return account_from_row(row) if row else None
 
 

@@ -44,6 +44,7 @@ SELECT *,
     AS newest
 FROM ({_CATALOGUE_SQL}) AS catalogue
 """
+WARM_UP_READS = ((_CATALOGUE_SQL,), (_CATALOGUE_AND_LAST_ORDER_IDS_SQL,))
 
 
 @dataclass(frozen=True)

@@ -129,6 +129,36 @@ class ConnectionPool(Generic[ConnectionT]):
         self._in_use_connections.add(connection)
         return connection
 
+    def missing_connections(self, wanted: int) -> int:
+        """Return how many more connections the pool needs to have `wanted` of them,
+        within its maximum size. Those that are being opened count as present.
+        """
+        idle = sum(not connection.is_closed() for connection in self._idle_connections)
+        busy = self._max_size - self._free_connection_slot_count
+        return max(0, min(wanted, self._max_size) - idle - busy)
+
+    async def add_connection(
+        self, prepare: Callable[[ConnectionT], Awaitable[None]]
+    ) -> None:
+        """Open one more connection unless the pool is full, and make it available after
+        `prepare` has run on it. Propagates errors from `connect` and `prepare`.
+        """
+        if not self.missing_connections(self._max_size):
+            return
+        await self._acquire_connection_slot(None)
+        try:
+            connection = await self._connection_factory()
+            try:
+                await prepare(connection)
+            except BaseException:
+                connection.terminate()
+                raise
+            # Closed connections would otherwise pile up below the open ones.
+            still_open = [c for c in self._idle_connections if not c.is_closed()]
+            self._idle_connections = [connection, *still_open]
+        finally:
+            self._release_connection_slot()
+
     def release(self, connection: ConnectionT) -> None:
         """Return a connection to the pool, or discard it if it is closed."""
         self._in_use_connections.discard(connection)
@@ -453,6 +483,27 @@ class Database:
                 await self._pool.close()
         except TimeoutError:
             self._pool.terminate()
+
+    def missing_connections(self, wanted: int) -> int:
+        """Return how many connections to open ahead of demand, to have `wanted` of
+        them. None are needed behind a pooler, which keeps its own.
+        """
+        has_pooler = not self._statement_cache_size
+        return 0 if has_pooler else self._pool.missing_connections(wanted)
+
+    async def add_warm_connection(self, statements: Iterable[Sequence[Any]]) -> None:
+        """Open one more connection, and run these statements on it before any request
+        gets it. Each is a tuple of SQL and values, and must change nothing. Raises one
+        of CONNECT_ERROR_TYPES.
+        """
+
+        async def warm_up(connection: asyncpg.Connection) -> None:
+            async with asyncio.timeout(STATEMENT_TIMEOUT_S):
+                for statement in statements:
+                    await connection.fetch(*statement)
+
+        if self._statement_cache_size:
+            await self._pool.add_connection(warm_up)
 
     async def read(self, sql: str, *values: Any) -> list[Row]:
         """Run a read-only statement and return its rows. A failed read is retried once,
@@ -790,6 +841,11 @@ class ReadRouter:
         list is empty if there are no replicas.
         """
         return self._replicas
+
+    @property
+    def readable_replicas(self) -> Sequence[Database]:
+        """The replicas that are up to date enough to serve reads."""
+        return self._fresh_replicas(time.monotonic())
 
     @property
     def has_no_readable_node(self) -> bool:

@@ -93,6 +93,14 @@ _FINISHED_ORDERS_PAGE_SQL = (
 _ORDERS_BY_STATUS_PAGE_SQL = (
     "SELECT * FROM orders WHERE status = $1 AND id > $2 ORDER BY id LIMIT $3"
 )
+# These statements fill a new connection's caches (see `warm_up`), and match no row. The
+# function `place_order` is left out, because even a failed call uses up an order id.
+WARM_UP_READS = ((_ORDER_BY_ID_SQL, 0),)
+WARM_UP_WRITES = (
+    (_DATA_TO_VALIDATE_PURCHASE_SQL, 0, b"", 0, 0, 0),
+    (_PLACE_ORDERS_SQL, *[()] * 11),
+    ("UPDATE skus SET stock = stock - 1 WHERE shape < 0 AND price < 0 AND stock > 0",),
+)
 
 
 @dataclass(frozen=True)

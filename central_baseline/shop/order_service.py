@@ -11,12 +11,14 @@ Purchases that arrive during a commit are batched into the next commit (see
 """
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Generic, TypeVar
 
 from chandlery.central_baseline.db import orders
 from chandlery.central_baseline.db.accounts import Account
+from chandlery.central_baseline.db.catalogue import read_catalogue
 from chandlery.central_baseline.db.database import (
     Database,
     DatabaseOverloaded,
@@ -28,6 +30,7 @@ from chandlery.central_baseline.db.orders import (
     PurchaseValidationData,
     StoredOrder,
 )
+from chandlery.central_baseline.shop.catalogue_view import ReadCoalescer
 from chandlery.shop_contract.rules import (
     Actor,
     Design,
@@ -233,6 +236,9 @@ MAX_ORDER_WRITE_ATTEMPTS = 4
 # Maximum number of cached prices. This is enough for every candle design: 16 shapes x
 # 16 sizes x 16 scents.
 MAX_CACHED_PRICES = 4096
+# Minimum seconds between two loads of all prices. Sold-out designs are never cached, so
+# every attempt to buy one is a cache miss.
+PRICE_RELOAD_INTERVAL_S = 1.0
 # Rejection reasons that may be temporary for an action on an order, such as shipping
 # it. An earlier request for the same action may still be committing. The server
 # therefore checks the order a second time before it returns one of these reasons.
@@ -285,11 +291,14 @@ class OrderService:
         self._group_commit = GroupCommit(self._insert_purchases)
         self._catalogue_version = -1
         self._price_cache: dict[Design, PurchaseValidationData] = {}
+        self._price_reload = ReadCoalescer[None](PRICE_RELOAD_INTERVAL_S)
 
     async def place_order(
         self, account: Account, request: OrderRequest, payment: int | None
     ) -> PurchaseResult | Rejection:
         """Place an order and, if a payment is given, pay it in the same transaction."""
+        if request.design not in self._price_cache:
+            await self._price_reload.get(self._cache_all_prices, -math.inf)
         snapshot = self._price_cache.get(request.design)
         for _ in range(MAX_ORDER_WRITE_ATTEMPTS):
             if snapshot is not None:
@@ -479,6 +488,21 @@ class OrderService:
             self._primary_database, account.id, references
         )
         return None if existing_orders else rejection
+
+    async def _cache_all_prices(self) -> None:
+        """Fill the price cache with one query. Otherwise, each purchase of the first
+        burst would take a connection from the commits to read its own price.
+        """
+        catalogue, is_paused = await read_catalogue(self._primary_database)
+        for design, sku in catalogue.skus.items():
+            snapshot = PurchaseValidationData(
+                catalogue.version,
+                is_paused,
+                is_order_already_placed=False,
+                has_saved_delivery_address=True,
+                sku=sku,
+            )
+            self._cache_price(design, snapshot)
 
     def _cache_price(self, design: Design, snapshot: PurchaseValidationData) -> None:
         """Cache a candle design's price, so that later purchases can skip a database

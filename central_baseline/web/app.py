@@ -37,6 +37,7 @@ from chandlery.central_baseline.db.database import (
     ReadRouter,
 )
 from chandlery.central_baseline.db.migrations import has_pending_migrations
+from chandlery.central_baseline.db.warm_up import keep_pools_warm
 from chandlery.central_baseline.shop.catalogue_view import (
     CachingCatalogueReader,
     ReadThroughCache,
@@ -100,7 +101,7 @@ def _base_application(services: SharedServices, max_body: int) -> web.Applicatio
 
 def make_shared_services(settings: WebSettings) -> SharedServices:
     """Create the objects that a web server's requests share, such as database pools and
-    caches. No connection is opened until it is first used.
+    caches. No connection is opened yet.
     """
     dsn, name = settings.primary_dsn, settings.name
     primary = Database(dsn, settings.connections, name, is_primary=True)
@@ -136,7 +137,7 @@ async def serve_http_until_shutdown(settings: WebSettings) -> None:
     background = asyncio.gather(
         services.read_router.monitor_replicas(),
         services.catalogue_view.keep_fallback_copy_refreshed(),
-        _wait_for_schema_then_poll_accounts(services),
+        _run_tasks_that_need_the_schema(services),
     )
     async with (
         serve_app(
@@ -160,9 +161,12 @@ async def serve_http_until_shutdown(settings: WebSettings) -> None:
         await background
 
 
-async def _wait_for_schema_then_poll_accounts(services: SharedServices) -> None:
+async def _run_tasks_that_need_the_schema(services: SharedServices) -> None:
     await wait_for_current_schema(services)
-    await services.sessions.poll_account_changes_loop()
+    await asyncio.gather(
+        services.sessions.poll_account_changes_loop(),
+        keep_pools_warm(services.primary_database, services.read_router),
+    )
 
 
 async def wait_for_current_schema(services: SharedServices) -> None:
