@@ -56,6 +56,7 @@ from chandlery.shop_contract.rules.reasons import MAX_STOCK
 # Maximum number of batches of purchases that are being committed at the same time.
 MAX_CONCURRENT_COMMITS = 8
 SLOW_COMMIT_THRESHOLD_S = 0.1
+STUCK_COMMITS_THRESHOLD_S = 1.0
 MAX_COMMIT_GROUP_SIZE = 16  # Maximum number of purchases in one commit.
 # When this many purchases are queued, their commit starts immediately, even if the
 # previous commit is still running.
@@ -79,7 +80,9 @@ class GroupCommit(Generic[WriteT, ResultT]):
     The next batch starts when the current commit ends, or when
     `QUEUE_LENGTH_THAT_FORCES_COMMIT` writes are queued. It also starts after
     `SLOW_COMMIT_THRESHOLD_S` seconds, so that a stuck commit does not hold up other
-    writes.
+    writes. If two commits are slow, the database is probably saturated. More of them
+    would only wait for the same stock rows, in smaller batches and on colder
+    connections. A partial batch then waits up to `STUCK_COMMITS_THRESHOLD_S` seconds.
 
     Under load, the next batch is delayed by up to `GROUP_COMMIT_LINGER_S` seconds to
     collect more writes. The delay applies if at least `MIN_WRITES_TO_DELAY_COMMIT`
@@ -148,10 +151,17 @@ class GroupCommit(Generic[WriteT, ResultT]):
             self._cancel_batch_timer()
             loop.call_soon(self._start_commit)
         elif self._batch_timer is None:
-            wait_s = (
-                SLOW_COMMIT_THRESHOLD_S if self._commit_tasks else GROUP_COMMIT_LINGER_S
-            )
+            wait_s = self._batch_timer_delay_s()
             self._batch_timer = loop.call_later(wait_s, self._on_batch_timer_expired)
+
+    def _batch_timer_delay_s(self) -> float:
+        running = len(self._commit_tasks)
+        if running == 0:
+            return GROUP_COMMIT_LINGER_S
+        # At the limit, the timer starts no commit, but rejects writes that timed out.
+        if running == 1 or running >= MAX_CONCURRENT_COMMITS:
+            return SLOW_COMMIT_THRESHOLD_S
+        return STUCK_COMMITS_THRESHOLD_S
 
     def _on_batch_timer_expired(self) -> None:
         """Commit the queued writes when the batching timer fires.
@@ -199,7 +209,11 @@ class GroupCommit(Generic[WriteT, ResultT]):
             # No commit is running any more. Cancel the timer, which only limited how
             # long queued writes wait behind a running commit.
             self._cancel_batch_timer()
-        self._schedule_commit(1 if self._commit_tasks else self._expected_batch_size)
+            self._schedule_commit(self._expected_batch_size)
+        elif len(self._commit_tasks) == 1:
+            self._schedule_commit(1)
+        else:
+            self._schedule_commit(QUEUE_LENGTH_THAT_FORCES_COMMIT)
 
     def _cancel_batch_timer(self) -> None:
         if self._batch_timer is not None:

@@ -4,6 +4,7 @@ import asyncio
 import json
 from collections import Counter
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, cast
 from unittest.mock import AsyncMock
 
@@ -15,6 +16,7 @@ from chandlery.bench.clients.nodes import NodeClient
 from chandlery.bench.errors import BenchError
 from chandlery.bench.shop.central import (
     CentralAdapter,
+    CentralShopWorkload,
     CustomerLogins,
     EdgeResolver,
     _classify_error_response,
@@ -139,6 +141,27 @@ def test_malformed_error_response_gives_a_short_reason() -> None:
         len(JsonResponse(503, {"error": {"reason": "x" * 10**6}}, {}).error_reason)
         < 300
     )
+
+
+@pytest.mark.parametrize("name", ["X-Written", "x-written"])
+async def test_only_the_session_that_wrote_sends_back_the_time_of_its_write(name):
+    sent = []
+
+    async def send(method, path, body=None, headers=None, expected_key=b""):
+        sent.append(headers.get("X-Written"))
+        return JsonResponse(200, {}, {name: "1234"} if body else {})
+
+    def user(number):
+        session = SimpleNamespace(number=number, customer=0)
+        operation = SimpleNamespace(session=session, step_index=0, order_id="1")
+        return SimpleNamespace(operation=operation, send=send)
+
+    shop = CentralShopWorkload(SimpleNamespace(auth_headers=lambda customer: {}))
+    await shop.change_address(user(1))
+    for read in (shop.track, shop.read_profile, shop.browse):
+        await read(user(1))
+    await shop.browse(user(2))
+    assert sent == [None, "1234", "1234", "1234", None]
 
 
 # The client queries each database replica and waits for it to catch up.

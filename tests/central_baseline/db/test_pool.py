@@ -100,6 +100,31 @@ async def test_failed_connect_releases_its_pool_slot(exchange: Exchange) -> None
     assert not (await pool.acquire(PATIENCE_S)).is_closed()
 
 
+async def test_connections_added_ahead_of_demand_respect_the_pool_size(
+    exchange: Exchange,
+) -> None:
+    pool = ConnectionPool(exchange.connect, 2)
+    await pool.acquire(PATIENCE_S)
+    await asyncio.gather(
+        *(pool.add_connection(lambda _: asyncio.sleep(0)) for _ in "123")
+    )
+    assert await pool.acquire(PATIENCE_S) is exchange.made[-1]
+    assert len(exchange.made) == 2
+
+
+async def test_failed_warm_up_closes_its_connection_and_frees_its_slot(
+    exchange: Exchange,
+) -> None:
+    async def fail(line: Line) -> None:
+        raise ConnectionResetError
+
+    pool = ConnectionPool(exchange.connect, 1)
+    with pytest.raises(ConnectionResetError):
+        await pool.add_connection(fail)
+    assert exchange.made[0].is_closed()
+    assert not (await pool.acquire(PATIENCE_S)).is_closed()
+
+
 async def test_cancelled_waiters_do_not_leak_pool_slots(exchange: Exchange) -> None:
     pool = ConnectionPool(exchange.connect, 1)
     lent = await pool.acquire(PATIENCE_S)

@@ -150,6 +150,27 @@ async def test_slow_commit_does_not_block_later_writes(commits: Commits) -> None
     assert await slow == 0
 
 
+async def test_writes_behind_two_slow_commits_are_batched_until_one_of_them_ends(
+    commits: Commits, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(order_service, "SLOW_COMMIT_THRESHOLD_S", 0.001)
+    monkeypatch.setattr(order_service, "STUCK_COMMITS_THRESHOLD_S", 3600)
+    gathered = GroupCommit(commits.commit)
+    sent = []
+    for number in (0, 2):
+        sent.append(asyncio.create_task(gathered.submit(number)))
+        await commits.next()
+    for number in (4, 6, 8):
+        sent.append(asyncio.create_task(gathered.submit(number)))
+        await asyncio.sleep(0.01)
+    commits.ends[0].set()
+    await commits.next()
+    assert commits.groups == [[0], [2], [4, 6, 8]]
+    for end in commits.ends:
+        end.set()
+    assert await asyncio.gather(*sent) == [0, 2, 4, 6, 8]
+
+
 async def test_write_that_times_out_in_the_queue_is_never_sent(
     commits: Commits, monkeypatch: pytest.MonkeyPatch
 ) -> None:
