@@ -213,19 +213,18 @@ def readme_result_blocks(run: RunResult) -> list[ReportBlock]:
 
 
 def readme_scaling_blocks(run: RunResult) -> list[ReportBlock]:
-    """Return the README's scaling chart, with the setups that its numbers stand for."""
+    """Return the README's scaling chart, with a link to its report."""
     folder = "docs/results/scaling"
     charts = [
         chart for chart in headline_charts(run) if chart.svg_file_name == SCALING_SVG
     ]
-    steps = ", ".join(f"{n} `{target.name}`" for n, target in enumerate(run.targets, 1))
     link = f"See the [scaling report]({folder}/README.md)."
     return [
         *(
             replace(chart, svg_file_name=f"{folder}/{chart.svg_file_name}")
             for chart in charts
         ),
-        Paragraph(f"The steps are {steps}. {link}" if charts else link),
+        Paragraph(link),
     ]
 
 

@@ -9,7 +9,7 @@ lease. A component's service demand D is the CPU time that each order adds:
 The resources used by all operations, including reads, are attributed to the orders.
 
 This demand holds only at the measured load, because both backends batch their work as
-the load grows. The module `projection` therefore derives capacity from a load sweep.
+the load grows. Capacity therefore comes only from a measured peak throughput.
 
 Prices come from a list that users can edit, which is stored in the run's `cost.json`.
 
@@ -353,7 +353,7 @@ PRICE_SOURCE_NOTE = (
     "machine for each component."
 )
 CAPACITY_PROJECTION_HINT = (
-    "For a projection of capacity, run: chandlery compare --scenario scaling"
+    "To measure capacity, run: chandlery compare --scenario scaling"
 )
 
 

@@ -23,8 +23,9 @@ from chandlery.bench.analysis.terms import workload_wording
 from chandlery.bench.analysis.trial import OperationResult, TrialResult
 from chandlery.bench.report.caveats import executor_names
 from chandlery.bench.report.peak import machine_speed_as_json, peak_as_json
+from chandlery.bench.report.projection import capacity_projection_as_json
 from chandlery.bench.report.ratios import TargetComparison, pairwise_comparisons
-from chandlery.bench.report.scaling import capacity_projection_as_json
+from chandlery.bench.report.scaling import scaling_steps_as_json
 from chandlery.bench.report.summary import opening_summary
 from chandlery.bench.report.throughput import cpu_limited_servers, latency_limits_ms
 from chandlery.bench.results.document import quantile_name
@@ -51,6 +52,7 @@ def run_as_json(result: RunResult) -> dict[str, Any]:
         "targets": [_target_json(result, target) for target in result.targets],
         "allowance": as_json_dict(result.cpu_allowance),
         "machine_speed": machine_speed_as_json(result),
+        "scaling": scaling_steps_as_json(result),
         "projection": capacity_projection_as_json(result),
         "answer": _recommendation_json(result),
         "ratios": [

@@ -1,22 +1,20 @@
-"""Builds the parts of a report that show how throughput and CPU grow: the scaling
-chart, the CPU curve and the projection.
+"""Builds the parts of a report that show how throughput and CPU grow: the table and the
+chart of the scaling steps, each server's utilization, and the CPU curve.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from statistics import median
 from typing import Any
 
 from chandlery.bench.analysis.metrics import METRICS_BY_NAME, metric_values
-from chandlery.bench.analysis.projection import (
-    PROJECTED_DAILY_VISITS,
-    VALIDATOR_ROLE,
-    CapacityProjection,
-    ProjectionAccuracy,
-    check_projection_accuracy,
-    fit_capacity_models,
-    project_architectures,
-)
 from chandlery.bench.analysis.run import RunResult, TargetResult, target_capacity
+from chandlery.bench.analysis.scaling import (
+    BUSIEST_HOUR_TO_MEAN_RATIO,
+    CLEAR_CHANGE_RATIO_MIN,
+    ScalingStep,
+    scaling_steps,
+)
 from chandlery.bench.analysis.sweep import probes_by_rate
 from chandlery.bench.report.charts import (
     PALETTE,
@@ -24,13 +22,16 @@ from chandlery.bench.report.charts import (
     build_publishable_chart,
     target_colours,
 )
-from chandlery.bench.report.plot import GREY, Plot, Point, legend_html, linear_axis
+from chandlery.bench.report.plot import Axis, Plot, Point, legend_html, linear_axis
+from chandlery.bench.report.projection import (
+    capacity_projection_as_json as capacity_projection_as_json,
+)
+from chandlery.bench.report.projection import (
+    capacity_projection_section as capacity_projection_section,
+)
 from chandlery.bench.report.throughput import (
     bottleneck_cell,
-    bottleneck_name,
-    count_servers_weighted_by_size,
-    format_core_count,
-    per_server_throughput_cell,
+    peak_cell,
     server_count_and_size_cell,
     throughput_cell,
 )
@@ -38,20 +39,23 @@ from chandlery.bench.results.document import (
     NOT_AVAILABLE,
     Chart,
     GroupHeading,
-    Heading,
     Paragraph,
-    ReportBlock,
     ReportRow,
     ReportTable,
     Section,
     format_count,
     format_number,
 )
-from chandlery.bench.results.json_keys import as_json_dict
 from chandlery.bench.workload.scenario import get_load_levels
 
 SIDE_BY_SIDE_TARGETS_MAX = 4
 """A report with more targets than this opens with the scaling chart."""
+BACKEND_COLOURS = {"centralized": PALETTE[0], "chain": PALETTE[1]}
+BAR_ROW_HEIGHT_PX = 32
+VISITS_PER_DAY_NOTE = (
+    "Visits per day are those of a holiday whose busiest hour, at "
+    f"{BUSIEST_HOUR_TO_MEAN_RATIO:.1f} times the day's mean, just reaches the peak."
+)
 
 
 def is_scaling_run(result: RunResult) -> bool:
@@ -61,64 +65,193 @@ def is_scaling_run(result: RunResult) -> bool:
 
 
 def scaling_table(result: RunResult) -> ReportTable:
-    """Return each target's servers, throughput and bottleneck, in the run's order."""
+    """Return each step's servers, peak throughput, bottleneck and gain, by mix."""
+
+    def cells(step: ScalingStep, mix: str) -> list[str | None]:
+        target = step.target
+        return [
+            server_count_and_size_cell(target),
+            peak_cell(result, target, mix) or throughput_cell(result, target),
+            _visits_per_day_cell(step),
+            bottleneck_cell(result, target, mix),
+            _gain_cell(step),
+        ]
+
+    header = ("servers", result.wording.rate_unit, "visits/day", "bottleneck", "gain")
+    return _table_of_steps(result, header, cells)
+
+
+def _table_of_steps(
+    result: RunResult,
+    header: Sequence[str],
+    cells: Callable[[ScalingStep, str], Sequence[str | None]],
+) -> ReportTable:
     rows: list[ReportRow] = []
-    for step, target in enumerate(result.targets, 1):
-        cells = (
-            *(server_count_and_size_cell(target), throughput_cell(result, target)),
-            *(
-                per_server_throughput_cell(result, target),
-                bottleneck_cell(result, target),
-            ),
-        )
-        rows.append([f"{step}. {target.name}", *(c or NOT_AVAILABLE for c in cells)])
-    header = ("step", "servers", result.wording.rate_unit, "per server", "bottleneck")
-    return ReportTable(header, rows, is_sortable=False, has_numeric_columns=True)
+    mixes = result.scenario.mix_names
+    for mix in mixes:
+        if len(mixes) > 1:
+            rows.append(GroupHeading(mix))
+        for step in scaling_steps(result, mix):
+            texts = (NOT_AVAILABLE if c is None else c for c in cells(step, mix))
+            rows.append([f"{step.number}. {step.target.name}", *texts])
+    return ReportTable(
+        ("step", *header), rows, is_sortable=False, has_numeric_columns=True
+    )
+
+
+def _visits_per_day_cell(step: ScalingStep) -> str | None:
+    if step.peak is None or step.visits_per_day is None:
+        return None
+    text = f"{format_number(step.visits_per_day / 1e6, 2)} million"
+    return f"at least {text}" if step.peak.lower_bound_reason else text
+
+
+def _gain_cell(step: ScalingStep) -> str | None:
+    if step.base is None:
+        return ""
+    if step.peak is None or step.gain is None:
+        return None
+    text = f"{step.gain:.1f} x step {step.base.number}"
+    if step.peak.lower_bound_reason:
+        return f"at least {text}"
+    if step.is_clear_change and step.gain > 1:
+        return text
+    if step.adds_availability and step.gain < CLEAR_CHANGE_RATIO_MIN:
+        return f"{text}: adds availability, not throughput"
+    if step.adds_availability:
+        return f"{text}: adds availability, no clear gain"
+    return text if step.is_clear_change else f"{text}: no clear change"
+
+
+def utilization_section(result: RunResult) -> Section:
+    """Return the section with the CPU utilization of every server at each peak."""
+    title = "Utilization at the peak"
+    if not any(step.peak and step.servers for step in scaling_steps(result)):
+        return Section(title, [])
+
+    def cells(step: ScalingStep, _mix: str) -> list[str | None]:
+        if step.peak is None:
+            return [None, None, None]
+        machine = step.peak.machine_cpu_fraction
+        return [
+            format_number(step.peak.requests_per_s),
+            _server_utilization_cell(step),
+            None if machine is None else f"{machine * 100:.0f} %",
+        ]
+
+    header = ("requests/s", "CPU of each server, % of its allowance", "whole machine")
+    note = (
+        "The servers' figures are those of the median round. The machine's include the "
+        "load generator."
+    )
+    blocks = (_table_of_steps(result, header, cells), Paragraph(note, "soft"))
+    return Section(title, blocks, appears_in_markdown=is_scaling_run(result))
+
+
+def _server_utilization_cell(step: ScalingStep) -> str:
+    """Format the servers by role, as in "database 41; web 99, 100"."""
+    by_role: dict[str, list[str]] = {}
+    for server in step.servers:
+        percent = min(server.utilization or 0.0, 1.0) * 100
+        by_role.setdefault(server.role, []).append(f"{percent:.0f}")
+    return "; ".join(f"{role} {', '.join(texts)}" for role, texts in by_role.items())
+
+
+def scaling_steps_as_json(result: RunResult) -> list[dict[str, Any]]:
+    """Return what the scaling table derives from each peak, as JSON data."""
+    return [
+        {
+            "target": step.target.name,
+            "mix": mix,
+            "visits_per_day": step.visits_per_day,
+            "extends": step.base.target.name if step.base else None,
+            "gain": step.gain,
+            "adds_availability": step.adds_availability,
+            "utilization": {server.name: server.utilization for server in step.servers},
+        }
+        for mix in result.scenario.mix_names
+        for step in scaling_steps(result, mix)
+        if step.peak is not None and step.servers
+    ]
+
+
+@dataclass(frozen=True, slots=True)
+class _Bar:
+    """One step in the scaling chart. Its figures are in sessions per second."""
+
+    label: str
+    backend: str
+    length: float
+    spread: tuple[float, float]
 
 
 def scaling_chart(result: RunResult) -> Chart | None:
-    """Return a chart of throughput against the number of servers, coloured by the
-    bottleneck. Return None unless several targets had an equal allowance.
+    """Return a chart with one named bar per step and mix, grouped by backend. Return
+    None unless several targets had an equal allowance.
     """
-    steps = [
-        (step, servers, capacity)
-        for step, target in enumerate(result.targets, 1)
-        if (servers := count_servers_weighted_by_size(result, target))
-        if (capacity := target_capacity(result, target))
-    ]
-    if len(steps) < 2:
+    bars_by_mix = {
+        mix: [bar for step in scaling_steps(result, mix) if (bar := _bar(result, step))]
+        for mix in result.scenario.mix_names
+    }
+    if all(len(bars) < 2 for bars in bars_by_mix.values()):
         return None
-    size = format_core_count(result.cpu_allowance.cores_per_server)
-    plot = Plot(
-        linear_axis(f"servers of {size}", (servers + 0.5 for _, servers, _ in steps)),
-        linear_axis(
-            result.wording.rate_unit,
-            (c.unsustained_orders_per_s or c.orders_per_s for *_, c in steps),
-        ),
-        260,
-    )
-    colours: dict[str, str] = {}
-    for index, (step, servers, capacity) in enumerate(steps):
-        name, colour = "bottleneck unknown", GREY
-        if capacity.bottleneck is not None:
-            name = bottleneck_name(capacity.bottleneck)
-            colour = PALETTE[len(colours) % len(PALETTE)]
-        colour = colours.setdefault(name, colour)
-        # Steps with equally many servers are drawn side by side.
-        x = servers + 0.3 * sum(other[1] == servers for other in steps[:index])
-        low, high = capacity.orders_per_s, capacity.unsustained_orders_per_s
-        plot.draw_vertical_line(x, low, high or low, colour)
-        plot.draw_dots([(x, low)], colour, 9)
-        plot.draw_text_label((x, low), str(step), "middle", dy=17)
+    all_bars = [bar for bars in bars_by_mix.values() for bar in bars]
+    axis = linear_axis("visits per second", (bar.spread[1] for bar in all_bars))
+    plots = [
+        _plot_bars(mix if len(bars_by_mix) > 1 else "", axis, bars)
+        for mix, bars in bars_by_mix.items()
+        if bars
+    ]
+    if any(target.peak_rounds for target in result.targets):
+        caption = (
+            "Bars: the median peak, labelled with the servers and the bottleneck. "
+            f"Lines span the rounds. {VISITS_PER_DAY_NOTE}"
+        )
+    else:
+        caption = "Bars: the highest sustained rate. Lines reach the first missed rate."
     return build_publishable_chart(
         SCALING_SVG,
-        "Throughput against servers",
-        "Dots: the highest sustained rate of each step, coloured by its bottleneck. "
-        "Lines reach up to the first missed rate. A larger server counts by its size.",
-        [plot],
-        colours,
+        "Throughput of each setup",
+        caption,
+        plots,
+        {bar.backend: BACKEND_COLOURS[bar.backend] for bar in all_bars},
         scaling_table(result),
     )
+
+
+def _bar(result: RunResult, step: ScalingStep) -> _Bar | None:
+    if not step.servers:
+        return None
+    target = step.target
+    if step.peak is not None:
+        length = step.peak.sessions_per_s
+        spread = step.peak.spread("sessions_per_s")
+        limit = bottleneck_cell(result, target, step.peak.mix)
+    elif not target.peak_rounds and (capacity := target_capacity(result, target)):
+        length = capacity.sessions_per_s
+        spread = (length, capacity.unsustained_sessions_per_s or length)
+        limit = bottleneck_cell(result, target)
+    else:
+        return None
+    parts = (target.name, format_count(len(step.servers), "server"), limit)
+    backend = "chain" if step.is_chain else "centralized"
+    return _Bar(" · ".join(filter(None, parts)), backend, length, spread)
+
+
+def _plot_bars(title: str, axis: Axis, bars: Sequence[_Bar]) -> Plot:
+    """Draw horizontal bars, each below its label, so that they fit a narrow page."""
+    plot = Plot(axis, Axis(title, 0, len(bars), []), BAR_ROW_HEIGHT_PX * len(bars))
+    for row, bar in enumerate(sorted(bars, key=lambda bar: bar.backend)):
+        middle = len(bars) - row - 0.68
+        plot.draw_text_label((0, middle), bar.label, dy=-10)
+        plot.draw_box(
+            (0, middle - 0.18),
+            (bar.length, middle + 0.18),
+            BACKEND_COLOURS[bar.backend],
+            words=f"{format_number(bar.length)} {axis.title}",
+        )
+        plot.draw_line([(end, middle) for end in bar.spread], "currentColor")
+    return plot
 
 
 def cpu_versus_load_chart(result: RunResult) -> Chart | None:
@@ -188,138 +321,3 @@ def _cpu_chart_points_from_sweep(target: TargetResult) -> Iterator[Point]:
             sum(server.used_cores for server in probe.server_loads) for probe in probes
         )
         yield median(probe.orders_per_s for probe in probes), median(cores)
-
-
-# The projection
-
-
-def _projected_server_sizes(result: RunResult) -> list[float]:
-    """Return the server sizes to project: one core, and the measured size. A node's
-    event loop cannot use more than one core, so larger sizes are not extrapolated.
-    """
-    return sorted({1.0, result.cpu_allowance.cores_per_server}, reverse=True)
-
-
-def capacity_projection_section(result: RunResult) -> Section:
-    """Return the section that projects the run to larger shops, with its error."""
-    rows: list[ReportRow] = []
-    for cores in _projected_server_sizes(result):
-        if projections := [*project_architectures(result, cores)]:
-            rows.append(GroupHeading(f"Servers of {format_core_count(cores)}"))
-            rows += map(_capacity_projection_row, projections)
-    if not rows or not any(check_projection_accuracy(result)):
-        return Section("Projection", [])
-    header = (
-        "architecture of",
-        *(f"{visits:,} visits a day" for visits in PROJECTED_DAILY_VISITS),
-        *("stops scaling at", "bottleneck"),
-    )
-    validations = [*check_projection_accuracy(result)]
-    blocks: list[ReportBlock] = [
-        Paragraph(
-            "This is a projection, not a measurement. It gives the servers that the "
-            "peak of the holiday curve needs, with no reserve for failures. Only web "
-            "servers and followers are added. It is computed from CPU demand, and "
-            "ignores disk, network and locks."
-        ),
-        ReportTable(header, rows, is_sortable=False, has_numeric_columns=True),
-        Paragraph(_projection_error_sentence(result, validations)),
-        _projection_accuracy_table(validations),
-        Heading("Measured CPU demand"),
-        _cpu_demand_table(result),
-    ]
-    return Section("Projection", blocks, appears_in_markdown=True)
-
-
-def _capacity_projection_row(projection: CapacityProjection) -> ReportRow:
-    return [
-        projection.target,
-        *(
-            format_count(n, "server") if n else "no"
-            for n in projection.server_count_by_daily_visits.values()
-        ),
-        f"{format_number(projection.max_visits_per_day / 1e6, 2)} million",
-        projection.bottleneck_role,
-    ]
-
-
-def _projection_error_sentence(
-    result: RunResult, validations: list[ProjectionAccuracy]
-) -> str:
-    if not validations:
-        return (
-            "Its error was not measured, because this run found the limit of no two "
-            "setups of one architecture. The scenario scaling measures it."
-        )
-    max_error = max(abs(check.relative_error) for check in validations)
-    largest_cores = max(model.cores for model in fit_capacity_models(result))
-    return (
-        f"For {format_count(len(validations), 'setup')} that it was not fitted on, its "
-        f"error was at most {max_error * 100:.0f} %. No server had more than "
-        f"{format_core_count(largest_cores)}, so larger ones are untested."
-    )
-
-
-def _projection_accuracy_table(validations: list[ProjectionAccuracy]) -> ReportTable:
-    rows: list[ReportRow] = [
-        [
-            *(
-                check.target,
-                check.fitted_on_target,
-                format_number(check.projected_orders_per_s),
-            ),
-            *(
-                format_number(check.measured_orders_per_s),
-                f"{check.relative_error * 100:+.0f} %",
-            ),
-        ]
-        for check in validations
-    ]
-    header = ("setup", "fitted on", "projected orders/s", "measured", "error")
-    return ReportTable(header, rows, is_sortable=False, has_numeric_columns=True)
-
-
-def _cpu_demand_table(result: RunResult) -> ReportTable:
-    rows: list[ReportRow] = []
-    for model in fit_capacity_models(result):
-        event = "block" if VALIDATOR_ROLE in model.server_counts else "second"
-        rows += [
-            [
-                *(
-                    model.target,
-                    role,
-                    f"{format_number(demand.server_cpu_s_per_event * 1000)} per "
-                    f"{event}",
-                ),
-                *(
-                    format_number(demand.server_cpu_s_per_order * 1000),
-                    format_number(demand.shared_cpu_s_per_order * 1000),
-                ),
-            ]
-            for role, demand in model.cpu_demand_by_role.items()
-        ]
-    header = (
-        *("target", "role", "fixed, ms"),
-        *("per order on each server, ms", "per order, shared by the servers, ms"),
-    )
-    return ReportTable(header, rows, is_sortable=False, has_numeric_columns=True)
-
-
-def capacity_projection_as_json(result: RunResult) -> dict[str, Any]:
-    """Return the projection and its measured errors as JSON data."""
-    return {
-        "setups": [
-            as_json_dict(p)
-            | {
-                "servers": {
-                    str(v): n for v, n in p.server_count_by_daily_visits.items()
-                }
-            }
-            for cores in _projected_server_sizes(result)
-            for p in project_architectures(result, cores)
-        ],
-        "errors": [
-            as_json_dict(check) | {"error": check.relative_error}
-            for check in check_projection_accuracy(result)
-        ],
-    }

@@ -31,13 +31,14 @@ from chandlery.bench.report.headline import (
 from chandlery.bench.report.hosts import hosts_section
 from chandlery.bench.report.method import method_section, rejected_trials_table
 from chandlery.bench.report.peak import peak_section
+from chandlery.bench.report.projection import capacity_projection_section
 from chandlery.bench.report.ratios import target_comparison_table
 from chandlery.bench.report.regions import regions_section
 from chandlery.bench.report.scaling import (
-    capacity_projection_section,
     cpu_versus_load_chart,
     is_scaling_run,
     scaling_chart,
+    utilization_section,
 )
 from chandlery.bench.report.trust import trust_table
 from chandlery.bench.results.document import (
@@ -102,6 +103,7 @@ def detail_sections(result: RunResult, shared: Collection[str] = ()) -> list[Sec
     return [
         regions_section(result),
         hosts_section(result),
+        utilization_section(result),
         capacity_projection_section(result),
         peak_section(result),
         _sweep_section(result),

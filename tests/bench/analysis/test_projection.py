@@ -1,30 +1,30 @@
-"""Tests of the projection and the scaling report, on sweeps of known CPU demand."""
+"""Tests of the projection and the scaling report, on peaks of known CPU demand."""
 
 import dataclasses
 import json
+import re
 import shutil
+from statistics import mean
 
 import pytest
 
+from chandlery.bench.analysis.peak import PeakRound
 from chandlery.bench.analysis.projection import (
     DAILY_VISITS_TO_PEAK_RATE_FACTOR,
     check_projection_accuracy,
     project_architectures,
 )
-from chandlery.bench.analysis.resources import (
-    BaselineResourceUsage,
-    ComponentResourceUsage,
-)
 from chandlery.bench.analysis.run import analyse_run
-from chandlery.bench.analysis.sweep import (
-    ServerLoad,
-    max_sustained_rate,
-    rates_with_majority_verdict,
-)
+from chandlery.bench.analysis.sweep import ServerLoad
 from chandlery.bench.report.figures import run_as_json
 from chandlery.bench.report.page import publish_report, summary_lines
+from chandlery.bench.report.projection import capacity_projection_section
 from chandlery.bench.report.ratios import pairwise_comparisons
-from chandlery.bench.report.scaling import capacity_projection_section, scaling_chart
+from chandlery.bench.report.scaling import (
+    scaling_chart,
+    scaling_table,
+    utilization_section,
+)
 from chandlery.bench.report.summary import describe_run_problems, opening_summary
 from chandlery.bench.results.allowance import (
     CPU_ALLOWANCE_KEY,
@@ -33,65 +33,56 @@ from chandlery.bench.results.allowance import (
 )
 from chandlery.bench.results.document import as_markdown
 from chandlery.bench.results.json_keys import as_json_dict
-from chandlery.bench.workload.scenario import SweepSettings
-from tests.bench.analysis.test_sweep import made_probe, swept
+from chandlery.bench.workload.scenario import (
+    HOLIDAY_LOAD_CURVE,
+    SessionKind,
+    SessionMix,
+    SweepSettings,
+)
+from tests.bench.analysis.test_sweep import made_probe
 from tests.bench.made_run import make_series
 from tools import republish
 
-CORES, BLOCKS_PER_S = 0.2, 4.0
+CORES = 0.2
 
 
-def central(web):
-    """Return a shop whose web tier needs 4 ms per order, and its database 1.5 ms."""
-
-    def use(orders_per_s):
-        yield "database", "database", 0.02 + 0.0015 * orders_per_s
-        yield "balancer", "balancer", 0.0005 * orders_per_s
-        for number in range(web):
-            yield f"app{number}", "web", 0.01 + 0.004 * orders_per_s / web
-
-    return use
-
-
-def chain(validators):
-    """Return a chain whose nodes need 1.5 ms per order, and 2 ms per block and node."""
-
-    def use(orders_per_s, blocks_per_s=BLOCKS_PER_S):
-        cores = 0.002 * validators * blocks_per_s + 0.0015 * orders_per_s
-        return ((f"node{number}", "validator", cores) for number in range(validators))
-
-    return use
+def central(web, databases=1):
+    """Return each server's role and CPU milliseconds per order."""
+    return (
+        [("database", 1.6)] * databases + [("balancer", 0.5)] + [("web", 4 / web)] * web
+    )
 
 
 SETUPS = {f"horizontal-web-{n}": central(n) for n in (1, 2, 4)}
-SETUPS |= {f"validators-{n}": chain(n) for n in (4, 7)}
+SETUPS["replicated-web-4"] = central(4, databases=3)
+SETUPS["validators-4"] = [("validator", 2.0)] * 4
+SETUPS["validators-7"] = [("validator", 2.5)] * 7
 
 
-def measured(target, scenario):
-    use = SETUPS[target.name]
+def measured(target, speed=1.0, busy=1.0, mix="default", **fields):
+    """Give a target three rounds, whose busiest server uses `busy` of its CPU."""
+    demands = SETUPS[target.name]
+    orders = 1000 * CORES / max(ms for _, ms in demands)
+    servers = [
+        ServerLoad(f"{role}{n}", role, busy * orders * ms / 1000, CORES)
+        for n, (role, ms) in enumerate(demands)
+    ]
+    rates = [orders * speed * noise for noise in (0.96, 1, 1.04)]
+    rounds = [
+        PeakRound(n, mix, n, 32, rate, 2 * rate, 5 * rate, servers, 0.6, **fields)
+        for n, rate in enumerate(rates, 1)
+    ]
+    return dataclasses.replace(target, peak_rounds=rounds)
 
-    def measure(rate, _):
-        servers = [ServerLoad(n, r, min(c, CORES), CORES) for n, r, c in use(rate / 2)]
-        is_sustained = all(server.used_cores < CORES for server in servers)
-        probe = made_probe(rate, is_sustained, servers=servers)
-        return dataclasses.replace(probe, blocks_per_s=BLOCKS_PER_S)
 
-    light = use(10, 10) if "validators" in target.name else use(10)
-    parts = tuple(
-        ComponentResourceUsage(n, r, 10 * c, 0, 0, None, None) for n, r, c in light
-    )
-    cost = BaselineResourceUsage(10.0, 100, parts, block_count=100)
-    probes = swept(scenario, measure)
-    return dataclasses.replace(
-        target,
-        trials=[
-            dataclasses.replace(trial, resource_usage=cost) for trial in target.trials
-        ],
-        probes=probes,
-        max_sustained_sessions_per_s=max_sustained_rate(
-            rates_with_majority_verdict(probes)
-        ),
-    )
+def changed(result, name, **changes):
+    targets = [measured(t, **changes) if t.name == name else t for t in result.targets]
+    return dataclasses.replace(result, targets=targets)
+
+
+def projected_targets(result):
+    setups = run_as_json(result)["projection"]["setups"]
+    return [setup["target"] for setup in setups if setup["visits_per_day_max"]]
 
 
 @pytest.fixture(scope="module")
@@ -103,76 +94,118 @@ def result(tmp_path_factory):
     )
     (run.path / "manifest.json").write_text(json.dumps(manifest))
     made = analyse_run(run)
-    search = SweepSettings(40, resolution=1.02, probes_max=20)
-    scenario = dataclasses.replace(made.scenario, knee=search, faults=())
-    targets = [measured(target, scenario) for target in made.targets]
+    scenario = dataclasses.replace(made.scenario, knee=SweepSettings(), faults=())
+    targets = [measured(target) for target in made.targets]
     return dataclasses.replace(made, scenario=scenario, targets=targets)
 
 
-def test_throughput_of_larger_setups_is_projected_from_the_smallest_setup(result):
-    found = {one.target: one for one in check_projection_accuracy(result)}
-    assert {name: one.fitted_on_target for name, one in found.items()} == {
-        "horizontal-web-2": "horizontal-web-1",
-        "horizontal-web-4": "horizontal-web-1",
-        "validators-7": "validators-4",
+def test_each_model_is_checked_on_the_other_setups_of_its_architecture(result):
+    errors = {
+        (check.fitted_on_target, check.target): check.relative_error
+        for check in check_projection_accuracy(result)
     }
-    projected = [one.projected_orders_per_s for one in found.values()]
-    assert projected == pytest.approx([95, 120, 96], rel=0.01)
-    assert all(abs(one.relative_error) < 0.02 for one in found.values())
+    assert errors.pop(("validators-4", "validators-7")) == pytest.approx(0.25)
+    assert errors.pop(("validators-7", "validators-4")) == pytest.approx(-0.2)
+    assert [*errors.values()] == pytest.approx([0] * 6)
 
 
 def test_the_projection_adds_web_servers_until_the_database_is_saturated(result):
-    shop, four, seven = project_architectures(result, CORES)
-    assert shop.server_count_by_daily_visits == {
-        100_000: 3,
-        1_000_000: 3,
-        10_000_000: 5,
-    }
+    shop, _, seven = project_architectures(result, CORES)
+    assert [*shop.server_count_by_daily_visits.values()] == [3, 3, 5]
     assert shop.bottleneck_role == "database"
     peak_orders_per_s = shop.max_visits_per_day * DAILY_VISITS_TO_PEAK_RATE_FACTOR / 2
-    assert peak_orders_per_s == pytest.approx(120, rel=0.01)
-    assert (
-        four.server_count_by_daily_visits[10_000_000],
-        seven.server_count_by_daily_visits[10_000_000],
-    ) == (4, None)
+    assert peak_orders_per_s == pytest.approx(125)
+    assert [*seven.server_count_by_daily_visits.values()] == [7, 7, None]
 
 
-@pytest.mark.parametrize("name", ["validators-7-pyevm", "validators-4-plain"])
-def test_throughput_is_not_projected_between_chains_with_different_software(
-    result, name
-):
+def test_server_size_that_was_not_measured_is_not_projected(result):
+    assert not [*project_architectures(result, 1.0)]
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"speed": 0.75},
+        {"speed": 1.35},
+        {"speed": 0.5, "busy": 0.5},
+        {"speed": 2, "lower_bound_reason": "generator at its limit"},
+    ],
+)
+def test_architecture_that_one_setup_refutes_has_only_null_values(result, changes):
+    refuted = changed(result, "horizontal-web-4", **changes)
+    assert projected_targets(refuted) == ["validators-4", "validators-7"]
+    setups = {s["target"]: s for s in run_as_json(refuted)["projection"]["setups"]}
+    assert setups["horizontal-web-4"].keys() == setups["validators-4"].keys()
+    assert set(setups["horizontal-web-4"]["servers"].values()) == {None}
+    assert "horizontal-web" not in as_markdown([capacity_projection_section(refuted)])
+
+
+def test_lower_bound_confirms_no_projection_and_is_marked_in_the_table(result):
+    limited = changed(result, "validators-7", lower_bound_reason="machine out of CPU")
+    assert projected_targets(limited) == ["horizontal-web-4"]
+    *_, peak, visits, bottleneck, gain = scaling_table(limited).rows[-1]
+    assert all(cell.startswith("at least") for cell in (peak, visits, gain))
+    assert bottleneck == "machine out of CPU"
+
+
+@pytest.mark.parametrize("name", ["validators-7-pyevm", "validators-4-detect-20s"])
+def test_run_without_two_sizes_of_one_architecture_has_no_projection(result, name):
     four, seven = result.targets[-2:]
     other = dataclasses.replace(seven if "7" in name else four, name=name)
-    mixed = dataclasses.replace(result, targets=[four, other])
-    assert not [*check_projection_accuracy(mixed)]
-    assert [one.target for one in project_architectures(mixed, CORES)] == [
-        four.name,
-        name,
+    mixed = dataclasses.replace(result, targets=[result.targets[0], four, other])
+    assert not projected_targets(mixed)
+    assert not capacity_projection_section(mixed).blocks
+
+
+def test_scaling_table_shows_servers_bottleneck_and_gain_of_each_step(result):
+    rows = scaling_table(result).rows
+    no_gain = "adds availability, not throughput"
+    assert [(row[1], row[-2].split(",")[0], row[-1]) for row in rows] == [
+        ("3 of 0.2 core", "web", ""),
+        ("4 of 0.2 core", "web", "2.0 x step 1"),
+        ("6 of 0.2 core", "database", "1.2 x step 2"),
+        ("8 of 0.2 core", "database", f"1.0 x step 3: {no_gain}"),
+        ("4 of 0.2 core", "validator", ""),
+        ("7 of 0.2 core", "validator", f"0.8 x step 5: {no_gain}"),
     ]
 
 
-def test_throughput_is_not_projected_if_cpu_use_falls_as_the_load_rises(result):
-    def falling(probe):
-        cores = CORES - (probe.sessions_per_s / 1000) ** 2
-        servers = [ServerLoad("server", "server", cores, CORES)]
-        return dataclasses.replace(probe, server_loads=servers)
+def test_each_step_has_its_visits_per_day_and_every_servers_utilization(result):
+    step = run_as_json(result)["scaling"][1]
+    busiest_hour = max(HOLIDAY_LOAD_CURVE) / mean(HOLIDAY_LOAD_CURVE)
+    assert step["visits_per_day"] == pytest.approx(200 * 86_400 / busiest_hour)
+    assert [*step["utilization"].values()] == pytest.approx([0.8, 0.25, 1, 1])
+    text = as_markdown([utilization_section(result)])
+    assert "database 80; balancer 25; web 100, 100" in text
 
-    first = result.targets[0]
-    first = dataclasses.replace(first, trials=[], probes=[*map(falling, first.probes)])
-    assert not [
-        *project_architectures(dataclasses.replace(result, targets=[first]), CORES)
+
+def test_chart_has_one_named_bar_per_step_and_mix(result):
+    mix = SessionMix("buying", (SessionKind("buyer", 1, ("place_order",)),))
+    targets = [
+        dataclasses.replace(
+            t, peak_rounds=t.peak_rounds + measured(t, 3, mix=mix.name).peak_rounds
+        )
+        for t in result.targets
     ]
+    scenario = dataclasses.replace(result.scenario, mixes=(mix,))
+    chart = scaling_chart(
+        dataclasses.replace(result, scenario=scenario, targets=targets)
+    )
+    assert all(chart.svg.count(f">{name} ") == 2 for name in SETUPS)
+    lengths = [int(n) for n in re.findall(r"<title>(\d+) ", chart.svg)]
+    assert lengths[:6] == [100, 200, 250, 250, 200, 160]
+    assert lengths[6:] == [3 * length for length in lengths[:6]]
 
 
-def test_scaling_chart_shows_server_count_and_bottleneck_of_each_setup(result):
-    rows = scaling_chart(result).data_table.rows
-    assert [(row[1], row[-1].split(",")[0]) for row in rows] == [
-        ("3 of 0.2 core", "web"),
-        ("4 of 0.2 core", "web"),
-        ("6 of 0.2 core", "database"),
-        ("4 of 0.2 core", "validator"),
-        ("7 of 0.2 core", "validator"),
-    ]
+def test_stored_sweep_without_a_peak_has_a_chart_but_no_projection(result):
+    def swept(target):
+        servers = target.peak().server_loads
+        probes = [made_probe(rate, rate < 120, servers=servers) for rate in (100, 120)]
+        return dataclasses.replace(target, peak_rounds=[], probes=probes)
+
+    stored = dataclasses.replace(result, targets=[*map(swept, result.targets)])
+    assert scaling_chart(stored).data_table.rows[0][2] == "50 to 60"
+    assert not projected_targets(stored)
 
 
 def test_the_readme_shows_the_chart_of_a_stored_scaling_run(
@@ -187,7 +220,6 @@ def test_the_readme_shows_the_chart_of_a_stored_scaling_run(
     publish_report(result, tmp_path / "scaling")
     pages = republish.render_pages(republish.published_runs())
     assert "](docs/results/scaling/scaling.svg)" in pages[readme]
-    assert f"2 `{result.targets[1].name}`" in pages[readme]
     assert "[scaling](scaling/README.md)" in pages[tmp_path / "README.md"]
 
 
@@ -196,13 +228,14 @@ def test_report_marks_projected_throughput_as_such_and_gives_prediction_errors(
 ):
     text = as_markdown([capacity_projection_section(result)])
     assert "is a projection" in text
-    assert "For 3 setups that it was not fitted on" in text
-    assert len(run_as_json(result)["projection"]["errors"]) == 3
+    assert "25 %" in text
+    assert len(run_as_json(result)["projection"]["errors"]) == 8
     publish_report(result, tmp_path)
-    assert "Throughput against servers" in (tmp_path / "scaling.svg").read_text()
+    assert "validators-7" in (tmp_path / "scaling.svg").read_text()
 
 
 def test_targets_are_ranked_by_throughput_only_under_equal_cpu_limits(result):
+    result = changed(result, "replicated-web-4", speed=0.8)
     assert "horizontal-web-4 had the highest throughput" in opening_summary(result)[1]
     assert "on 6 servers of 0.2 core" in opening_summary(result)[1]
     manifest = result.manifest | {
@@ -236,7 +269,7 @@ def test_latency_is_not_compared_if_over_half_of_the_host_cpu_was_busy(
     first = dataclasses.replace(
         result.targets[0], trials=[dataclasses.replace(trial, machine_load=busy)]
     )
-    changed = dataclasses.replace(result, targets=[first, *result.targets[1:]])
-    metrics = {pair.metric.name for pair in pairwise_comparisons(changed)}
+    loaded = dataclasses.replace(result, targets=[first, *result.targets[1:]])
+    metrics = {pair.metric.name for pair in pairwise_comparisons(loaded)}
     assert ("order_latency_ms_p50" in metrics) == is_compared
     assert "cpu_ms_per_order" in metrics

@@ -1,0 +1,124 @@
+"""Reads a run's targets as steps of growth, and compares each with the one it extends.
+
+for step in scaling_steps(result, "mostly browsing"):
+    print(step.target.name, step.visits_per_day, step.gain)
+"""
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from statistics import mean
+
+from chandlery.bench.analysis.peak import Peak
+from chandlery.bench.analysis.run import RunResult, TargetResult
+from chandlery.bench.analysis.sweep import ServerLoad
+from chandlery.bench.workload.scenario import HOLIDAY_LOAD_CURVE
+
+BUSIEST_HOUR_TO_MEAN_RATIO = max(HOLIDAY_LOAD_CURVE) / mean(HOLIDAY_LOAD_CURVE)
+DAILY_VISITS_TO_PEAK_RATE_FACTOR = BUSIEST_HOUR_TO_MEAN_RATIO / 86_400
+"""The sessions per second at the holiday curve's peak, for each visit per day."""
+CLEAR_CHANGE_RATIO_MIN = 1.1
+"""Peaks that differ by a smaller factor count as equal, however well they repeat."""
+
+
+@dataclass(frozen=True, slots=True)
+class ScalingStep:
+    """One target under one mix. `servers` are those that had a CPU allowance, and
+    `base` is the latest earlier step that this one extends.
+    """
+
+    number: int
+    target: TargetResult
+    peak: Peak | None
+    servers: Sequence[ServerLoad]
+    base: "ScalingStep | None" = None
+
+    @property
+    def server_counts(self) -> Counter[str]:
+        """The number of servers of each role."""
+        return Counter(server.role for server in self.servers)
+
+    @property
+    def cores(self) -> float:
+        """The CPU allowance of each server, or 0 if it is unknown."""
+        return max((s.allowed_cores or 0.0 for s in self.servers), default=0.0)
+
+    @property
+    def is_chain(self) -> bool:
+        """Whether the target is a chain."""
+        return "validator" in self.server_counts
+
+    @property
+    def visits_per_day(self) -> float | None:
+        """The visits of a holiday whose busiest hour reaches the peak throughput."""
+        if self.peak is None:
+            return None
+        return self.peak.sessions_per_s / DAILY_VISITS_TO_PEAK_RATE_FACTOR
+
+    @property
+    def gain(self) -> float | None:
+        """The peak as a multiple of the base's. It is None if either is missing, or if
+        the base's is only a lower bound.
+        """
+        before = self.base.peak if self.base else None
+        if self.peak is None or before is None or before.lower_bound_reason:
+            return None
+        if not before.sessions_per_s:
+            return None
+        return self.peak.sessions_per_s / before.sessions_per_s
+
+    @property
+    def is_clear_change(self) -> bool:
+        """Whether the peak differs from the base's by more than their rounds do."""
+        before = self.base.peak if self.base else None
+        if self.peak is None or before is None:
+            return False
+        low, high = sorted([before, self.peak], key=lambda peak: peak.sessions_per_s)
+        return (
+            high.sessions_per_s >= CLEAR_CHANGE_RATIO_MIN * low.sessions_per_s
+            and high.spread("sessions_per_s")[0] > low.spread("sessions_per_s")[1]
+        )
+
+    @property
+    def adds_availability(self) -> bool:
+        """Whether the step survives a kind of crash that stops its base: that of a
+        server which had no second copy, or that of one more validator.
+        """
+        if self.base is None:
+            return False
+        before = self.base.server_counts
+        after = self.server_counts
+        if self.is_chain:
+            # QBFT continues while a quorum of ceil(2n / 3) validators is left.
+            return after["validator"] // 3 > before["validator"] // 3
+        return any(before[role] <= 1 < count for role, count in after.items())
+
+    def extends(self, other: "ScalingStep") -> bool:
+        """Return whether this step has the other's backend, and neither fewer nor
+        smaller servers.
+        """
+        counts = self.server_counts
+        return (
+            self.is_chain == other.is_chain
+            and 0 < other.cores <= self.cores
+            and len(other.servers) <= len(self.servers)
+            and all(other.server_counts[role] <= counts[role] for role in counts)
+            and (not self.is_chain or other.server_counts <= counts)
+        )
+
+
+def scaling_steps(result: RunResult, mix: str | None = None) -> list[ScalingStep]:
+    """Return a step for each target under a mix, by default the scenario's own."""
+    steps: list[ScalingStep] = []
+    for number, target in enumerate(result.targets, 1):
+        peak = target.peak(mix)
+        if peak is not None:
+            loads = peak.server_loads
+        else:
+            # A stored run of an earlier release has only the probes of a load sweep.
+            loads = next((p.server_loads for p in target.probes if p.server_loads), [])
+        servers = [server for server in loads if server.allowed_cores]
+        step = ScalingStep(number, target, peak, servers)
+        base = next(filter(step.extends, reversed(steps)), None)
+        steps.append(replace(step, base=base))
+    return steps

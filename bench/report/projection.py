@@ -1,0 +1,119 @@
+"""Reports the projection of the architectures whose model the run confirms."""
+
+from typing import Any
+
+from chandlery.bench.analysis.projection import (
+    PROJECTED_DAILY_VISITS,
+    PROJECTION_ERROR_MAX,
+    CapacityProjection,
+    architecture_name,
+    check_projection_accuracy,
+    largest_projection_errors,
+    project_architectures,
+)
+from chandlery.bench.analysis.run import RunResult
+from chandlery.bench.analysis.scaling import scaling_steps
+from chandlery.bench.report.throughput import format_core_count
+from chandlery.bench.results.document import (
+    GroupHeading,
+    Paragraph,
+    ReportBlock,
+    ReportRow,
+    ReportTable,
+    Section,
+    format_count,
+    format_number,
+    join_with_and,
+)
+from chandlery.bench.results.json_keys import as_json_dict
+
+PROJECTION_NOTE = (
+    "This is a projection, not a measurement. It gives the servers that the peak of "
+    "the holiday curve needs, with no reserve for failures. Only web servers and "
+    "followers are added. It is computed from CPU demand at saturation, and ignores "
+    "disk, network and locks. The error is the largest one on setups that the model "
+    "was not fitted on."
+)
+
+
+def capacity_projection_section(result: RunResult) -> Section:
+    """Return the section that projects the run to larger shops. It is empty if no
+    architecture was measured in two setups.
+    """
+    errors = largest_projection_errors(result)
+    projections = [*project_architectures(result)]
+    rows: list[ReportRow] = []
+    for mix in dict.fromkeys(projection.mix for projection in projections):
+        if len(result.scenario.mix_names) > 1:
+            rows.append(GroupHeading(mix))
+        rows += [
+            _projection_row(projection, errors[architecture_name(projection.target)])
+            for projection in projections
+            if projection.mix == mix
+        ]
+    header = (
+        "architecture of",
+        "server size",
+        *(f"{visits:,} visits per day" for visits in PROJECTED_DAILY_VISITS),
+        "stops scaling at",
+        "bottleneck",
+        "error",
+    )
+    blocks: list[ReportBlock] = []
+    if rows:
+        table = ReportTable(header, rows, is_sortable=False, has_numeric_columns=True)
+        blocks += [Paragraph(PROJECTION_NOTE), table]
+    if refuted := [name for name in errors if errors[name] > PROJECTION_ERROR_MAX]:
+        blocks.append(
+            Paragraph(
+                f"There is no projection for {join_with_and(refuted)}, because the "
+                "model missed a measured setup by more than "
+                f"{PROJECTION_ERROR_MAX * 100:.0f} %."
+            )
+        )
+    return Section("Projection", blocks, appears_in_markdown=True)
+
+
+def _projection_row(projection: CapacityProjection, error: float) -> ReportRow:
+    return [
+        projection.target,
+        format_core_count(projection.cores_per_server),
+        *(
+            format_count(count, "server") if count else "out of reach"
+            for count in projection.server_count_by_daily_visits.values()
+        ),
+        f"{format_number(projection.max_visits_per_day / 1e6, 2)} million",
+        projection.bottleneck_role,
+        f"{error * 100:.0f} %",
+    ]
+
+
+def capacity_projection_as_json(result: RunResult) -> dict[str, Any]:
+    """Return the projection and its measured errors as JSON data. The setups of an
+    architecture that the run does not confirm have null values.
+    """
+    setups = []
+    projected = set()
+    for projection in project_architectures(result):
+        counts = projection.server_count_by_daily_visits
+        servers = {str(visits): count for visits, count in counts.items()}
+        setups.append(as_json_dict(projection) | {"servers": servers})
+        projected.add((architecture_name(projection.target), projection.mix))
+    setups += [
+        {
+            "target": step.target.name,
+            "cores": step.cores,
+            "servers": dict.fromkeys(map(str, PROJECTED_DAILY_VISITS)),
+            "visits_per_day_max": None,
+            "bottleneck": None,
+            "mix": mix,
+        }
+        for mix in result.scenario.mix_names
+        for step in scaling_steps(result, mix)
+        if step.servers and (architecture_name(step.target.name), mix) not in projected
+    ]
+    errors = [
+        as_json_dict(check) | {"error": check.relative_error}
+        for check in check_projection_accuracy(result)
+    ]
+    return {"setups": setups, "errors": errors}
