@@ -11,6 +11,7 @@ It does so after its own start, and again after a database restart or a failover
 
 import asyncio
 import logging
+from collections.abc import Sequence
 
 from chandlery.central_baseline.db import accounts, catalogue, orders
 from chandlery.central_baseline.db.database import (
@@ -52,14 +53,21 @@ async def warm_pools(writes: Database, reads: ReadRouter) -> None:
     """Bring each pool up to `WARM_CONNECTIONS_PER_POOL`, as long as less than half of
     the server's connection limit is in use.
     """
-    for database in (writes, reads.primary, *reads.readable_replicas):
-        statements = orders.WARM_UP_WRITES if database is writes else _READ_STATEMENTS
-        try:
-            for _ in range(database.missing_connections(WARM_CONNECTIONS_PER_POOL)):
-                [row] = await database.read(_HAS_SPARE_CONNECTIONS_SQL)
-                if not row["has_spare"]:
-                    break
-                await database.add_warm_connection(statements)
-        except (DatabaseUnavailable, DatabaseOverloaded, *CONNECT_ERROR_TYPES) as error:
-            # The requests report an outage, and the next check tries again.
-            LOG.info("warm-up postponed: %s", format_redacted_error(error))
+    await _warm_pool(writes, orders.WARM_UP_WRITES, reads.primary)
+    for pool in (reads.primary, *reads.readable_replicas):
+        await _warm_pool(pool, _READ_STATEMENTS, pool)
+
+
+async def _warm_pool(
+    pool: Database, statements: Sequence[Sequence[object]], reader: Database
+) -> None:
+    """Fill one pool. `reader` reads from the same server."""
+    try:
+        while pool.missing_connections(WARM_CONNECTIONS_PER_POOL):
+            [row] = await reader.read(_HAS_SPARE_CONNECTIONS_SQL)
+            if not row["has_spare"]:
+                return
+            await pool.add_warm_connection(statements)
+    except (DatabaseUnavailable, DatabaseOverloaded, *CONNECT_ERROR_TYPES) as error:
+        # The requests report an outage, and the next check tries again.
+        LOG.info("warm-up postponed: %s", format_redacted_error(error))

@@ -68,7 +68,7 @@ async def test_warm_up_leaves_scarce_connections_to_others(make_pool):
         await warm_pools(make_pool(name), ReadRouter(admin))
     finally:
         await admin.write("ALTER ROLE SESSION_USER CONNECTION LIMIT -1")
-    assert len(await admin.read(BACKENDS, name)) == 1
+    assert not await admin.read(BACKENDS, name)
 
 
 async def test_warm_up_survives_a_database_that_is_down():
