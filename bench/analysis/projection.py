@@ -28,6 +28,7 @@ from dataclasses import dataclass
 from statistics import mean
 from typing import Annotated
 
+from chandlery.bench.analysis.peak import Peak
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.scaling import (
     DAILY_VISITS_TO_PEAK_RATE_FACTOR,
@@ -131,7 +132,7 @@ def fit_capacity_model(
     unless a server used up its CPU allowance at the peak.
     """
     peak = target.peak(mix)
-    if peak is None or peak.lower_bound_reason or not peak.orders_per_s:
+    if peak is None or peak.lower_bound_reason:
         return None
     bottleneck = peak.bottleneck
     if bottleneck is None or not bottleneck.allowed_cores:
@@ -148,7 +149,7 @@ def fit_capacity_model(
         # Of the databases, only the primary matters, which is the busiest.
         cores = max(used) if role == "database" else mean(used)
         busiest_cores = max(busiest_cores, cores)
-        total_s = count * cores / peak.orders_per_s
+        total_s = count * cores / _expected_orders_per_s(result, peak)
         shared_s = total_s if role in LOAD_SHARING_ROLES else 0.0
         if role == read_role:
             shared_s = min(total_s, read_s)
@@ -157,6 +158,13 @@ def fit_capacity_model(
     return CapacityModel(
         target.name, dict(counts), bottleneck.allowed_cores, demands, usable, peak.mix
     )
+
+
+def _expected_orders_per_s(result: RunResult, peak: Peak) -> float:
+    """Return the orders that a peak's sessions hold on average. If few visitors buy,
+    the counted orders vary by chance far more than the sessions do.
+    """
+    return peak.sessions_per_s * result.scenario.with_mix(peak.mix).orders_per_session
 
 
 def _catalogue_read_cpu_s(scenario: Scenario, target: TargetResult) -> float:
@@ -211,7 +219,7 @@ def check_projection_accuracy(result: RunResult) -> Iterator[ProjectionAccuracy]
             name = step.target.name
             if architecture_name(name) != model.target_name_without_numbers:
                 continue
-            if step.peak is None or not step.peak.orders_per_s:
+            if step.peak is None:
                 continue
             if step.server_counts.keys() != model.server_counts.keys():
                 continue
@@ -222,7 +230,7 @@ def check_projection_accuracy(result: RunResult) -> Iterator[ProjectionAccuracy]
                 name,
                 model.target,
                 projected.orders_per_s,
-                step.peak.orders_per_s,
+                _expected_orders_per_s(result, step.peak),
                 model.mix,
             )
             # A lower bound confirms nothing, but it refutes a projection far below it.

@@ -37,7 +37,6 @@ from chandlery.bench.workload.scenario import (
     HOLIDAY_LOAD_CURVE,
     SessionKind,
     SessionMix,
-    SweepSettings,
 )
 from tests.bench.analysis.test_sweep import made_probe
 from tests.bench.made_run import make_series
@@ -92,11 +91,12 @@ def result(tmp_path_factory):
     manifest[CPU_ALLOWANCE_KEY] = as_json_dict(
         CpuAllowance(CPU_LIMITED_BY_QUOTA, CORES, 0.6, "")
     )
+    manifest["scenario_source"] += "\n[knee]\n"
+    (run.path / "scenario.toml").write_text(manifest["scenario_source"])
     (run.path / "manifest.json").write_text(json.dumps(manifest))
     made = analyse_run(run)
-    scenario = dataclasses.replace(made.scenario, knee=SweepSettings(), faults=())
     targets = [measured(target) for target in made.targets]
-    return dataclasses.replace(made, scenario=scenario, targets=targets)
+    return dataclasses.replace(made, targets=targets)
 
 
 def test_each_model_is_checked_on_the_other_setups_of_its_architecture(result):
