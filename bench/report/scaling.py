@@ -117,9 +117,9 @@ def _gain_cell(step: ScalingStep) -> str | None:
     if step.is_clear_change and step.gain > 1:
         return text
     if step.adds_availability and step.gain < CLEAR_CHANGE_RATIO_MIN:
-        return f"{text}: adds availability, not throughput"
+        return f"{text}: availability only"
     if step.adds_availability:
-        return f"{text}: adds availability, no clear gain"
+        return f"{text}: availability, no clear gain"
     return text if step.is_clear_change else f"{text}: no clear change"
 
 

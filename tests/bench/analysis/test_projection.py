@@ -159,7 +159,7 @@ def test_run_without_two_sizes_of_one_architecture_has_no_projection(result, nam
 
 def test_scaling_table_shows_servers_bottleneck_and_gain_of_each_step(result):
     rows = scaling_table(result).rows
-    no_gain = "adds availability, not throughput"
+    no_gain = "availability only"
     assert [(row[1], row[-2].split(",")[0], row[-1]) for row in rows] == [
         ("3 of 0.2 core", "web", ""),
         ("4 of 0.2 core", "web", "2.0 x step 1"),
