@@ -378,12 +378,13 @@ class ChainMethods:
           node's address, its role (`validator`, `follower` or `removed`) and its
           software.
         - `chain_id`, `genesis_hash`: the chain.
-        - `ready`: whether the node has the latest block and the next one is not
-          overdue.
+        - `ready`: whether the node has the latest block, a quorum signs, and no block
+          is overdue.
         - `head`: the latest block's `height`, `hash`, `timestamp` and `age_s`, and
           whether the next block is `overdue`.
         - `syncing`: the result of `eth_syncing`, or null if the node is not syncing.
-        - `needs_snapshot`: whether every peer that is ahead has pruned the next block.
+        - `needs_snapshot`: whether enough peers are ahead to be trusted, and all of
+          them have pruned the next block.
         - `consensus`: the current `height`, `round`, `phase` and `proposer`. Its
           `signing` is `yes`, `observer`, or the reason why the validator does not sign.
         - `quorum`: the number of signatures that a block needs.
@@ -395,6 +396,8 @@ class ChainMethods:
         - `unreachable`: the reason why a peer cannot be dialled, by address.
         - `pool`: the number of `executable` transactions, and of `gapped` ones, which
           wait for an earlier nonce.
+        - `disputed_transactions`: the `hash`, `height` and `reason` of each transaction
+          that was dropped because the validators disagree about its result.
         - `settings`, `next_settings`: the settings that `chandlery changes` controls,
           and their scheduled change or null.
         - `continued`: the records of `chandlery genesis continue`.
