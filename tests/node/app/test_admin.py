@@ -7,6 +7,7 @@ import pytest
 
 from chandlery.node.app.admin import AdminServer
 from chandlery.node.config import MetricsConfig
+from tests.node.app.statuses import standing
 
 STATUS = {"ready": True, "head": {"height": 5}}
 
@@ -43,3 +44,17 @@ async def test_admin_port_rejects_unknown_host_name() -> None:
 
 async def test_admin_port_on_all_interfaces_accepts_any_host_name() -> None:
     assert await status_of("node1:9100", listening="0.0.0.0") == 200
+
+
+async def test_ready_lists_the_findings_of_a_halted_chain() -> None:
+    collector: Any = None
+    status = standing(ready=False)
+    server = AdminServer(MetricsConfig(host="127.0.0.1"), lambda: status, collector)
+    await server.start()
+    try:
+        url = f"http://127.0.0.1:{server.port}/ready"
+        async with aiohttp.ClientSession() as session, session.get(url) as answer:
+            assert answer.status == 503
+            assert "no block" in (await answer.json())["findings"][0]
+    finally:
+        await server.stop()
