@@ -142,7 +142,8 @@ async def _download_and_link(build: Build, cache: Path) -> None:
         platform = conda_platform()
         _report(f"no build is locked for {platform}; looking up {build.title}")
         packages = await resolve(build.spec, platform, cache / "index")
-    progress = _Progress(packages)
+    # mypy takes the protocol's empty default methods for abstract ones.
+    progress = _Progress(packages)  # type: ignore[abstract]
     installation = asyncio.create_task(
         rattler.install(
             [_record_of(package) for package in packages],
@@ -197,7 +198,9 @@ def main(description: str, cache: str) -> int:
     try:
         install(build, Path(cache))
     except (GatewayError, InstallerError, SolverError, OSError, ValueError) as error:
-        reason = " ".join(str(error).split()) or type(error).__name__
+        # Of rattler's long chain of causes, the first and the last are informative.
+        first, *causes = " ".join(str(error).split()).split(" Caused by: ")
+        reason = ": ".join([first, *causes[-1:]]) or type(error).__name__
         print(redact_urls_in_text(reason), file=sys.stderr, flush=True)
         return 1
     return 0
