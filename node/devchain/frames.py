@@ -18,6 +18,8 @@ CALL_OPCODES = frozenset(
     {"CALL", "CALLCODE", "DELEGATECALL", "STATICCALL", "CREATE", "CREATE2"}
 )
 INSTRUCTIONS_BY_NAME = {entry.name: entry for entry in INSTRUCTIONS.values()}
+CALL_SETUP_BYTES = 64
+"""Bytes of code before a call's return point that are searched for the call's line."""
 OWN_FAILURE_KEY = "isOwnFailure"
 """The key with which `mark_own_failures` marks a frame."""
 DELEGATION_PREFIX = bytes.fromhex("ef0100")
@@ -111,7 +113,7 @@ class _CallFrameTrace:
         self.frame = frame
         self.program_counters: list[int] = []
         self.opcodes: list[str] = []
-        self._unmatched_subcalls = [
+        self._unmatched_subcalls: list[CallFrame] = [
             call for call in frame.get("calls") or () if call["type"] in CALL_OPCODES
         ]
         self._step_by_subcall_id: dict[int, int] = {}
@@ -128,10 +130,9 @@ class _CallFrameTrace:
         pcs = self.program_counters
         cause = reverting_subcall(self.frame) if self.frame.get("error") else None
         start = self._step_by_subcall_id.get(id(cause), 0)
-        # If the trace begins within the subcall, use the instruction before its return.
-        recent_pcs = pcs[start : start + MAX_STEPS_TO_SEARCH_FOR_FAILURE] or [
-            pcs[-1] - 1
-        ]
+        recent_pcs = pcs[start : start + MAX_STEPS_TO_SEARCH_FOR_FAILURE]
+        if not recent_pcs:  # The trace begins within the subcall.
+            recent_pcs = [pcs[-1] - offset for offset in range(1, CALL_SETUP_BYTES)]
         if self.frame.get("error") and cause is None:
             return source_map.describe_failure(recent_pcs, frame_output(self.frame))
         return source_map.describe_last_statement(recent_pcs)

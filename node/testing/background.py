@@ -52,11 +52,11 @@ class _SharedEventLoop(asyncio.SelectorEventLoop):
         with self.lock:
             super().run_forever()
 
-    def call_soon(self, *arguments: Any, **options: Any) -> asyncio.Handle:
+    def call_soon(self, *arguments: Any, **options: Any) -> asyncio.Handle:  # type: ignore[override]
         self.has_new_callbacks = True
         return super().call_soon(*arguments, **options)
 
-    def call_at(self, *arguments: Any, **options: Any) -> asyncio.TimerHandle:
+    def call_at(self, *arguments: Any, **options: Any) -> asyncio.TimerHandle:  # type: ignore[override]
         self.has_new_callbacks = True
         return super().call_at(*arguments, **options)
 

@@ -532,7 +532,7 @@ def _open_project(
         os.path.normpath(config.invocation_params.dir / argument.partition("::")[0])
         for argument in config.args
     ]
-    tests = Path(os.path.commonpath(paths or [config.rootpath]))
+    tests = Path(os.path.commonpath(paths or [str(config.rootpath)]))
     if not tests.is_relative_to(config.rootpath):
         tests = config.rootpath
     root = project_root(tests, default=config.rootpath)

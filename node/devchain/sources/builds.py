@@ -115,7 +115,7 @@ def _input_fingerprint(
         if name.startswith(SETTING_VARIABLE_PREFIXES)
     }
     settings = [tool.root / name for name in OTHER_SETTING_FILES]
-    files = [*tool.config_files, *settings, *sources, *imported_files]
+    files: list[Path | str] = [*tool.config_files, *settings, *sources, *imported_files]
     return _fingerprint(files, _run_id(), tool.executable_path, variables)
 
 

@@ -172,7 +172,7 @@ def test_a_failure_after_millions_of_gas_has_its_line(chain, shops):
     if chain.executor != "native":
         pytest.skip("py-evm takes minutes for this")
     outer, inner = shops
-    for failure in failures(outer.passes_on_late, inner, 30_000):
+    for failure in failures(outer.passes_on_late, inner, 40_000):
         assert (failure.reason, failure.emitter) == ("late", inner)
         assert "other.late(rounds)" in failure.call_tree
     assert chain.last_receipt.gas_used > 3_000_000
