@@ -97,7 +97,7 @@ contract Shop {
     }
     function late(uint rounds) external {
         uint total;
-        for (uint i; i < rounds; i++) total += i;
+        for (uint i; i < rounds; i += 4) total += i;
         require(total == 0); // dev: late
     }
     function passes_on_late(Shop other, uint rounds) external {
