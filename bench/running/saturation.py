@@ -52,7 +52,9 @@ class Observation:
     clients: int
     sessions_per_s: float
     is_beyond_slo: bool
-    """Whether most orders missed the SLO."""
+    """Whether most orders, or the average session, exceeded the SLO's latency limit. An
+    overloaded target may keep its orders fast by delaying reads.
+    """
     is_rate_limited: bool
     """Whether `knee.sessions_per_s_max` held back most sessions."""
 
@@ -73,6 +75,7 @@ class ClientController:
         self._settings = scenario.knee
         self._orders_per_session = scenario.orders_per_session
         self._observation_s = min(OBSERVATION_S, scenario.knee.measured_s)
+        self._latency_limit_s = scenario.objective.order_latency_ms / 1000
         self._progress = progress
 
     async def warm_up(self, clients: int) -> None:
@@ -155,14 +158,16 @@ class ClientController:
                 break
         successful = last.successful_sessions - first.successful_sessions
         busy_s = last.session_time_s - first.session_time_s
-        orders = (last.ended_sessions - first.ended_sessions) * self._orders_per_session
+        ended = last.ended_sessions - first.ended_sessions
+        late_orders = last.slo_misses - first.slo_misses
+        are_orders_late = late_orders > ended * self._orders_per_session / 2
         started = last.started_sessions - first.started_sessions
         rate_limited = last.rate_limited_sessions - first.rate_limited_sessions
         return Observation(
             clients,
             # Little's law gives the rate however many batches fall into the period.
             sessions_per_s=last.clients * successful / busy_s if busy_s else 0.0,
-            is_beyond_slo=last.slo_misses - first.slo_misses > orders / 2,
+            is_beyond_slo=are_orders_late or busy_s > ended * self._latency_limit_s,
             is_rate_limited=rate_limited >= started / 2,
         )
 

@@ -36,20 +36,28 @@ class VirtualClock:
 
 
 class QueueAdapter:
-    def __init__(self, truth, outcome):
+    def __init__(self, truth, outcome, queued):
+        self.queued = queued
         self.queue = OrderQueue(truth)
         self.outcome = outcome
 
     async def perform(self, operation):
         now_s = asyncio.get_running_loop().time()
         served_s = now_s
-        if operation.step.operation == "place_order":
+        if operation.step.operation == self.queued:
             served_s = self.queue.schedule_order(now_s)
         await asyncio.sleep(served_s - now_s + 0.002)
         return AttemptResult(self.outcome)
 
 
-def counted_round(truth, clients=0, sessions=10**6, outcome=RequestOutcome.OK, **knee):
+def counted_round(
+    truth,
+    clients=0,
+    sessions=10**6,
+    outcome=RequestOutcome.OK,
+    queued="place_order",
+    **knee,
+):
     whole = replace(QUICK, knee=replace(QUICK.knee, **knee))
     scenario = derive_scenario_for_closed_loop(whole, sessions)
     records = []
@@ -57,7 +65,9 @@ def counted_round(truth, clients=0, sessions=10**6, outcome=RequestOutcome.OK, *
 
     async def run():
         schedule = make_schedule(scenario, truth.seed, 1, kept_max=0)
-        load = ClosedLoopGenerator(scenario, QueueAdapter(truth, outcome), schedule)
+        load = ClosedLoopGenerator(
+            scenario, QueueAdapter(truth, outcome, queued), schedule
+        )
         clock = VirtualClock()
         task = asyncio.create_task(load.run(clock, writer, writer))
         controller = ClientController(load.set_clients, scenario, len)
@@ -96,7 +106,7 @@ def test_peak_is_within_a_tenth_of_the_capacity_despite_cold_start_and_stalls(se
     first = counted_round(truth)
     others = [
         counted_round(replace(truth, seed=seed + offset), first.clients)
-        for offset in (100, 200)
+        for offset in range(100, 100 * QUICK.knee.rounds, 100)
     ]
     assert Peak([first, *others]).orders_per_s == pytest.approx(60, rel=0.1)
 
@@ -109,8 +119,9 @@ def test_target_with_slow_batches_gets_enough_clients_to_fill_them(capacity, bat
     assert not found.lower_bound_reason
 
 
-def test_clients_are_not_doubled_further_once_their_queue_exceeds_the_slo():
-    found = counted_round(SyntheticSettings(orders_per_s_max=10))
+@pytest.mark.parametrize("queued", ["place_order", "track"])
+def test_clients_are_not_doubled_further_once_their_queue_exceeds_the_slo(queued):
+    found = counted_round(SyntheticSettings(orders_per_s_max=10), queued=queued)
     assert found.clients <= 32
     assert found.orders_per_s == pytest.approx(10, rel=0.05)
 
