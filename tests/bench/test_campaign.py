@@ -509,7 +509,7 @@ def test_run_time_estimate_grows_after_slow_startups() -> None:
     assert pace.expected_trial_duration_s("other", 30.0) > 130
     assert pace.remaining_sweep_duration_s(
         QUICK, "single"
-    ) > 3 * pace.remaining_sweep_duration_s(QUICK)
+    ) > 90 + pace.remaining_sweep_duration_s(QUICK)
 
 
 def test_trial_time_estimate_uses_the_durations_of_completed_trials() -> None:
