@@ -13,7 +13,7 @@ CPU quota, and whole cores by CPU affinity.
 
 import os
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from typing import Self
 
@@ -23,7 +23,11 @@ from chandlery.bench.capacity.placement import (
 )
 from chandlery.bench.capacity.placement import QUOTA_STEP_CORES as QUOTA_STEP_CORES
 from chandlery.bench.capacity.placement import largest_server_cores, place_servers
-from chandlery.bench.capacity.quota import CpuQuotaCgroups, ensure_cpu_quota_available
+from chandlery.bench.capacity.quota import (
+    CpuQuotaCgroups,
+    ensure_cpu_quota_available,
+    set_process_affinity,
+)
 from chandlery.bench.machine.cgroups import QuotaUnavailable, find_hierarchy
 from chandlery.bench.machine.cpu import CPU_TOPOLOGY_DIR, MachineCpu, read_machine_cpu
 from chandlery.bench.results.allowance import (
@@ -186,7 +190,4 @@ def _set_affinity(roots: Collection[int], cores: Sequence[int]) -> None:
     """Restrict every thread of the processes and their descendants to `cores`."""
     for pids in _discover_pids_in_process_tree(roots):
         for pid in pids:
-            with suppress(FileNotFoundError):  # The process has exited.
-                for thread in os.listdir(f"/proc/{pid}/task"):
-                    with suppress(ProcessLookupError):
-                        os.sched_setaffinity(int(thread), cores)
+            set_process_affinity(pid, cores)

@@ -39,7 +39,8 @@ USER_MANAGER_REMEDY = (
 )
 ROOT_REMEDY = (
     "To enable CPU quotas, run the benchmark as root:\n"
-    '    sudo "$(command -v chandlery)" compare'
+    # `make compare` leaves the program in the checkout, and not on the PATH.
+    '    sudo "$(command -v chandlery || echo .venv/bin/chandlery)" compare'
 )
 CONTAINER_REMEDY = (
     "To enable CPU quotas, run the benchmark as root (sudo) with writable cgroups. "

@@ -14,8 +14,8 @@ Source: Linux Documentation/scheduler/sched-bwc.rst and admin-guide/cgroup-v2.rs
 import os
 import secrets
 import subprocess
-from collections.abc import Iterable
-from contextlib import ExitStack, suppress
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Self
 
@@ -106,8 +106,29 @@ class CpuQuotaCgroups:
 
 def _move_to_cgroup(pids: Iterable[int], group: Path) -> None:
     for pid in pids:
-        with suppress(ProcessLookupError):
+        with suppress(ProcessLookupError), _preserve_affinity(pid):
             (group / "cgroup.procs").write_text(str(pid))
+
+
+@contextmanager
+def _preserve_affinity(pid: int) -> Iterator[None]:
+    """Keep a process on its cores while it changes its cgroup. Before Linux 6.2, the
+    kernel resets the affinity of a process that enters another cpuset.
+    """
+    cores = os.sched_getaffinity(pid)
+    try:
+        yield
+    finally:
+        if os.sched_getaffinity(pid) != cores:
+            set_process_affinity(pid, cores)
+
+
+def set_process_affinity(pid: int, cores: Collection[int]) -> None:
+    """Restrict every thread of a process to `cores`, unless the process has exited."""
+    with suppress(FileNotFoundError):
+        for thread in os.listdir(f"/proc/{pid}/task"):
+            with suppress(ProcessLookupError):
+                os.sched_setaffinity(int(thread), cores)
 
 
 def ensure_cpu_quota_available(cores: float) -> None:
@@ -117,7 +138,8 @@ def ensure_cpu_quota_available(cores: float) -> None:
     hierarchy = find_hierarchy()
     try:
         if hierarchy.is_v2 and hierarchy.nearest_writable_cgroup() is None:
-            acquire_cpu_controller(hierarchy)
+            with _preserve_affinity(os.getpid()):
+                acquire_cpu_controller(hierarchy)
         with (
             subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child,
             CpuQuotaCgroups(hierarchy) as groups,

@@ -98,6 +98,25 @@ def test_cpu_quota_throttles_a_process_tree_until_it_is_released(hierarchy, serv
     assert not group.parent.exists()
 
 
+def test_a_server_keeps_its_cores_if_a_cgroup_move_resets_them(
+    hierarchy, server, monkeypatch
+):
+    usable = os.sched_getaffinity(0)
+    write_text = Path.write_text
+
+    def write_as_before_linux_6_2(path, text):
+        write_text(path, text)
+        if path.name == "cgroup.procs":
+            os.sched_setaffinity(int(text), usable)
+
+    monkeypatch.setattr(Path, "write_text", write_as_before_linux_6_2)
+    os.sched_setaffinity(server[0], {min(usable)})
+    with CpuQuotaCgroups(hierarchy) as groups:
+        groups.add_processes("db1", server[:1])
+        assert os.sched_getaffinity(server[0]) == {min(usable)}
+    assert os.sched_getaffinity(server[0]) == {min(usable)}
+
+
 @pytest.mark.slow
 def test_the_cgroups_of_a_killed_benchmark_are_removed(hierarchy):
     program = (
