@@ -60,6 +60,8 @@ from chandlery.common.processes.component import Component
 from chandlery.common.processes.placement import load_multi_host_placement
 from chandlery.common.redaction import format_redacted_error
 
+THREAD_SIBLINGS_PATH = "/sys/devices/system/cpu/cpu{}/topology/thread_siblings_list"
+
 PeriodicTask = Callable[[ComponentRegistry], Awaitable[None]]
 PublicListeners = Mapping[str, tuple[str, int]]
 
@@ -383,5 +385,15 @@ def _software_info(settings: DeploymentSettings, topology: Topology) -> dict[str
 
 
 def _choose_core_to_pin(number: int) -> frozenset[int]:
-    cores = sorted(os.sched_getaffinity(0))
-    return frozenset({cores[number % len(cores)]})
+    """Return one hardware thread of the `number`-th physical core. On many machines,
+    threads 0 and 1 belong to the same core.
+    """
+    threads = sorted(os.sched_getaffinity(0))
+    first_thread_by_core: dict[str, int] = {}
+    for thread in threads:
+        siblings = Path(THREAD_SIBLINGS_PATH.format(thread))
+        core = siblings.read_text() if siblings.exists() else str(thread)
+        first_thread_by_core.setdefault(core, thread)
+    if len(first_thread_by_core) > 1:
+        threads = list(first_thread_by_core.values())
+    return frozenset({threads[number % len(threads)]})

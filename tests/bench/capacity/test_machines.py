@@ -18,6 +18,7 @@ from chandlery.bench.results.allowance import CPU_LIMITED_BY_QUOTA as QUOTA
 from chandlery.bench.results.allowance import CpuAllowance
 from chandlery.bench.targets.spec import parse_targets
 from chandlery.bench.workload.reading import find_scenario, load_scenario
+from chandlery.central_baseline.composition import compose
 
 QUICK = load_scenario(find_scenario("quick"))
 SPECS = parse_targets(("single", "redundant", "validators-4"))
@@ -211,3 +212,19 @@ def test_a_run_without_a_recorded_placement_needs_only_a_quota_to_resume(machine
     machine([Cores(4, 2)], has_quota=False)
     with pytest.raises(BenchError, match="no root"):
         machine_plan.check_same_cpu_allowance(stored, SPECS)
+
+
+@pytest.mark.parametrize(
+    ("siblings", "database_thread"),
+    [("0-1 0-1 2-3 2-3", 2), ("0,2 1,3 0,2 1,3", 1), ("0-1 0-1", 1), ("0", 0)],
+)
+def test_a_single_server_without_an_allowance_gets_two_physical_cores(
+    tmp_path, monkeypatch, siblings, database_thread
+):
+    by_thread = dict(enumerate(siblings.split()))
+    for thread, listed in by_thread.items():
+        (tmp_path / str(thread)).write_text(listed)
+    monkeypatch.setattr(compose, "THREAD_SIBLINGS_PATH", str(tmp_path / "{}"))
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(by_thread))
+    assert compose._choose_core_to_pin(0) == {0}
+    assert compose._choose_core_to_pin(1) == {database_thread}
