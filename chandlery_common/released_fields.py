@@ -57,8 +57,14 @@ def mirror_released_fields(cls: type[DataclassT]) -> type[DataclassT]:
     ) -> None:
         for released in current_names.keys() & keywords.keys():
             value = keywords.pop(released)
+            current = current_names[released]
+            if _original is None and keywords.get(current, value) != value:
+                raise TypeError(
+                    f"{cls.__name__} got different values for {current!r} and its "
+                    f"earlier name {released!r}; pass only one of them"
+                )
             if _original is None or value is not getattr(_original, released):
-                keywords[current_names[released]] = value
+                keywords[current] = value
         initialize(self, *positional, **keywords)
 
     owner.__init__ = initialize_with_either_name

@@ -38,6 +38,7 @@ DOCUMENTED_EARLIER = {
     "shop_contract.conformance.random_vectors": "made_vector",
     "shop_contract.conformance.runner": "Vector",
     "shop_contract.keys": "point_to",
+    "shop_contract.rules": "Reason",
     "shop_contract.conformance": "Ability ContractBackend Handle Sent Vector",
 }
 OLD_PROGRAM = (
@@ -168,6 +169,13 @@ def test_serialized_simulation_result_has_the_keys_of_both_releases():
 def test_replacing_a_field_by_either_name_changes_both(name):
     plan = replace(QbftSimulation(validators=4, seed=1).plan, **{name: 7})
     assert plan.size == plan.validator_count == 7
+
+
+@pytest.mark.parametrize("name", ["size", "validator_count"])
+def test_editing_one_name_of_a_serialized_field_is_not_silently_ignored(name):
+    plan = QbftSimulation(validators=4, seed=1).plan
+    with pytest.raises(TypeError, match="'validator_count' and its earlier name"):
+        type(plan)(**asdict(plan) | {name: 7})
 
 
 if __name__ == "__main__":

@@ -48,6 +48,7 @@ __all__ = [
     "PlacedOrder",
     "PurchaseContext",
     "Quote",
+    "Reason",
     "Rejection",
     "RejectionReason",
     "ShopRole",
@@ -61,3 +62,6 @@ __all__ = [
     "quote",
     "redirect_delivery",
 ]
+
+# Earlier releases documented this name.
+Reason = RejectionReason
