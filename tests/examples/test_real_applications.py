@@ -32,6 +32,8 @@ DJANGO_SETTINGS = """
 import os
 ALLOWED_HOSTS = ["*"]
 DEBUG = False
+# On a busy machine, the default hasher outlasts the timeout of the load balancer.
+PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]
 DATABASES["default"] = {
     "ENGINE": "django.db.backends.postgresql",
     "NAME": os.environ["PGDATABASE"],
