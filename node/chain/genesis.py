@@ -13,7 +13,7 @@ import json
 import logging
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import asdict, dataclass, field, fields, replace
+from dataclasses import asdict, dataclass, field, fields
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -36,7 +36,7 @@ from chandlery.node.chain.contracts import (
     validator_contract_code,
 )
 from chandlery.node.chain.genesis_state import GenesisAccount as GenesisAccount
-from chandlery.node.chain.genesis_state import GenesisState, ProgressCallback
+from chandlery.node.chain.genesis_state import ProgressCallback
 from chandlery.node.chain.genesis_state import compute_state_root as compute_state_root
 from chandlery.node.chain.hardforks import (
     HARDFORKS_FOR_NEW_NETWORKS,
@@ -194,6 +194,9 @@ class Genesis:
     the genesis file does not contain it.
     """
     validators: ValidatorSet = field(init=False, repr=False)
+    _state_root: Hash32 | None = field(
+        default=None, init=False, repr=False, compare=False
+    )
 
     def __post_init__(self) -> None:
         contract = self.alloc.get(VALIDATOR_CONTRACT_ADDRESS)
@@ -204,15 +207,14 @@ class Genesis:
         object.__setattr__(
             self, "validators", ValidatorSet.from_addresses(stored_members)
         )
-        if not isinstance(self.alloc, GenesisState):
-            object.__setattr__(self, "alloc", GenesisState(self.alloc))
+        # The root is computed later, when the caller may have changed its mapping.
+        object.__setattr__(self, "alloc", dict(self.alloc))
 
     def state_root(self, progress: ProgressCallback | None = None) -> Hash32:
         """Return the root of the initial state, which only the first call computes."""
-        assert isinstance(self.alloc, GenesisState)
-        if self.alloc.root is None:
-            self.alloc.root = compute_state_root(self.alloc, progress)
-        return self.alloc.root
+        root = self._state_root or compute_state_root(self.alloc, progress)
+        object.__setattr__(self, "_state_root", root)
+        return root
 
     @property
     def digest(self) -> Hash32:
@@ -305,22 +307,20 @@ def parse_genesis(
         raise GenesisError(str(error)) from None
     try:
         config = _require_config_with_qbft(_require_object(data, "the file"))
-        table = _require_object(_require_field(data, "alloc"), "alloc")
-        alloc = GenesisState(parse_alloc(table))
-        alloc.root = state_root
         genesis = Genesis(
             chain_id=_parse_int(_require_field(config, "chainId"), "config.chainId"),
             consensus=_parse_consensus(_require_object(config["qbft"], "config.qbft")),
-            alloc=alloc,
+            alloc=parse_alloc(_require_object(_require_field(data, "alloc"), "alloc")),
             timestamp=_parse_int(_require_field(data, "timestamp"), "timestamp"),
             base_fee_per_gas=_parse_int(
                 _require_field(data, "baseFeePerGas"), "baseFeePerGas"
             ),
         )
         _validate_genesis(genesis, data, forks)
-        genesis = replace(
-            genesis, chain_restarts=_parse_chain_restarts(config, genesis.digest)
-        )
+        # These fields are set in place, because a copy would compute its root again.
+        object.__setattr__(genesis, "_state_root", state_root)
+        restarts = _parse_chain_restarts(config, genesis.digest)
+        object.__setattr__(genesis, "chain_restarts", restarts)
     except ValueError as error:
         raise GenesisError(f"{name}: {error}") from None
     return genesis

@@ -28,14 +28,6 @@ class GenesisAccount:
     """The contract's storage, as a map from slots to values."""
 
 
-class GenesisState(dict[Address, GenesisAccount]):
-    """Accounts that remember their state root, so that copies of a `Genesis` share one
-    computation of it. The accounts must not be changed.
-    """
-
-    root: Hash32 | None = None
-
-
 def compute_state_root(
     alloc: Mapping[Address, GenesisAccount], progress: ProgressCallback | None = None
 ) -> Hash32:

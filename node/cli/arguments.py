@@ -75,6 +75,8 @@ def load_trusted_genesis(arguments: argparse.Namespace) -> "Genesis":
     trusted_hashes = frozenset(map(_parse_chain_restart_hash, arguments.continued))
     path = arguments.trust
     genesis = parse_genesis(read_bytes(path, MAX_GENESIS_FILE_BYTES), str(path))
+    if not trusted_hashes:
+        return genesis  # A copy would compute the state root again.
     return replace(genesis, trusted_chain_restart_hashes=trusted_hashes)
 
 

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Callable
+from copy import deepcopy
 from dataclasses import replace
 from typing import Any
 
@@ -476,3 +477,10 @@ def test_emergency_validator_change_puts_the_new_set_in_contract_storage(
     words = record.validator_contract_storage
     assert read_validators(lambda slot: words[slot]) == record.validators.addresses
     assert [words[slot] for slot in (3, 4)] == [0, 0], "those that are lost"
+
+
+def test_edited_copy_of_the_accounts_gets_its_own_state_root() -> None:
+    root = GENESIS.header.state_root
+    alloc = deepcopy(GENESIS.alloc)
+    alloc[RICH] = GenesisAccount(balance=1)
+    assert replace(GENESIS, alloc=alloc).header.state_root != root
