@@ -206,6 +206,7 @@ def run_start(arguments: argparse.Namespace) -> int:
     from chandlery.common.ports import is_port_in_use
     from chandlery.node.app.main import run_node
     from chandlery.node.config import load_config, unknown_environment_variables
+    from chandlery.node.networks.layout import check_config_is_complete
 
     for name in unknown_environment_variables(os.environ):
         print(f"chandlery: {name} is not a setting and is ignored", file=sys.stderr)
@@ -220,6 +221,7 @@ def run_start(arguments: argparse.Namespace) -> int:
         "log.format": arguments.log_format,
     }
     config = load_config(arguments.directory, overrides)
+    check_config_is_complete(config)
     host, port = config.metrics.host, config.metrics.port
     if arguments.metrics_port is None and is_port_in_use(host, port):
         # If the configured metrics port is in use, pick a free port instead of failing

@@ -51,6 +51,7 @@ from chandlery.node.gossip.records import is_local_host
 from chandlery.node.networks.layout import (
     INITIAL_NODE_BALANCE_WEI,
     NetworkError,
+    check_config_is_complete,
     metrics_ports,
     update_node_toml,
     write_gitignore,
@@ -303,16 +304,19 @@ def install_genesis(
     even pass a different genesis. Peers that the operator has added are kept.
 
     Set `is_returning` if the node reuses a validator key whose log of signed
-    messages is lost. Raises NetworkError.
+    messages is lost. Raises NetworkError or ConfigError.
     """
     own_address = read_node_key_address(directory)
-    old_lines = load_config(directory, environment={}).p2p.peers
+    config = load_config(directory, environment={})
+    check_config_is_complete(config)
     former_founders = _remove_stale_databases(directory, genesis)
     save_genesis(directory, genesis)
     replaced = {*former_founders, *(peer.address for peer in peers)}
     peer_lines = [peer.peer_line for peer in peers if peer.address != own_address]
     peer_lines += [
-        line for line in old_lines if _parse_dial_target(line).address not in replaced
+        line
+        for line in config.p2p.peers
+        if _parse_dial_target(line).address not in replaced
     ]
     update_node_toml(directory / "node.toml", {"p2p.peers": peer_lines})
     if not (directory / "VERSION").exists():

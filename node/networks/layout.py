@@ -27,6 +27,7 @@ from chandlery.common.documents import (
     UnreadableInputError,
     read_json,
     read_text,
+    read_toml,
     write_file_atomically,
 )
 from chandlery.common.endpoints import format_host_port, local_url
@@ -49,6 +50,7 @@ from chandlery.node.config import (
     CONFIG_SECTION_CLASSES,
     ConfigError,
     MetricsConfig,
+    NodeConfig,
     load_config,
 )
 from chandlery.node.primitives.keccak import parse_address, to_checksum_address
@@ -351,8 +353,10 @@ def _write_accounts(path: Path, keys: Sequence[PrivateKey], genesis: Genesis) ->
 def render_toml(settings: dict[str, Any]) -> str:
     """Return the text of a node.toml that contains only the given settings."""
     lines = ["# Settings of one node; omitted settings have their defaults."]
-    for section, factory in CONFIG_SECTION_CLASSES.items():
-        field_names = [f.name for f in fields(factory)]
+    # [rpc] comes first, so that a truncated file loses its peers before its token.
+    # `check_config_is_complete` notices that loss.
+    for section in sorted(CONFIG_SECTION_CLASSES, key=lambda name: name != "rpc"):
+        field_names = [f.name for f in fields(CONFIG_SECTION_CLASSES[section])]
         set_keys = [key for key in field_names if f"{section}.{key}" in settings]
         if set_keys:
             lines.append(f"\n[{section}]")
@@ -465,8 +469,31 @@ def read_node_directory(node: Path) -> LocalNode:
         return replace(listed_node, fault=str(error))
 
 
+def check_config_is_complete(config: NodeConfig) -> None:
+    """Raise ConfigError if the node's node.toml is valid, but empty or truncated. The
+    node would otherwise run with the defaults, and so without its RPC token.
+    """
+    if config.p2p.peers:
+        return
+    path = config.directory / "node.toml"
+    if not path.stat().st_size:
+        raise ConfigError(
+            f"{path} is empty: write the node's settings into it, including any [rpc] "
+            "token, or get it from a backup with `chandlery restore`"
+        )
+    node_dir = config.directory.resolve()
+    members = nodes_from_descriptor(node_dir.parent)
+    has_siblings = node_dir.name in members and len(members) > 1
+    if has_siblings and "peers" not in read_toml(path).get("p2p", {}):
+        raise ConfigError(
+            f"{path} has no [p2p] peers, so it may be truncated; a node that dials no "
+            "one needs `peers = []`"
+        )
+
+
 def _node_from_config(node_dir: Path) -> LocalNode:
     config = load_config(node_dir, environment={})
+    check_config_is_complete(config)
     return LocalNode(
         name=node_dir.name,
         directory=node_dir,

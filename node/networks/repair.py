@@ -20,7 +20,7 @@ from pathlib import Path
 from shlex import quote
 from typing import Any
 
-from chandlery.common.documents import read_text, read_toml
+from chandlery.common.documents import read_text
 from chandlery.common.endpoints import format_host_port
 from chandlery.common.ports import find_free_ports, is_port_in_use
 from chandlery.common.processes.children import ControlRequestError
@@ -137,13 +137,6 @@ def _repair_settings(directory: Path, nodes: list[Path]) -> list[str]:
         return messages
     lost = [node for node in nodes if not _read_if_present(node / "node.toml")]
     configs = [load_config(node, environment={}) for node in nodes if node not in lost]
-    for config in configs:
-        path = config.directory / "node.toml"
-        if len(nodes) > 1 and "peers" not in read_toml(path).get("p2p", {}):
-            messages.append(
-                f"{path} has no [p2p] peers. If it is truncated, move it away so that "
-                "`chandlery network up` rebuilds it."
-            )
     others = [config for config in configs if config.p2p.peers]
     for node in lost:
         listed_node = nodes_from_descriptor(directory).get(node.name)

@@ -33,6 +33,7 @@ from chandlery.node.networks.layout import (
     VALIDATOR_ROLE,
     LocalNode,
     NetworkError,
+    check_config_is_complete,
     first_node_with_readable_config,
     node_number,
     nodes_from_descriptor,
@@ -143,13 +144,15 @@ def create_node(
 
 
 def invalid_settings_messages(directory: Path) -> list[str]:
-    """Return the error of each node of a network whose node.toml is invalid."""
+    """Return the error of each node of a network whose node.toml is invalid. A missing
+    or empty file is not invalid, but lost.
+    """
     messages = []
     for path in sorted(directory.glob("node*/node.toml")):
-        if not NODE_NAME_PATTERN.match(path.parent.name):
+        if not NODE_NAME_PATTERN.match(path.parent.name) or not path.stat().st_size:
             continue
         try:
-            load_config(path.parent, environment={})
+            check_config_is_complete(load_config(path.parent, environment={}))
         except ConfigError as error:
             reason = str(error) if str(path) in str(error) else f"{path}: {error}"
             messages.append(

@@ -1,15 +1,17 @@
 """Tests that commands keep what a user has written into a node's files."""
 
 import shutil
+from contextlib import suppress
 
 import pytest
 
 from chandlery.common.user_files import add_to_gitignore, write_with_backup
-from chandlery.node.config import load_config
+from chandlery.node.config import ConfigError, load_config
 from chandlery.node.networks import roster
 from chandlery.node.networks.layout import (
     NetworkError,
     NetworkPlan,
+    check_config_is_complete,
     create_network,
     read_network,
     update_node_toml,
@@ -60,6 +62,37 @@ def test_rebuilt_config_gets_a_token_if_any_node_has_one(network):
     rpc = load_config(network / "node3").rpc
     assert rpc.token not in ("", TOKEN)
     assert rpc.host == "127.0.0.1"
+
+
+@pytest.mark.parametrize(("text", "cause"), [("", "empty"), ("[rpc]\n", "truncated")])
+def test_node_does_not_start_with_a_config_that_may_have_lost_its_token(
+    network, monkeypatch, text, cause
+):
+    monkeypatch.setattr("chandlery.node.app.main.run_node", lambda config: 0)
+    # This invalid setting keeps the repair from rebuilding any file.
+    update_node_toml(network / "node1/node.toml", {"rpc.max_batch": -1})
+    node = network / "node2"
+    (node / "node.toml").write_text(text)
+    repair_network(network)
+    assert cause in read_network(network)[1].fault
+    for command in (["start"], ["join", str(network), "--dir"]):
+        result = called(*command, str(node))
+        assert result.returncode == 2
+        assert mentions(result.stderr, "node2/node.toml", cause)
+    assert (node / "node.toml").read_text() == text
+
+
+def test_config_that_is_truncated_anywhere_is_refused_or_keeps_its_token(network):
+    path = network / "node2/node.toml"
+    lines = path.read_text().splitlines(keepends=True)
+    tokens = set()
+    for count in range(len(lines) + 1):
+        path.write_text("".join(lines[:count]))
+        with suppress(ConfigError):
+            config = load_config(path.parent)
+            check_config_is_complete(config)
+            tokens.add(config.rpc.token)
+    assert tokens == {TOKEN}
 
 
 def test_no_node_inherits_settings_while_another_has_invalid_ones(network):
