@@ -508,8 +508,7 @@ def database_node_deployment_unit(
     """Return the deployment unit for one database cluster node. Its container runs
     Patroni, which in turn starts PostgreSQL.
     """
-    settings = patroni_config(place, cluster)
-    settings["postgresql"]["bin_dir"] = POSTGRES_BIN_DIR
+    settings = patroni_config(place, cluster, POSTGRES_BIN_DIR)
     config = json.dumps(settings, indent=2)
     patroni = Container(
         "patroni",

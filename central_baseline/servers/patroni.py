@@ -340,11 +340,13 @@ def _postgres_parameters(cluster: PatroniClusterConfig) -> dict[str, Any]:
 
 
 def patroni_config(
-    place: DatabaseNodeConfig, cluster: PatroniClusterConfig
+    place: DatabaseNodeConfig, cluster: PatroniClusterConfig, bin_dir: str | None = None
 ) -> dict[str, Any]:
     """Return one node's Patroni configuration. It is saved as JSON, which is valid
-    YAML.
+    YAML. Without `bin_dir`, PostgreSQL is found or installed on this machine.
     """
+    if bin_dir is None:
+        bin_dir = str(find_executable(POSTGRES, cluster.data_folders).resolve().parent)
     secrets = cluster.secrets
     return {
         "scope": CLUSTER_NAME,
@@ -372,9 +374,7 @@ def patroni_config(
             "listen": f"{place.bind_host}:{place.postgres_port}",
             "connect_address": place.postgres_address,
             "data_dir": str(place.state_dir / "data"),
-            "bin_dir": str(
-                find_executable(POSTGRES, cluster.data_folders).resolve().parent
-            ),
+            "bin_dir": bin_dir,
             "pgpass": str(place.state_dir / PGPASS_FILE),
             "authentication": {
                 "superuser": _username_and_password_config(

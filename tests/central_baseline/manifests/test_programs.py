@@ -21,6 +21,7 @@ from chandlery.central_baseline.servers.binaries import (
     HAPROXY,
     NGINX,
     POSTGRES,
+    SERVER_PROGRAMS,
     find_companion_tool,
     find_executable,
     find_non_root_account,
@@ -45,6 +46,13 @@ def run(*words: str | Path) -> subprocess.CompletedProcess[str]:
         timeout=60,
         check=False,
     )
+
+
+@pytest.mark.parametrize("rung", ["single", "multi-region"])
+def test_writing_manifests_needs_no_server_program(rung, tmp_path, monkeypatch):
+    for program in SERVER_PROGRAMS:
+        monkeypatch.setenv(program.path_env_var, str(tmp_path / "missing"))
+    assert (write(rung, "compose", tmp_path) / "compose.yaml").is_file()
 
 
 @pytest.mark.parametrize("unit", ["balancer/haproxy", "app1/proxy"])
