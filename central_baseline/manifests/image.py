@@ -11,6 +11,7 @@ Without arguments, it prints the licences of the installed packages in the table
 of docs/licences.md.
 """
 
+import os
 import sys
 from collections.abc import Iterable, Mapping
 from importlib.metadata import distribution, distributions, version
@@ -45,7 +46,7 @@ COPY . /src
 ARG CHANDLERY_RELEASE={version("chandlery")}
 RUN pip install --no-cache-dir --no-deps --no-build-isolation /src \\
  && rm -rf /src \\
- && XDG_CACHE_HOME=/opt python -m chandlery.central_baseline.manifests.image \\
+ && python -m chandlery.central_baseline.manifests.image \\
       /usr/local/bin /opt/chandlery \\
  && useradd --uid {CONTAINER_UID} --no-create-home \
 --home-dir /run/chandlery chandlery \\
@@ -120,6 +121,8 @@ def installed_packages() -> Iterable[str]:
 
 if __name__ == "__main__":
     if sys.argv[1:]:
+        # The containers' user could not read a cache in root's home directory.
+        os.environ["XDG_CACHE_HOME"] = str(Path(sys.argv[2]).parent)
         symlink_executables(Path(sys.argv[1]), Path(sys.argv[2]))
     else:
         print(

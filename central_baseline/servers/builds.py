@@ -63,9 +63,14 @@ class Build:
         return self.spec.removesuffix(".*")
 
     def prefix(self, cache: Path) -> Path:
-        """Return the directory of this build in a cache."""
-        content = [conda_platform(), *(package.sha256 for package in self.packages)]
-        digest = hashlib.sha256(" ".join(content).encode()).hexdigest()
+        """Return the directory of this build in a cache.
+
+        Installed programs contain their own path. The name therefore depends on the
+        cache's path, so that a moved cache is installed again from its packages.
+        """
+        checksums = [package.sha256 for package in self.packages]
+        content = json.dumps([str(cache), conda_platform(), checksums])
+        digest = hashlib.sha256(content.encode()).hexdigest()
         return cache / f"{self.title.replace(' ', '-')}-{digest[:8]}"
 
     def is_installed_in(self, cache: Path) -> bool:

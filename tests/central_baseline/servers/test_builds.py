@@ -37,7 +37,8 @@ def publish(folder, version):
     """Write a conda package whose program prints its version."""
     index = {"name": "wick", "version": version, "build": "0", "build_number": 0}
     files = {
-        "bin/wick": f"#!/bin/sh\necho {version}\n",
+        "bin/wick": f"#!/bin/sh\necho {version}\n# /placeholder\n",
+        "info/has_prefix": "/placeholder text bin/wick\n",
         "info/index.json": json.dumps(index),
         "info/files": "bin/wick\n",
     }
@@ -98,6 +99,16 @@ def test_stored_data_gets_the_build_of_its_major_version(channel, tmp_path):
     find_executable(WICK)
     (tmp_path / "PG_VERSION").write_text("1\n")
     assert read_executable_version(find_executable(WICK, [tmp_path])) == "1.5"
+
+
+def test_moved_cache_is_installed_again_without_a_download(
+    channel, tmp_path, monkeypatch
+):
+    find_executable(WICK)
+    moved = (tmp_path / "Ann's cache").rename(tmp_path / "moved")
+    monkeypatch.setenv("XDG_CACHE_HOME", str(moved))
+    assert str(moved) in find_executable(WICK).read_text()
+    assert len(channel.requests) == 1
 
 
 def test_package_with_another_sha256_is_never_installed(channel, tmp_path):
