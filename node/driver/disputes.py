@@ -7,7 +7,7 @@ fails. A header does not show which transaction is at fault, so proposers bisect
 1. After repeated failed proposals, the next new block is empty, which ends the height.
 2. The transactions of the failed blocks become suspects. The first proposal of a height
    holds half of a failed block. If it fails, the next holds no suspects.
-3. A suspect that repeatedly fails alone is disputed, and the pool quarantines it.
+3. A suspect that fails alone at several heights is disputed and quarantined.
 
 A Byzantine proposer can put any transaction into an invalid block. A transaction is
 therefore a suspect only after an honest proposer has failed with it too. All of this
@@ -187,7 +187,12 @@ class DisputeTracker:
         # other validators may have been repaired.
         if failures is None or failures.last_height != self._context.head_height:
             return False
-        return self._is_confirmed(failures) and self._is_suspect(tx_hash)
+        # At a single height, a Byzantine proposal and a timeout look like a dispute.
+        return (
+            failures.height_count > 1
+            and self._is_confirmed(failures)
+            and self._is_suspect(tx_hash)
+        )
 
     def _bisect(self, suspects: TransactionsForBlock) -> TransactionsForBlock:
         """Return half of the largest failed block, whose transactions are the most

@@ -363,9 +363,16 @@ class ProposalHandler:
                     self._active_validations[digest], str(error), depends_on_clock=True
                 )
                 return
-            self.disputes.on_block_executed(
-                verified.reference, reason[:MAX_ERROR_DETAIL_CHARACTERS]
-            )
+            rejection = reason[:MAX_ERROR_DETAIL_CHARACTERS]
+            self.disputes.on_block_executed(verified.reference, rejection)
+            header = verified.reference.header
+            if rejection and header.number > self._context.head_height:
+                log.warning(
+                    "0x%s proposed an invalid block at height %d: %s",
+                    header.coinbase.hex(),
+                    header.number,
+                    rejection,
+                )
             self._post_validation_result(
                 self._active_validations[digest],
                 reason,

@@ -155,3 +155,25 @@ def test_byzantine_proposer_cannot_make_a_transaction_disputed():
 
     liar = ("B", (Misbehaviour.BAD_STATE_ROOT,))
     run(scenario, client_count=2, misbehaviours_by_host=(liar,))
+
+
+def test_transaction_that_fails_at_only_one_height_is_not_dropped(caplog):
+    """One Byzantine proposal and one timeout must not be enough to censor it."""
+
+    async def scenario(world):
+        await asyncio.sleep(1)
+        hosts = world.hosts
+        for name in "CD":
+            miscompute(hosts[name].ledger)
+        unlucky = [payment(5, 0, RICH)]
+        await hosts["A"].submit(unlucky)
+        finals = world.history.final_blocks
+        while not any(final.certificate.round for final in finals):  # noqa: ASYNC110
+            await asyncio.sleep(0.001)
+        for name in "CD":
+            del hosts[name].ledger._apply_transactions
+        await until(lambda: are_final(world, unlucky), 20)
+        assert not world.history.dropped_transaction_counts
+
+    run(scenario)
+    assert "proposed an invalid block" in caplog.text
