@@ -21,6 +21,7 @@ from chandlery.node.app.diagnosis import (
     NETWORK_STATUS_COMMAND_HINT,
     describe_faults,
     informational_messages,
+    is_chain_halted,
     is_converging,
     local_node_faults,
     network_wide_faults,
@@ -69,6 +70,17 @@ class Diagnosis:
     def is_halted_by_partition(self) -> bool:
         """Whether an injected partition leaves no group with a quorum."""
         return any(text.startswith(PARTITION_HALT_PREFIX) for text in self.findings)
+
+    @property
+    def has_outage(self) -> bool:
+        """Whether a node is missing or does not respond, or the chain is halted."""
+        statuses = [seen.status for seen in self.observations if seen.status]
+        if len(statuses) < len(self.observations) or self.is_halted_by_partition:
+            return True
+        # An isolated node sees a halt even while the others make blocks, and followers
+        # notice a real one later than validators.
+        validators = [s for s in statuses if s.get("role") == "validator"]
+        return all(map(is_chain_halted, validators or statuses))
 
 
 def diagnose_directory(directory: Path) -> Diagnosis:

@@ -101,19 +101,23 @@ def run(arguments: argparse.Namespace) -> int:
 
 def _warn_if_timeouts_are_too_short(directory: Path, delay_ms: int) -> None:
     from chandlery.node.chain.genesis import load_genesis
-    from chandlery.node.networks.layout import (
-        first_node_with_readable_config,
-        read_network,
-    )
+    from chandlery.node.networks.layout import read_network
+    from chandlery.node.networks.membership import node_status
 
-    node = first_node_with_readable_config(read_network(directory))
-    consensus = load_genesis(node.directory).consensus
-    max_timeout_ms = consensus.round_timeout_ms * consensus.round_timeout_cap_factor
-    if MESSAGE_DELAYS_PER_ROUND * delay_ms > max_timeout_ms:
+    for node in read_network(directory):
+        # The validators may have changed the round timeout since the genesis.
+        if settings := (node_status(node) or {}).get("settings"):
+            break
+    else:
+        return
+    factor = load_genesis(node.directory).consensus.round_timeout_cap_factor
+    max_timeout_ms = settings["round_timeout_ms"] * factor
+    max_delay_ms = max_timeout_ms // MESSAGE_DELAYS_PER_ROUND
+    if delay_ms > max_delay_ms:
         print(
-            f"The genesis caps round timeouts at {max_timeout_ms} ms, which is enough "
-            f"for a delay of {max_timeout_ms // MESSAGE_DELAYS_PER_ROUND} ms. Blocks "
-            "may now need several rounds or stop.",
+            f"warning: round timeouts are capped at {max_timeout_ms} ms, which is "
+            f"enough for a delay of {max_delay_ms} ms; blocks may now need several "
+            "rounds or stop",
             file=sys.stderr,
         )
 

@@ -255,13 +255,13 @@ def run_down(arguments: argparse.Namespace) -> int:
 
 def run_status(arguments: argparse.Namespace) -> int:
     """Print one row per node, the active faults and the findings of `doctor`. The exit
-    code is 1 if there is a finding.
+    code is 1 if a node is missing or does not respond, or if the chain is halted.
     """
     from chandlery.node.cli.health import diagnose_directory
 
     diagnosis = diagnose_directory(arguments.directory)
     _print_network_status(arguments.directory, diagnosis, arguments.json)
-    return int(ExitCode.CHECK_FAILED if diagnosis.findings else ExitCode.OK)
+    return int(ExitCode.CHECK_FAILED if diagnosis.has_outage else ExitCode.OK)
 
 
 def _print_network_status(

@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from base64 import b64encode
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -11,6 +12,7 @@ from typing import Any
 import pytest
 
 from chandlery.common.commands import CommandError
+from chandlery.node.cli.link_faults import _warn_if_timeouts_are_too_short
 from chandlery.node.cli.main import main
 from chandlery.node.cli.status import validate_node_status
 from chandlery.node.networks.layout import LocalNode, NetworkPlan, create_network
@@ -18,6 +20,7 @@ from tests.common.wording import mentions
 from tests.node.app.statuses import changed, follower, standing, well
 
 TOKEN = "a-token-of-the-nodes-folder"
+BASIC_AUTH = "Basic " + b64encode(f"token:{TOKEN}".encode()).decode()
 
 
 class Answering(ThreadingHTTPServer):
@@ -32,7 +35,7 @@ class Handler(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         self.rfile.read(int(self.headers["Content-Length"]))
-        is_known = self.headers.get("Authorization") == f"Bearer {TOKEN}"
+        is_known = self.headers.get("Authorization") in (f"Bearer {TOKEN}", BASIC_AUTH)
         status = {**self.server.status, "node": self.server.address}
         answer = {"jsonrpc": "2.0", "id": 1, "result": status}
         body = json.dumps(answer).encode()
@@ -198,7 +201,10 @@ def test_all_commands_give_the_same_diagnosis(
     ):
         code = main([*command, str(directory), "--json"])
         said = json.loads(capsys.readouterr().out)
-        assert code == int(bool(cause) and directory == network)
+        if command == ["doctor"]:
+            assert code == int(bool(cause))
+        else:
+            assert code == int(status["head"]["overdue"] and directory == network)
         assert said["healthy"] == (not cause)
         assert [cause in text for text in said["findings"]] == ([True] if cause else [])
 
@@ -210,3 +216,12 @@ def test_network_status_lists_a_validator_whose_directory_is_lost(places, node, 
     said = json.loads(capsys.readouterr().out)
     assert [row["state"] for row in said["nodes"]] == ["not supervised", "missing"]
     assert mentions(said["findings"][0], "node2", "chandlery restore")
+
+
+@pytest.mark.parametrize(("delay_ms", "is_too_long"), [(200, False), (201, True)])
+def test_delay_is_judged_by_the_current_round_timeout(
+    places, node, capsys, delay_ms, is_too_long
+):
+    node.status = well(settings={"round_timeout_ms": 100})
+    _warn_if_timeouts_are_too_short(places[0].directory.parent, delay_ms)
+    assert ("capped at 800 ms" in capsys.readouterr().err) == is_too_long

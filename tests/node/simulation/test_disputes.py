@@ -1,6 +1,7 @@
 """Tests networks whose executors disagree about payments to one account."""
 
 import asyncio
+import logging
 from dataclasses import replace
 
 import pytest
@@ -165,6 +166,7 @@ def test_transaction_that_fails_at_only_one_height_is_not_dropped(caplog):
         hosts = world.hosts
         for name in "CD":
             miscompute(hosts[name].ledger)
+        logging.getLogger("chandlery").setLevel(logging.WARNING)
         unlucky = [payment(5, 0, RICH)]
         await hosts["A"].submit(unlucky)
         finals = world.history.final_blocks
