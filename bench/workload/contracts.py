@@ -122,13 +122,18 @@ def read_abi(abi: Sequence[Any] | str | Path, folder: Path) -> Abi:
 
 @dataclass(slots=True)
 class ContractCall:
-    """A call of the function `name`, ready to be sent. `abi` is the contract's ABI."""
+    """A call of a contract function, ready to be sent."""
 
     to: bytes
+    """The contract's address."""
     data: bytes
+    """The calldata: the function's selector and its encoded arguments."""
     name: str
+    """The function's name."""
     abi: Abi = field(repr=False)
+    """The contract's ABI, which decodes custom errors."""
     entry: AbiEntry = field(repr=False)
+    """The function's entry in the ABI."""
 
     def decode(self, result: bytes) -> Any:
         """Return the function's result: None, one value, or a tuple with named fields.
