@@ -20,6 +20,7 @@ from chandlery.common.rpc_limits import LIMIT_KIND_RATE
 BLOCKS_PER_LOG_QUERY = 500
 RECEIPT_READ_ATTEMPTS = 8
 RECEIPT_READ_PAUSE_S = 0.1
+PRUNED_HISTORY_ERROR_CODE = 4444  # EIP-4444
 NO_BLOCK_HASH = ""
 StoredWriteCountReader = Callable[[int], Awaitable[int]]
 """Returns the number of writes that the node with this index has stored."""
@@ -70,6 +71,20 @@ async def find_applied_transactions(
             if is_success and int(receipt["blockNumber"], 16) <= height:
                 applied.add(digest)
     return applied
+
+
+async def has_pruned_block(nodes: NodeClient, node: int, height: int) -> bool:
+    """Return whether a node has discarded a block below its head, with its receipts."""
+    try:
+        async with asyncio.timeout(SETUP_RESPONSE_TIMEOUT_S):
+            block = await nodes.call(node, "eth_getBlockByNumber", hex(height), False)
+    except TimeoutError:
+        raise BenchError(f"node {node + 1} does not return block {height}") from None
+    except RpcRefusal as refusal:
+        if refusal.code != PRUNED_HISTORY_ERROR_CODE:
+            raise
+        return True
+    return block is None
 
 
 async def _read_receipts(

@@ -288,6 +288,7 @@ class WorkloadAdapter(ABC):
         except Exception as error:
             if not self.code.files:
                 raise
+            user._on_failed_check()
             failure = self._result_of_exception(error, user)
         else:
             if isinstance(result, AttemptResult):

@@ -29,6 +29,7 @@ from chandlery.bench.clients.nodes import (
 )
 from chandlery.bench.clients.state import (
     find_applied_transactions,
+    has_pruned_block,
     largest_agreeing_node_group,
     read_block_hashes,
     read_logs,
@@ -650,29 +651,47 @@ class ChainWorkloadAdapter(WorkloadAdapter):
 
     async def find_transactions(self, sent: Sequence[SentOperation]) -> set[str]:
         """Return the hashes that most nodes show as successful. A node that differs
-        from the others fails the comparison of the copies.
+        from the others fails the comparison of the copies, unless it has pruned blocks
+        of this trial. Raises BenchError if pruning may hide an acknowledged write.
         """
-        hashes = {
-            write.transaction_hash: None
+        nodes = self.client.direct_node_client
+        outcomes = {
+            write.transaction_hash: write.outcome
             for operation in sent
             for write in operation.writes
             if write.outcome != RequestOutcome.FAILED
         }
+        first_height = min(self.setup_start_height, self._audit_height)
+        complete: list[set[str]] = []
+        pruned: list[set[str]] = []
 
         async def ask(node: int) -> None:
             applied = self._applied_by_node[node]
-            missing = [digest for digest in hashes if digest not in applied]
+            missing = [digest for digest in outcomes if digest not in applied]
             applied |= await find_applied_transactions(
-                self.client.direct_node_client, node, missing, self._audit_height
+                nodes, node, missing, self._audit_height
             )
+            has_all = applied.issuperset(missing)
+            if not has_all and await has_pruned_block(nodes, node, first_height):
+                pruned.append(applied)
+            else:
+                complete.append(applied)
 
         lookups = map(ask, self._applied_by_node)
         for error in await asyncio.gather(*lookups, return_exceptions=True):
             if error is not None:
                 raise error
-        answers = self._applied_by_node.values()
-        votes = Counter(digest for applied in answers for digest in applied)
-        return {digest for digest, count in votes.items() if 2 * count > len(answers)}
+        votes = Counter(digest for applied in complete or pruned for digest in applied)
+        found = {digest for digest, count in votes.items() if 2 * count > len(complete)}
+        missing_outcomes = {outcomes[digest] for digest in outcomes.keys() - found}
+        if not complete and RequestOutcome.OK in missing_outcomes:
+            raise BenchError(
+                "every node has pruned blocks of this trial, so a missing receipt "
+                "proves no loss; let one node keep more blocks"
+            )
+        for applied in pruned:
+            applied.update(found)  # Only the block hash of such a node can be compared.
+        return found
 
     def observations(self) -> list[dict[str, Any]]:
         """Return the blocks seen during the load, and the limits that it hit."""

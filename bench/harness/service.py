@@ -57,7 +57,7 @@ from chandlery.bench.harness.keys import (
     find_key_suffixes,
     normalize_reference,
 )
-from chandlery.bench.harness.mistakes import UserCode
+from chandlery.bench.harness.mistakes import UserCode, WorkloadError
 from chandlery.bench.harness.user import TIMEOUT_RESULT, Sender, User
 from chandlery.bench.results.samples import RequestOutcome, WriteRecord
 from chandlery.bench.workload.profile import WRITE_OPERATION_KIND
@@ -238,6 +238,13 @@ class ServiceUser(User, _ServiceRequests):
     def _repeatable(self) -> list[tuple[WriteRecord, Sender[Response]]]:
         return []
 
+    @cached_property
+    def _unchecked_writes(self) -> list[WriteRecord]:
+        """The latest writes, whose responses the workload may yet find to be refusals.
+        It accepts them by sending another request.
+        """
+        return []
+
     def record_id(self, record_id: str | int) -> None:
         """Give the audit the id of the record that the latest write created. Unlike a
         returned id, this always counts if the operation fails later.
@@ -272,6 +279,7 @@ class ServiceUser(User, _ServiceRequests):
 
     async def _send_request(self, request: WebRequest, rules: RequestRules) -> Response:
         self.requests += 1
+        self._unchecked_writes.clear()
         home = await self._adapter.preferred_endpoint(self.operation.session.customer)
         if self._is_write_operation and request.method not in SAFE_METHODS:
             return await self._send_write(request, rules, home)
@@ -312,6 +320,8 @@ class ServiceUser(User, _ServiceRequests):
             return response
         self.writes += 1
         self._acknowledged.append((write, response))
+        if response._body and rules.expect is None and not self._has_ended:
+            self._unchecked_writes.append(write)
         if is_idempotent and self._adapter.is_checking:
             self._repeatable.append((write, send))
         return response
@@ -328,6 +338,13 @@ class ServiceUser(User, _ServiceRequests):
             return
         for write, response in self._acknowledged:
             write.ids = write.ids or locator.locate(write.request, response)
+
+    def _on_failed_check(self) -> None:
+        # Forms and GraphQL refuse a write in the body of a 2xx response.
+        for write in self._unchecked_writes:
+            if not write.ids:
+                write.outcome = RequestOutcome.UNKNOWN
+                write.unanswered += 1
 
     async def _repeat_write(self, write: WriteRecord) -> list[str] | None:
         send = next((send for sent, send in self._repeatable if sent is write), None)
@@ -464,7 +481,14 @@ class ServiceWorkloadAdapter(WorkloadAdapter):
 
     async def _call_read_back(self) -> object:
         service = _ReadBackService(self)
-        stored = await self.workload.read_back(service)
+        try:
+            stored = await self.workload.read_back(service)
+        except Exception as error:
+            # The run stores this message, and the read-back may just have signed in.
+            credentials = [*self.code.secrets, *_state_secrets(service._client_state)]
+            code = replace(self.code, secrets=credentials)
+            message = code.describe_error(error, self.workload.read_back)
+            raise WorkloadError(message) from None
         if service.failure is not None:
             raise service.failure
         return stored

@@ -113,6 +113,9 @@ class User:
     def _on_method_end(self, result: object) -> None:
         """Use the value that the method returned, which is None if it failed."""
 
+    def _on_failed_check(self) -> None:
+        """Note that the workload's own code raised an exception, as `assert` does."""
+
     async def _repeat_write(self, write: WriteRecord) -> list[str] | None:
         """Send an acknowledged write again, and return the ids in its response. Return
         None instead if a retry cannot apply the write twice.

@@ -260,6 +260,8 @@ class UnreliableChain(Misbehaviour):
 
 
 async def run(target, folder, text, seed, generators):
+    # Debug mode records a stack for each callback, and causes timeouts under load.
+    asyncio.get_running_loop().set_debug(False)
     workload = load_workload(saved(folder, text))
     scenario = load_scenario(
         saved(folder, SCENARIO, "truth.toml"), workload=workload.workload_profile

@@ -2,6 +2,7 @@
 
 from collections import defaultdict
 from contextlib import AsyncExitStack
+from pathlib import Path
 from textwrap import dedent, indent
 
 import pytest
@@ -69,6 +70,8 @@ class Website:
             action = 400
         if isinstance(action, int):
             return web.Response(status=action)
+        if isinstance(action, dict):
+            return web.json_response(action)
         if request.path == "/login":
             response = web.Response(status=302, headers={"Location": "page"})
             response.set_cookie("name", form["name"], httponly=True, max_age=3600)
@@ -111,6 +114,9 @@ class Website:
             method=indent(dedent(method), " " * 8),
             read_back=indent(read_back, " " * 8),
         )
+        return await self.set_up(text, earlier)
+
+    async def set_up(self, text, earlier=None):
         endpoints = tuple(Endpoint(url, "http", url) for url in self.urls)
         descriptor = TargetDescriptor(
             "central", "by URL", endpoints, None, (), (), None, "", {}
@@ -204,6 +210,22 @@ async def test_form_that_is_shown_again_is_not_acknowledged_with_expect(site):
     verdict = await verdict_of(adapter, await perform(adapter, "note"))
     assert verdict.passes
     assert verdict.acknowledged_count == 0
+
+
+@pytest.mark.parametrize(
+    ("check", "is_lost"),
+    [
+        ("assert not reply", False),
+        ('reply and reply["data"]["id"]', False),
+        ('await user.get("/page"); assert not reply', True),
+    ],
+)
+async def test_write_whose_response_fails_a_check_is_unknown(site, check, is_lost):
+    adapter = await site.adapter(f"reply = {WITH_KEY}\n{check}")
+    site.script["POST /notes"] = [{"data": None}]
+    verdict = await verdict_of(adapter, await perform(adapter, "note"))
+    assert len(verdict.lost) == is_lost
+    assert len(verdict.in_doubt_and_not_stored) == (not is_lost)
 
 
 @pytest.mark.parametrize("is_idempotent", [True, False])
@@ -318,6 +340,47 @@ async def test_read_back_from_memory_is_refused_if_other_generators_send_the_loa
     assert (await verdict_of(adapter, await perform(adapter, "note"))).passes
     with pytest.raises(WorkloadError, match=r"workload.py:\d+: .*in memory"):
         adapter.adopt({})
+
+
+async def test_failed_read_back_does_not_show_its_credentials(site):
+    read_back = (
+        'service.headers["Authorization"] = "Bearer secret-of-admin"\n'
+        f'assert not await service.get("/page"), service.headers\n{LIST}'
+    )
+    adapter = await site.adapter(read_back=read_back)
+    site.script["GET /page"] = [{"error": "expired"}]
+    with pytest.raises(BenchError, match=r"Bearer \*\*\*"):
+        await verdict_of(adapter)
+
+
+async def test_website_workload_of_the_guide_is_audited(site):
+    posts = []
+
+    async def blog(request):
+        if request.path == "/api/posts":
+            return web.json_response(posts)
+        if request.method == "GET":
+            page = web.Response(text="Sign out" if "name" in request.cookies else "")
+            page.set_cookie("csrftoken", "token")
+            return page
+        assert request.headers["X-CSRFToken"] == "token"
+        redirect = web.Response(status=302, headers={"Location": "/"})
+        if request.path == "/login":
+            redirect.set_cookie("name", (await request.post())["name"])
+        else:
+            posts.append({"id": len(posts) + 1})
+            redirect.headers["Location"] = f"/posts/{len(posts)}"
+        return redirect
+
+    guide = (Path(__file__).parents[3] / "docs/workloads.md").read_text()
+    code = guide.partition("## Websites")[2].split("```")[1].removeprefix("python")
+    site.urls = [await site.stack.enter_async_context(serving(blog))]
+    adapter = await site.set_up(f"from chandlery.workload import *{code}")
+    records = [await perform(adapter, "publish") for _ in range(2)]
+    dropped = posts.pop()
+    verdict = await verdict_of(adapter, *records)
+    assert verdict.acknowledged_count == 2
+    assert verdict.lost == (str(dropped["id"]),)
 
 
 async def test_error_does_not_show_a_users_credentials(site):
