@@ -649,12 +649,19 @@ class Campaign:
         self._show_round(state, round_number)
         sweep = self._open_sweeps[state.spec.name]
         first_load = sweep.closed_loop_scenario(self._scenario.mix_names[0])
-        try:
-            async with self._start_and_stop_target(state, first_load) as target:
-                await self._run_round(state, target, round_number)
-        except (BenchError, OSError) as error:
-            self._open_sweeps.pop(state.spec.name, None)
-            await self._handle_target_failure(state, error)
+        has_started = False
+        # A failed start is tried again, but a failure under load aborts the sweep.
+        while not (has_started or state.is_abandoned):
+            try:
+                async with self._start_and_stop_target(state, first_load) as target:
+                    has_started = True
+                    if self._scenario.past_orders and not state.spec.is_remote:
+                        await preload_orders(target, self._scenario, self._terminal)
+                    await self._run_round(state, target, round_number)
+            except (BenchError, OSError) as error:
+                if has_started:
+                    self._open_sweeps.pop(state.spec.name, None)
+                await self._handle_target_failure(state, error)
 
     def _show_round(self, state: TargetProgress, round_number: int) -> None:
         label = f"{state.spec.name}, load sweep round {round_number}"

@@ -157,6 +157,21 @@ def test_several_generators_share_the_closed_loop_and_its_audit(tmp_path):
 
 
 @pytest.mark.slow
+def test_round_whose_target_fails_to_start_is_tried_again(tmp_path, monkeypatch):
+    settings = iter(["{}", "not JSON", "{}"])
+    monkeypatch.setattr(
+        "chandlery.bench.running.campaign.make_launcher",
+        lambda spec, folder, *_: Launcher("synthetic", folder, next(settings)),
+    )
+    sweep = SWEEP.replace("rounds = 2", "rounds = 1").replace("[0.8]", "[]")
+    scenario = tiny(sweep, steps=ORDER_FIRST, reruns_max="0", past_orders="30")
+    result = campaign(scenario, tmp_path)
+    assert result.targets[0].peak() is not None
+    audit = read_trial(result.folder / "targets/synthetic/knee-1").audit
+    assert audit.orders[0].order_id == "31", "the round follows the preloaded orders"
+
+
+@pytest.mark.slow
 def test_target_that_loses_preloaded_orders_is_not_measured(tmp_path, monkeypatch):
     plant(monkeypatch, [SyntheticSettings(plants=True)])
     (target,) = campaign(tiny(past_orders="10"), tmp_path).targets
