@@ -47,6 +47,10 @@ exec .venv/bin/gunicorn --threads 8 --bind "$HOST:$PORT" mysite.wsgi
 """
 
 
+def json_lines(path):
+    return [json.loads(line) for line in path.read_text().splitlines()]
+
+
 def audited_trial(folder, workload, target):
     """Run a workload through the fault, and return the trial's figures."""
     text = Path(__file__).with_name(workload).read_text()
@@ -62,8 +66,21 @@ def audited_trial(folder, workload, target):
     assert fault["not_run"] is None
     audit = trial["orders"]
     assert audit["lost"] == audit["duplicated"] == audit["unexpected"] == 0
-    # The scenario sends about 30 writes before the fault, and 50 after it.
-    assert audit["acknowledged"] > 50
+    # How many writes succeed depends on the machine, but both sides must have some.
+    path = max((folder / "runs/latest/targets" / target).glob("trial-*"))
+    [fault_ns] = (
+        event["at_ns"]
+        for event in json_lines(path / "events.jsonl")
+        if event["event"] == "dead"
+    )
+    sent_ns = [
+        record["sent_ns"]
+        for record in json_lines(path / "history.jsonl")
+        for write in record.get("writes", ())
+        if write["outcome"] == "ok"
+    ]
+    assert min(sent_ns) < fault_ns < max(sent_ns)
+    assert audit["acknowledged"] == len(sent_ns)
     return trial
 
 
