@@ -923,7 +923,10 @@ async def open_worker_pool(settings: WorkerSettings) -> AsyncIterator[WorkerPool
             dashboard_address=None,
             # The scheduler opens an HTTP port even without a dashboard, so let it pick
             # a free one.
-            scheduler_kwargs={"dashboard_address": "127.0.0.1:0"},
+            scheduler_kwargs={
+                "dashboard_address": "127.0.0.1:0",
+                "local_directory": temp_dir,
+            },
             memory_limit=0,
             local_directory=temp_dir,
             env={"TMPDIR": temp_dir},
