@@ -42,6 +42,8 @@ class ClockState:
     """The time that replaces the wall clock while the clock is virtual."""
     shown_timestamp_s: int = field(default=0, compare=False)
     """The latest timestamp that a running "auto" clock has given to a pending block."""
+    is_time_read: bool = field(default=False, compare=False)
+    """Whether a test, a fixture or a contract is known to have read the time."""
 
 
 class TimestampTooEarly(ValueError):
@@ -74,16 +76,25 @@ class DevClock:
         self._min_timestamp_interval_s = 0 if is_shared else 1
         """Minimum number of seconds between two blocks."""
         self.state = ClockState()
-        self._test_start_s: int | None = None
-        """The wall clock at the start of the current test, if it counts."""
+        self._test_start_s = 0
+        """The wall clock at the start of the current test, or 0."""
 
     def on_test_started(self) -> None:
         """Let an "auto" clock keep the time that has passed before this test."""
         self._test_start_s = self._wall_clock()
 
-    def on_latest_block_read(self) -> None:
-        """Let an "auto" clock count from the latest block, which the test now knows."""
-        self._test_start_s = None
+    def on_time_read(self) -> None:
+        """Let an "auto" clock count from the latest block, whose time may be known."""
+        if not self.state.is_time_read:
+            self.state = replace(self.state, is_time_read=True)
+
+    def counts_from_test_start(self, parent_s: int) -> bool:
+        """Return whether `increase_time` would keep the time of earlier tests."""
+        return (
+            self._is_auto_and_running
+            and not self.state.is_time_read
+            and self._test_start_s > parent_s
+        )
 
     def reset(self, first_s: int) -> None:
         """Undo all adjustments. `first_s` is the timestamp of the first block."""
@@ -170,12 +181,12 @@ class DevClock:
 
         `parent_s` is the latest block's timestamp. Mining many blocks in one second can
         push that timestamp ahead of the clock. The seconds are then added to `parent_s`
-        instead. An "auto" clock stops at `parent_s` or at the start of the test,
-        whichever is later, so that a pause within a test does not count.
+        instead. An "auto" clock stops at `parent_s` or at the start of the test, so
+        that a pause within a test does not count.
         """
         stop_s = parent_s
-        if self._test_start_s is not None:
-            stop_s = max(stop_s, self._test_start_s + self.state.offset_s)
+        if self.counts_from_test_start(parent_s):
+            stop_s = self._test_start_s
         self._switch_to_virtual_time(stop_s)
         now, state = self._now_s(), self.state
         from_s = max(now + state.offset_s, parent_s)

@@ -6,10 +6,14 @@ also run a coroutine itself while the loop is idle.
 """
 
 import asyncio
+import contextvars
+import inspect
 import selectors
+import signal
 import threading
 import types
-from collections.abc import Coroutine, Generator
+from collections.abc import Coroutine, Generator, Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 if TYPE_CHECKING:
@@ -61,6 +65,34 @@ class _SharedEventLoop(asyncio.SelectorEventLoop):
         return super().call_at(*arguments, **options)
 
 
+@contextmanager
+def _defer_interrupts() -> Iterator[None]:
+    """Delay Ctrl-C and pytest-timeout's alarm until the block ends.
+
+    Their exceptions could leave a chain locked or half changed. A second signal is not
+    delayed.
+    """
+    handlers: dict[int, Any] = {}
+    received: list[int] = []
+
+    def defer(number: int, _frame: object) -> None:
+        received.append(number)
+        signal.signal(number, handlers[number])
+
+    try:
+        if threading.current_thread() is threading.main_thread():
+            for interrupt in (signal.SIGINT, signal.SIGALRM):
+                if callable(handler := signal.getsignal(interrupt)):
+                    handlers[interrupt] = handler
+                    signal.signal(interrupt, defer)
+        yield
+    finally:
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
+        for number in received:
+            handlers[number](number, inspect.currentframe())
+
+
 async def _resume(
     work: Coroutine[Any, Any, T], awaited: asyncio.Future[Any] | None
 ) -> T:
@@ -99,23 +131,33 @@ class BackgroundLoop:
         Until then there is no task, so `work` must use neither `asyncio.timeout` nor a
         TaskGroup.
         """
+        with _defer_interrupts():
+            try:
+                future = contextvars.copy_context().run(self._start_directly, work)
+            except StopIteration as finished:
+                return cast("T", finished.value)
+        return future.result()
+
+    def _start_directly(self, work: Coroutine[Any, Any, T]) -> "Future[T]":
+        """Start a coroutine. Raises StopIteration if it finishes without waiting."""
         loop = self._loop
         if not (loop.is_running() and loop.lock.acquire(timeout=IDLE_LOOP_TIMEOUT_S)):
-            return self.run(work)
+            return self._submit_coroutine(work)
         callers_loop = asyncio._get_running_loop()
         try:
             loop.has_new_callbacks = False
             asyncio._set_running_loop(loop)
             awaited = work.send(None)
-        except StopIteration as finished:
-            return cast("T", finished.value)
+            if awaited is not None:
+                # A task clears this flag, so that others can await the future too.
+                awaited._asyncio_future_blocking = False
         finally:
             must_wake_loop = loop.has_new_callbacks
             loop.lock.release()
             asyncio._set_running_loop(callers_loop)
             if must_wake_loop:
                 loop.call_soon_threadsafe(lambda: None)
-        return self.run(_resume(work, awaited))
+        return self._submit_coroutine(_resume(work, awaited))
 
     async def call(self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the loop, and await its result from another event loop."""

@@ -63,6 +63,7 @@ from chandlery.node.testing.reverts import (
     is_execution_failure,
     make_client_side_error,
 )
+from chandlery.node.testing.time_reads import TimeReadWatcher
 
 if TYPE_CHECKING:
     from eth_account.signers.local import LocalAccount
@@ -74,7 +75,6 @@ ResultT = TypeVar("ResultT")
 FailureExplainer: TypeAlias = Callable[[], ExecutionExplanation]
 """A function that explains a failure, and may first have to trace it."""
 
-GET_BLOCK_METHOD = "eth_getBlockByNumber"
 MAX_REPORTED_FAILURES = 20
 """Limits the size of a failed test's report. The report lists at most this many failed
 calls, and the failed transactions of at most this many blocks.
@@ -150,7 +150,8 @@ class InProcessChain(ContractApiMixin):
         # A stored chain's earlier blocks are not recorded, so they cannot be replayed.
         if settings.directory is None:
             self._node.activity_logger.on_untraced_revert = self._record_untraced_revert
-        self._tell_clock_about_block_reads()
+        self._time_reads = TimeReadWatcher(self._node)
+        self._has_start_timestamp = settings.timestamp is not None
         super().__init__(settings.sources)
         OPEN_CHAINS.append(self)
 
@@ -374,8 +375,8 @@ class InProcessChain(ContractApiMixin):
 
         Contracts' view functions and the next block see the new time. Unless the
         setting `clock` is "wall", the seconds count from the latest block, and the wall
-        clock no longer affects the time. In a test that has neither mined nor fetched
-        that block, they count from the start of the test.
+        clock no longer affects the time. If nothing has read the chain's time, they
+        count from the start of the test at the earliest.
         """
         self.request("evm_increaseTime", seconds)
 
@@ -539,20 +540,10 @@ class InProcessChain(ContractApiMixin):
 
         self._record_failure(method, explain)
 
-    def _tell_clock_about_block_reads(self) -> None:
-        chain = self._node.chain
-        [handler] = self._node.dispatcher.handlers([GET_BLOCK_METHOD]).values()
-
-        async def get_block(params: Any) -> Any:
-            block = await handler(params)
-            if params[0] in ("latest", hex(chain.head.number)):
-                chain.clock.on_latest_block_read()
-            return block
-
-        self._node.dispatcher.add_handlers({GET_BLOCK_METHOD: get_block})
-
     def on_test_started(self) -> None:
-        self._node.chain.clock.on_test_started()
+        """Note the time at which a test starts. The pytest plugin calls this."""
+        if not self._has_start_timestamp:
+            self._time_reads.on_test_started()
 
     def _flush_console_output(self) -> None:
         """Print the contracts' queued console output, and issue queued warnings.

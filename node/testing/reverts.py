@@ -105,9 +105,7 @@ class Reverted(DevChainError):
     - `name` and `arguments` (a Struct) describe a custom error or a "Panic". Otherwise
       both are empty.
     - `output` is the raw revert data as bytes.
-    - `line` is the failing line as "path:number text", or None if it is unknown.
     - `hints` lists the features of later hard forks that the contract tried to use.
-    - `emitter` is the address of the contract in which the failure began, or None.
     - `call_tree` shows the calls that led to the failure; empty if it was not traced.
     """
 
@@ -148,10 +146,12 @@ class Reverted(DevChainError):
 
     @cached_property
     def line(self) -> str | None:
+        """The failing line as "path:number text", or None if it is unknown."""
         return self._traced.line if self._traced else self._line
 
     @cached_property
     def emitter(self) -> abi.Address | None:
+        """The address of the contract in which the failure began, or None."""
         return self._traced.emitter if self._traced else None
 
     @cached_property
@@ -166,6 +166,7 @@ class Reverted(DevChainError):
 
     @cached_property
     def kind(self) -> str:
+        """Vyper's name for the failed built-in check, such as "safesub", or ""."""
         match = FAILURE_KIND_PATTERN.match(self._line_of_failed_check)
         return match["kind"] if match else ""
 

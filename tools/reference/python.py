@@ -48,6 +48,8 @@ DOCUMENTED_CLASSES: tuple[type, ...] = (
     qbft.SimulationFailed,
 )
 INTERNAL_MEMBER_NAMES = {
+    "last_execution_failure",
+    "on_test_started",
     *("attach_receipts", "batch", "client", "decode_custom_error", "default_sender"),
     *(
         "explain_transaction",

@@ -2,8 +2,10 @@
 
 import asyncio
 import random
+import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextvars import ContextVar
 
 import pytest
 
@@ -166,3 +168,29 @@ def test_a_directly_run_coroutine_can_wait_fail_and_set_timers():
         assert fired.wait(60)
     finally:
         background.stop()
+
+
+def test_ctrl_c_lets_a_directly_run_coroutine_finish_in_its_own_context():
+    variable = ContextVar("variable", default="caller")
+    seen = []
+
+    async def work():
+        variable.set("work")
+        signal.raise_signal(signal.SIGINT)
+        await asyncio.sleep(0)
+        seen.append(variable.get())
+        finished.set()
+
+    finished = threading.Event()
+    background = BackgroundLoop()
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        background.run(asyncio.sleep(0))
+        with pytest.raises(KeyboardInterrupt):
+            background.run_directly(work())
+        assert finished.wait(60)
+        assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
+    finally:
+        signal.signal(signal.SIGINT, previous)
+        background.stop()
+    assert (seen, variable.get()) == (["work"], "caller")

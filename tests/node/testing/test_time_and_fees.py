@@ -66,12 +66,27 @@ def test_default_clock_freezes_after_a_test_sets_the_time(project_chain, wall, m
     assert mined_at(project_chain) == wall.now
 
 
-def test_increase_time_keeps_the_time_that_passed_before_the_test(project_chain, wall):
-    mined_at(project_chain)
+@on_both_executors
+@pytest.mark.parametrize("reader", [None, "fixture", "transaction", "view"])
+def test_earlier_tests_count_only_if_nothing_has_read_the_time(
+    project_chain, make, wall, reader
+):
+    opcode = "42" if reader in ("transaction", "view") else "43"  # TIMESTAMP or NUMBER
+    contract = make(returning(opcode), function("get", "", "uint256"))
+    call = {"from": project_chain.accounts[0], "to": contract.address}
+    if reader != "view":
+        project_chain.request("eth_sendTransaction", call)
+    if reader == "fixture":
+        mined_at(project_chain)
+    with project_chain.isolated():  # What an earlier test has read does not count.
+        latest = project_chain.request("eth_getBlockByNumber", "latest", False)
     wall.now += 1_000
     project_chain.on_test_started()
+    if reader != "transaction":
+        project_chain.request("eth_call", call, "latest")
     project_chain.increase_time(50)
-    assert mined_at(project_chain) == wall.now + 50
+    start = int(latest["timestamp"], 16) if reader else wall.now
+    assert mined_at(project_chain) == start + 50
 
 
 def test_increase_time_counts_from_a_block_that_the_test_has_fetched(
