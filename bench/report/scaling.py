@@ -227,6 +227,8 @@ def _bar(result: RunResult, step: ScalingStep) -> _Bar | None:
         length = step.peak.sessions_per_s
         spread = step.peak.spread("sessions_per_s")
         limit = bottleneck_cell(result, target, step.peak.mix)
+        if step.peak.lower_bound_reason:
+            limit = "only a lower bound"  # The chart is also shown without its table.
     elif not target.peak_rounds and (capacity := target_capacity(result, target)):
         length = capacity.sessions_per_s
         spread = (length, capacity.unsustained_sessions_per_s or length)

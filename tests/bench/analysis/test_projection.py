@@ -148,6 +148,12 @@ def test_lower_bound_confirms_no_projection_and_is_marked_in_the_table(result):
     assert bottleneck == "machine out of CPU"
 
 
+def test_chart_marks_a_peak_that_is_only_a_lower_bound(result):
+    limited = changed(result, "validators-7", lower_bound_reason="machine out of CPU")
+    assert "7 servers · only a lower bound" in scaling_chart(limited).svg
+    assert "lower bound" not in scaling_chart(result).svg
+
+
 @pytest.mark.parametrize("name", ["validators-7-pyevm", "validators-4-detect-20s"])
 def test_run_without_two_sizes_of_one_architecture_has_no_projection(result, name):
     four, seven = result.targets[-2:]
