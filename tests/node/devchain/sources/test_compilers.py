@@ -11,6 +11,7 @@ from chandlery.node.devchain.sources.project import SmartContractProject
 from chandlery.node.devchain.sources.source_map import SourcesError
 from chandlery.testing import DevChain
 from tests import programs
+from tests.session import online_environment
 
 
 @pytest.mark.parametrize(
@@ -81,6 +82,10 @@ def test_solc_is_installed_once_and_only_on_request(tmp_path, request, monkeypat
 @pytest.mark.long
 @pytest.mark.parametrize("version", ["0.3.10", "0.4.1"])
 def test_vyper_is_installed_from_the_package_index(tmp_path, monkeypatch, version):
+    monkeypatch.delenv("SSL_CERT_FILE")
+    monkeypatch.delenv("SSL_CERT_DIR")
+    for name, value in online_environment().items():
+        monkeypatch.setenv(name, value)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / ".cache"))
     source = f"# pragma version {version}\n@external\ndef go(a: uint256):\n"
     (tmp_path / "Box.vy").write_text(source + "    assert a > 1  # dev: small\n")
