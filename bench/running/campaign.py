@@ -8,7 +8,7 @@ throughput within the SLO.
 An INVALID trial is repeated as often as the scenario and the time budget allow, and its
 samples are kept. A target that cannot be started is recorded as missing, with its
 output, and the run continues. Targets run one at a time, so that they do not compete
-for the machine.
+for the machine. With `knee.keep_running`, idle ones may wait for their next round.
 
 An interrupted run (Ctrl-C, a reboot, a full disk) may leave one partial trial. When the
 run is resumed, the partial samples are kept and the trial is repeated under the next
@@ -23,6 +23,8 @@ import signal
 import time
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import (
+    AbstractAsyncContextManager,
+    AsyncExitStack,
     ExitStack,
     asynccontextmanager,
     contextmanager,
@@ -45,6 +47,7 @@ from chandlery.bench.analysis.run import (
 from chandlery.bench.analysis.sweep import knee_sessions_per_s
 from chandlery.bench.analysis.trial import TrialResult, analyse_trial
 from chandlery.bench.capacity.allowance import CpuLimiter
+from chandlery.bench.clients.interface import SetupResult
 from chandlery.bench.cluster.launch import Cluster, ClusterLauncher
 from chandlery.bench.errors import BenchError, StorageError
 from chandlery.bench.harness.mistakes import WorkloadError, format_error_summary
@@ -58,6 +61,7 @@ from chandlery.bench.results.allowance import (
 from chandlery.bench.results.descriptor import DETECTION_TIMEOUTS_KEY
 from chandlery.bench.results.folder import (
     CLUSTER_WORKERS_LABEL,
+    CORES_USED_AT_IDLE_KEY,
     HEAL_FAILED_EVENT,
     MANIFEST_FILE,
     REMOTE_WORKERS_LABEL,
@@ -103,7 +107,6 @@ from chandlery.common.processes.meter import is_process_alive
 from chandlery.common.redaction import redact_urls_in_text
 
 if TYPE_CHECKING:
-    from chandlery.bench.clients.interface import SetupResult
     from chandlery.bench.harness.loading import WorkloadFile
     from chandlery.bench.load.workers import WorkerPool
 
@@ -114,6 +117,8 @@ SEED_GAP_BETWEEN_LOAD_LEVELS = 10_000
 # Initial estimate of the seconds that a trial needs in addition to its load: starting
 # the target, creating customers, checking the orders and stopping the target.
 EXPECTED_TRIAL_OVERHEAD_S = 16.0
+WAITING_TARGETS_CORES_MAX = 0.1
+"""Maximum CPU that all waiting targets together may use during another one's trial."""
 PACKAGE_INSTALL_POLL_INTERVAL_S = 0.5
 PACKAGE_INSTALL_TIMEOUT_S = 150.0
 TrialKey = tuple[str, int]  # A trial's load name and repetition number.
@@ -430,6 +435,15 @@ def resume_hint(run: Path) -> str:
     return f"Resume with: chandlery compare --resume {quote(str(run))}{flag}"
 
 
+@dataclass(frozen=True, slots=True)
+class _WaitingTarget:
+    """A target that keeps running between the rounds of its sweep."""
+
+    target: RunningTarget
+    setup_results: list[SetupResult]
+    idle_cores: float
+
+
 class Campaign:
     """A benchmark run in progress.
 
@@ -453,6 +467,8 @@ class Campaign:
         self.workload: WorkloadFile | None = None
         # The workload's setup on the running target.
         self._setup_results: list[SetupResult] = []
+        self._waiting_targets: dict[str, _WaitingTarget] = {}
+        self._stop_waiting_targets = AsyncExitStack()
         # The backends on which the workload has run.
         self._backends_that_ran_workload: set[str] = set()
         self._last_started_target = ""  # The name of the target that was started last.
@@ -506,7 +522,10 @@ class Campaign:
             )
         actors = self.worker_pool.actors if self.worker_pool is not None else None
         try:
-            async with actors.cancel_on_worker_loss() if actors else nullcontext():
+            async with (
+                self._stop_waiting_targets,
+                actors.cancel_on_worker_loss() if actors else nullcontext(),
+            ):
                 await self._check_workload()
                 if any(
                     load.of_knee is not None for load in get_load_levels(self._scenario)
@@ -647,21 +666,57 @@ class Campaign:
         # native executor.
         await self._wait_for_package_install()
         self._show_round(state, round_number)
-        sweep = self._open_sweeps[state.spec.name]
-        first_load = sweep.closed_loop_scenario(self._scenario.mix_names[0])
         has_started = False
         # A failed start is tried again, but a failure under load aborts the sweep.
         while not (has_started or state.is_abandoned):
             try:
-                async with self._start_and_stop_target(state, first_load) as target:
+                async with self._target_for_round(state) as target:
                     has_started = True
-                    if self._scenario.past_orders and not state.spec.is_remote:
+                    is_new = state.spec.name not in self._waiting_targets
+                    if (
+                        is_new
+                        and self._scenario.past_orders
+                        and not state.spec.is_remote
+                    ):
                         await preload_orders(target, self._scenario, self._terminal)
                     await self._run_round(state, target, round_number)
             except (BenchError, OSError) as error:
                 if has_started:
                     self._open_sweeps.pop(state.spec.name, None)
                 await self._handle_target_failure(state, error)
+
+    def _target_for_round(
+        self, state: TargetProgress
+    ) -> AbstractAsyncContextManager[RunningTarget]:
+        name = state.spec.name
+        if (waiting := self._waiting_targets.get(name)) is not None:
+            self._setup_results = waiting.setup_results
+            self._last_started_target = name
+            return nullcontext(waiting.target)
+        first_load = self._open_sweeps[name].closed_loop_scenario(
+            self._scenario.mix_names[0]
+        )
+        return self._start_and_stop_target(state, first_load)
+
+    def _may_keep_running(self, trial: PlannedTrial, idle_cores: float) -> bool:
+        """Return whether a trial's target may wait for its next round. Only nearly
+        idle targets may run beside a later load that has no CPU allowance.
+        """
+        settings = self._scenario.knee
+        if settings is None or not settings.keep_running:
+            return False
+        is_remote = self._target_states[trial.target].spec.is_remote
+        if is_remote or self.cluster is not None or self._scenario.sites:
+            return False
+        later = self._planned_trials[self._planned_trials.index(trial) + 1 :]
+        if trial.target not in self._open_sweeps or any(
+            other.target == trial.target for other in later
+        ):
+            return False
+        idle_cores += sum(other.idle_cores for other in self._waiting_targets.values())
+        if later or not self._cpu_allowance.limit_method:
+            return idle_cores <= WAITING_TARGETS_CORES_MAX
+        return True
 
     def _show_round(self, state: TargetProgress, round_number: int) -> None:
         label = f"{state.spec.name}, load sweep round {round_number}"
@@ -767,9 +822,10 @@ class Campaign:
         if state.spec.kind == "validators" and "pyevm" not in state.spec.options:
             await self._wait_for_package_install()
         began_s = time.monotonic()
-        async with self._start_and_stop_target(
-            state, scenario, scenario.faults
-        ) as target:
+        async with AsyncExitStack() as stack:
+            target = await stack.enter_async_context(
+                self._start_and_stop_target(state, scenario, scenario.faults)
+            )
             if scenario.past_orders and not state.spec.is_remote:
                 await preload_orders(target, scenario, self._terminal)
             state.last_trial_number += 1
@@ -816,6 +872,12 @@ class Campaign:
             if self._should_sweep_after_trial(trial, result):
                 self._show_round(state, 1)
                 await self._run_round(state, target, 1)
+                idle_cores = raw.typed_metadata.provisioning.get(CORES_USED_AT_IDLE_KEY)
+                if idle_cores is not None and self._may_keep_running(trial, idle_cores):
+                    self._waiting_targets[trial.target] = _WaitingTarget(
+                        target, self._setup_results, idle_cores
+                    )
+                    self._stop_waiting_targets.push_async_exit(stack.pop_all())
 
     async def _wait_for_package_install(self) -> None:
         """Wait for an installation in the background."""
@@ -860,7 +922,7 @@ class Campaign:
         if isinstance(launcher, RemoteTarget):
             launcher.configure_funds_check(scenario, self._terminal)
         self._terminal("starting")
-        self._setup_results.clear()
+        self._setup_results = []
         self._last_started_target = state.spec.name
         began_s = time.monotonic()
         try:

@@ -106,16 +106,16 @@ class ClientController:
                 # Spare clients are idle, and let the target catch up after a stall.
                 return min(4 * latest.clients, CLIENTS_MAX)
             latest = await self._try_clients(2 * latest.clients)
-            if _is_queued_beyond_slo(latest, last_rise):
+            if self._is_at_latency_limit(latest, last_rise):
                 # One stall looks the same, so observe once more before stopping.
                 latest = await self.observe(latest.clients, self._observation_s)
-            is_overloaded = _is_queued_beyond_slo(latest, last_rise)
+            is_at_limit = self._is_at_latency_limit(latest, last_rise)
             if latest.sessions_per_s > RISING_GAIN * last_rise.sessions_per_s:
                 last_rise = latest
                 flat.clear()
             else:
                 flat.append(latest)
-            if is_overloaded:
+            if is_at_limit:
                 break
         # Spare clients keep the target busy through short stalls, so take the most that
         # did no harm. Beyond the SLO, only one doubling that gained something is kept.
@@ -126,6 +126,15 @@ class ClientController:
             elif level is flat[0] and level.sessions_per_s > last_rise.sessions_per_s:
                 return level.clients
         return last_rise.clients
+
+    def _is_at_latency_limit(self, level: Observation, last_rise: Observation) -> bool:
+        """Return whether queueing exceeds the SLO, or will with twice the clients. At a
+        constant goodput, latency is proportional to the clients (Little's law).
+        """
+        is_flat = level.sessions_per_s <= RISING_GAIN * last_rise.sessions_per_s
+        if is_flat and 2 * level.clients > level.sessions_per_s * self._latency_limit_s:
+            return True
+        return _is_queued_beyond_slo(level, last_rise)
 
     async def hold_for_count(self, clients: int) -> Observation:
         """Keep `clients` busy for `knee.measured_s`."""

@@ -540,6 +540,10 @@ class SweepSettings:
     """
     mix: str = "default"
     """The name of the scenario's own mix of sessions, if it has `[[mix]]` tables."""
+    keep_running: bool = False
+    """Whether a local target keeps running after the round of `after_trial`, which
+    saves its restarts. It is still stopped if its idle CPU would disturb other targets.
+    """
 
 
 @dataclass(frozen=True, slots=True)

@@ -157,6 +157,27 @@ def test_several_generators_share_the_closed_loop_and_its_audit(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("idle_cores_max", "starts"), [(10, 1), (-1, 2)])
+def test_only_an_idle_target_keeps_running_between_its_rounds(
+    tmp_path, monkeypatch, idle_cores_max, starts
+):
+    launchers = []
+
+    def make_launcher(spec, folder, *_):
+        launchers.append(Launcher("synthetic", folder))
+        return launchers[-1]
+
+    module = "chandlery.bench.running.campaign"
+    monkeypatch.setattr(f"{module}.make_launcher", make_launcher)
+    monkeypatch.setattr(f"{module}.WAITING_TARGETS_CORES_MAX", idle_cores_max)
+    sweep = SWEEP.replace("[0.8]", "[]") + "after_trial = true\nkeep_running = true\n"
+    (target,) = campaign(tiny(sweep, steps=ORDER_FIRST), tmp_path).targets
+    assert len(target.peak().rounds) == 2
+    assert len(launchers) == starts
+    assert not any(launcher._temp_folder.exists() for launcher in launchers)
+
+
+@pytest.mark.slow
 def test_round_whose_target_fails_to_start_is_tried_again(tmp_path, monkeypatch):
     settings = iter(["{}", "not JSON", "{}"])
     monkeypatch.setattr(
