@@ -16,6 +16,10 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Annotated
 
+from chandlery.bench.analysis.addresses import (
+    address_changes_by_customer,
+    customers_with_lost_address,
+)
 from chandlery.bench.analysis.terms import (
     WorkloadWording,
     replace_control_characters,
@@ -235,6 +239,7 @@ def run_correctness_checks(
             "no order that nobody placed", verdict.unexpected, verdict.stored_count
         ),
         _anomaly_check("no order altered", verdict.altered, verdict.acknowledged_count),
+        *_check_addresses(records, audit),
         _check_money_conserved(audit),
         _check_stock_matches_orders(audit),
         _check_replica_agreement(audit, wording),
@@ -250,6 +255,24 @@ def _anomaly_check(name: str, anomalies: Sequence[str], total: int) -> CheckResu
         if len(anomalies) > REFERENCES_SHOWN_MAX:
             detail += f" and {len(anomalies) - REFERENCES_SHOWN_MAX} more"
     return CheckResult(name, not anomalies, detail)
+
+
+def _check_addresses(
+    records: Sequence[OperationRecord], audit: AuditSnapshot
+) -> list[CheckResult]:
+    """Check the acknowledged address changes, if there are any and the audit tried to
+    read the addresses.
+    """
+    if audit.addresses is None and not audit.address_error:
+        return []
+    changes = address_changes_by_customer(records)
+    if not changes:
+        return []
+    name = "no acknowledged address change lost"
+    if audit.addresses is None:
+        return [CheckResult(name, None, f"not audited: {audit.address_error}")]
+    lost = customers_with_lost_address(changes, audit.addresses)
+    return [_anomaly_check(name, [f"customer {n}" for n in lost], len(changes))]
 
 
 def _check_money_conserved(audit: AuditSnapshot) -> CheckResult:

@@ -317,6 +317,18 @@ class NodeClient(FailoverEndpoints):
                 last_error = error
         raise BenchError(f"no node answers {method}: {last_error}")
 
+    async def call_batch_on_any_node(
+        self, calls: Sequence[tuple[str, tuple[Any, ...]]]
+    ) -> list[Any]:
+        """Make calls as `call_batch` does, on the first node that responds."""
+        last_error: RequestFailed | None = None
+        for node in self._allowed_nodes:
+            try:
+                return await self.call_batch(node, calls)
+            except RequestFailed as error:
+                last_error = error
+        raise BenchError(f"no node answers a batch of calls: {last_error}")
+
     async def _post_rpc_request(self, node: int, body: Any) -> Any:
         """Post a request and return the response body, honouring `Retry-After`."""
         request, calls = self._http.request, body if isinstance(body, list) else [body]

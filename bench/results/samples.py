@@ -274,6 +274,15 @@ class StoredOrder:
 
 
 @dataclass(frozen=True, slots=True)
+class StoredAddress:
+    """A customer's delivery address as the target reports it after the run."""
+
+    customer: int
+    digest: str
+    """The Keccak-256 hash of the encrypted address, in hex without a prefix."""
+
+
+@dataclass(frozen=True, slots=True)
 class ReplicaState:
     """The state that one node or database replica reports, for comparison with the
     others: its order count, its position in the log or chain, and a digest.
@@ -321,6 +330,10 @@ class AuditSnapshot:
     """Number of acknowledged writes whose operation ended before it gave their ids."""
     findings: tuple[str, ...] = ()
     """The warnings of the check before the load."""
+    addresses: tuple[StoredAddress, ...] | None = None
+    """The delivery addresses of the shop's customers, or None if they were not read."""
+    address_error: str = ""
+    """Why reading the addresses failed."""
 
     @classmethod
     def from_idempotency_keys(

@@ -57,17 +57,21 @@ from chandlery.bench.results.samples import (
     AuditSnapshot,
     ReplicaState,
     RequestOutcome,
+    StoredAddress,
     StoredOrder,
 )
 from chandlery.bench.shop.data import (
     CandleDesign,
+    add_addresses_to_audit,
     check_same_catalogue,
     fake_encrypted_address,
     make_setup_result,
 )
 from chandlery.bench.workload.schedule import Session
+from chandlery.bench.workload.shop import address_written_by_step
 from chandlery.common.dns import QUERY_TIMEOUT_S, resolve_ipv4_addresses
 from chandlery.common.documents import UnreadableInputError, read_json
+from chandlery.common.ethereum.keccak import keccak256
 from chandlery.common.processes.placement import SHOP_ACCESS_KEY_HEADER
 
 ACCOUNTS_PER_REQUEST = (
@@ -381,10 +385,10 @@ class CentralShopWorkload(ServiceWorkload):
 
     @write(audit=False)
     async def change_address(self, user: ServiceUser) -> None:
-        """Store a new delivery address."""
+        """Store a new delivery address. It is audited by value, not by key."""
         operation = user.operation
-        delivery = fake_encrypted_address(
-            operation.session.number, operation.step_index + 1
+        delivery = address_written_by_step(
+            operation.session.number, operation.step_index
         )
         body = {"delivery": "0x" + delivery.hex()}
         await self._fetch_json_as_customer(user, "PUT", "/api/profile/delivery", body)
@@ -560,7 +564,7 @@ class CentralAdapter(ServiceWorkloadAdapter):
         return urls.index(url) if url in urls else default_index
 
     async def audit(self) -> AuditSnapshot:
-        """Read all new orders, the escrow balance and the stock from the shop.
+        """Read all new orders, the escrow balance, the stock and the addresses.
 
         An overloaded shop may still be committing orders whose clients have timed out.
         If the escrow balance changes during the reads, BenchError is raised so that the
@@ -585,13 +589,31 @@ class CentralAdapter(ServiceWorkloadAdapter):
         stock, min_stock = _total_and_min_stock(await self._read_fresh_catalogue())
         if await self._escrow_balance() != escrow:
             raise BenchError("the shop still commits orders after the load has ended")
-        return AuditSnapshot(
+        snapshot = AuditSnapshot(
             tuple(orders),
             total_funds_held=escrow - self._initial_escrow_balance,
             sold_item_count=self._initial_stock - stock,
             lowest_stock_level=min_stock,
             replica_states=replica_states,
         )
+        return await add_addresses_to_audit(snapshot, self._read_addresses())
+
+    async def _read_addresses(self) -> tuple[StoredAddress, ...]:
+        """Read the delivery addresses of this load's customers from the primary."""
+        customers = self._customer_by_account
+        if not customers:
+            return ()
+        addresses = []
+        cursor: int | None = min(map(int, customers)) - 1
+        while cursor is not None:
+            path = f"/admin/addresses?after={cursor}"
+            page = _response_body_or_raise(await self._admin_request("GET", path))
+            for account, delivery in page["addresses"].items():
+                if account in customers:
+                    digest = keccak256(bytes.fromhex(delivery.removeprefix("0x")))
+                    addresses.append(StoredAddress(customers[account], digest.hex()))
+            cursor = page["next_after"]
+        return tuple(addresses)
 
     async def _escrow_balance(self) -> int:
         return int(

@@ -40,6 +40,7 @@ from chandlery.bench.shop import contract as audit
 from chandlery.bench.shop.contract import ShopContract, order_from_logs
 from chandlery.bench.shop.data import (
     CandleDesign,
+    add_addresses_to_audit,
     check_same_catalogue,
     fake_encrypted_address,
     make_setup_result,
@@ -100,7 +101,7 @@ class ChainShopWorkload(ChainWorkload):
 
     @write(audit=False)
     async def change_address(self, user: ChainUser) -> None:
-        """Store a new delivery address."""
+        """Store a new delivery address. It is audited by value, not by key."""
         await user.send(self.shop.build_call_for_step)
 
 
@@ -219,8 +220,8 @@ class ChainAdapter(ChainWorkloadAdapter):
         await self.client.funding_accounts.top_up(by_account, self.fees, progress)
 
     async def audit(self) -> AuditSnapshot:
-        """Compare all nodes at one block height. Then read the orders, money and stock
-        from the largest group of nodes that agree.
+        """Compare all nodes at one block height. Then read the orders, money, stock and
+        addresses from the largest group of nodes that agree.
         """
         client = self.client
         client.limit_hits_during_load()
@@ -240,13 +241,17 @@ class ChainAdapter(ChainWorkloadAdapter):
         )
         escrow_wei = await audit.read_escrow_balance(nodes, self._shop, height)
         min_stock = await audit.read_catalogue(nodes, self._shop, height)
-        return AuditSnapshot(
+        snapshot = AuditSnapshot(
             orders,
             total_funds_held=escrow_wei - self._initial_escrow_wei,
             sold_item_count=self._initial_stock - self._shop.total_stock,
             lowest_stock_level=min_stock,
             replica_states=node_states,
         )
+        addresses = audit.read_addresses(
+            nodes, self._shop, self._customer_by_account, height
+        )
+        return await add_addresses_to_audit(snapshot, addresses)
 
 
 @dataclass(frozen=True, slots=True)

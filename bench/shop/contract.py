@@ -22,9 +22,10 @@ from chandlery.bench.clients.nodes import (
 from chandlery.bench.clients.state import read_block_hashes, read_logs
 from chandlery.bench.clients.wallets import UnsignedTransaction
 from chandlery.bench.errors import BenchError
-from chandlery.bench.results.samples import ReplicaState, StoredOrder
-from chandlery.bench.shop.data import CandleDesign, fake_encrypted_address
+from chandlery.bench.results.samples import ReplicaState, StoredAddress, StoredOrder
+from chandlery.bench.shop.data import CandleDesign
 from chandlery.bench.workload.schedule import Session
+from chandlery.bench.workload.shop import address_written_by_step
 from chandlery.shop_contract.artifact import (
     ORDER_STATUS_BY_INDEX,
     decode_event,
@@ -125,7 +126,7 @@ class ShopContract:
         step = session.steps[position]
         if step.operation == "change_address":
             return self.build_set_profile_call(
-                fake_encrypted_address(session.number, position + 1)
+                address_written_by_step(session.number, position)
             )
         design = self.candle_designs[step.catalogue_index]
         words = design.shape, design.size, design.scent, step.quantity, design.price
@@ -251,6 +252,22 @@ def _build_stored_order(
         status=order_status_name(order["status"]),
         amount=event["total"] if is_consistent else -1,
         quantity=order["quantity"],
+    )
+
+
+async def read_addresses(
+    nodes: NodeClient, shop: ShopContract, customers: dict[str, int], height: int
+) -> tuple[StoredAddress, ...]:
+    """Return the digest that the contract stores of each customer's address."""
+    views = [
+        shop.build_one_argument_view_call("profile", int(account, 16))
+        for account in customers
+    ]
+    calls = [(method, (call, hex(height))) for method, (call, _) in views]
+    results = await nodes.call_batch_on_any_node(calls)
+    return tuple(
+        StoredAddress(customer, shop.decode_result("profile", result).hex())
+        for customer, result in zip(customers.values(), results, strict=True)
     )
 
 

@@ -1,24 +1,17 @@
 """The designs and delivery addresses that the shop's customers use on any backend."""
 
-from collections.abc import Sequence
-from dataclasses import asdict, dataclass
-from hashlib import shake_128
+from collections.abc import Awaitable, Sequence
+from dataclasses import asdict, dataclass, replace
 
 from chandlery.bench.clients.interface import SetupResult
 from chandlery.bench.errors import BenchError
-
-# Size of an encrypted delivery address: an ephemeral P-256 point, a nonce, an
-# authentication tag and a short address.
-ENCRYPTED_ADDRESS_BYTES = 125
-
-
-def fake_encrypted_address(session: int, version: int) -> bytes:
-    """Return pseudorandom bytes that stand in for an encrypted delivery address. Every
-    target gets the same bytes. A different `version` gives a different address.
-    """
-    return shake_128(f"address/{session}/{version}".encode()).digest(
-        ENCRYPTED_ADDRESS_BYTES
-    )
+from chandlery.bench.results.samples import AuditSnapshot, StoredAddress
+from chandlery.bench.workload.shop import (
+    ENCRYPTED_ADDRESS_BYTES as ENCRYPTED_ADDRESS_BYTES,
+)
+from chandlery.bench.workload.shop import (
+    fake_encrypted_address as fake_encrypted_address,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,3 +36,15 @@ def check_same_catalogue(designs: Sequence[CandleDesign], setup: SetupResult) ->
             f"the catalogue has {len(designs)} designs here and {setup.catalogue_size} "
             "there: is this the same target?"
         )
+
+
+async def add_addresses_to_audit(
+    audit: AuditSnapshot, addresses: Awaitable[tuple[StoredAddress, ...]]
+) -> AuditSnapshot:
+    """Return an audit with the addresses, or with the reason why they cannot be read.
+    A failed read proves no loss, and leaves the audit of the orders valid.
+    """
+    try:
+        return replace(audit, addresses=await addresses)
+    except (BenchError, OSError) as error:
+        return replace(audit, address_error=f"cannot read the addresses: {error}")

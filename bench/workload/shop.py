@@ -3,6 +3,8 @@
 The package `bench.shop` holds the code of its operations.
 """
 
+from hashlib import shake_128
+
 from chandlery.bench.workload.profile import (
     READ_OPERATION_KIND,
     WRITE_OPERATION_KIND,
@@ -10,6 +12,7 @@ from chandlery.bench.workload.profile import (
     WorkloadProfile,
 )
 
+ADDRESS_CHANGE_OPERATION = "change_address"
 SHOP_WORKLOAD = WorkloadProfile(
     name="candle shop",
     operations=(
@@ -17,7 +20,7 @@ SHOP_WORKLOAD = WorkloadProfile(
         OperationProfile("place_order", WRITE_OPERATION_KIND),
         OperationProfile("track", READ_OPERATION_KIND, needs="place_order"),
         OperationProfile("read_profile", READ_OPERATION_KIND),
-        OperationProfile("change_address", WRITE_OPERATION_KIND),
+        OperationProfile(ADDRESS_CHANGE_OPERATION, WRITE_OPERATION_KIND),
     ),
     counted=("place_order",),
     audited=("place_order",),
@@ -30,3 +33,21 @@ SHOP_OPERATION_NAMES, SHOP_WRITE_OPERATION_NAMES = (
     SHOP_WORKLOAD.operation_names,
     SHOP_WORKLOAD.write_operation_names,
 )
+
+# Size of an encrypted delivery address: an ephemeral P-256 point, a nonce, an
+# authentication tag and a short address.
+ENCRYPTED_ADDRESS_BYTES = 125
+
+
+def fake_encrypted_address(session: int, version: int) -> bytes:
+    """Return pseudorandom bytes that stand in for an encrypted delivery address. Every
+    target gets the same bytes. A different `version` gives a different address.
+    """
+    return shake_128(f"address/{session}/{version}".encode()).digest(
+        ENCRYPTED_ADDRESS_BYTES
+    )
+
+
+def address_written_by_step(session: int, step_index: int) -> bytes:
+    """Return the delivery address that a step stores, which no other step does."""
+    return fake_encrypted_address(session, step_index + 1)

@@ -227,6 +227,19 @@ async def read_profile(database: DatabaseReader, account_id: int) -> AccountProf
     return AccountProfile(rows[0]["delivery"], rows[0]["profile_version"])
 
 
+async def read_delivery_addresses_page(
+    database: DatabaseReader, after: int, limit: int
+) -> dict[int, bytes]:
+    """Return the first `limit` addresses of accounts with ids above `after`, by id."""
+    rows = await database.read(
+        "SELECT id, delivery FROM accounts WHERE id > $1 AND delivery IS NOT NULL "
+        "ORDER BY id LIMIT $2",
+        after,
+        limit,
+    )
+    return {row["id"]: row["delivery"] for row in rows}
+
+
 async def change_delivery_address(
     database: Database, account_id: int, delivery: bytes
 ) -> int | None:

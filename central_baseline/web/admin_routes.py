@@ -38,6 +38,8 @@ from chandlery.shop_contract.rules import RejectionReason, ShopRole
 # One request can provision at most this many accounts.
 MAX_PROVISIONED_ACCOUNTS = 5_000
 AUDIT_PAGE_SIZE = 10_000
+ADDRESS_PAGE_SIZE = 2_000
+MAX_ACCOUNT_ID = 2**63 - 1
 MAX_ADMIN_REQUEST_BODY_BYTES = 1024 * 1024
 BODY_FIELDS_TO_PROVISION_ACCOUNTS = {
     "prefix": text_field(48),
@@ -52,6 +54,7 @@ def add_admin_routes(router: web.UrlDispatcher) -> None:
     router.add_post("/admin/provision", provision_accounts)
     router.add_post("/admin/codes", issue_password_reset_code)
     router.add_get("/admin/orders", list_all_orders)
+    router.add_get("/admin/addresses", list_delivery_addresses)
     router.add_get("/admin/ledger", read_ledger)
     router.add_get("/admin/copies", read_order_checksums_by_node)
     router.add_get("/metrics", serve_metrics)
@@ -117,6 +120,24 @@ async def list_all_orders(request: web.Request) -> web.Response:
                 for stored in page
             ],
             "next_after": page[-1].id if len(page) == limit else None,
+        }
+    )
+
+
+async def list_delivery_addresses(request: web.Request) -> web.Response:
+    """Return a page of the encrypted delivery addresses, by account id."""
+    services = _require_admin_token(request)
+    after = read_integer_query_parameter(request, "after", 0, MAX_ACCOUNT_ID)
+    page = await accounts.read_delivery_addresses_page(
+        services.read_router.primary, after, ADDRESS_PAGE_SIZE
+    )
+    return json_response(
+        {
+            "addresses": {
+                str(account_id): "0x" + address.hex()
+                for account_id, address in page.items()
+            },
+            "next_after": max(page) if len(page) == ADDRESS_PAGE_SIZE else None,
         }
     )
 

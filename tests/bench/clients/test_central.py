@@ -109,6 +109,7 @@ async def test_an_audit_waits_until_a_former_primary_has_caught_up() -> None:
     shop._query_replicas, shop._database_names = copies, ("db1", "db2")
     shop._admin_request, shop._parse_stored_order = as_admin, str
     shop._read_fresh_catalogue = AsyncMock(return_value={"skus": [{"stock": 0}]})
+    shop._customer_by_account = {}
     assert (await shop.audit()).orders == ("before", "after")
 
 

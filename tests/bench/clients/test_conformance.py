@@ -141,6 +141,7 @@ async def shop_at(running: RunningTarget, client: str) -> None:
         assert (verdict.acknowledged_count, verdict.stored_count) == (3, 3)
         assert [c for c in checks if c.passed is False] == []
         assert {c.name for c in checks if c.passed} >= {
+            "no acknowledged address change lost",
             "money conserved",
             "stock matches orders",
         }
