@@ -83,7 +83,8 @@ class HttpClient:
         return await self._send_and_read_response(head + b"\r\n")
 
     async def _send_and_read_response(self, request: bytes) -> tuple[int, bytes]:
-        connection, loop = self._connection, asyncio.get_running_loop()
+        connection = self._connection
+        loop = asyncio.get_running_loop()
         if connection.is_closed:
             raise CentralError("the shop closed the connection")
         # A timer that closes the connection costs less than `asyncio.timeout`.
@@ -166,7 +167,8 @@ class DeploymentClient:
         descriptor = json.loads(layout.deployment_descriptor_file.read_text())
         self._control_socket = Path(descriptor["control"])
         url_parts = urlsplit(str(descriptor["endpoints"][0]["url"]))
-        self.host, self.port = str(url_parts.hostname), url_parts.port or 80
+        self.host = str(url_parts.hostname)
+        self.port = url_parts.port or 80
         auditor_dsn = Dsn.parse(self._admin_config["dsn"])
         role = DatabaseAndRoleNames(auditor_dsn.options["dbname"]).web_role
         self.dsn = auditor_dsn.with_options(
@@ -313,7 +315,8 @@ async def run_load_test_on_route(
 async def _run_client_loop(
     deployment: DeploymentClient, send: RequestSender, deadline: float
 ) -> int:
-    client, count = await deployment.connect(), 0
+    client = await deployment.connect()
+    count = 0
     try:
         while not count or time.monotonic() < deadline:
             status, body = await send(client)
@@ -331,12 +334,11 @@ async def _make_request_sender(
     """Return a function that sends one request to `route`. The request is made as the
     benchmark account with the index `index`.
     """
-    host, token = f"{deployment.host}:{deployment.port}", deployment.accounts[index][1]
+    host = f"{deployment.host}:{deployment.port}"
+    token = deployment.accounts[index][1]
     design = deployment.designs[index % len(deployment.designs)]
-    order_head, order_body = (
-        build_request_head("/api/orders", host, token),
-        design.purchase_body(),
-    )
+    order_head = build_request_head("/api/orders", host, token)
+    order_body = design.purchase_body()
 
     def buy(client: HttpClient) -> Awaitable[tuple[int, bytes]]:
         return client.post(order_head, order_body % os.urandom(32).hex().encode())
@@ -444,7 +446,8 @@ def run_benchmark(
 async def _run_benchmark(
     deployment: DeploymentClient, rounds: int, round_s: float
 ) -> BenchmarkResult:
-    shop_rates, pgbench_rates = [], []
+    shop_rates = []
+    pgbench_rates = []
     shop_cpu: dict[str, float] = defaultdict(float)
     pgbench_cpu: dict[str, float] = defaultdict(float)
     order_count = pgbench_count = 0.0
@@ -499,10 +502,8 @@ def _run_pgbench(deployment: DeploymentClient, duration_s: float) -> float:
             text=True,
             check=False,
         )
-    rate, failures = (
-        PGBENCH_TPS_PATTERN.search(result.stdout),
-        PGBENCH_FAILURE_COUNT_PATTERN.search(result.stdout),
-    )
+    rate = PGBENCH_TPS_PATTERN.search(result.stdout)
+    failures = PGBENCH_FAILURE_COUNT_PATTERN.search(result.stdout)
     if result.returncode != 0 or rate is None or failures is None or failures[1] != "0":
         raise CentralError(f"pgbench failed: {(result.stdout + result.stderr)[-800:]}")
     return float(rate[1])
@@ -537,10 +538,8 @@ def format_report(rung: str, measured: BenchmarkResult) -> list[str]:
         "over pgbench's)"
     )
     if is_database_cpu_unmeasured(measured.cpu_us_per_order):
-        pgbench_note, ratio = (
-            "",
-            f"{DATABASE_CPU_UNMEASURED_NOTE}, so there is no CPU ratio",
-        )
+        pgbench_note = ""
+        ratio = f"{DATABASE_CPU_UNMEASURED_NOTE}, so there is no CPU ratio"
     return [
         f"{rung}: {THROUGHPUT_CLIENT_COUNT} closed-loop clients, "
         f"{CANDLE_DESIGN_COUNT} designs, "

@@ -291,7 +291,8 @@ def _bracket_ipv6(host: str) -> str:
 
 
 def _parse_url_hosts_and_ports(authority: str) -> dict[str, str]:
-    hosts, ports = [], []
+    hosts = []
+    ports = []
     for entry in authority.split(","):
         server = _HOST_PORT_PATTERN.fullmatch(entry)
         if server is None:

@@ -114,7 +114,8 @@ class Topology:
         """Return an app server's region, which is assigned round-robin, or None if the
         topology has only one site.
         """
-        regions, number = self.web_regions, int(app.removeprefix("app"))
+        regions = self.web_regions
+        number = int(app.removeprefix("app"))
         return regions[(number - 1) % len(regions)] if regions else None
 
     def sized_for_machine_cores(self, cores: int) -> "Topology":

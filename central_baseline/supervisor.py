@@ -266,7 +266,8 @@ class Supervisor(ComponentSupervisor):
         """Handle one request from the control socket, including `scale`."""
         if op != "scale":
             return await super().handle_request(op, request)
-        role, count = str(request.get("role")), request.get("count")
+        role = str(request.get("role"))
+        count = request.get("count")
         scaler = self.plan.scaler_by_role.get(role)
         if scaler is None:
             scalable = ", ".join(self.plan.scaler_by_role) or "none"

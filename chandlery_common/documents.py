@@ -75,7 +75,8 @@ def decode_text(data: bytes, name: str) -> str:
     encoding = "utf-8"
     for bom, bom_encoding in _BYTE_ORDER_MARKS:
         if data.startswith(bom):
-            data, encoding = data[len(bom) :], bom_encoding
+            data = data[len(bom) :]
+            encoding = bom_encoding
             break
     try:
         text = data.decode(encoding)

@@ -45,7 +45,8 @@ from chandlery.common.relay import (
     pipe_both_ways,
 )
 
-TUN_DEVICE_ADDRESS, NETMASK = IPv4Address("10.0.0.1"), IPv4Address("255.255.0.0")
+TUN_DEVICE_ADDRESS = IPv4Address("10.0.0.1")
+NETMASK = IPv4Address("255.255.0.0")
 # Port of the server inside the network namespace. Clients use higher, ephemeral ports.
 # The destination port therefore shows whether a packet is going to the server or to a
 # client.
@@ -67,14 +68,16 @@ NAMESPACE_HELPER_TIMEOUT_S = 60.0
 # default, so that results do not depend on this machine's configuration.
 CONGESTION_CONTROL = b"cubic"
 
-CLONE_NEWNET, CLONE_NEWUSER = 0x40000000, 0x10000000
-TUNSETIFF, IFF_TUN, IFF_NO_PI, IFF_UP = 0x400454CA, 0x1, 0x1000, 0x1
-SIOCSIFFLAGS, SIOCSIFADDR, SIOCSIFNETMASK, SIOCSIFTXQLEN = (
-    0x8914,
-    0x8916,
-    0x891C,
-    0x8943,
-)
+CLONE_NEWNET = 0x40000000
+CLONE_NEWUSER = 0x10000000
+TUNSETIFF = 0x400454CA
+IFF_TUN = 0x1
+IFF_NO_PI = 0x1000
+IFF_UP = 0x1
+SIOCSIFFLAGS = 0x8914
+SIOCSIFADDR = 0x8916
+SIOCSIFNETMASK = 0x891C
+SIOCSIFTXQLEN = 0x8943
 TUN_DEVICE_NAME = b"wires"
 
 
@@ -82,7 +85,8 @@ class _PacketQueue:
     """A FIFO queue of the packets in flight in one direction of a link."""
 
     def __init__(self, direction: OneWayLink, tun_fd: int) -> None:
-        self._link_conditions, self._tun_fd = direction, tun_fd
+        self._link_conditions = direction
+        self._tun_fd = tun_fd
         self._packets: deque[tuple[float, bytes]] = deque()
         self._delivery_timer: asyncio.TimerHandle | None = None
 
@@ -119,7 +123,8 @@ class EmulatedNetwork:
     """A network namespace and the emulated links in it."""
 
     def __init__(self, keeper: "_NamespaceHelperProcess", device: int) -> None:
-        self._namespace_helper, self._tun_fd = keeper, device
+        self._namespace_helper = keeper
+        self._tun_fd = device
         self._packet_queues: dict[bytes, tuple[_PacketQueue, _PacketQueue]] = {}
         self._server_by_client_address: dict[tuple[str, int], tuple[str, int]] = {}
         self._spare_socket_fds: list[int] = []
@@ -218,7 +223,8 @@ class EmulatedNetwork:
                 packet = os.read(self._tun_fd, MTU_BYTES)
             except BlockingIOError:
                 return
-            source, link = packet[12:16], packet[16:20]
+            source = packet[12:16]
+            link = packet[16:20]
             # 0x45 is the first byte of an IPv4 header without options.
             if packet[0] == 0x45 and (queues := self._packet_queues.get(link)):
                 is_reverse = int.from_bytes(packet[22:24]) != FORWARDING_SERVER_PORT
@@ -341,7 +347,8 @@ def _run_namespace_helper(channel: socket.socket) -> None:
     answers each request with a batch of new sockets, until the parent disconnects.
     """
     try:
-        tun_fd, listener = _enter_namespace(), _new_socket_for_emulated_link()
+        tun_fd = _enter_namespace()
+        listener = _new_socket_for_emulated_link()
         listener.bind((str(TUN_DEVICE_ADDRESS), FORWARDING_SERVER_PORT))
     except OSError as error:
         channel.send(str(error).encode())

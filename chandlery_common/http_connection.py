@@ -124,8 +124,11 @@ class Connection(asyncio.Protocol):
     # Callbacks of the parser
 
     def on_message_begin(self) -> None:
-        self._headers, self._header_byte_count, self._body_ends_at_close = {}, 0, False
-        self._body_chunks, self._body_byte_count = [], 0
+        self._headers = {}
+        self._header_byte_count = 0
+        self._body_ends_at_close = False
+        self._body_chunks = []
+        self._body_byte_count = 0
 
     def on_header(self, name: bytes, value: bytes) -> None:
         self._header_byte_count += len(name) + len(value)

@@ -104,7 +104,9 @@ def call(
     request = build_json_request(url, json.dumps(body).encode())
     if token := _auth_token_for_url(url) if token is None else token:
         request.add_unredirected_header("Authorization", f"Bearer {token}")
-    display_url, status, wait_s = redact_url(url), int(HTTPStatus.OK), None
+    display_url = redact_url(url)
+    status = int(HTTPStatus.OK)
+    wait_s = None
     try:
         with open_url(request, timeout_s) as response:
             data = response.read(most_bytes + 1)

@@ -125,7 +125,8 @@ MAX_PBKDF2_ROUNDS = 10_000_000
 MAX_KEY_FILE_BYTES = 64 * 1024
 DERIVED_KEY_BYTES = 32
 MAX_DERIVED_KEY_BYTES = 128
-SCRYPT_R, SCRYPT_P = 8, 1
+SCRYPT_R = 8
+SCRYPT_P = 1
 
 KeyDerivationFunction = Callable[[bytes], bytes]
 
@@ -162,7 +163,8 @@ def encrypt(secret: bytes, address: bytes, password: str, n: int) -> dict[str, A
     """Encrypt a 32-byte secret as a v3 keystore. `n` is the scrypt cost, a power of
     two.
     """
-    salt, nonce = secrets.token_bytes(32), secrets.token_bytes(16)
+    salt = secrets.token_bytes(32)
+    nonce = secrets.token_bytes(16)
     parameters = {
         "dklen": DERIVED_KEY_BYTES,
         "n": n,
@@ -205,10 +207,8 @@ def decrypt(keystore: object, password: str | Iterable[bytes]) -> bytes:
     if crypto.get("cipher") != "aes-128-ctr":
         raise KeystoreError("unknown cipher: v3 keystores have aes-128-ctr")
     derive = _build_kdf(crypto.get("kdf"), _read_object_field(crypto, "kdfparams"))
-    ciphertext, mac = (
-        _read_hex_field(crypto, "ciphertext"),
-        _read_hex_field(crypto, "mac"),
-    )
+    ciphertext = _read_hex_field(crypto, "ciphertext")
+    mac = _read_hex_field(crypto, "mac")
     nonce = _read_hex_field(_read_object_field(crypto, "cipherparams"), "iv")
     if len(nonce) > 16:
         raise KeystoreError("'iv' is longer than 16 bytes")

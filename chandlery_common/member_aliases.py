@@ -66,7 +66,9 @@ def _accept_former_named_tuple_keywords(owner: Any, renames: NewNameByOldName) -
     renamed_fields = {old: new for old, new in renames.items() if new in fields}
     if not renamed_fields:
         return
-    construct, replace, new_tuple = owner.__new__, owner._replace, tuple.__new__
+    construct = owner.__new__
+    replace = owner._replace
+    new_tuple = tuple.__new__
     former_names = frozenset(renamed_fields)
     defaults_by_argument_count: dict[int, tuple[Any, ...]] = {}
     if "_fields" in vars(owner):  # A subclass may have a constructor of its own.

@@ -79,14 +79,17 @@ def load_static_files(name: str) -> Mapping[str, StaticFile]:
     relative paths.
     """
     (entry,) = entry_points(group=FRONT_END_ENTRY_POINT_GROUP, name=name)
-    folder, files = entry.load()(), {}
+    folder = entry.load()()
+    files = {}
     for path in sorted(folder.rglob("*")):
         if path.suffix in CONTENT_TYPES:
-            body, policy = path.read_bytes(), ""
+            body = path.read_bytes()
+            policy = ""
             relative_path = path.relative_to(folder).as_posix()
             if relative_path == "index.html":
                 page = InlinedPage(folder)
-                body, policy = page.html.encode(), page.content_security_policy
+                body = page.html.encode()
+                policy = page.content_security_policy
             etag = hashlib.sha256(body).hexdigest()[:32]
             gzipped_body = gzip.compress(body, mtime=0)
             files[relative_path] = StaticFile(
@@ -147,10 +150,8 @@ class InlinedPage:
             STYLESHEET_TAG_PATTERN.findall(page),
             SCRIPT_TAG_PATTERN.findall(page),
         )
-        style, script = (
-            (static / stylesheet).read_text(),
-            bundle_modules(static, entry_module),
-        )
+        style = (static / stylesheet).read_text()
+        script = bundle_modules(static, entry_module)
         self.content_security_policy = (
             f"script-src 'self' {_csp_hash(script)}; style-src 'self' "
             f"{_csp_hash(style)}"

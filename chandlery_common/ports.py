@@ -97,7 +97,8 @@ def bind_error_advice(error: OSError, if_taken: str) -> str:
 
 
 def _bind_free_port(host: str) -> socket.socket:
-    max_port, family = _first_ephemeral_port() - 1, address_family(host)
+    max_port = _first_ephemeral_port() - 1
+    family = address_family(host)
     for _ in range(MAX_BIND_ATTEMPTS if max_port > MIN_ALLOCATED_PORT else 0):
         sock = socket.socket(family, socket.SOCK_STREAM)
         try:

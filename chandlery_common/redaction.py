@@ -60,10 +60,8 @@ def redact_url(url: str) -> str:
     # not the host.
     if "@" in tail or not _HOST_LIST_PATTERN.fullmatch(hosts):
         return f"{scheme}://{REDACTED}"
-    userinfo, suffix = (
-        REDACTED + at_sign if at_sign else "",
-        f"/{REDACTED}" if tail else "",
-    )
+    userinfo = REDACTED + at_sign if at_sign else ""
+    suffix = f"/{REDACTED}" if tail else ""
     return f"{scheme}://{userinfo}{hosts}{suffix}"
 
 

@@ -104,7 +104,8 @@ class OneWayLink:
 
     def next_packet_delay_s(self) -> float:
         """Return the delay of the next packet, including any retransmissions."""
-        delay_s, rto_s = self.min_delay_s, RETRANSMISSION_TIMEOUT_S
+        delay_s = self.min_delay_s
+        rto_s = RETRANSMISSION_TIMEOUT_S
         for _ in range(MAX_RETRANSMISSIONS):
             if self._random.random() >= self._conditions.packet_loss_rate:
                 break

@@ -17,17 +17,18 @@ from collections import deque
 from contextlib import suppress
 from email.utils import parsedate_to_datetime
 
-LIMIT_KIND_RATE, LIMIT_KIND_BATCH, LIMIT_KIND_TXPOOL = (
-    "rate",
-    "batch",
-    "transaction pool",
-)
+LIMIT_KIND_RATE = "rate"
+LIMIT_KIND_BATCH = "batch"
+LIMIT_KIND_TXPOOL = "transaction pool"
 TRANSIENT_LIMIT_KINDS = (LIMIT_KIND_RATE, LIMIT_KIND_TXPOOL)
 """The limits after which the same request succeeds if the client waits."""
-HTTP_TOO_MANY_REQUESTS, HTTP_CONTENT_TOO_LARGE, LIMIT_EXCEEDED_CODE = 429, 413, -32005
+HTTP_TOO_MANY_REQUESTS = 429
+HTTP_CONTENT_TOO_LARGE = 413
+LIMIT_EXCEEDED_CODE = -32005
 TOTAL_RETRY_TIMEOUT_S = 120.0
 """How long setup and audit wait for a node that keeps refusing a request."""
-INITIAL_BACKOFF_S, MAX_BACKOFF_S = 0.25, 4.0
+INITIAL_BACKOFF_S = 0.25
+MAX_BACKOFF_S = 4.0
 # Calls are paced over slightly more than a second, because the node sees them with
 # varying delays.
 RATE_WINDOW_S = 1.1

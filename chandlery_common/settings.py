@@ -289,10 +289,8 @@ class FieldReader:
                 else default
             )
         if get_origin(hint) is tuple and is_dataclass(get_args(hint)[0]):
-            tables, item_type = (
-                self.read_tables(name, default),
-                _cast_annotation_to_class(get_args(hint)[0]),
-            )
+            tables = self.read_tables(name, default)
+            item_type = _cast_annotation_to_class(get_args(hint)[0])
             return tuple(table.read_dataclass(item_type) for table in tables)
         read = {
             str: self.read_string,

@@ -18,8 +18,10 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
-_NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY = 4, 20
-_NLM_F_REQUEST, _NLM_F_DUMP = 0x1, 0x300
+_NETLINK_SOCK_DIAG = 4
+_SOCK_DIAG_BY_FAMILY = 20
+_NLM_F_REQUEST = 0x1
+_NLM_F_DUMP = 0x300
 _ESTABLISHED_STATE_MASK = 1 << 1
 _INET_DIAG_INFO = 2  # The attribute that holds `struct tcp_info`.
 _NETLINK_HEADER_STRUCT = struct.Struct("=IHHII")
@@ -95,10 +97,8 @@ def _query_sockets_by_id(
 
 
 def _encode_diag_request(socket_id: bytes, flags: int = 0) -> bytes:
-    size, extensions = (
-        _NETLINK_HEADER_STRUCT.size + _DIAG_REQUEST_STRUCT.size,
-        1 << (_INET_DIAG_INFO - 1),
-    )
+    size = _NETLINK_HEADER_STRUCT.size + _DIAG_REQUEST_STRUCT.size
+    extensions = 1 << (_INET_DIAG_INFO - 1)
     header = _NETLINK_HEADER_STRUCT.pack(
         size, _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST | flags, 0, 0
     )
@@ -114,7 +114,8 @@ def _encode_diag_request(socket_id: bytes, flags: int = 0) -> bytes:
 def _receive_netlink_messages(sock: socket.socket) -> Iterator[tuple[int, bytes]]:
     """Yield the type and body of each netlink message."""
     while True:
-        data, offset = sock.recv(_RECEIVE_BUFFER_BYTES), 0
+        data = sock.recv(_RECEIVE_BUFFER_BYTES)
+        offset = 0
         while offset < len(data):
             length, kind, *_ = _NETLINK_HEADER_STRUCT.unpack_from(data, offset)
             yield kind, data[offset + _NETLINK_HEADER_STRUCT.size : offset + length]
@@ -124,7 +125,8 @@ def _receive_netlink_messages(sock: socket.socket) -> Iterator[tuple[int, bytes]
 def _decode_connection(body: bytes) -> TcpConnection:
     socket_id, inode = _DIAG_MESSAGE_STRUCT.unpack_from(body)
     port, source, host, cookie = _SOCKET_ID_STRUCT.unpack(socket_id)
-    info, offset = b"", _DIAG_MESSAGE_STRUCT.size
+    info = b""
+    offset = _DIAG_MESSAGE_STRUCT.size
     while offset < len(body):
         length, kind = _ATTRIBUTE_HEADER_STRUCT.unpack_from(body, offset)
         if kind == _INET_DIAG_INFO:

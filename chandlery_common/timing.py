@@ -102,11 +102,9 @@ class TokenBucketMap(dict[str, TokenBucket]):
     """
 
     def __init__(self, kept: int, per_s: float, most: float | None = None) -> None:
-        self._max_buckets, self._refill_rate_per_s, self._bucket_capacity = (
-            kept,
-            per_s,
-            most,
-        )
+        self._max_buckets = kept
+        self._refill_rate_per_s = per_s
+        self._bucket_capacity = most
 
     def __missing__(self, name: str) -> TokenBucket:
         if len(self) >= self._max_buckets:

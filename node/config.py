@@ -397,10 +397,12 @@ def build_config(directory: Path, values: SettingsWithSources) -> NodeConfig:
     """Validate settings, and fill in the defaults. Raises ConfigError."""
     sections = {}
     for section, section_class in CONFIG_SECTION_CLASSES.items():
-        table, sources = {}, {}
+        table = {}
+        sources = {}
         for key, (value, source) in values.items():
             if (name := key.removeprefix(f"{section}.")) != key:
-                table[name], sources[name] = value, source
+                table[name] = value
+                sources[name] = source
         sections[section] = ValidatedConfigSection(
             table, section, sources
         ).read_dataclass(section_class)

@@ -15,8 +15,10 @@ CALL_TIMEOUT_MESSAGE = (
     f"execution timeout: the call ran longer than {EVM_CALL_TIMEOUT_S:g} s"
 )
 MAX_RECEIPT_BYTES = 16 * 1024 * 1024
-MAX_BACKLOG_DELAY_MS, PENDING_TXS_PER_MS_OF_DELAY = 300, 2
-BATCHING_START_THRESHOLD, FULL_BATCHING_THRESHOLD = 1.5, 2.5
+MAX_BACKLOG_DELAY_MS = 300
+PENDING_TXS_PER_MS_OF_DELAY = 2
+BATCHING_START_THRESHOLD = 1.5
+FULL_BATCHING_THRESHOLD = 2.5
 TransactionSubmission = tuple[Sequence[bytes], asyncio.Future[list[Any]]]
 ControlRequestHandler = Callable[[dict[str, Any]], Awaitable[dict[str, Any]]]
 

@@ -408,7 +408,8 @@ def _parse_addresses(texts: list[str]) -> tuple[str, ...]:
             raise ShopError(
                 f"{label} is not an address (0x and 40 hex digits)", EXIT_USAGE
             )
-        digits, address = text[-40:], to_checksum_address(text)
+        digits = text[-40:]
+        address = to_checksum_address(text)
         if digits not in (digits.lower(), digits.upper(), address[2:]):
             raise ShopError(
                 f"{text} is mistyped: its EIP-55 checksum is wrong; copy it again",

@@ -111,11 +111,9 @@ def _fetch_log_pages_newest_first(
     """Yield the matching logs one block range at a time, starting with the newest
     range.
     """
-    to_block, span, may_widen = (
-        call_rpc_for_integer(rpc, "eth_blockNumber"),
-        BLOCKS_PER_LOG_QUERY,
-        True,
-    )
+    to_block = call_rpc_for_integer(rpc, "eth_blockNumber")
+    span = BLOCKS_PER_LOG_QUERY
+    may_widen = True
     while to_block >= 0:
         from_block = max(0, to_block - span + 1)
         query = {**log_filter, "fromBlock": hex(from_block), "toBlock": hex(to_block)}
@@ -127,7 +125,8 @@ def _fetch_log_pages_newest_first(
                 return
             if to_block - from_block < BLOCKS_PER_LOG_QUERY:
                 raise
-            span, may_widen = BLOCKS_PER_LOG_QUERY, False
+            span = BLOCKS_PER_LOG_QUERY
+            may_widen = False
         else:
             to_block, span = from_block - 1, from_block if may_widen else span
 

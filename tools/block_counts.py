@@ -132,10 +132,8 @@ def start_instrumented_node(node: LocalNode) -> "subprocess.Popen[bytes]":
     command = [sys.executable, "-m", "tools.block_counts", str(node.directory)]
     if can_run_strace():
         command = [*STRACE_COMMAND, str(node.directory / "strace.log"), *command]
-    environment, devnull = (
-        os.environ | {FORCE_INTERPRETED_ENV_VAR: "1"},
-        subprocess.DEVNULL,
-    )
+    environment = os.environ | {FORCE_INTERPRETED_ENV_VAR: "1"}
+    devnull = subprocess.DEVNULL
     return subprocess.Popen(command, env=environment, stdout=devnull, stderr=devnull)
 
 
@@ -143,7 +141,8 @@ def read_operation_counts(
     node: LocalNode, process: "subprocess.Popen[bytes]"
 ) -> OperationCounts:
     """Return the operations that a node has performed since it started."""
-    report, proc = node.directory / "counts.json", Path(f"/proc/{process.pid}")
+    report = node.directory / "counts.json"
+    proc = Path(f"/proc/{process.pid}")
     report.unlink(missing_ok=True)
     process.send_signal(signal.SIGUSR1)
     wait_until(report.exists, "the node's counts", COUNTS_FILE_TIMEOUT_S)

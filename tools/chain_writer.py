@@ -45,7 +45,8 @@ class ChainWriter:
         with ExitStack() as stack:
             self._store = SqliteBlockStore.open(directory / "blocks", genesis.digest)
             stack.enter_context(closing(self._store))
-            kind, settings = config.executor.kind, executor_settings(config)
+            kind = config.executor.kind
+            settings = executor_settings(config)
             self.executor = open_executor(
                 kind, directory / "state", genesis, "", settings
             )
@@ -56,7 +57,8 @@ class ChainWriter:
         """Append a block that contains the given raw transactions. Raises RuntimeError
         if any of them cannot be included.
         """
-        parent, signers = self.head_block.header, self.head_block.validators
+        parent = self.head_block.header
+        signers = self.head_block.validators
         consensus = self.genesis.consensus
         env = BlockEnv.for_next_block(
             parent,

@@ -74,7 +74,8 @@ class ChaosRun:
         """Send transfers from one account in an endless loop. Each transfer is retried
         on the next node until it is final.
         """
-        account, nonce = self.cluster.accounts[client], 0
+        account = self.cluster.accounts[client]
+        nonce = 0
         while True:
             raw = "0x" + self.cluster.sign_transfer(account, nonce).hex()
             index = client
@@ -149,7 +150,8 @@ class ChaosRun:
         """Inject each kind of fault once. The cycle's `number` selects the affected
         nodes, so that they differ from cycle to cycle.
         """
-        first, second = number % 4, (number + 1) % 4
+        first = number % 4
+        second = (number + 1) % 4
         observer = (number + 2) % 4
         await self.measure_time_until(self.are_all_nodes_in_sync, "all nodes in sync")
         healthy_rate = await self.measure_throughput()

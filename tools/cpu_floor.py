@@ -16,7 +16,8 @@ from tools.block_counts import MinimumOperationsPerBlock
 
 VALIDATOR_COUNT = 4
 QUORUM = ValidatorSet(tuple(Address(bytes([n]) * 20) for n in range(4))).quorum
-TIMING_REPEAT_COUNT, CALLS_PER_TIMING_BATCH = 30, 50
+TIMING_REPEAT_COUNT = 30
+CALLS_PER_TIMING_BATCH = 50
 BENCHMARK_PAYLOAD_BYTES = 200
 
 
@@ -42,7 +43,8 @@ def measure_required_operation_costs(
     """Return the operations that the protocol requires for one block, summed over all
     nodes. `orders` is the number of orders in the block.
     """
-    key, digest = PrivateKey(b"\x01" * 32), keccak256(b"floor")
+    key = PrivateKey(b"\x01" * 32)
+    digest = keccak256(b"floor")
     seal = key.sign(digest)
     required = MinimumOperationsPerBlock(VALIDATOR_COUNT, QUORUM, orders)
     recoveries = required.consensus_message_count + orders * VALIDATOR_COUNT

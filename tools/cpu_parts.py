@@ -115,7 +115,8 @@ class ValidatorNetwork:
         """Read the current CPU counters of all nodes."""
         threads: Counter[str] = Counter()
         categories: Counter[str] = Counter()
-        evm_s, height = 0.0, 0
+        evm_s = 0.0
+        height = 0
         for node, process in zip(self.local_nodes, self.processes, strict=True):
             for name, usage in thread_usage(process.pid).items():
                 threads[name] += usage.cpu_s  # type: ignore[assignment]
@@ -273,7 +274,8 @@ def tabulate_operations_per_block(directory: Path, seconds: float, orders: int) 
         wait_until(
             lambda: network.first_node_height() > 1, "the first blocks", START_TIMEOUT_S
         )
-        before, start_height = network.operation_counts(), network.first_node_height()
+        before = network.operation_counts()
+        start_height = network.first_node_height()
         if orders:
             asyncio.run(
                 send_orders(network, shop, max(1, int(seconds / ORDER_INTERVAL_S)))
@@ -285,10 +287,8 @@ def tabulate_operations_per_block(directory: Path, seconds: float, orders: int) 
                 "another block",
                 START_TIMEOUT_S,
             )
-        counts, blocks = (
-            network.operation_counts() - before,
-            network.first_node_height() - start_height,
-        )
+        counts = network.operation_counts() - before
+        blocks = network.first_node_height() - start_height
     return block_counts.format_counts_table(
         counts, blocks, MinimumOperationsPerBlock(VALIDATOR_COUNT, QUORUM, orders)
     )
@@ -383,17 +383,16 @@ def _cpu_ratio_of_process_groups(
         threads = [thread_usage(process.pid) for process in processes]
         return sum(usage.cpu_s for by_thread in threads for usage in by_thread.values())
 
-    group_s, others_s = total_cpu_s(group), total_cpu_s(others)
+    group_s = total_cpu_s(group)
+    others_s = total_cpu_s(others)
     asyncio.run(work)
     return (total_cpu_s(group) - group_s) / (total_cpu_s(others) - others_s)
 
 
 def deploy_and_warm_up_shop(network: ValidatorNetwork) -> str:
     """Deploy a shop, warm it up with some orders, and return its address."""
-    url, keys_path = (
-        network.local_nodes[0].rpc_url,
-        str(network.directory / "accounts.json"),
-    )
+    url = network.local_nodes[0].rpc_url
+    keys_path = str(network.directory / "accounts.json")
     result = run_chandlery(
         "shop", "deploy", "--rpc", url, "--demo-key", keys_path, *SHOP_DEPLOY_OPTIONS
     )
@@ -408,7 +407,8 @@ async def send_orders(network: ValidatorNetwork, shop: str, count: int) -> None:
     """
     async with open_node_client(network.cluster.rpc_urls) as client:
         account = read_funders(network.directory / "accounts.json")[1]
-        fees, price = await read_fees(client), await read_candle_price(client, shop)
+        fees = await read_fees(client)
+        price = await read_candle_price(client, shop)
         (nonce,) = await read_next_nonces(client, [account])
         orders = [
             sign_order(account, fees, nonce + n, shop, price) for n in range(count)

@@ -130,7 +130,8 @@ def measure_sequential_orders(
     after the previous one's receipt has arrived.
     """
     bodies = [_raw_transaction_request(raw) for raw in raw_txs]
-    start_cpu_s, start_s = dev.cpu_time_used_s(), time.perf_counter()
+    start_cpu_s = dev.cpu_time_used_s()
+    start_s = time.perf_counter()
     for body in bodies:
         _wait_for_receipt(client, parse_rpc_result(client.post_request_body(body)))
     return _compute_throughput(
@@ -152,7 +153,8 @@ def measure_batched_orders(
     for _ in range(batches):
         raw_txs = ["0x" + raw.hex() for raw in orders.next_orders(size)]
         bodies.append(encode_rpc_batch("eth_sendRawTransaction", raw_txs))
-    start_cpu_s, start_s = dev.cpu_time_used_s(), time.perf_counter()
+    start_cpu_s = dev.cpu_time_used_s()
+    start_s = time.perf_counter()
     for body in bodies:
         _wait_for_receipt(client, parse_rpc_result(client.post_request_body(body))[-1])
     timings = time.perf_counter() - start_s, dev.cpu_time_used_s() - start_cpu_s
@@ -167,7 +169,8 @@ async def measure_in_process_orders(executor: str, count: int) -> OrderThroughpu
     handler = node.dispatcher.handle_message
     try:
         bodies = [_raw_transaction_request(raw) for raw in orders.next_orders(count)]
-        start_cpu_s, start_s = time.process_time(), time.perf_counter()
+        start_cpu_s = time.process_time()
+        start_s = time.perf_counter()
         for body in bodies:
             tx_hash = await _fetch_rpc_result(handler, body)
             query = encode_rpc_request("eth_getTransactionReceipt", tx_hash)
@@ -282,7 +285,8 @@ def _wait_for_receipt(client: BlockingRpcClient, tx_hash: str) -> None:
     """Poll for a transaction's receipt. Polling is needed because anvil acknowledges a
     transaction before it has mined it.
     """
-    receipt, deadline = None, time.perf_counter() + RESPONSE_TIMEOUT_S
+    receipt = None
+    deadline = time.perf_counter() + RESPONSE_TIMEOUT_S
     while receipt is None and time.perf_counter() < deadline:
         receipt = client.call_rpc("eth_getTransactionReceipt", tx_hash)
     _require_successful_receipt(receipt)

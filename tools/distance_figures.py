@@ -141,7 +141,8 @@ class OrderConcurrencyLimiter:
         """Let clients place orders for `seconds`, and return those orders."""
         session = self.load_session
         url = session.descriptor.endpoints[0].url
-        first_index, height = len(session.records), await _fetch_block_height(url)
+        first_index = len(session.records)
+        height = await _fetch_block_height(url)
         self.is_accepting_orders = True
         await session.wait(seconds)
         self.is_accepting_orders = False

@@ -285,12 +285,14 @@ def measure_cpu_us_per_order(
     engine = chain.profiled_executor
     batches = [orders.next_orders(size) for _ in range(blocks)]
     engine.flush_state_to_disk()
-    before, start_ns = engine.phase_cpu_ns(), time.process_time_ns()
+    before = engine.phase_cpu_ns()
+    start_ns = time.process_time_ns()
     for raw_txs in batches:
         engine.wrapped_executor.recover_senders(raw_txs)
         chain.append_block(raw_txs)
     engine.flush_state_to_disk()
-    process_ns, after = time.process_time_ns() - start_ns, engine.phase_cpu_ns()
+    process_ns = time.process_time_ns() - start_ns
+    after = engine.phase_cpu_ns()
     spent_ns = [after[phase] - before[phase] for phase in BLOCK_PROCESSING_PHASES]
     return [ns / (size * blocks) / 1e3 for ns in (*spent_ns, sum(spent_ns), process_ns)]
 

@@ -249,11 +249,13 @@ class SteadyTransferSender:
 
         peaks: dict[str, float] = {}
         memory_task = asyncio.create_task(self._sample_memory(peaks))
-        stop_event, folder = threading.Event(), self.cluster.directory
+        stop_event = threading.Event()
+        folder = self.cluster.directory
         fsync_task = asyncio.create_task(
             asyncio.to_thread(slowest_fsync_ms, folder, stop_event)
         )
-        start_s, start_steal_s = time.monotonic(), steal_time_s()
+        start_s = time.monotonic()
+        start_steal_s = steal_time_s()
         try:
             await send_requests_at_fixed_rate(
                 max(1, int(seconds * TRANSFERS_PER_S)), TRANSFERS_PER_S, send

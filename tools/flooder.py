@@ -233,10 +233,8 @@ def _unfunded_transaction_batch(flooder: Flooder) -> bytes:
 @cache
 def _unfunded_transfers(chain_id: int) -> bytes:
     """Return a batch of validly signed transfers from an account without funds."""
-    account, fees = (
-        Account(PrivateKey.generate().secret),
-        Fees(chain_id, MAX_FEE_WEI, 1),
-    )
+    account = Account(PrivateKey.generate().secret)
+    fees = Fees(chain_id, MAX_FEE_WEI, 1)
     raws = [
         account.sign(fees, nonce, UNSIGNED_TRANSFER).raw_hex for nonce in range(1_000)
     ]
@@ -424,7 +422,8 @@ The test kills that validator before those floods, and never restarts it.
 
 async def run(directory: Path, kind: str, seconds: float) -> ConnectionStats:
     """Flood every node for `seconds` and return the connection statistics."""
-    flood, stats = FLOODS[kind], ConnectionStats()
+    flood = FLOODS[kind]
+    stats = ConnectionStats()
     nodes = read_network(directory)
     genesis = load_genesis(nodes[0].directory)
     deadline_s = time.monotonic() + seconds

@@ -106,7 +106,8 @@ class NodeProcess:
     """A running node process, with access to its JSON-RPC URL and its CPU time."""
 
     def __init__(self, directory: Path, process: ChildProcess) -> None:
-        self.directory, self.process = directory, process
+        self.directory = directory
+        self.process = process
         self._psutil_process = psutil.Process(process.pid)
 
     @property
@@ -197,10 +198,8 @@ def measure_sync_cpu_s(source: NodeProcess, height: int, *args: object) -> float
     """
     directory = source.directory.with_name("joined")
     shutil.rmtree(directory, ignore_errors=True)
-    genesis, peer = (
-        source.directory / "genesis.json",
-        read_address_and_endpoint(source.directory).peer_line,
-    )
+    genesis = source.directory / "genesis.json"
+    peer = read_address_and_endpoint(source.directory).peer_line
     [port] = find_free_ports(1, "127.0.0.1")
     options = ("--dir", directory, "--peer", peer, "--rpc-port", port, *args)
     with running_node(directory, "join", genesis, *options) as node:
@@ -212,13 +211,15 @@ def measure_indexing_cpu_fraction(node: NodeProcess, count: int) -> float:
     """Send `ORDERS_IN_INDEXING_TEST` more orders, and return the fraction of the node's
     CPU time that went into writing the log index.
     """
-    orders, url = OrderGenerator(), node.url
+    orders = OrderGenerator()
+    url = node.url
     accounts = [f"0x{key.address.hex()}" for key in orders.sender_keys]
     nonces = (call_rpc(url, "eth_getTransactionCount", a, "latest") for a in accounts)
     orders.sender_nonces = [int(nonce, 16) for nonce in nonces]
     orders.generated_order_count = max(count, sum(orders.sender_nonces))
     batches = [orders.next_orders(500) for _ in range(ORDERS_IN_INDEXING_TEST // 500)]
-    total_cpu_s, index_cpu_s = node.cpu_time_used_s(), node.cpu_time_spent_indexing_s()
+    total_cpu_s = node.cpu_time_used_s()
+    index_cpu_s = node.cpu_time_spent_indexing_s()
     for raw_txs in batches:
         params = [[f"0x{raw.hex()}"] for raw in raw_txs]
         last_hash = _call_rpc_in_batches(url, "eth_sendRawTransaction", params)[-1]
@@ -279,10 +280,8 @@ def _measure_long_chain(node: NodeProcess, count: int, steps: Sequence[str]) -> 
     for name, flags in kinds.items() if "snapshots" in steps else ():
         file = node.directory.with_name("chain.snapshot")
         run_chandlery("snapshot", str(node.directory), str(file), *flags)
-        cpu_s, size = (
-            measure_sync_cpu_s(node, height, "--snapshot", file),
-            file.stat().st_size,
-        )
+        cpu_s = measure_sync_cpu_s(node, height, "--snapshot", file)
+        size = file.stat().st_size
         print(f"join from a snapshot with {name} ({size / 1e6:.0f} MB): {cpu_s:.1f} s")
     if "index" in steps:
         print(

@@ -199,7 +199,8 @@ async def find_max_sustained_session_rate(
 
 def summarize_trial(name: str, raw: RawTrial, scenario: Scenario) -> LoadLevelResult:
     """Compute one table row from a trial's samples."""
-    result, load = analyse_trial(raw, scenario, 1), raw.metadata["load"]
+    result = analyse_trial(raw, scenario, 1)
+    load = raw.metadata["load"]
     on_time_count = sum(
         not r.step and r.send_lag_ns <= MAX_SESSION_START_LAG_S * NS_PER_S
         for r in raw.records
@@ -215,7 +216,8 @@ def summarize_trial(name: str, raw: RawTrial, scenario: Scenario) -> LoadLevelRe
     )
     block_gap_s = None
     if result.block_statistics is not None:
-        first_s, last_s = scenario.phases.warmup_s, scenario.phases.load_duration_s
+        first_s = scenario.phases.warmup_s
+        last_s = scenario.phases.load_duration_s
         times_s = [
             first_s,
             *(s for s in result.block_statistics.block_arrival_times_s if s > first_s),
@@ -299,7 +301,8 @@ def find_max_session_rate_or_exit(
     target: str, folder: Path, cgroup: Path | None
 ) -> float:
     """Find the target's maximum sustained sessions/s, or exit if there is none."""
-    terminal, scenario = Terminal(), load_scenario(find_scenario("standard"))
+    terminal = Terminal()
+    scenario = load_scenario(find_scenario("standard"))
     terminal.activity_prefix = "the highest rate: "
     folder.mkdir(parents=True)
     max_rate = run_event_loop(
@@ -314,7 +317,8 @@ def main(
     """Run each load level and print the results. Return 1 if any check failed, else
     0.
     """
-    terminal, rows = Terminal(), []
+    terminal = Terminal()
+    rows = []
     for number, (name, scenario) in enumerate(planned.items(), 1):
         terminal.activity_prefix = f"{number}/{len(planned)} {name}: "
         folder = out / f"load-{number}"

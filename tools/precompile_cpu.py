@@ -30,7 +30,8 @@ from chandlery.node.primitives.types import Address
 BLOCK_GAS_LIMIT = 30_000_000
 MIN_MEASURED_CPU_S = 0.1
 """A loop is lengthened until it takes this long, or until it uses half a block."""
-SENDER_ADDRESS, LOOP_CONTRACT_ADDRESS = Address(b"\xaa" * 20), Address(b"\xbb" * 20)
+SENDER_ADDRESS = Address(b"\xaa" * 20)
+LOOP_CONTRACT_ADDRESS = Address(b"\xbb" * 20)
 NO_PRECOMPILE_SENTINEL = 0
 
 
@@ -76,11 +77,10 @@ def encode_bls12_point(point: G1Point | G2Point) -> bytes:
 
 
 def _bls12_cases() -> Iterator[PrecompileCase]:
-    g1, g2 = encode_bls12_point(G1Point()), encode_bls12_point(G2Point())
-    prague, scalar = (
-        Hardfork.PRAGUE,
-        encode_evm_words(bls12_381.SUBGROUP_ORDER * 2 // 3),
-    )
+    g1 = encode_bls12_point(G1Point())
+    g2 = encode_bls12_point(G2Point())
+    prague = Hardfork.PRAGUE
+    scalar = encode_evm_words(bls12_381.SUBGROUP_ORDER * 2 // 3)
     for name, point, add_address, map_address in (
         ("G1", g1, 11, 16),
         ("G2", g2, 13, 17),
@@ -188,7 +188,8 @@ def measure_gas_and_cpu_s(
             raise SystemExit(f"{case.name} failed: {result.error}")
         return result.gas_used_before_refunds, seconds
 
-    gas, count = run(2)[0] - run(1)[0], 1
+    gas = run(2)[0] - run(1)[0]
+    count = 1
     while (
         seconds := run(count)[1]
     ) < MIN_MEASURED_CPU_S and gas * count < BLOCK_GAS_LIMIT // 2:
@@ -201,10 +202,8 @@ def print_executor_table(executor_name: str, fork: Hardfork, names: list[str]) -
     consensus = ConsensusConfig(fork_schedule=(ForkActivation(0, fork.lowercase_name),))
     genesis = make_genesis(1, [SENDER_ADDRESS], {}, consensus, 0)
     executor = open_dev_executor(choose_executor(executor_name), genesis)
-    view, env = (
-        executor.view(genesis.header.digest),
-        BlockEnv.from_header(genesis.header),
-    )
+    view = executor.view(genesis.header.digest)
+    env = BlockEnv.from_header(genesis.header)
     title = f"{executor_name}, {fork.lowercase_name}"
     print(f"{title:<42}{'gas':>10}  ms per call  ns per gas  s per block")
     for case in (

@@ -90,10 +90,8 @@ def published_runs() -> RunsByScenario:
 def render_pages(runs: RunsByScenario) -> dict[Path, str]:
     """Return the text that each wholly or partly generated page should have."""
     caveats = caveats_shared_by_runs(runs)
-    readme, performance = (
-        REPOSITORY_ROOT / "README.md",
-        REPOSITORY_ROOT / "docs" / "performance.md",
-    )
+    readme = REPOSITORY_ROOT / "README.md"
+    performance = REPOSITORY_ROOT / "docs" / "performance.md"
     summary = readme_result_blocks(runs["standard"])
     if "scaling" in runs:
         summary += readme_scaling_blocks(runs["scaling"])

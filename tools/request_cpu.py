@@ -125,10 +125,8 @@ def cpu_us_per_request(
     """Return each server's CPU microseconds per request. `requests` is the minimum
     number of requests to measure; an initial warm-up batch is not counted.
     """
-    batches, ids = (
-        -(-requests // (BATCH_SIZE_PER_CLIENT * CONNECTION_COUNT)),
-        count(),
-    )
+    batches = -(-requests // (BATCH_SIZE_PER_CLIENT * CONNECTION_COUNT))
+    ids = count()
     cpu_totals = dict.fromkeys(servers, 0.0)
     with ExitStack() as stack:
         clients = {

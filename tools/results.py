@@ -87,7 +87,8 @@ def record_or_verify_provenance(root: Path, work_dir: Path) -> dict[str, Any]:
     )
     if dirty := git(root, "status", "--porcelain", *pathspecs):
         raise BenchError(f"commit or remove these uncommitted changes first:\n{dirty}")
-    machine, packages = collect_machine_info(find_data_root()), package_versions()
+    machine = collect_machine_info(find_data_root())
+    packages = package_versions()
     # The kernel reports a slightly different amount of memory after each boot.
     machine["memory_gib"] = round(machine.pop("memory_bytes") / 2**30)
     # chandlery's own version also changes with commits that only edit documents.
@@ -258,7 +259,8 @@ def run_unfinished_measurements(
         *reversed(PUBLISHED_SCENARIO_NAMES),
     )
     for number, name in enumerate(steps, 1):
-        folder, title = work_dir / name, f"== {number}/{len(steps)} {name}"
+        folder = work_dir / name
+        title = f"== {number}/{len(steps)} {name}"
         if (folder / FINISHED_MARKER_FILE).exists():
             print(f"{title}: already measured", flush=True)
             continue

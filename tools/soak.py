@@ -184,9 +184,11 @@ def collect_node_resource_samples(
     cluster: Cluster, nodes: Sequence[LocalNode]
 ) -> list[ResourceSample]:
     """Take a sample of every running node."""
-    pids, samples = cluster.pids_by_node_name(), []
+    pids = cluster.pids_by_node_name()
+    samples = []
     for index, node in enumerate(nodes):
-        height, pid = cluster.node_height(index), pids.get(node.name)
+        height = cluster.node_height(index)
+        pid = pids.get(node.name)
         if height is None or pid is None:
             continue
         process = psutil.Process(pid)
@@ -223,7 +225,8 @@ async def run_soak_test_with_restarts(
     """Run the network for `seconds` with periodic restarts, and return the samples."""
     samples: list[ResourceSample] = []
     with accelerated_network(directory) as (cluster, nodes):
-        start_s, faults = time.monotonic(), 0
+        start_s = time.monotonic()
+        faults = 0
         while (elapsed_s := time.monotonic() - start_s) < seconds:
             samples += collect_node_resource_samples(cluster, nodes)
             if elapsed_s > (faults + 1) * seconds / (NODE_KILLS_PER_RUN + 1):
@@ -245,7 +248,9 @@ async def run_soak_test_until_height(
     """
     samples: list[ResourceSample] = []
     with accelerated_network(directory) as (cluster, nodes):
-        start_s, report_count, height = time.monotonic(), 0, 0
+        start_s = time.monotonic()
+        report_count = 0
+        height = 0
         while height < blocks and (elapsed_s := time.monotonic() - start_s) < seconds:
             await asyncio.sleep(SAMPLE_INTERVAL_S)
             new_samples = collect_node_resource_samples(cluster, nodes)

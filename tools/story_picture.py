@@ -22,7 +22,8 @@ from chandlery.bench.running.browser import close_chromium, open_chromium
 from chandlery.common.timing import wait_until
 
 DOCS_DIR = Path(__file__).resolve().parent.parent / "docs"
-RECORDING_PATH, PICTURE_PATH = DOCS_DIR / "story.html", DOCS_DIR / "story.webp"
+RECORDING_PATH = DOCS_DIR / "story.html"
+PICTURE_PATH = DOCS_DIR / "story.webp"
 VIEWPORT_SETTINGS = {
     "width": 1920,
     "height": 1080,
@@ -74,10 +75,8 @@ class StoryAutoplayer:
         recording pauses just before the next action, and the result must be visible by
         then.
         """
-        shop_index, components = (
-            experiment["shop"],
-            [*experiment["also"], experiment["part"]],
-        )
+        shop_index = experiment["shop"]
+        components = [*experiment["also"], experiment["part"]]
         undo_action = UNDO_ACTION_BY_FAULT.get(experiment["action"])
 
         def wait_for_shop(predicate: Callable[[dict[str, Any]], Any]) -> Any:

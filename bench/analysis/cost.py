@@ -123,7 +123,8 @@ def parse_prices(text: str, where: str) -> Prices:
     )
     currency = fields.read_string("currency")
     fields.reject_unknown_fields()
-    sent, written = usage.gigabyte_sent, usage.gigabyte_written
+    sent = usage.gigabyte_sent
+    written = usage.gigabyte_written
     return Prices(currency, machine_hour, usage.core_hour, sent, written, cores, text)
 
 
@@ -170,10 +171,8 @@ def usage_between(
     before = {component["name"]: component for component in first["components"]}
 
     def delta(component: Mapping[str, Any], counter: str) -> Any:
-        total, previous = (
-            component.get(counter),
-            before.get(component["name"], {}).get(counter, 0),
-        )
+        total = component.get(counter)
+        previous = before.get(component["name"], {}).get(counter, 0)
         return None if total is None or previous is None else total - previous
 
     counters = ("cpu_seconds", "write_bytes", "sent_bytes", "fsyncs")
@@ -389,7 +388,8 @@ def price_report_blocks(run_folder: Path) -> list[ReportBlock]:
     results, prices = _load_run_costs(run_folder)
     if prices is None:
         return []
-    currency, rows = prices.currency, []
+    currency = prices.currency
+    rows = []
     for result in results:
         if result.resource_demand is None:
             continue
@@ -523,10 +523,8 @@ def _component_rows(demand: TargetResourceDemand) -> list[ReportRow]:
             c.written_bytes_per_order,
         ]
         rows.append([c.name, *map(number_cell, figures)])
-    cpu, added = (
-        demand.sum_over_components("cpu_s_per_order"),
-        demand.sum_over_components("marginal_cpu_s_per_order"),
-    )
+    cpu = demand.sum_over_components("cpu_s_per_order")
+    added = demand.sum_over_components("marginal_cpu_s_per_order")
     totals = [
         None if cpu is None else cpu * 1000,
         None if added is None else added * 1000,

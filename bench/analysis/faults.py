@@ -349,7 +349,8 @@ def _align_simultaneous_fault_times(
     came sooner, it would get all the blame, and the first would appear harmless.
     """
     window_s = min(scenario.objective.order_latency_ms / 1000, OUTAGE_MERGE_GAP_S)
-    starts, first_s = {}, -math.inf
+    starts = {}
+    first_s = -math.inf
     for at_s in sorted(faults_s):
         if at_s - first_s >= window_s:
             first_s = at_s

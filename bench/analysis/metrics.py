@@ -77,7 +77,8 @@ def _rounded_cores_used_when_idle(trial: TrialResult) -> float | None:
 
 
 def _marginal_cpu_ms_per_order(trial: TrialResult) -> float | None:
-    cost, idle = trial.resource_usage, _cores_used_when_idle(trial)
+    cost = trial.resource_usage
+    idle = _cores_used_when_idle(trial)
     if cost is None or idle is None or not cost.order_count:
         return None
     additional_s = cost.cpu_s - idle * cost.duration_s

@@ -234,16 +234,16 @@ def evaluate_slo(
     )
     session_results: dict[int, _StepResult] = {}
     for record in usable:
-        step, earlier = _step_result(record), session_results.get(record.session)
+        step = _step_result(record)
+        earlier = session_results.get(record.session)
         session_results[record.session] = (
             step if earlier is None else earlier.merged_with(step)
         )
-    quantile, counted = objective.order_quantile, workload.counted
+    quantile = objective.order_quantile
+    counted = workload.counted
     order_steps = (_step_result(r) for r in usable if r.operation in counted)
-    orders, session_totals = (
-        _success_and_latency_stats(order_steps, quantile),
-        _success_and_latency_stats(session_results.values(), quantile),
-    )
+    orders = _success_and_latency_stats(order_steps, quantile)
+    session_totals = _success_and_latency_stats(session_results.values(), quantile)
     if not records:
         return SloVerdict(None, orders, session_totals, ("no session arrived",))
     if len(usable) < UNDISTURBED_RECORD_FRACTION_MIN * len(records):
@@ -326,7 +326,9 @@ def _success_and_latency_stats(
     The latency excludes refused requests. Timed-out requests count with their full
     duration.
     """
-    count, ok, latencies_ns = 0, 0, []
+    count = 0
+    ok = 0
+    latencies_ns = []
     for step in steps:
         count += 1
         ok += step.is_ok

@@ -104,7 +104,8 @@ def check_orders(
     }
     for reference, record in requested.items():
         by_outcome[record.outcome].add(reference)
-    acknowledged, unknown = by_outcome["ok"], by_outcome["unknown"]
+    acknowledged = by_outcome["ok"]
+    unknown = by_outcome["unknown"]
     present = set(stored)
     return OrderVerdict(
         acknowledged_count=len(acknowledged),

@@ -116,7 +116,8 @@ def _stall_durations_s(observed: Sequence[tuple[RequestTiming, bool]]) -> list[f
     # For each wait, the earliest start among it and the waits that end later.
     earliest_s = [*accumulate((w.start_s for w, _ in reversed(observed)), min)][::-1]
     stalls_s = []
-    previous, began_s = RequestTiming(-math.inf, -math.inf, True), -math.inf
+    previous = RequestTiming(-math.inf, -math.inf, True)
+    began_s = -math.inf
     for (wait, is_affected), first_s in zip(observed, earliest_s, strict=True):
         idle_s = first_s - previous.end_s
         if previous.succeeded:
@@ -130,7 +131,8 @@ def _stall_durations_s(observed: Sequence[tuple[RequestTiming, bool]]) -> list[f
 
 def request_timing_from_record(record: OperationRecord) -> RequestTiming:
     """Return the wait of one operation, including its retries."""
-    start_s, end_s = record.intended_ns / NS_PER_S, record.final_ns / NS_PER_S
+    start_s = record.intended_ns / NS_PER_S
+    end_s = record.final_ns / NS_PER_S
     return RequestTiming(start_s, end_s, record.outcome == "ok")
 
 

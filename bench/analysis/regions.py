@@ -39,7 +39,9 @@ def site_results(
     first_fault_s: float | None,
 ) -> list[SiteResult]:
     """Return one result for each site of the scenario."""
-    count, read, order = len(scenario.sites), "read", "measured"
+    count = len(scenario.sites)
+    read = "read"
+    order = "measured"
     group_of = {scenario.workload.main_read: read}
     group_of |= dict.fromkeys(scenario.workload.counted, order)
     histograms = {

@@ -113,5 +113,6 @@ def baseline_start_and_end_samples(
     by_label = {
         line["label"]: line for line in raw.component_samples if line["components"]
     }
-    first, last = by_label.get("baseline_start"), by_label.get("baseline_end")
+    first = by_label.get("baseline_start")
+    last = by_label.get("baseline_end")
     return None if first is None or last is None else (first, last)

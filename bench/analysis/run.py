@@ -74,10 +74,8 @@ BUSY_MACHINE_CPU_FRACTION = 0.5
 """Latencies are compared only while at most this fraction of the machine's CPU is in
 use. On a busier machine, they mostly show how long processes wait for a core.
 """
-ALL_COMPONENTS_LABEL, EXTERNAL_DATABASE_LABEL = (
-    "all components",
-    "the external database",
-)
+ALL_COMPONENTS_LABEL = "all components"
+EXTERNAL_DATABASE_LABEL = "the external database"
 
 
 @dataclass(frozen=True, slots=True)

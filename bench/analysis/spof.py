@@ -573,7 +573,8 @@ def _verdict_cell(result: FaultResult, operation: str) -> TableCell | str:
     verdict = result.verdicts_by_operation.get(operation)
     if verdict is None:
         return "-"
-    total_s, stall_s = verdict.outage_s, verdict.longest_stall_s
+    total_s = verdict.outage_s
+    stall_s = verdict.longest_stall_s
     if stall_s is None:
         total_s, stall_s = 0.0, total_s
     outage = ""

@@ -109,7 +109,8 @@ class LatencyHistogram:
         The points end at the highest quantile for which there are enough samples.
         """
         quantiles = []
-        quantile, step = 0.1, 0.1
+        quantile = 0.1
+        step = 0.1
         while quantile < 1 - 1e-9 and self.count >= samples_needed_for_quantile(
             quantile
         ):
@@ -186,7 +187,8 @@ def corrected_confidence_bound_ranks(
     stops when the false positive rate over `ratios` comparisons is at most 5 %, or when
     both ranks are 1.
     """
-    left_k, right_k = confidence_bound_rank(left), confidence_bound_rank(right)
+    left_k = confidence_bound_rank(left)
+    right_k = confidence_bound_rank(right)
     while max(left_k, right_k) > 1:
         if (
             ratios * disjoint_intervals_probability(left, right, (left_k, right_k))
@@ -238,7 +240,8 @@ def median_interval(values: Sequence[float], rank: int = 0) -> MedianInterval | 
     count = len(values)
     if count < CONFIDENCE_INTERVAL_TRIALS_MIN:
         return None
-    ordered, bound_rank = sorted(values), rank or confidence_bound_rank(count)
+    ordered = sorted(values)
+    bound_rank = rank or confidence_bound_rank(count)
     return MedianInterval(
         median(ordered),
         ordered[bound_rank - 1],
@@ -265,10 +268,8 @@ def median_ratio_interval(
     level is the conservative Bonferroni bound.
     """
     ranks = corrected_confidence_bound_ranks(len(left), len(right), ratios)
-    left_ci, right_ci = (
-        median_interval(left, ranks[0]),
-        median_interval(right, ranks[1]),
-    )
+    left_ci = median_interval(left, ranks[0])
+    right_ci = median_interval(right, ranks[1])
     if left_ci is None or right_ci is None or right_ci.low <= 0:
         return None
     return MedianInterval(
@@ -348,7 +349,8 @@ def estimate_trials_needed(
     if verdict.interval.low <= 0:
         # The interval is infinitely wide on a log scale, so it cannot be extrapolated.
         return 2 * trials
-    log_ratio, interval = math.log(verdict.ratio), verdict.interval
+    log_ratio = math.log(verdict.ratio)
+    interval = verdict.interval
     half_width = max(
         math.log(interval.high) - log_ratio, log_ratio - math.log(interval.low)
     )

@@ -56,7 +56,8 @@ STRICT_LATENCY_LIMIT_MS = 100.0
 """Reports give the maximum throughput at this latency limit, in addition to the maximum
 throughput at the SLO's limit.
 """
-GENERATOR_CPU_CHECK_NAME, MACHINE_CPU_CHECK_NAME = "generator CPU", "CPU supply"
+GENERATOR_CPU_CHECK_NAME = "generator CPU"
+MACHINE_CPU_CHECK_NAME = "CPU supply"
 SATURATED_CPU_FRACTION = 0.9
 """A server or a machine is saturated if it uses this fraction of its CPU."""
 QUEUE_DELAY_FRACTION_OF_SLO = 0.25
@@ -195,7 +196,8 @@ def judge_probe(raw: RawTrial, scenario: Scenario, number: int) -> ProbeResult:
     objective = probe.objective
     end_s = probe.phases.load_duration_s if given_up_s is None else given_up_s
     start_s = min(probe.phases.warmup_s, end_s)
-    start_ns, end_ns = start_s * NS_PER_S, end_s * NS_PER_S
+    start_ns = start_s * NS_PER_S
+    end_ns = end_s * NS_PER_S
     seconds = max(end_s - start_s, 1e-9)
     measured = [r for r in raw.records if start_ns <= r.intended_ns < end_ns]
     workload = scenario.workload
@@ -303,10 +305,8 @@ def _failure_reasons(
     quantile_ms: float | None,
 ) -> list[str]:
     offered, ok_count = counts
-    objective, noun = (
-        scenario.objective,
-        workload_wording(scenario.workload).plural_noun,
-    )
+    objective = scenario.objective
+    noun = workload_wording(scenario.workload).plural_noun
     name = f"p{objective.order_quantile * 100:g}"
     reasons = []
     if given_up_s is not None:
@@ -366,7 +366,8 @@ def server_and_machine_cpu_use(
     ]
     if len(samples) < 2:
         return [], None
-    first, last = samples[0], samples[-1]
+    first = samples[0]
+    last = samples[-1]
     servers = [
         ServerLoad(
             name, u.role, u.cpu_s / u.duration_s, raw.typed_metadata.server_cores
@@ -501,10 +502,8 @@ def capacity_from_probes(
     """Return the maximum throughput within both the SLO and the latency limit
     `latency_ms`, or None if no measured rate qualifies.
     """
-    rates, max_rate = (
-        probes_by_rate(probes),
-        knee_sessions_per_s(probes) or 0.0,
-    )
+    rates = probes_by_rate(probes)
+    max_rate = knee_sessions_per_s(probes) or 0.0
     passing_rates = [
         r
         for r in rates

@@ -40,10 +40,8 @@ class WorkloadWording:
 
 def workload_wording(workload: WorkloadProfile) -> WorkloadWording:
     """Return the words that reports use for a workload."""
-    noun, plural = (
-        replace_control_characters(workload.noun),
-        replace_control_characters(workload.plural),
-    )
+    noun = replace_control_characters(workload.noun)
+    plural = replace_control_characters(workload.plural)
     if workload.is_builtin:
         return WorkloadWording(
             noun, plural, "buyer", capitalized(noun), "not read back"

@@ -66,7 +66,8 @@ from chandlery.bench.workload.scenario import (
 )
 from chandlery.bench.workload.shop import SHOP_WORKLOAD
 
-BUYER_SESSION_LABEL, SESSION_LABEL = "a buyer's whole session", "whole session"
+BUYER_SESSION_LABEL = "a buyer's whole session"
+SESSION_LABEL = "whole session"
 
 
 @dataclass(frozen=True, slots=True)
@@ -191,7 +192,9 @@ def analyse_trial(raw: RawTrial, scenario: Scenario, number: int) -> TrialResult
     """Compute one trial's results. `scenario` must be the scenario of this trial, with
     its rate and faults, not that of the whole run.
     """
-    phases, workload, metadata = scenario.phases, scenario.workload, raw.typed_metadata
+    phases = scenario.phases
+    workload = scenario.workload
+    metadata = raw.typed_metadata
     baseline = records_in_phase(raw.records, scenario, "baseline")
     all_orders = filter_records(raw.records, lambda r: r.operation in workload.counted)
     orders = records_in_phase(all_orders, scenario, "baseline")
@@ -269,10 +272,8 @@ def _summarize_orders_by_period(
     periods = []
     for hour, group in enumerate(groups):
         period_result = _operation_result("", group)
-        at_s, ms = (
-            phases.warmup_s + (hour + 0.5) * length_s,
-            period_result.latency.quantiles_ms,
-        )
+        at_s = phases.warmup_s + (hour + 0.5) * length_s
+        ms = period_result.latency.quantiles_ms
         periods.append(
             OrdersInPeriod(
                 at_s, period_result.success_count / length_s, ms[0.5], ms[0.95]

@@ -160,7 +160,8 @@ def workload_error_checks(records: Sequence[OperationRecord]) -> list[ValidityCh
     reasons = Counter(map(failure_reason, filter(is_workload_failure, records)))
     if not reasons:
         return []
-    count, reason = reasons.total(), reasons.most_common(1)[0][0]
+    count = reasons.total()
+    reason = reasons.most_common(1)[0][0]
     message = (
         f"{count:,} of {len(records):,} operations failed in the workload's code, most "
         f"often at {reason.removeprefix(WORKLOAD_ERROR_PREFIX)}"
@@ -373,7 +374,8 @@ def measure_machine_load(
     first, last = samples
     seconds = (last["at_ns"] - first["at_ns"]) / 1e9
     target_s = sum(usage.cpu_s for usage in usage_between(first, last).values())
-    start_s, end_s = phases.warmup_s, phases.warmup_s + phases.baseline_s
+    start_s = phases.warmup_s
+    end_s = phases.warmup_s + phases.baseline_s
     generator_s = sum(
         line["generator_cpu_ms"] / 1000
         for line in raw.generator_lag_samples

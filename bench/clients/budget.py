@@ -14,7 +14,8 @@ ARRIVAL_COUNT_MARGIN_SIGMAS = 4
 """Arrivals are random, so their number is taken this many standard deviations above its
 mean.
 """
-ASSUMED_DEPLOY_GAS, ASSUMED_WRITE_GAS = 5_000_000, 200_000
+ASSUMED_DEPLOY_GAS = 5_000_000
+ASSUMED_WRITE_GAS = 200_000
 
 
 @dataclass(frozen=True, slots=True)

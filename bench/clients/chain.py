@@ -129,10 +129,10 @@ class ChainClient:
             read_nodes = [n for n, name in enumerate(components) if name in followers]
             write_nodes = [n for n in range(len(urls)) if n not in read_nodes]
             self._node_index_groups = read_nodes, write_nodes
-            self._nodes_for_reads, self._nodes_for_writes = (
-                direct.restricted_to_node_groups(*self._node_index_groups),
-                direct.restricted_to_node_groups(write_nodes),
+            self._nodes_for_reads = direct.restricted_to_node_groups(
+                *self._node_index_groups
             )
+            self._nodes_for_writes = direct.restricted_to_node_groups(write_nodes)
         self._last_write_block: dict[int, int] = {}
         """The block of each customer's last acknowledged write."""
         self._limit_hits_during_load: list[dict[str, Any]] | None = None
@@ -274,7 +274,8 @@ class ChainClient:
         make_call: UnsignedTransactionFactory,
         node: int,
     ) -> FinalizedTransaction | AttemptResult:
-        wallets, session = self.wallets, operation.session
+        wallets = self.wallets
+        session = operation.session
         signed = wallets.transaction_for_step(session, slot, make_call)
         future = self.watcher.expect_receipt(signed.tx_hash)
         with wallets.reserve_nonce(signed):

@@ -63,7 +63,8 @@ class FailoverEndpoints(ABC):
         """
         tries_left = len(self.urls)
         while True:
-            node, tries_left = self.choose_node(preferred, attempt), tries_left - 1
+            node = self.choose_node(preferred, attempt)
+            tries_left = tries_left - 1
             try:
                 return await send(node)
             except RequestFailed as failure:
@@ -77,7 +78,8 @@ class FailoverEndpoints(ABC):
         """Return the index of the node for an attempt, counted from 1, of a customer
         who prefers the node `home`. If all nodes are down, they are tried in turn.
         """
-        count, first = len(self.urls), home + attempt - 1
+        count = len(self.urls)
+        first = home + attempt - 1
         for offset in range(count):
             node = (first + offset) % count
             if not self._is_down_by_node[node] and (

@@ -109,7 +109,8 @@ class FundingAccounts:
         """Top each account up to the wei that it needs, from the funders in turn. If
         they cannot afford all of it, nothing is sent and BenchError is raised.
         """
-        nodes, funders = self._nodes, self._funders
+        nodes = self._nodes
+        funders = self._funders
         required_wei = {account: wei for account, wei in required_wei.items() if wei}
         balances = await read_balances(
             nodes, [account.address for account in required_wei]
@@ -136,7 +137,8 @@ class FundingAccounts:
         shares = list(
             _assign_transfers_to_funders(shortfalls, budgets, gas * fees.max_fee)
         )
-        nonces, transfers = await read_next_nonces(nodes, funders), []
+        nonces = await read_next_nonces(nodes, funders)
+        transfers = []
         for funder, address, wei in shares:
             call = UnsignedTransaction(address, wei, b"", gas)
             transfers.append(funders[funder].sign(fees, nonces[funder], call))
@@ -161,7 +163,8 @@ def _assign_transfers_to_funders(
             funder, budget = funder_queue.popleft()
             share = min(remaining_wei, budget - fee)
             yield funder, address, share
-            remaining_wei, budget = remaining_wei - share, budget - share - fee
+            remaining_wei = remaining_wei - share
+            budget = budget - share - fee
             if budget > fee:
                 funder_queue.append((funder, budget))
         if remaining_wei:

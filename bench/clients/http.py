@@ -147,7 +147,8 @@ async def _read_limited_body(response: aiohttp.ClientResponse) -> bytes | None:
     length = response.content_length
     if length is not None and length <= MAX_BODY_BYTES and not _is_compressed(response):
         return await response.read()
-    chunks, size = [], 0
+    chunks = []
+    size = 0
     async for chunk in response.content.iter_any():
         chunks.append(chunk)
         size += len(chunk)
@@ -402,7 +403,8 @@ class HttpClient:
 
     async def close(self) -> None:
         """Close the connection pool."""
-        transport, self._transport = self._transport, None
+        transport = self._transport
+        self._transport = None
         if transport is not None:
             await transport.close()
 

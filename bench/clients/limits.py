@@ -76,5 +76,6 @@ class LimitHitCounter:
 
     def drain_counts(self) -> list[dict[str, Any]]:
         """Return the counts as a trial's observations, and start again from zero."""
-        hits, self._hits_by_limit = self._hits_by_limit, {}
+        hits = self._hits_by_limit
+        self._hits_by_limit = {}
         return list(hits.values())

@@ -240,15 +240,14 @@ class NodeClient(FailoverEndpoints):
         must be its index. `is_single` sends a single request without a batch.
         """
         results: list[Any] = [None] * len(requests)
-        limits, remaining, max_size = (
-            self._limits_by_node[node],
-            requests,
-            len(requests),
-        )
+        limits = self._limits_by_node[node]
+        remaining = requests
+        max_size = len(requests)
         backoff = Backoff(self._limit_retry_timeout_s)
         while remaining:
             size = min(max_size, limits.next_batch_size or max_size)
-            batch, remaining = remaining[:size], remaining[size:]
+            batch = remaining[:size]
+            remaining = remaining[size:]
             if remaining and batch[0] is requests[0]:
                 self.limit_hits.add(
                     LIMIT_KIND_BATCH, f"batches were split into {size} calls"
@@ -331,12 +330,14 @@ class NodeClient(FailoverEndpoints):
 
     async def _post_rpc_request(self, node: int, body: Any) -> Any:
         """Post a request and return the response body, honouring `Retry-After`."""
-        request, calls = self._http.request, body if isinstance(body, list) else [body]
+        request = self._http.request
+        calls = body if isinstance(body, list) else [body]
         if is_write := calls[0]["method"] == SEND_TRANSACTION_RPC_METHOD:
             request = partial(request, is_write=True)
         if self.response_timeout_s is not None:
             request = partial(_request_with_timeout, self.response_timeout_s, request)
-        limits, total_wait_s = self._limits_by_node[node], 0.0
+        limits = self._limits_by_node[node]
+        total_wait_s = 0.0
         for attempt in range(1, BUSY_NODE_ATTEMPTS_MAX + 1):
             if limits.rate_limiter is not None and await limits.wait_for_rate_limit(
                 len(calls)
@@ -349,10 +350,8 @@ class NodeClient(FailoverEndpoints):
             self.record_activity(node)
             if reply.status == HTTPStatus.OK and reply.body is not None:
                 return reply.body
-            payload, wait_s = (
-                _rpc_response_from_http_error(reply, is_write),
-                reply.retry_after_s,
-            )
+            payload = _rpc_response_from_http_error(reply, is_write)
+            wait_s = reply.retry_after_s
             if (
                 wait_s is None
                 or (total_wait_s := total_wait_s + wait_s) > TOTAL_RETRY_TIMEOUT_S
@@ -533,17 +532,16 @@ async def wait_for_height(nodes: NodeClient, node: int, height: int) -> str | No
     """Wait for a node to reach a block height. Return None on success. Otherwise return
     a phrase for an error message, such as "is behind, at block 3 of 5".
     """
-    deadline, has_answered = (
-        CatchUpDeadline(STARTUP_STALL_TIMEOUT_FACTOR * NODE_STALL_TIMEOUT_S),
-        False,
-    )
+    deadline = CatchUpDeadline(STARTUP_STALL_TIMEOUT_FACTOR * NODE_STALL_TIMEOUT_S)
+    has_answered = False
     while True:
         node_height = await _query_height(nodes, node)
         if isinstance(node_height, int):
             if node_height >= height:
                 return None
             if not has_answered:
-                deadline, has_answered = CatchUpDeadline(NODE_STALL_TIMEOUT_S), True
+                deadline = CatchUpDeadline(NODE_STALL_TIMEOUT_S)
+                has_answered = True
             deadline.record_replica_position(node, node_height)
         if deadline.has_expired:
             break

@@ -72,11 +72,10 @@ class BlockReader:
         stops answering and is not the only one.
         """
         if self._block_being_read.height != height:
-            self._block_being_read, self._longest_response_wait_s = (
-                _PartialBlock(height, header),
-                0.0,
-            )
-        block, self._last_progress_at_s = self._block_being_read, time.monotonic()
+            self._block_being_read = _PartialBlock(height, header)
+            self._longest_response_wait_s = 0.0
+        block = self._block_being_read
+        self._last_progress_at_s = time.monotonic()
         try:
             async with asyncio.timeout(None) as self._timeout_context:
                 self._record_progress()
@@ -105,7 +104,8 @@ class BlockReader:
             )
 
     async def _read_header(self, node: int) -> dict[str, Any]:
-        block, method = self._block_being_read, "eth_getBlockByNumber"
+        block = self._block_being_read
+        method = "eth_getBlockByNumber"
         header = await self._nodes.call(node, method, hex(block.height), False)
         if header is None:
             raise RpcRefusal({"message": f"block {block.height} is missing"})
@@ -166,7 +166,8 @@ class BlockReader:
         """Store a receipt for each transaction whose logs prove its success. This is
         tried once per block, as the receipts can also be fetched by hash.
         """
-        block, number = self._block_being_read, hex(self._block_being_read.height)
+        block = self._block_being_read
+        number = hex(self._block_being_read.height)
         block.has_asked_for_logs = True
         try:
             block_range = {"fromBlock": number, "toBlock": number}

@@ -105,8 +105,10 @@ class AccountRefunder:
         """Return all money that is worth the fee. Raises BenchError or RequestFailed if
         the node does not answer.
         """
-        nodes, addresses = self._nodes, [account.address for account in accounts]
-        returned_wei, problem = 0, f"money was left after {REFUND_ROUNDS_MAX} rounds"
+        nodes = self._nodes
+        addresses = [account.address for account in accounts]
+        returned_wei = 0
+        problem = f"money was left after {REFUND_ROUNDS_MAX} rounds"
         emptied: set[str] = set()
         for _ in range(REFUND_ROUNDS_MAX):
             # An emptied account cannot pay for its pending transactions any more.
@@ -149,7 +151,8 @@ class AccountRefunder:
         self, accounts: Sequence[Account], fees: Fees
     ) -> UnsignedTransactionsByAccount:
         """Return the transfer that empties each account that can pay for one."""
-        nodes, funders = self._nodes, list(self._initial_balance_by_funder)
+        nodes = self._nodes
+        funders = list(self._initial_balance_by_funder)
         balances = await read_balances(nodes, [account.address for account in accounts])
         if max(balances, default=0) <= TRANSFER_GAS * fees.max_fee:
             return {}
@@ -206,7 +209,8 @@ class AccountRefunder:
             wave_fees = fees or non_urgent_fees(await read_fees(self._nodes))
             if not (included := await self._send_transaction_batch(wave, wave_fees)):
                 break
-            all_included, interleaved = all_included + included, interleaved[count:]
+            all_included = all_included + included
+            interleaved = interleaved[count:]
         return all_included
 
     async def _send_transaction_batch(
@@ -270,7 +274,8 @@ class AccountRefunder:
             ):
                 return True
             if pending_count != last_count:
-                last_count, progress_at_s = pending_count, time.monotonic()
+                last_count = pending_count
+                progress_at_s = time.monotonic()
                 self._report_progress(
                     f"returning funds: waiting for {pending_count} transactions"
                 )

@@ -30,7 +30,8 @@ async def read_logs(
     nodes: NodeClient, log_filter: Mapping[str, Any], first: int, last: int
 ) -> list[Any]:
     """Return the logs that match a filter in a range of blocks, oldest first."""
-    logs, span = [], nodes.declared_limits.log_blocks or BLOCKS_PER_LOG_QUERY
+    logs = []
+    span = nodes.declared_limits.log_blocks or BLOCKS_PER_LOG_QUERY
     for start in range(first, last + 1, span):
         logs += await _query_logs_in_block_range(
             nodes, log_filter, start, min(start + span - 1, last)

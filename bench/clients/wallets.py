@@ -108,7 +108,8 @@ class Account:
     def _sign_payload(self, payload: bytes) -> list[int]:
         """Sign a payload and return the y parity, r and s."""
         signature = secp256k1.sign(keccak256(payload), self._private_key)
-        r, s = signature[:32], signature[32:64]
+        r = signature[:32]
+        s = signature[32:64]
         return [signature[64], int.from_bytes(r, "big"), int.from_bytes(s, "big")]
 
 

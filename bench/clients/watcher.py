@@ -229,7 +229,8 @@ class BlockWatcher:
 
     def _record_head(self, node: int, head: dict[str, Any]) -> None:
         """Note that a node has a block. A polled `head` holds only the number."""
-        number, heads = int(head["number"], 16), self._unread_heads_by_node[node]
+        number = int(head["number"], 16)
+        heads = self._unread_heads_by_node[node]
         self.highest_seen_height = max(self.highest_seen_height, number)
         self._record_node_height(node, number)
         if number <= self.last_read_height or (heads and heads[-1] == head):

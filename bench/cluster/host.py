@@ -286,11 +286,9 @@ class HostAgent(Actor):
     async def stop(self) -> dict[str, str]:
         """Stop the components and delete their data. Return their logs by file name."""
         async with self._lifecycle_lock:
-            child, self._supervisor_process, self._cgroups = (
-                self._supervisor_process,
-                None,
-                None,
-            )
+            child = self._supervisor_process
+            self._supervisor_process = None
+            self._cgroups = None
             try:
                 for fault in list(self._packet_filters_by_fault):
                     await self.heal(fault)

@@ -234,7 +234,9 @@ class ClusterLauncher:
         log_folder: Path,
         has_cgroups: bool,
     ) -> None:
-        self._cluster, self._target_spec, self._log_folder = cluster, spec, log_folder
+        self._cluster = cluster
+        self._target_spec = spec
+        self._log_folder = log_folder
         self._host_by_component = cluster.plan.placements[name]
         self._hosts = list(dict.fromkeys(self._host_by_component.values()))
         self._placement = cluster.plan.placement_for_target(name, secrets.token_hex(32))
@@ -294,7 +296,8 @@ class ClusterLauncher:
             None,
             SERVICE_FOLDER_PLACEHOLDER,
         )
-        application, archives = self._target_spec.application, {}
+        application = self._target_spec.application
+        archives = {}
         if application is not None:
             archive = await asyncio.to_thread(
                 pack_service, application.folder, application.private_files
@@ -379,10 +382,8 @@ class ClusterLauncher:
             [endpoint.url for endpoint in endpoints], CHAIN_ID_REQUEST
         )
         if self._target_spec.application is None:
-            accounts, shop = (
-                self._target_folder / ACCOUNTS_FILE,
-                self._target_folder / SHOP_DEPLOYMENT_FILE,
-            )
+            accounts = self._target_folder / ACCOUNTS_FILE
+            shop = self._target_folder / SHOP_DEPLOYMENT_FILE
             await deploy_shop(endpoints[0].url, accounts, shop, self._log_folder)
         return await descriptor_with_node_versions(descriptor)
 
@@ -393,11 +394,10 @@ class ClusterLauncher:
 
     def _configure_validator(self, name: str, nodes: Collection[Component]) -> None:
         """Rewrite a validator's node.toml for its host."""
-        placement, path = self._placement, self._target_folder / name / "node.toml"
-        host, (rpc, p2p, metrics) = (
-            placement.hosts[name],
-            placement.reserved_ports(name),
-        )
+        placement = self._placement
+        path = self._target_folder / name / "node.toml"
+        host = placement.hosts[name]
+        (rpc, p2p, metrics) = placement.reserved_ports(name)
         others = (node for node in nodes if node.name != name)
         peers = [
             f"{node.address}@{self._component_address(node.name, 1)}" for node in others

@@ -36,7 +36,8 @@ def host_assignment_errors(
     } - {PRIMARY}
     names |= {f"app{n + 1}" for n in range(WEB_SERVERS_MAX)}
     names |= {f"db{n + 1}" for n in range(STANDBYS_MAX + 1)}
-    roles, placed = {LOAD_GENERATOR_ROLE, *COMPONENT_ROLES}, set[str]()
+    roles = {LOAD_GENERATOR_ROLE, *COMPONENT_ROLES}
+    placed = set[str]()
     for number, assignment in enumerate(choices):
         location = f"{where}.host[{number}].holds"
         for name in (name for name in assignment.holds if name not in roles):

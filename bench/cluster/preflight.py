@@ -305,8 +305,10 @@ class _PreflightChecks:
         actors: ActorGroup,
         problems: ScenarioErrorCollector,
     ) -> None:
-        self._plan, self._target_specs = plan, specs
-        self._actor_group, self._problems = actors, problems
+        self._plan = plan
+        self._target_specs = specs
+        self._actor_group = actors
+        self._problems = problems
         self._agent_by_host: dict[str, HostAgent] = {}
 
     async def run(self) -> None:
@@ -497,7 +499,8 @@ class _PreflightChecks:
                 e.url for e in load_descriptor(Path(spec.remote_location)).endpoints
             ]
         for url in map(urlsplit, urls):
-            host, port = str(url.hostname), url.port or DEFAULT_PORTS[url.scheme]
+            host = str(url.hostname)
+            port = url.port or DEFAULT_PORTS[url.scheme]
             if (await agent.check_reachability({host: [port]}))[host].unreachable_ports:
                 raise BenchError(f"it cannot reach {spec.name} at {host}:{port}")
 

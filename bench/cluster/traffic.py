@@ -29,7 +29,8 @@ class SentBytesCounter:
             if c.source_host != c.destination_host_and_port[0]
         ]
         owners = socket_owners(pids)
-        before, self._acked_bytes_by_socket = self._acked_bytes_by_socket, {}
+        before = self._acked_bytes_by_socket
+        self._acked_bytes_by_socket = {}
         for connection in remote:
             last_acked = self._acked_bytes_by_socket[connection.cookie] = before.get(
                 connection.cookie, 0

@@ -244,7 +244,8 @@ def _stored_scenario(run: Path) -> Scenario:
 
 def add_cluster_plan(request: "RunRequest", terminal: Terminal) -> "RunRequest":
     """Check the cluster, if the run has one, and add its plan to the request."""
-    scenario, workers = request.scenario, request.workers
+    scenario = request.scenario
+    workers = request.workers
     if workers is None or not workers.is_cluster:
         if scenario.hosts or any(fault.whole_host for fault in scenario.faults):
             raise BenchError("the scenario's [[host]] and whole_host need --cluster")
@@ -295,7 +296,8 @@ def measure_and_report(run: Coroutine[Any, Any, Any], path: Path, as_json: bool)
     disk is full or a worker is lost, report the partial results and print the command
     that resumes it.
     """
-    reason, stop_code = "", 0
+    reason = ""
+    stop_code = 0
     try:
         run_event_loop(run)
     except KeyboardInterrupt:
@@ -500,7 +502,8 @@ async def measure_all_targets(
         )
         manifest[CPU_ALLOWANCE_KEY] = as_json_dict(allowance)
         terminal.print_line(describe_cpu_allowance(allowance))
-    allowance, workers = cpu_allowance_from_manifest(manifest), request.workers
+    allowance = cpu_allowance_from_manifest(manifest)
+    workers = request.workers
     for warning in server_size_warnings(specs, allowance):
         terminal.print_line(warning)
     if request.is_generator_count_automatic:
@@ -709,7 +712,8 @@ def target_and_fault_errors(
     scenario: Scenario, texts: Sequence[str], where: str
 ) -> list[str]:
     """Return error messages for invalid target names and for invalid faults."""
-    problems, specs = ScenarioErrorCollector(), []
+    problems = ScenarioErrorCollector()
+    specs = []
     for text in texts:
         with problems.catch_and_record_error("targets"):
             specs.append(parse_target(text))

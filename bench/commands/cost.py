@@ -47,7 +47,8 @@ from chandlery.bench.running.session import (
 from chandlery.bench.targets.spec import parse_local_targets
 from chandlery.bench.workload.shop import SHOP_WORKLOAD
 
-LOAD_DURATION_S_MAX, SESSIONS_PER_S_MAX = 3600.0, 100_000.0
+LOAD_DURATION_S_MAX = 3600.0
+SESSIONS_PER_S_MAX = 100_000.0
 WARMUP_S = 3.0
 PAUSE_BEFORE_IDLE_MEASUREMENT_S = 2.0
 # Duration of the idle measurement, as a fraction of the measurement under load.
@@ -61,10 +62,12 @@ def run(arguments: argparse.Namespace) -> int:
     prices = load_prices(arguments.prices)
     specs = parse_local_targets(tuple(arguments.targets))
     folder = open_or_create_results_folder("cost", arguments.into, Path(arguments.out))
-    terminal, results = Terminal(), []
+    terminal = Terminal()
+    results = []
     for spec in specs:
         terminal.activity_prefix = f"{spec.name}: "
-        target_folder, load_s = folder / "cost" / spec.name, arguments.seconds
+        target_folder = folder / "cost" / spec.name
+        load_s = arguments.seconds
         costs = measure_target_cost(
             spec.text, target_folder, terminal, load_s, arguments.rate
         )

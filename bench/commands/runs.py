@@ -34,7 +34,8 @@ def write_report(path: Path, as_json: bool) -> int:
     """Write a run's report, print its summary, and return the exit code."""
     result = analyse_run(RunFolder.open(path))
     figures = run_as_json(result)
-    page, code = path / "report.html", _exit_code_for_run(result)
+    page = path / "report.html"
+    code = _exit_code_for_run(result)
     report_line = f"report: {page.resolve()}"
     try:
         write_json(path / "figures.json", figures)
@@ -66,7 +67,8 @@ def _exit_code_for_run(result: RunResult) -> ExitCode:
 
 def diff(arguments: argparse.Namespace) -> int:
     """Print the differences between two runs; the exit code is always 0."""
-    a, b = read_run_result(arguments.a), read_run_result(arguments.b)
+    a = read_run_result(arguments.a)
+    b = read_run_result(arguments.b)
     run_changes = manifest_differences(a.manifest, b.manifest)
     metric_changes = metric_differences(a, b)
     unshared = sorted({t.name for t in a.targets} ^ {t.name for t in b.targets})

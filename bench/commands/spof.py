@@ -72,7 +72,8 @@ if TYPE_CHECKING:
 # Seconds of load before the first fault, used to measure normal latency.
 BASELINE_DURATION_S = 4.0
 TARGET_LIFETIME_S_MAX = 1500.0
-FAULT_DURATION_S_MIN, FAULT_DURATION_S_MAX = 5.0, 600.0
+FAULT_DURATION_S_MIN = 5.0
+FAULT_DURATION_S_MAX = 600.0
 DEFAULT_FAULTS = (MACHINE_LOSS_FAULT, "pause", "partition")
 # Faults for a whole site: all its machines fail, or it is partitioned from the rest.
 DEFAULT_SITE_FAULTS = (MACHINE_LOSS_FAULT, "partition")
@@ -241,7 +242,8 @@ async def _start_target_and_run_faults(
     Return the results so far, and whether all faults have been tested.
     """
     stage_name = f"stage-{number}"
-    folder, rate = plan.folder / stage_name, plan.sessions_per_s
+    folder = plan.folder / stage_name
+    rate = plan.sessions_per_s
     load = SteadyLoadPlan(
         plan.target, folder, TARGET_LIFETIME_S_MAX, rate, plan.faults, sites=plan.sites
     )
@@ -328,10 +330,8 @@ async def _run_one_fault(
     """Inject one fault, undo it, and check for lost or duplicated orders. The effect on
     each operation is added to the result later, by `add_operation_verdicts`.
     """
-    browser_load, limits_s = (
-        instance.browser_load_generator,
-        (plan.fault_duration_s_min, plan.fault_duration_s_max),
-    )
+    browser_load = instance.browser_load_generator
+    limits_s = (plan.fault_duration_s_min, plan.fault_duration_s_max)
     until = None if browser_load is None else browser_load.wait_for_browse_and_purchase
     result = await inject_and_recover(
         session, component_or_role, fault, limits_s, until
@@ -406,7 +406,8 @@ async def find_new_order_anomalies(
     lagging.
     """
     records = list(source.records)
-    lost, duplicated = set[str](), set[str]()
+    lost = set[str]()
+    duplicated = set[str]()
     for attempt in range(AUDITS_TO_CONFIRM_LOSS):
         if attempt:
             await source.wait(PAUSE_BETWEEN_FAULTS_S)

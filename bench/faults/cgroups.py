@@ -51,8 +51,13 @@ from chandlery.bench.machine.cleanup import temporary_cgroup
 from chandlery.common.processes.children import CGROUP_ENV_VAR
 
 SYS_BPF = {"x86_64": 321, "aarch64": 280}.get(platform.machine())
-MAP_CREATE, MAP_LOOKUP, PROG_LOAD, PROG_ATTACH, PROG_DETACH = 0, 1, 5, 8, 9
-MAP_TYPE_ARRAY, PROG_TYPE_CGROUP_SKB = 2, 8
+MAP_CREATE = 0
+MAP_LOOKUP = 1
+PROG_LOAD = 5
+PROG_ATTACH = 8
+PROG_DETACH = 9
+MAP_TYPE_ARRAY = 2
+PROG_TYPE_CGROUP_SKB = 8
 # BPF_F_ALLOW_MULTI: a cgroup may have several programs, and a packet must pass them
 # all.
 BPF_ALLOW_MULTI_FLAG = 2
@@ -61,14 +66,25 @@ BPF_PROGRAM_LICENCE = b"Apache-2.0"
 PORTS_PER_FILTER_MAX = 64
 
 # Byte offsets of the ports in an IPv4 packet without IP options, as used on loopback.
-SOURCE_PORT_OFFSET, DESTINATION_PORT_OFFSET = 20, 22
-BPF_HELPER_MAP_LOOKUP, BPF_HELPER_RANDOM, BPF_HELPER_LOAD_BYTES = 1, 7, 26
-R0, R1, R2, R3, R4, R6, R7, FRAME_POINTER = 0, 1, 2, 3, 4, 6, 7, 10
+SOURCE_PORT_OFFSET = 20
+DESTINATION_PORT_OFFSET = 22
+BPF_HELPER_MAP_LOOKUP = 1
+BPF_HELPER_RANDOM = 7
+BPF_HELPER_LOAD_BYTES = 26
+R0 = 0
+R1 = 1
+R2 = 2
+R3 = 3
+R4 = 4
+R6 = 6
+R7 = 7
+FRAME_POINTER = 10
 
 
 SYS_PERF_EVENT_OPEN = {"x86_64": 298, "aarch64": 241}.get(platform.machine())
 PERF_EVENT_TYPE_TRACEPOINT = 2
-FLAG_PID_CGROUP, FLAG_CLOEXEC = 4, 8
+FLAG_PID_CGROUP = 4
+FLAG_CLOEXEC = 8
 PERF_ATTRIBUTE_BYTES = 112
 FSYNC_SYSCALLS = ("fsync", "fdatasync")
 TRACEFS_MOUNT = Path("/sys/kernel/tracing")
@@ -119,10 +135,8 @@ def _bpf_call_helper(helper: int) -> bytes:
 
 
 BPF_EXIT_INSTRUCTION = _encode_bpf_instruction(0x95)
-DROP_PACKET, PASS_PACKET = (
-    _bpf_move_immediate(R0, 0) + BPF_EXIT_INSTRUCTION,
-    _bpf_move_immediate(R0, 1) + BPF_EXIT_INSTRUCTION,
-)
+DROP_PACKET = _bpf_move_immediate(R0, 0) + BPF_EXIT_INSTRUCTION
+PASS_PACKET = _bpf_move_immediate(R0, 1) + BPF_EXIT_INSTRUCTION
 INSTRUCTION_BYTES = 8  # bytes per eBPF instruction
 
 

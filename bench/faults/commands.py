@@ -60,7 +60,8 @@ class DeferredShellCommand:
     def __init__(
         self, name: str, command: str, before: "DeferredShellCommand | None" = None
     ) -> None:
-        self._command_name, self._command = name, command
+        self._command_name = name
+        self._command = command
         # A pipe would stay open in a server that the command leaves running.
         self._output = tempfile.TemporaryFile()  # noqa: SIM115
         self._process: subprocess.Popen[bytes] = subprocess.Popen(
@@ -163,10 +164,8 @@ def redact_fault_commands(scenario: Scenario) -> Scenario:
     import tomlkit
 
     # Writing the text anew also drops its comments, which may hold older commands.
-    tables, redacted = (
-        tomlkit.parse(scenario.source).unwrap(),
-        {"inject": REDACTED, "heal": REDACTED},
-    )
+    tables = tomlkit.parse(scenario.source).unwrap()
+    redacted = {"inject": REDACTED, "heal": REDACTED}
     tables["fault"] = [t | redacted if t.get("inject") else t for t in tables["fault"]]
     faults = tuple(
         replace(fault, inject=REDACTED, heal=REDACTED) if fault.inject else fault
@@ -198,10 +197,8 @@ def find_external_target_errors(
     """Return the errors in a scenario's commands and `[[external]]` tables. `external`
     names the run's targets that the benchmark does not start.
     """
-    errors, hint = (
-        [],
-        f"this run's external targets are: {', '.join(external) or 'none'}",
-    )
+    errors = []
+    hint = f"this run's external targets are: {', '.join(external) or 'none'}"
     for number, fault in enumerate(scenario.faults):
         if REDACTED in (fault.inject, fault.heal):
             errors.append(

@@ -107,7 +107,9 @@ class FsyncErrorInjector:
         """Read strace's output until it has reported on attaching to each of `pids`."""
         stderr = self._strace.stderr
         assert stderr is not None, "asked for above"
-        reported_pids, last_line, attached_count = set[int](), b"", 0
+        reported_pids = set[int]()
+        last_line = b""
+        attached_count = 0
         while not pids <= reported_pids:
             line = await stderr.readline()
             if not line:

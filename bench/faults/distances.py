@@ -41,7 +41,8 @@ from chandlery.bench.workload.sites import SITES_MAX, Site, sites_by_distance
 from chandlery.common.emulated_network import EmulatedNetwork
 from chandlery.common.ports import LOOPBACK_HOST
 
-BALANCER_NAME, EDGE_SERVER_NAME_PREFIX = "balancer", "edge-"
+BALANCER_NAME = "balancer"
+EDGE_SERVER_NAME_PREFIX = "edge-"
 REDIRECT_LIBRARY_SOURCE_PATH = Path(__file__).with_name("distances.c")
 
 
@@ -127,7 +128,8 @@ class SiteNetwork:
         for row, (name, site) in zip(
             self._routing_table.components, self.site_by_component.items(), strict=False
         ):
-            row.name, row.site = name.encode(), site
+            row.name = name.encode()
+            row.site = site
         for (i, source), (j, target) in permutations(enumerate(self.sites), 2):
             self._routing_table.relays[i][j] = await self.relays.add_relay(
                 source.name, target.name, "", 0, self._original_destination

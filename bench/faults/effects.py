@@ -157,9 +157,11 @@ def _prepare_relays_for_fault(
     fault: FaultInjection,
 ) -> tuple[LinkRelays, tuple[str, ...]]:
     """Return the relays for a fault, and the names of the link ends that it hits."""
-    relays, ends = fault.fault_tools.relays, fault.components
+    relays = fault.fault_tools.relays
+    ends = fault.components
     if fault.site and fault.fault_tools.sites is not None:
-        relays, ends = fault.fault_tools.sites.relays, (fault.site,)
+        relays = fault.fault_tools.sites.relays
+        ends = (fault.site,)
     assert relays is not None
     for end in ends:
         if not relays.has_link(end):

@@ -89,13 +89,15 @@ class FaultInjector:
         """
         assert self._active_fault is None, "one fault at a time"
         names = tuple(component.split("+") if isinstance(component, str) else component)
-        sites, site = self._fault_tools.sites, ""
+        sites = self._fault_tools.sites
+        site = ""
         if (
             sites
             and isinstance(component, str)
             and component in sites.components_by_site
         ):
-            site, names = component, tuple(sites.components_by_site[component])
+            site = component
+            names = tuple(sites.components_by_site[component])
         tool = self._select_injection_tool(kind, site)
         links = (
             self._target_descriptor.links if tool is InjectionTool.PACKET_FILTER else ()
@@ -124,7 +126,8 @@ class FaultInjector:
 
     async def undo(self) -> None:
         """Undo the current fault, without waiting for the components to recover."""
-        fault, self._active_fault = self._active_fault, None
+        fault = self._active_fault
+        self._active_fault = None
         if fault is not None:
             # A restart may succeed despite a timeout, so `wait_until_running` decides.
             with suppress(RestartFailed):

@@ -170,7 +170,8 @@ class WorkloadAdapter(ABC):
             )
 
     async def _run_setup_for_each_user(self, progress: ProgressCallback) -> None:
-        function, count = type(self.workload).setup_user, len(self.user_ids)
+        function = type(self.workload).setup_user
+        count = len(self.user_ids)
         # The first user goes alone, so that a mistake is made only once.
         began_s = time.monotonic()
         await self.run_workload_method_once(function, 0, is_write=True)

@@ -113,7 +113,8 @@ class Receipt:
 
     def events(self, contract: Contract, name: str) -> list[Event]:
         """Return the fields of each event `name` that the contract emitted."""
-        topic, address = event_topic(contract, name), contract.address.lower()
+        topic = event_topic(contract, name)
+        address = contract.address.lower()
         return [
             Event(contract, name, log)
             for log in self.logs
@@ -332,7 +333,8 @@ class ChainUser(User):
         """Send JSON-RPC reads in one request, and return their raw results. Without
         `is_own`, the node need not have this user's writes yet.
         """
-        self.requests, self.acknowledged_at_ns = self.requests + 1, None
+        self.requests = self.requests + 1
+        self.acknowledged_at_ns = None
         results = await self._adapter.client.send_read_calls(
             self.operation, calls, is_own
         )
@@ -489,10 +491,8 @@ class ChainWorkloadAdapter(WorkloadAdapter):
         """
         if not isinstance(value, int) or value < 0:
             raise ValueError(f"value is a whole number of wei, not {value!r}")
-        function, transaction = (
-            call.to + call.data[:4],
-            UnsignedTransaction(call.to, value, call.data, 0),
-        )
+        function = call.to + call.data[:4]
+        transaction = UnsignedTransaction(call.to, value, call.data, 0)
         is_setup = user.operation.session.number < 0
         if is_setup and value:
             self._paid_wei_by_operation[user.operation.step.operation] += value
@@ -509,7 +509,8 @@ class ChainWorkloadAdapter(WorkloadAdapter):
                 if is_setup or not length:
                     raise
             else:
-                limits, lengths = self._gas_limits, self._estimated_lengths
+                limits = self._gas_limits
+                lengths = self._estimated_lengths
                 limits[function] = max(limit, limits.get(function, 0))
                 lengths[function] = max(len(call.data), lengths.get(function, 0))
         transaction = UnsignedTransaction(
@@ -551,12 +552,11 @@ class ChainWorkloadAdapter(WorkloadAdapter):
 
     async def _fund_user_for_setup(self, user: ChainUser, wei: int) -> None:
         """Add to what a user needs during the setup, and provide it."""
-        name, number = user.operation.step.operation, user.number
+        name = user.operation.step.operation
+        number = user.number
         self._required_setup_wei[name, number] += wei
-        total_wei, accounts = (
-            self._required_setup_wei[name, number],
-            self.client.wallets.accounts,
-        )
+        total_wei = self._required_setup_wei[name, number]
+        accounts = self.client.wallets.accounts
         if not name and not number:
             # All users will run the same `setup_user`, so one round funds them all.
             await self._fund_accounts(dict.fromkeys(accounts, total_wei))
@@ -590,7 +590,8 @@ class ChainWorkloadAdapter(WorkloadAdapter):
             name: wei + self.workload.wei_per_write
             for (name, _), wei in self._required_setup_wei.items()
         }
-        accounts, required_wei = self.client.wallets.accounts, Counter[Account]()
+        accounts = self.client.wallets.accounts
+        required_wei = Counter[Account]()
         for session in plan:
             for step in session.steps:
                 required_wei[accounts[session.customer]] += costs.get(step.operation, 0)

@@ -148,7 +148,8 @@ def workload_files_changed_since_run(
     """Return the files of a stored run's workload that are missing or have changed.
     `path` is where its main file is now. No code is executed.
     """
-    folder, changed = path.resolve().parent, []
+    folder = path.resolve().parent
+    changed = []
     for number, digest in enumerate(profile.digests):
         file = folder / digest.path if number else path
         if not file.is_file() or _sha256(file.read_bytes()) != digest.sha256:
@@ -229,7 +230,8 @@ def _execute_module(path: Path, text: str) -> ModuleType:
 @contextmanager
 def _allow_imports_from_folder(folder: Path) -> Iterator[None]:
     """Let the `with` block import modules from `folder`, and note which it imports."""
-    old_modules, writes_no_bytecode = set(sys.modules), sys.dont_write_bytecode
+    old_modules = set(sys.modules)
+    writes_no_bytecode = sys.dont_write_bytecode
     sys.path.insert(0, str(folder))
     sys.path_importer_cache.pop(str(folder), None)
     sys.dont_write_bytecode = True
@@ -289,7 +291,8 @@ def _find_workload_class(
 
 
 def _check_workload_class(workload: type[Any], code: UserCode) -> None:
-    name, operations = workload.__name__, workload_operations(workload)
+    name = workload.__name__
+    operations = workload_operations(workload)
     hooks = {
         hook: getattr(workload, hook)
         for hook in WORKLOAD_HOOK_NAMES

@@ -56,7 +56,8 @@ class UserCode:
         """Return `FILE:LINE`, with a path relative to the working directory if that is
         possible.
         """
-        path, working_dir = Path(filename), Path.cwd()
+        path = Path(filename)
+        working_dir = Path.cwd()
         display_path = (
             path.relative_to(working_dir) if path.is_relative_to(working_dir) else path
         )
@@ -91,10 +92,8 @@ class UserCode:
             location = self.format_location(frames[-1].filename, frames[-1].lineno)
             name = frames[-1].name
         else:
-            location, name = (
-                self.location_of_definition(function),
-                getattr(function, "__name__", "<"),
-            )
+            location = self.location_of_definition(function)
+            name = getattr(function, "__name__", "<")
         function_text = "" if name.startswith("<") else f" in {name}:"
         return f"{location}:{function_text} {_format_error_message(error, self.redact)}"
 

@@ -22,7 +22,8 @@ REPLAY_TIMEOUT_S = 5.0
 def refusal_error(refusal: RpcRefusal, name: str, abi: Sequence[Any]) -> RequestError:
     """Return the error for a refused call or estimate. Only a revert is permanent."""
     data = refusal.data.get("data") if isinstance(refusal.data, dict) else refusal.data
-    text, is_revert = str(refusal), "revert" in str(refusal).lower()
+    text = str(refusal)
+    is_revert = "revert" in str(refusal).lower()
     if is_revert and isinstance(data, str) and data.startswith("0x"):
         reason = revert_reason(bytes.fromhex(data[2:]), abi)
         text = f"reverted: {reason}" if reason else "reverted"

@@ -263,7 +263,8 @@ class ServiceUser(User, _ServiceRequests):
         expected_key: bytes = b"",
     ) -> JsonResponse:
         """Send a request as it is, and return the response whatever its status."""
-        operation, adapter = self.operation, self._adapter
+        operation = self.operation
+        adapter = self._adapter
         self.requests += 1
         endpoint = await adapter.preferred_endpoint(operation.session.customer)
         try:

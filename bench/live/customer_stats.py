@@ -40,7 +40,8 @@ ORDER_OPERATION = SHOP_WORKLOAD.counted[0]
 # Two limits, in seconds, for requests that the load generator sends behind schedule. At
 # most `SEND_LAG_IN_LATENCY_S_MAX` of the sending delay counts as latency. A failed
 # request is ignored if its sending delay exceeds `LATE_SEND_THRESHOLD_S`.
-SEND_LAG_IN_LATENCY_S_MAX, LATE_SEND_THRESHOLD_S = 0.01, 0.25
+SEND_LAG_IN_LATENCY_S_MAX = 0.01
+LATE_SEND_THRESHOLD_S = 0.25
 # Customers are assumed not to notice a wait of fewer seconds than this.
 NOTICEABLE_LATENCY_S = 1.0
 # Minimum seconds without a successful order for the page to call the shop closed. A
@@ -116,10 +117,12 @@ class LiveCustomerStats:
                 self._add_operation_record(orjson.loads(line))
 
     def _add_operation_record(self, record: dict[str, Any]) -> None:
-        sent_s, ended_s = record["sent_ns"] / NS_PER_S, record["final_ns"] / NS_PER_S
+        sent_s = record["sent_ns"] / NS_PER_S
+        ended_s = record["final_ns"] / NS_PER_S
         intended_s = record["intended_ns"] / NS_PER_S
         is_late = sent_s - intended_s > LATE_SEND_THRESHOLD_S
-        is_served, attempts = record["outcome"] == "ok", record["attempts"]
+        is_served = record["outcome"] == "ok"
+        attempts = record["attempts"]
         if not is_served:
             is_interrupted = (
                 attempts and attempts[-1]["error"] == INTERRUPTED_ERROR_TEXT
@@ -128,16 +131,15 @@ class LiveCustomerStats:
                 return
             self.abandoned_session_count += 1
             self.abandoned_sessions_by_second[int(ended_s)] += 1
-        operation, counted = record["operation"], self._workload.counted
+        operation = record["operation"]
+        counted = self._workload.counted
         is_purchase = operation in counted
         self._arrival_count += record["step"] == 0
         if is_purchase and is_served:
             self.order_count += 1
             self.orders_by_second[int(ended_s)] += 1
-        started_s, customer = (
-            max(intended_s, sent_s - SEND_LAG_IN_LATENCY_S_MAX),
-            record["customer"],
-        )
+        started_s = max(intended_s, sent_s - SEND_LAG_IN_LATENCY_S_MAX)
+        customer = record["customer"]
         self._operation_outcomes.append(
             OperationOutcome(started_s, ended_s, is_served, is_purchase, customer)
         )
@@ -175,10 +177,8 @@ class LiveCustomerStats:
         `served` counts the successful sessions, `waiting` those that have been waiting
         for over a second, and `left` those that gave up. `came` is the total.
         """
-        served, waiting = (
-            self._arrival_count - self.abandoned_session_count,
-            self._waiting_session_count,
-        )
+        served = self._arrival_count - self.abandoned_session_count
+        waiting = self._waiting_session_count
         arrived = self._arrival_count + waiting
         return {
             "came": arrived,
@@ -225,12 +225,11 @@ class LiveCustomerStats:
         "harmed" (no outage, but some customers gave up), "unharmed", or "" if the
         effect is not yet known.
         """
-        outcomes, has_sold = (
-            self._outcomes_since(broken_s),
-            self.has_completed_order_since(broken_s),
-        )
+        outcomes = self._outcomes_since(broken_s)
+        has_sold = self.has_completed_order_since(broken_s)
         outage = self.measure_outage_since(broken_s)
-        longest_s, ongoing_s = outage.longest_stall_s, outage.ongoing_stall_s
+        longest_s = outage.longest_stall_s
+        ongoing_s = outage.ongoing_stall_s
         if longest_s >= OUTAGE_THRESHOLD_S:
             return (
                 "recovered" if has_sold and ongoing_s < OUTAGE_THRESHOLD_S else "closed"
@@ -266,11 +265,14 @@ class LiveCustomerStats:
         outage = self.measure_outage_since(
             self._last_order_time_s() if broken_s is None else broken_s
         )
-        longest_s, ongoing_s = outage.longest_stall_s, outage.ongoing_stall_s
-        present_text, past_text = "Nobody can buy", "Nobody could buy"
+        longest_s = outage.longest_stall_s
+        ongoing_s = outage.ongoing_stall_s
+        present_text = "Nobody can buy"
+        past_text = "Nobody could buy"
         if not self._workload.is_builtin:
             noun = self._workload.noun
-            present_text, past_text = f"No {noun} succeeds", f"No {noun} succeeded"
+            present_text = f"No {noun} succeeds"
+            past_text = f"No {noun} succeeded"
         if ongoing_s >= OUTAGE_THRESHOLD_S:
             return f"{present_text}: {ongoing_s:.0f} s so far, and {gave_up}."
         if longest_s >= OUTAGE_THRESHOLD_S and broken_s is not None:

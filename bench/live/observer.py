@@ -122,10 +122,8 @@ class DeploymentObserver:
         `failures`.
         """
         self._background_errors = failures or BackgroundErrors()
-        self._deployment_descriptor, self._diagram = (
-            descriptor,
-            topology_diagram(descriptor),
-        )
+        self._deployment_descriptor = descriptor
+        self._diagram = topology_diagram(descriptor)
         self._supervisor_client = SupervisorClient(
             descriptor["control"], SUPERVISOR_REQUEST_TIMEOUT_S
         )
@@ -144,7 +142,8 @@ class DeploymentObserver:
         )
         self._cpu_samples: dict[str, tuple[float, float, float]] = {}
         self._http: aiohttp.ClientSession | None = None
-        self._leader_status, self._leader_checked_at_s = LeaderStatus(), float("-inf")
+        self._leader_status = LeaderStatus()
+        self._leader_checked_at_s = float("-inf")
         self._action_tasks: set[asyncio.Task[None]] = set()
         self.machines_failed_by_scenario: Collection[str] = ()
         """The machines that a scenario has taken away, and will bring back itself."""
@@ -334,14 +333,16 @@ class DeploymentObserver:
         """Return a component's recent CPU use in cores, capped at 1. The supervisor
         updates the underlying CPU time only every two seconds.
         """
-        now_s, cpu_s = time.monotonic(), component.cpu_seconds
+        now_s = time.monotonic()
+        cpu_s = component.cpu_seconds
         sampled_at_s, last_cpu_s, cores = self._cpu_samples.get(
             component.name, (now_s, cpu_s, 0.0)
         )
         elapsed_s = now_s - sampled_at_s
         if cpu_s != last_cpu_s or elapsed_s > IDLE_AFTER_NO_CPU_USE_S:
             cores = min(1.0, max(0.0, cpu_s - last_cpu_s) / max(elapsed_s, 1e-3))
-            sampled_at_s, last_cpu_s = now_s, cpu_s
+            sampled_at_s = now_s
+            last_cpu_s = cpu_s
         self._cpu_samples[component.name] = (sampled_at_s, last_cpu_s, cores)
         return round(cores, 3)
 

@@ -113,11 +113,9 @@ class WatchedTarget:
                 newest,
                 LiveCustomerStats(newest, self._workload),
             )
-            self._state_changes, self._last_fault_at_s, self._last_manual_fault_at_s = (
-                [],
-                None,
-                None,
-            )
+            self._state_changes = []
+            self._last_fault_at_s = None
+            self._last_manual_fault_at_s = None
         self._customer_stats.read_new_operation_records()
         path = self._run_folder.path / "targets" / self.name / "target.json"
         if path.exists():
@@ -175,10 +173,8 @@ class WatchedTarget:
     async def live_page_state(self) -> dict[str, Any]:
         """Return the data that the live page shows for this deployment."""
         await self.catch_up_with_latest_trial()
-        stats, descriptor = (
-            self._customer_stats,
-            self._target_metadata.get("descriptor") or {},
-        )
+        stats = self._customer_stats
+        descriptor = self._target_metadata.get("descriptor") or {}
         now_s = stats.now_s
         if self._deployment_observer is not None:
             diagram = await self._deployment_observer.read_diagram_state()
@@ -198,7 +194,8 @@ class WatchedTarget:
         impact_text = stats.describe_impact(self._last_fault_at_s)
         diagram["said"] = STATUS_TEXT_WHEN_NOT_RUNNING.get(self.phase, impact_text)
         diagram["alarm"] = stats.is_stalled
-        latency_s, newest = stats.median_latency_s(), int(now_s)
+        latency_s = stats.median_latency_s()
+        newest = int(now_s)
         seconds = range(max(0, newest - CHART_WINDOW_S + 1), newest + 1)
         return {
             "name": self.name,
@@ -278,10 +275,8 @@ class WatchedTarget:
     ) -> None:
         """Record the components that failed or recovered since the last poll."""
         for component in components:
-            state, before = (
-                component["state"],
-                self._state_by_component.get(component["id"], component["state"]),
-            )
+            state = component["state"]
+            before = self._state_by_component.get(component["id"], component["state"])
             is_broken = state in FAILED_COMPONENT_STATES
             if is_broken == (before in FAILED_COMPONENT_STATES):
                 continue
@@ -422,7 +417,8 @@ class ArrivalRate:
 
 def make_app(folder: Path) -> web.Application:
     """Return the application that serves the page, its state and its actions."""
-    run, failures = WatchedRun(folder), BackgroundErrors()
+    run = WatchedRun(folder)
+    failures = BackgroundErrors()
 
     async def page(request: web.Request) -> web.Response:
         if request.path == "/favicon.ico":

@@ -72,13 +72,12 @@ class TrafficMeter:
             client = self._component_by_socket_inode.get(
                 conn.inode, self._fallback_component_name
             )
-            server, last = (
-                self._component_by_address[conn.destination_host_and_port],
-                before.get(conn.inode, conn),
-            )
+            server = self._component_by_address[conn.destination_host_and_port]
+            last = before.get(conn.inode, conn)
             sent[client, server] += conn.segments_out - last.segments_out
             sent[server, client] += conn.segments_in - last.segments_in
-        elapsed_s, self._counters_read_at_s = now_s - self._counters_read_at_s, now_s
+        elapsed_s = now_s - self._counters_read_at_s
+        self._counters_read_at_s = now_s
         self._message_rates = {link: count / elapsed_s for link, count in sent.items()}
         return self._message_rates
 

@@ -165,7 +165,8 @@ class DeadlineQueue:
 
     def timeout(self, timeout_s: float) -> "_Deadline":
         """Return a context manager that times out the current task."""
-        deadline, due_s = _Deadline(), time.monotonic() + timeout_s
+        deadline = _Deadline()
+        due_s = time.monotonic() + timeout_s
         # Each call also removes up to two obsolete deadlines from the heap. Cleaning up
         # in small steps avoids long pauses.
         for _ in range(2):
@@ -217,7 +218,8 @@ class _Deadline:
         pass
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        task, self.task = self.task, None
+        task = self.task
+        self.task = None
         # If the task was also cancelled from outside, let the cancellation propagate
         # instead of raising TimeoutError.
         timed_out = self._has_expired and task is not None and not task.uncancel()
@@ -260,7 +262,8 @@ def use_low_latency_scheduling() -> Iterator[str]:
     if sys.platform != "linux":
         yield DEFAULT_SCHEDULING_POLICY
         return
-    previous_policy, parameters = os.sched_getscheduler(0), os.sched_getparam(0)
+    previous_policy = os.sched_getscheduler(0)
+    parameters = os.sched_getparam(0)
     name = DEFAULT_SCHEDULING_POLICY
     try:
         # SCHED_RESET_ON_FORK keeps child processes from inheriting the real-time
@@ -424,7 +427,8 @@ class LoadGenerator:
         self, clock: LoadClock, history: LineWriter, lag: LineWriter
     ) -> LoadReport:
         """Run every session to its end, beginning at the clock's start."""
-        self._clock, self._history_writer = clock, history
+        self._clock = clock
+        self._history_writer = history
         lag_monitor = asyncio.create_task(monitor_loop_lag(clock, lag))
         try:
             with keep_gc_pauses_short(), use_low_latency_scheduling() as scheduling:
@@ -442,7 +446,8 @@ class LoadGenerator:
     async def _run_scheduled_sessions(self) -> GeneratorStats:
         started = dropped = 0
         await self._clock.sleep_until(0)
-        cpu_ns, wall_ns = time.process_time_ns(), self._clock.now_ns()
+        cpu_ns = time.process_time_ns()
+        wall_ns = self._clock.now_ns()
         try:
             async with asyncio.TaskGroup() as group:
                 for session in self._scheduled_sessions:
@@ -523,10 +528,12 @@ class LoadGenerator:
         if not self._scenario.workload.is_builtin:
             return await self._run_workload_method(operation, intended_ns, deadline_ns)
         attempts: list[RequestAttempt] = []
-        sent_ns, result = intended_ns, INTERRUPTED_RESULT
+        sent_ns = intended_ns
+        result = INTERRUPTED_RESULT
         try:
             while True:
-                sent_ns, result = self._clock.now_ns(), INTERRUPTED_RESULT
+                sent_ns = self._clock.now_ns()
+                result = INTERRUPTED_RESULT
                 result = await self._attempt_operation(operation, deadline_ns - sent_ns)
                 attempts.append(
                     _build_attempt_record(
@@ -675,7 +682,8 @@ async def monitor_loop_lag(clock: LoadClock, out: LineWriter) -> None:
     the delay of each wake-up in microseconds, and the CPU time that this process used.
     """
     tick_ns = int(LAG_SAMPLE_INTERVAL_MS * NS_PER_MS)
-    due_ns, second = max(0, clock.now_ns()) + tick_ns, 0
+    due_ns = max(0, clock.now_ns()) + tick_ns
+    second = 0
     lags_us: list[int] = []
     await clock.sleep_until(0)
     cpu_ns = time.process_time_ns()
@@ -687,7 +695,8 @@ async def monitor_loop_lag(clock: LoadClock, out: LineWriter) -> None:
         out.write_line(
             {"second": second, "lags_us": lags_us, "generator_cpu_ms": used_ms}
         )
-        cpu_ns, lags_us = now_ns, []
+        cpu_ns = now_ns
+        lags_us = []
 
     try:
         while True:
@@ -783,7 +792,8 @@ async def _send_calibration_requests(client: HttpClient) -> int:
     """Send requests one after another for CALIBRATION_DURATION_S seconds, and return
     their number.
     """
-    count, end_s = 0, time.monotonic() + CALIBRATION_DURATION_S
+    count = 0
+    end_s = time.monotonic() + CALIBRATION_DURATION_S
     while time.monotonic() < end_s:
         await client.request("GET", "/")
         count += 1

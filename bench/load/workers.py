@@ -286,7 +286,9 @@ class LoadWorker(Actor):
 
     async def _disconnect(self) -> None:
         await self._cancel_load()
-        adapter, self._adapter, self._generator = self._adapter, None, None
+        adapter = self._adapter
+        self._adapter = None
+        self._generator = None
         if adapter is not None:
             await adapter.close()
 
@@ -303,12 +305,11 @@ class LoadWorker(Actor):
                 raise BenchError(f"a target's clients know no file '{name}'")
             (self._folder / name).touch(mode=0o600)
             (self._folder / name).write_bytes(content)
-        scenario, shard = (
-            assignment.scenario,
-            (assignment.shard_index, assignment.shard_count),
-        )
+        scenario = assignment.scenario
+        shard = (assignment.shard_index, assignment.shard_count)
         descriptors = assignment.site_descriptors or [assignment.target_descriptor]
-        source, copy_dir = assignment.workload, self._folder / COPIED_WORKLOAD_FOLDER
+        source = assignment.workload
+        copy_dir = self._folder / COPIED_WORKLOAD_FOLDER
         adapter = self._adapter = make_adapter(
             descriptors[shard_of_customer(assignment.shard_index, len(descriptors))],
             self._folder,
@@ -449,10 +450,8 @@ def worker_settings_for_resume(
                 "without --generators, --workers and --cluster"
             )
         return None
-    count, address = (
-        int(recorded["count"]),
-        "" if settings is None else settings.scheduler_address,
-    )
+    count = int(recorded["count"])
+    address = "" if settings is None else settings.scheduler_address
     if settings is not None and settings.count not in (None, count):
         raise BenchError(
             f"this run was started with {count} generators, not {settings.count}"
@@ -548,7 +547,8 @@ class DistributedLoadGenerator:
         """Let each load generator create its customers. Then pass all accounts to this
         process's client, which needs them to check the stored orders.
         """
-        results, count = list[ProvisionedCustomers](), len(self._pool)
+        results = list[ProvisionedCustomers]()
+        count = len(self._pool)
         for shard, worker in enumerate(self._pool.load_workers):
             progress(f"generator {shard + 1} of {count} provisions its customers")
             assignment = replace(self._assignment, shard_index=shard, shard_count=count)

@@ -39,7 +39,8 @@ def anomaly_count_cell(
 
 
 def audit_section(result: RunResult) -> Section:
-    is_shop, rows = result.workload.is_builtin, list[ReportRow]()
+    is_shop = result.workload.is_builtin
+    rows = list[ReportRow]()
     title = "Order audit" if is_shop else "Audit"
     if not is_shop and not any(
         t.order_verdict for target in result.measured_targets for t in target.trials

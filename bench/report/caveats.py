@@ -182,10 +182,8 @@ def _mixed_version_caveats(result: RunResult) -> Iterator[str]:
 
 def _shared_machine_caveat(result: RunResult) -> str:
     machine = f"one machine with {describe_cores(result.typed_manifest.machine)}"
-    remote, remote_generators = (
-        result.typed_manifest.external_targets,
-        result.typed_manifest.remote_generator_pool,
-    )
+    remote = result.typed_manifest.external_targets
+    remote_generators = result.typed_manifest.remote_generator_pool
     if not remote and remote_generators is None:
         delay = "emulated" if result.scenario.sites else "no"
         return (
@@ -288,7 +286,8 @@ def cpu_caveats(result: RunResult) -> list[str]:
     The caveats cover competition from other programs, the cost of catalogue reads, and
     the cost of client-side verification.
     """
-    lines, reads = [], []
+    lines = []
+    reads = []
     for target in result.measured_targets:
         if busy := [
             trial.machine_load for trial in target.trials if _was_machine_busy(trial)

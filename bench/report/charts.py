@@ -54,8 +54,10 @@ OUTCOME_COLOURS = {"failed": FAULT_COLOUR, "unknown": "#CC79A7"}
 QUANTILE_TICKS = (0.5, 0.9, 0.99, 0.999, 0.9999)
 SECONDS_SHOWN_BEFORE_FAULT = 5
 """A failure timeline starts this many seconds before the fault."""
-THROUGHPUT_SVG, FAILURE_SVG = "throughput.svg", "failure.svg"
-LATENCY_SVG, DAILY_LOAD_SVG = "latency.svg", "day.svg"
+THROUGHPUT_SVG = "throughput.svg"
+FAILURE_SVG = "failure.svg"
+LATENCY_SVG = "latency.svg"
+DAILY_LOAD_SVG = "day.svg"
 SCALING_SVG = "scaling.svg"
 PUBLISHED_SVGS = (THROUGHPUT_SVG, FAILURE_SVG, LATENCY_SVG, DAILY_LOAD_SVG, SCALING_SVG)
 
@@ -78,10 +80,8 @@ def build_publishable_chart(
     data: ReportTable,
 ) -> Chart:
     """Return a chart of stacked plots that is also published as the image `file`."""
-    html, svg = (
-        stacked_plots_html(plots, colours),
-        stacked_plots_svg(title, plots, colours),
-    )
+    html = stacked_plots_html(plots, colours)
+    svg = stacked_plots_svg(title, plots, colours)
     return Chart(title, caption, html, data, file, svg)
 
 
@@ -105,7 +105,8 @@ def load_sweep_chart(result: RunResult) -> Chart | None:
     if not curves:
         return None
     points = [point for curve in curves.values() for point in curve]
-    limits, wording = latency_limits_ms(result), result.wording
+    limits = latency_limits_ms(result)
+    wording = result.wording
     latencies = [ms for point in points for ms in point[1:3] if ms]
     plot = Plot(
         linear_axis(f"throughput, {wording.rate_unit}", (point[0] for point in points)),
@@ -285,7 +286,8 @@ def fault_chart(
     ]
     if not outages:
         return None
-    end_s, wording = max(o.observation_duration_s for o in outages), result.wording
+    end_s = max(o.observation_duration_s for o in outages)
+    wording = result.wording
     x = linear_axis("seconds since the fault", [end_s], -SECONDS_SHOWN_BEFORE_FAULT)
     # Scale the y axis to twice the normal order rate. The burst of orders after a
     # recovery is clipped, because it would dwarf the other bars.
@@ -296,9 +298,11 @@ def fault_chart(
         if has_series
         else [(0.0, " ")]
     )
-    plots, rows = [], []
+    plots = []
+    rows = []
     for outage in outages:
-        name, title = outage.target.name, outage_cell(outage).text
+        name = outage.target.name
+        title = outage_cell(outage).text
         if outage.time_outside_slo_s is not None:
             title = f"outage {title}"
         y = Axis(f"{name}: {title}", 0, 2 * offered_rate, ticks)
@@ -408,7 +412,8 @@ def _count_nines_in_quantile(quantile: float) -> float:
 
 def cost_chart(result: RunResult) -> Chart:
     """Return a chart of the CPU milliseconds per order, by component."""
-    load, wording = result.load_level_names[0], result.wording
+    load = result.load_level_names[0]
+    wording = result.wording
     costs = {
         t.name: (t.valid_trials_at(load) or [t.representative_trial])[0].resource_usage
         for t in result.measured_targets
@@ -434,7 +439,8 @@ def cost_chart(result: RunResult) -> Chart:
     roles: dict[str, str] = {}
     rows = []
     for index, (name, usages) in enumerate(components.items()):
-        top, total_ms = len(components) - index, 0.0
+        top = len(components) - index
+        total_ms = 0.0
         for usage in usages:
             colour = roles.setdefault(usage.role, PALETTE[len(roles) % len(PALETTE)])
             value = usage.cpu_ms_per_order or 0.0
@@ -470,7 +476,8 @@ def timeline_chart(
     result: RunResult, target: TargetResult, trial: TrialResult
 ) -> Chart:
     """Return a chart of order latency and throughput over time, with faults marked."""
-    colour, wording = target_colours(result)[target.name], result.wording
+    colour = target_colours(result)[target.name]
+    wording = result.wording
     time_axis = Axis("", 0, trial.load_duration_s, ())
     counts = [count for _, count in trial.completed_orders_by_second]
     x = linear_axis(

@@ -58,7 +58,8 @@ class MetricDifference:
         """A one-line description of the comparison."""
         label = self.metric_label or self.metric.name.replace("_", " ")
         subject = f"{self.target}, {self.load_name} load, {label}"
-        ratio, interval = format_number(self.verdict.ratio), self.verdict.interval
+        ratio = format_number(self.verdict.ratio)
+        interval = self.verdict.interval
         if interval is None:
             return f"{subject}: {ratio} times; too few trials for a confidence interval"
         bounds = f"[{format_number(interval.low)}, {format_number(interval.high)}]"

@@ -89,7 +89,8 @@ def _failure_reason_text(failure: FailureCount) -> str:
 
 
 def failures_section(result: RunResult) -> Section:
-    experiments, rows = group_fault_experiments(result), list[ReportRow]()
+    experiments = group_fault_experiments(result)
+    rows = list[ReportRow]()
     has_writes = bool(result.workload.write_operation_names)
     for experiment in experiments:
         rows.append(GroupHeading(fault_experiment_title(result, experiment)))
@@ -144,7 +145,8 @@ def _count_late_buyers(outage: Outage) -> int:
 
 
 def _outage_table_header(result: RunResult) -> Sequence[str]:
-    wording, counts = result.wording, (result.wording.plural_noun, "not served")
+    wording = result.wording
+    counts = (result.wording.plural_noun, "not served")
     if result.workload.is_builtin:
         counts = "buyers", "without an order"
     return (
@@ -157,10 +159,8 @@ def _outage_table_header(result: RunResult) -> Sequence[str]:
 
 
 def _outage_table_note(result: RunResult) -> str:
-    slo, wording = (
-        format_milliseconds(result.scenario.objective.order_latency_ms),
-        result.wording,
-    )
+    slo = format_milliseconds(result.scenario.objective.order_latency_ms)
+    wording = result.wording
     missed = f"{wording.plural_noun} failed or took over {slo}"
     if result.workload.is_builtin:
         missed = f"buyers got no order or waited over {slo}"
@@ -197,7 +197,8 @@ def _availability_row(name: str, fault: FaultTimeline) -> ReportRow:
             fault.not_injected_reason,
             *[NOT_AVAILABLE] * 10,
         ]
-    fault_s, recovery = fault.injected_at_s or 0.0, fault.recovery_times
+    fault_s = fault.injected_at_s or 0.0
+    recovery = fault.recovery_times
     down_s = (
         None if fault.running_again_at_s is None else fault.running_again_at_s - fault_s
     )

@@ -125,10 +125,8 @@ def _fully_measured_condition(
         detail = "the load sweep was aborted"
     elif has_invalid_sweep:
         detail = "the load sweep has no valid round"
-    name, holds = (
-        f"{target.name} measured",
-        not (missing_loads or target.is_sweep_aborted or has_invalid_sweep),
-    )
+    name = f"{target.name} measured"
+    holds = not (missing_loads or target.is_sweep_aborted or has_invalid_sweep)
     return PassFailCondition(name, holds, detail, ExitCode.INVALID_MEASUREMENT)
 
 
@@ -161,7 +159,8 @@ def _condition_for_unaudited_target(
         advice = "call user.record_id()"
     if names := not reason and unaudited_write_names(result.workload):
         # The workload excludes these writes from its audit on purpose.
-        reason, is_allowed = join_with_and(names), True
+        reason = join_with_and(names)
+        is_allowed = True
     if not reason:
         return None
     holds = is_allowed or not result.workload.write_operation_names or None
@@ -176,7 +175,8 @@ def _condition_for_unaudited_target(
 def _slo_condition(
     result: RunResult, name: str, trial: TrialResult
 ) -> PassFailCondition:
-    slo, slo_result = result.scenario.objective, trial.slo_verdict
+    slo = result.scenario.objective
+    slo_result = trial.slo_verdict
     quantile = f"p{slo.order_quantile * 100:g}"
     orders = result.wording.count(slo_result.order_stats.count)
     sessions = format_count(slo_result.session_stats.count, "session")
@@ -294,7 +294,8 @@ def _regression_conditions(
         if target.unmetered_components_text and "cpu_ms_per_order" in declared:
             cpu = result.metrics["cpu_ms_per_order"]
             label = cpu.name if result.workload.is_builtin else cpu.label
-            name, detail = f"{target.name} no worse: {label}", "not measured"
+            name = f"{target.name} no worse: {label}"
+            detail = "not measured"
             conditions.append(
                 PassFailCondition(name, None, detail, ExitCode.INVALID_MEASUREMENT)
             )
@@ -325,13 +326,15 @@ def _regression_condition(
     shown to be better or within the scenario's equivalence margin. Otherwise it is
     undecided.
     """
-    verdict, margin = difference.verdict, result.scenario.trials.equivalence_ratio
+    verdict = difference.verdict
+    margin = result.scenario.trials.equivalence_ratio
     name = (
         f"{difference.target} no worse: "
         f"{difference.metric_label or difference.metric.name}, "
         f"{difference.load_name} load"
     )
-    detail, holds = difference.summary_sentence, None
+    detail = difference.summary_sentence
+    holds = None
     if difference.is_worse:
         holds = False
     elif verdict.interval is not None:

@@ -164,7 +164,8 @@ def _latency_rows_from_load_sweep(result: RunResult) -> list[ReportRow]:
     come from a stored sweep without a peak, whose first rate all targets share. A sweep
     under a CPU allowance has no comparable latencies.
     """
-    sweep, load = result.scenario.knee, result.load_level_names[0]
+    sweep = result.scenario.knee
+    load = result.load_level_names[0]
     p99 = METRICS_BY_NAME["order_latency_ms_p99"]
     has_p99 = any(
         metric_values(target.valid_trials_at(load), p99)
@@ -508,11 +509,10 @@ def _failure_rows(result: RunResult, experiment: FaultExperiment) -> list[Report
     title = fault_experiment_title(result, experiment)
     if len(windows) == 1:
         title += f", observed for {min(windows)} s"
-    slo, wording = (
-        format_milliseconds(result.scenario.objective.order_latency_ms),
-        result.wording,
-    )
-    unserved, delayed = "Buyers without an order", "Buyers"
+    slo = format_milliseconds(result.scenario.objective.order_latency_ms)
+    wording = result.wording
+    unserved = "Buyers without an order"
+    delayed = "Buyers"
     if not result.workload.is_builtin:
         delayed = capitalized(wording.plural_noun)
         unserved = f"{delayed} not served"
@@ -591,7 +591,8 @@ def _outage_rows_for_other_faults(
 
 def trial_progress_line(trial: TrialResult) -> str:
     """Return the progress line for a valid trial that has just ended."""
-    workload, wording = trial.workload, workload_wording(trial.workload)
+    workload = trial.workload
+    wording = workload_wording(trial.workload)
     if trial.throughput_operations_result is None:
         metrics = (
             m

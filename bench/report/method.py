@@ -81,7 +81,9 @@ def method_section(result: RunResult) -> Section:
 
 def _primary_metric_names(result: RunResult) -> list[str]:
     """Name the scenario's primary metrics that apply to the workload."""
-    workload, wording, names = result.workload, result.wording, METRIC_LABELS
+    workload = result.workload
+    wording = result.wording
+    names = METRIC_LABELS
     if not workload.is_builtin:
         names = names | {
             "place_order_latency_ms": f"{wording.singular_noun} latency",

@@ -132,7 +132,8 @@ def machine_label(manifest: Mapping[str, Any]) -> str:
 
 
 def _run_conditions_text(result: RunResult) -> str:
-    manifest, cluster = result.manifest, cluster_manifest_entry(result)
+    manifest = result.manifest
+    cluster = cluster_manifest_entry(result)
     workload = result.workload
     name = workload.digests[0].path if workload.digests else workload.name
     local = machine_label(manifest), result.typed_manifest.machine.kernel
@@ -163,7 +164,8 @@ def _caveat_blocks(
 
 def write_html_report(result: RunResult, path: Path) -> Path:
     """Write the report for a browser and return its path."""
-    title, (headline, reason) = escape(report_title(result)), opening_summary(result)
+    title = escape(report_title(result))
+    (headline, reason) = opening_summary(result)
     problems = as_html([BulletList(describe_run_problems(result))])
     sections = "\n".join(
         f"<section><h2>{escape(section.title)}</h2>{content}</section>"

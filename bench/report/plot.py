@@ -51,7 +51,8 @@ def linear_axis(title: str, values: Iterable[float], low: float | None = 0.0) ->
     raw_step = (high - low) / TICK_COUNT
     power = 10 ** math.floor(math.log10(raw_step))
     step = next(size * power for size in (1, 2, 5, 10) if size * power >= raw_step)
-    first, last = math.ceil(low / step), math.floor(high / step)
+    first = math.ceil(low / step)
+    last = math.floor(high / step)
     tick_values = [step * count for count in range(first, last + 1)]
     return Axis(title, low, high, [(tick, f"{tick:,.6g}") for tick in tick_values])
 
@@ -61,7 +62,8 @@ def logarithmic_axis(title: str, values: Iterable[float]) -> Axis:
     1,000.
     """
     positive = [value for value in values if value > 0] or [1.0, 10.0]
-    low, high = min(positive) / 1.3, max(positive) * 1.3
+    low = min(positive) / 1.3
+    high = max(positive) * 1.3
     digits = (1, 2, 5) if high / low < 500 else (1,)
     powers = range(math.floor(math.log10(low)), math.ceil(math.log10(high)) + 1)
     tick_values = [digit * 10.0**power for power in powers for digit in digits]
@@ -73,8 +75,10 @@ class Plot:
     """A pair of axes and the shapes drawn on them."""
 
     def __init__(self, x: Axis, y: Axis, height_px: int = 330) -> None:
-        self._x_axis, self._y_axis = x, y
-        self.y_min, self.y_max = y.low, y.high
+        self._x_axis = x
+        self._y_axis = y
+        self.y_min = y.low
+        self.y_max = y.high
         self.height_px = height_px
         self._shapes: list[str] = []
         self._labels: list[str] = []
@@ -147,10 +151,8 @@ class Plot:
 
     def draw_cross(self, at: Point, colour: str) -> None:
         """Mark a point with a cross."""
-        x, y = (
-            self._x_axis.position_percent(at[0]),
-            100 - self._y_axis.position_percent(at[1]),
-        )
+        x = self._x_axis.position_percent(at[0])
+        y = 100 - self._y_axis.position_percent(at[1])
         self._labels.append(
             f'<svg x="{x:.2f}%" y="{y:.2f}%" overflow="visible"><path '
             f'd="M-5 -5L5 5M-5 5L5 -5" stroke="{colour}" stroke-width="2"/></svg>'
@@ -160,10 +162,8 @@ class Plot:
         self, at: Point, text: str, anchor: str = "start", dy: float = 0
     ) -> None:
         """Draw a text label at a point."""
-        x, y = (
-            self._x_axis.position_percent(at[0]),
-            100 - self._y_axis.position_percent(at[1]),
-        )
+        x = self._x_axis.position_percent(at[0])
+        y = 100 - self._y_axis.position_percent(at[1])
         self._labels.append(_svg_text(text, x, y, anchor, dy=dy))
 
     def html(self, has_x: bool = True) -> str:
@@ -175,7 +175,8 @@ class Plot:
 
     def svg_elements(self, has_x: bool) -> str:
         """Return the plot's SVG elements, which scale to fill their parent."""
-        grid, labels = "", list(self._labels)
+        grid = ""
+        labels = list(self._labels)
         for value, text in self._y_axis.ticks:
             y = 100 - self._y_axis.position_percent(value)
             labels.append(_svg_text(text, 0, y, "end", dx=-6, dy=4))
@@ -227,11 +228,13 @@ def stacked_plots_svg(
     parts = [
         f'<text x="12" y="22" font-size="14" font-weight="600">{escape(title)}</text>'
     ]
-    left, top = 12, 44 if colours else 26
+    left = 12
+    top = 44 if colours else 26
     for name, colour in colours.items():
         width = 30 + 7 * len(name)
         if left + width > SVG_WIDTH_PX:
-            left, top = 12, top + 18
+            left = 12
+            top = top + 18
         parts.append(
             f'<circle cx="{left + 5}" cy="{top - 4}" r="5" fill="{colour}"/>'
             f'<text x="{left + 15}" y="{top}">{escape(name)}</text>'

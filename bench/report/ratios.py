@@ -50,11 +50,10 @@ def compare_targets(
 ) -> TargetComparison:
     """Compare one metric of the two deployments named in `sides`."""
     by_name = {target.name: target for target in result.targets}
-    left, right = by_name[sides[0]], by_name[sides[1]]
-    left_values, right_values = (
-        metric_values(left.valid_trials_at(load), metric),
-        metric_values(right.valid_trials_at(load), metric),
-    )
+    left = by_name[sides[0]]
+    right = by_name[sides[1]]
+    left_values = metric_values(left.valid_trials_at(load), metric)
+    right_values = metric_values(right.valid_trials_at(load), metric)
     margin = result.scenario.trials.equivalence_ratio
     verdict = compare_medians(
         left_values, right_values, margin, result.comparison_count

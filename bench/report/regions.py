@@ -106,7 +106,8 @@ def _target_placements(
 
 def regions_table(result: RunResult) -> ReportTable:
     """Return a table of each target's latencies in each region."""
-    header, has_reads = ["region"], throughput_excludes_reads(result.workload)
+    header = ["region"]
+    has_reads = throughput_excludes_reads(result.workload)
     for target in result.measured_targets:
         first, *others = ["read"] * has_reads + [result.wording.singular_noun]
         header += [f"{target.name}: {first}", *others]

@@ -138,10 +138,8 @@ def _cpu_cores_table(result: RunResult) -> ReportTable:
         trials = target.valid_trials_at(result.load_level_names[0]) or [
             target.representative_trial
         ]
-        descriptor, cores = (
-            target.descriptor,
-            f"all {result.typed_manifest.machine.cores}",
-        )
+        descriptor = target.descriptor
+        cores = f"all {result.typed_manifest.machine.cores}"
         if descriptor is not None:
             is_remote = target.name in result.typed_manifest.external_targets
             default_cores = (

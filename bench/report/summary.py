@@ -125,9 +125,9 @@ def _smoke_run_summary(result: RunResult) -> str:
 
 
 def _recommendation_sentence(result: RunResult, advice: Advice) -> str:
-    trusted_pick, trustless_pick = (
-        _format_recommended_targets(result, advice.best_if_operator_trusted),
-        _format_recommended_targets(result, advice.best_if_operator_untrusted),
+    trusted_pick = _format_recommended_targets(result, advice.best_if_operator_trusted)
+    trustless_pick = _format_recommended_targets(
+        result, advice.best_if_operator_untrusted
     )
     match advice.kind:
         case AdviceKind.NONE_HELD:

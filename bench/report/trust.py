@@ -51,10 +51,8 @@ def trust_assumptions(descriptor: TargetDescriptor) -> TrustAssumptions:
         if descriptor.has_external_database:
             crashes += f"; {UNKNOWN_CELL_TEXT} for the external database"
         return TrustAssumptions("the operator", crashes, "0", durability)
-    count, max_faulty = (
-        validator_count(descriptor),
-        byzantine_faults_tolerated(descriptor),
-    )
+    count = validator_count(descriptor)
+    max_faulty = byzantine_faults_tolerated(descriptor)
     if not count:
         return TrustAssumptions(
             UNKNOWN_CELL_TEXT, UNKNOWN_CELL_TEXT, UNKNOWN_CELL_TEXT, durability
@@ -94,7 +92,8 @@ def describe_operator_risk(
     workload: WorkloadProfile = SHOP_WORKLOAD,
 ) -> str:
     """Describe the harm that dishonest operators of a deployment can do."""
-    count, wording = validator_count(descriptor), workload_wording(workload)
+    count = validator_count(descriptor)
+    wording = workload_wording(workload)
     if descriptor.world == "central" or count == 1:
         stored_noun = (
             wording.singular_noun if workload.write_operation_names else "data"

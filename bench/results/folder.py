@@ -74,7 +74,8 @@ LIVE_STATE_FILE = "now.json"
 MANUAL_ACTIONS_FILE = "by-hand.jsonl"
 SITES_FILE = "places.json"  # the components at each site, if there are sites
 # Names of the two ways to emulate network delay: per byte stream or per packet.
-LINKS_DELAYED_BY_RELAY, LINKS_DELAYED_PER_PACKET = "relay", "packets"
+LINKS_DELAYED_BY_RELAY = "relay"
+LINKS_DELAYED_PER_PACKET = "packets"
 AUDIT_FILE = "audit.json"
 # Trial metadata written before the load. An interrupted trial has this file, but no
 # trial.json.
@@ -93,7 +94,8 @@ SWEEP_PROBE_FOLDER_PREFIX = "knee"
 # Size limit for reading a JSON file. It is large because audit.json holds every order.
 JSON_FILE_BYTES_MAX = 1024**3
 # The events that record the failure of a scenario's `inject` or `heal` command.
-INJECT_FAILED_EVENT, HEAL_FAILED_EVENT = "inject_failed", "heal_failed"
+INJECT_FAILED_EVENT = "inject_failed"
+HEAL_FAILED_EVENT = "heal_failed"
 # The name under which a fault that a command injected appears instead of a component.
 COMMAND_FAULT_LABEL = "by command"
 

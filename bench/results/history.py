@@ -60,7 +60,8 @@ def read_history(path: Path) -> Sequence[OperationRecord]:
     """Read the operation records of a history.jsonl file. More than
     RECORDS_KEPT_AS_OBJECTS_MAX records are stored in columns, to save memory.
     """
-    records, buffer = iterate_records(path), list[OperationRecord]()
+    records = iterate_records(path)
+    buffer = list[OperationRecord]()
     for record in records:
         buffer.append(record)
         if len(buffer) > RECORDS_KEPT_AS_OBJECTS_MAX:
@@ -117,10 +118,8 @@ class _RecordColumns:
     def append(self, record: OperationRecord) -> None:
         """Append a record as a new row."""
         row_index = len(self)
-        order, packed_key = (
-            _encode_order_id(record.order),
-            _pack_idempotency_key(record.reference),
-        )
+        order = _encode_order_id(record.order)
+        packed_key = _pack_idempotency_key(record.reference)
         if order == OVERFLOW_SENTINEL:
             self.overflow_order_ids[row_index] = str(record.order)
         if packed_key is None:
@@ -298,10 +297,8 @@ class RawTrial:
 
 def read_trial(folder: Path) -> RawTrial:
     """Read one trial's samples. Raises BenchError if a file is missing or invalid."""
-    records, lag = (
-        read_history(folder / HISTORY_FILE),
-        read_json_lines(folder / GENERATOR_LAG_FILE),
-    )
+    records = read_history(folder / HISTORY_FILE)
+    lag = read_json_lines(folder / GENERATOR_LAG_FILE)
     is_interrupted = (
         not (folder / TRIAL_FILE).exists() and (folder / TRIAL_START_FILE).exists()
     )

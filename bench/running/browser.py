@@ -233,17 +233,12 @@ class BrowserUser:
         """View the catalogue (`kind` "look") or place an order (`kind` "buy"). Retry
         until the action succeeds or the `stop_requested` event is set.
         """
-        (
-            self._has_page_load_failed,
-            self._action_attempt_count,
-            self._page_busy_since_s,
-        ) = (
-            False,
-            0,
-            None,
-        )
+        self._has_page_load_failed = False
+        self._action_attempt_count = 0
+        self._page_busy_since_s = None
         self._page_hang_timeout_s = PAGE_HANG_TIMEOUT_S
-        began_s, ended_s = self._clock(), None
+        began_s = self._clock()
+        ended_s = None
         if kind == "look" or not self.read_page().is_reachable:
             self.reload_page()
         step = self._step_by_action_kind[kind]
@@ -427,7 +422,8 @@ class SimulatedBrowserUsers:
         The simulated buyer is paused while the stored orders are read. If the buyer's
         current purchase hangs, the orders are read without waiting for that purchase.
         """
-        lock, is_buying = self._action_locks["buy"], False
+        lock = self._action_locks["buy"]
+        is_buying = False
         try:
             async with asyncio.timeout(WAIT_FOR_USERS_TIMEOUT_S):
                 await lock.acquire()
@@ -453,10 +449,8 @@ class SimulatedBrowserUsers:
         finally:
             if not is_buying:
                 lock.release()
-        previous, self._reported_anomaly_counts = (
-            self._reported_anomaly_counts,
-            anomalies,
-        )
+        previous = self._reported_anomaly_counts
+        self._reported_anomaly_counts = anomalies
         return max(0, anomalies[0] - previous[0]), max(0, anomalies[1] - previous[1])
 
     def stop_users(self) -> None:

@@ -158,7 +158,9 @@ def plan_trials(
     affects all targets alike. Each repetition starts with a different target. Each
     repetition of a load has its own random seed, which all targets share.
     """
-    plan, loads, settings = [], get_load_levels(scenario), scenario.trials
+    plan = []
+    loads = get_load_levels(scenario)
+    settings = scenario.trials
     counts = [load.trials or settings.count for load in loads]
     are_all_separate = scenario.faults and all(f.trial for f in scenario.faults)
     for repetition in range(1, max(counts) + 1):
@@ -187,10 +189,8 @@ def plan_fault_trials(
     for number, name in enumerate(
         scenario.fault_trial_names, len(get_load_levels(scenario))
     ):
-        load, trial_seed = (
-            LoadLevel(name, None, None, True),
-            seed + number * SEED_GAP_BETWEEN_LOAD_LEVELS,
-        )
+        load = LoadLevel(name, None, None, True)
+        trial_seed = seed + number * SEED_GAP_BETWEEN_LOAD_LEVELS
         for spec in specs:
             faults = faults_for_target(scenario, spec.name, name)
             roles = set(distinct_component_roles([target_roles_by_component(spec)]))
@@ -266,7 +266,8 @@ class RunTimeEstimator:
 
 def expected_run_minutes(scenario: Scenario, targets: Sequence[str]) -> int:
     """Return the expected duration of a new run in minutes, at least 1."""
-    estimator, specs = RunTimeEstimator(), [parse_target(text) for text in targets]
+    estimator = RunTimeEstimator()
+    specs = [parse_target(text) for text in targets]
     trials = plan_trials(scenario, targets, 0) + plan_fault_trials(scenario, specs, 0)
     seconds = len(targets) * estimator.remaining_sweep_duration_s(scenario) + sum(
         estimator.expected_trial_duration_s(
@@ -787,7 +788,8 @@ class Campaign:
 
     async def _repeat_trial_until_valid(self, trial: PlannedTrial, number: int) -> None:
         """Run one trial, and repeat it while it is invalid and time allows."""
-        state, key = self._target_states[trial.target], trial.key
+        state = self._target_states[trial.target]
+        key = trial.key
         max_attempts = 1 + self._scenario.validity.reruns_max
         while (
             key not in state.valid_trial_keys
@@ -906,10 +908,8 @@ class Campaign:
             f.kind in FAULT_KINDS_USING_CGROUPS and not f.inject
             for f in self._scenario.faults
         )
-        sites, cores = (
-            self._scenario.sites,
-            self._cpu_allowance.cores_per_server or None,
-        )
+        sites = self._scenario.sites
+        cores = self._cpu_allowance.cores_per_server or None
         spec = _adapt_target_to_faults(state.spec, faults) or state.spec
         full_spec = apply_external_chain_settings(spec, self._scenario.externals)
         launcher = (

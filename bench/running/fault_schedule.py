@@ -115,7 +115,8 @@ class FaultSchedule:
             reason = "the target has no control socket, and the fault no inject command"
             self._record_event("not_run", "", fault, reason=reason)
             return
-        name, role = fault.site, ROLE_FOR_WHOLE_SITE
+        name = fault.site
+        role = ROLE_FOR_WHOLE_SITE
         if not name:
             name, role = await self._find_live_component(fault.roles, rng)
         if not name:
@@ -175,7 +176,8 @@ class FaultSchedule:
         await asyncio.shield(active.recovery_task)
 
     async def _recover_from_fault(self, active: _ActiveFault) -> None:
-        fault, name = active.fault, active.name
+        fault = active.fault
+        name = active.name
         try:
             await active.injector.undo()
             await active.injector.wait_until_running(active.components)

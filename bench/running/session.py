@@ -154,7 +154,8 @@ class LoadSession:
         self.operation_names = scenario.operations
         self.folder = folder
         self.report_progress = progress
-        client, target_folder = scenario.client, running.folder
+        client = scenario.client
+        target_folder = running.folder
         self.adapter = make_adapter(
             running.descriptor, target_folder, client, workload=workload
         )
@@ -445,7 +446,8 @@ class SteadyLoadSession(LoadSession):
         """Run the load during the `async with` block. On exit, wait for the client
         sessions that are still in progress.
         """
-        scenario, adapter = self.scenario, self.adapter
+        scenario = self.scenario
+        adapter = self.adapter
         setup = await adapter.setup(scenario.customers, self.report_progress)
         sessions = make_schedule(
             scenario, scenario.seed, setup.catalogue_size, kept_max=0
@@ -573,7 +575,8 @@ def find_start_of_healthy_period_s(
     The target is healthy only if every kind of operation has succeeded recently. The
     absence of failures is not enough, because a hanging request has not failed yet.
     """
-    last_failure_s, last_ok_s = 0.0, dict.fromkeys(operations, 0.0)
+    last_failure_s = 0.0
+    last_ok_s = dict.fromkeys(operations, 0.0)
     for record in reversed(records):
         if now_s - record.final_ns / NS_PER_S > 20 * FAILURE_FREE_DURATION_S_MIN:
             break

@@ -83,7 +83,8 @@ SLO_CHECK_INTERVAL_S = 0.25
 SITE_DELAY_SETTLE_TIME_S = 3.0
 CONCURRENT_READER_COUNT = 4
 READ_OPERATION_TIMEOUT_S = 30.0
-IDLE_DURATION_S_MIN, READ_MEASUREMENT_DURATION_S = 0.5, 1.0
+IDLE_DURATION_S_MIN = 0.5
+READ_MEASUREMENT_DURATION_S = 1.0
 IDLE_DURATION_AS_SHARE_OF_BASELINE, IDLE_DURATION_S_MAX = 0.2, 5.0
 """The duration of the idle CPU measurement is IDLE_DURATION_AS_SHARE_OF_BASELINE times
 the duration of the fault-free phase. The result is clamped between
@@ -183,7 +184,8 @@ async def _set_up_workload(
 
 
 async def _measure_trial(plan: TrialPlan, session: LoadSession) -> None:
-    adapter, folder = session.adapter, plan.folder
+    adapter = session.adapter
+    folder = plan.folder
     setup, sessions = await _set_up_workload(plan, adapter)
     load = await _make_load_source(plan, adapter, sessions, setup)
     try:
@@ -297,10 +299,8 @@ async def _make_load_source(
     if plan.worker_pool is None:
         return make_load_generator(plan.scenario, adapter, sessions)
     files = read_client_config_files(plan.running_target.folder)
-    descriptor, network = (
-        plan.running_target.descriptor,
-        plan.running_target.site_network,
-    )
+    descriptor = plan.running_target.descriptor
+    network = plan.running_target.site_network
     scenario = commands.redact_fault_commands(plan.scenario)
     source = None if plan.workload is None else plan.workload.source
     assignment = LoadAssignment(
@@ -330,11 +330,10 @@ async def _run_load_and_faults(
     """
     scenario = plan.scenario
     async with session.recording_samples(load.start_delay_s, COMPONENT_SAMPLES_FILE):
-        faults, control = FaultSchedule(session), session.open_supervisor_client()
-        history, lag = (
-            session.sample_writers[HISTORY_FILE],
-            session.sample_writers[GENERATOR_LAG_FILE],
-        )
+        faults = FaultSchedule(session)
+        control = session.open_supervisor_client()
+        history = session.sample_writers[HISTORY_FILE]
+        lag = session.sample_writers[GENERATOR_LAG_FILE]
         if isinstance(load, LoadGenerator):
             session.pending_operations = load.operations_in_flight
         watchers: list[asyncio.Task[Any]] = [
@@ -594,7 +593,8 @@ async def measure_cores_used_at_idle(
     target's process supervisor does not respond.
     """
     try:
-        cpu_before, start_s = await _total_cpu_s(control), monotonic()
+        cpu_before = await _total_cpu_s(control)
+        start_s = monotonic()
         await asyncio.sleep(seconds)
         return max(0.0, await _total_cpu_s(control) - cpu_before) / (
             monotonic() - start_s
@@ -626,7 +626,8 @@ async def measure_cpu_ms_per_read(
     if idle is None:
         idle = await measure_cores_used_at_idle(control, IDLE_DURATION_S_MIN) or 0.0
     try:
-        cpu_before, start_s = await _total_cpu_s(control), monotonic()
+        cpu_before = await _total_cpu_s(control)
+        start_s = monotonic()
         deadline_s = start_s + READ_MEASUREMENT_DURATION_S
         read_counts = await asyncio.gather(
             *(
@@ -634,7 +635,8 @@ async def measure_cpu_ms_per_read(
                 for n in range(CONCURRENT_READER_COUNT)
             )
         )
-        cpu_after, end_s = await _total_cpu_s(control), monotonic()
+        cpu_after = await _total_cpu_s(control)
+        end_s = monotonic()
     except SupervisorRequestError:
         return None
     if not all(read_counts):

@@ -474,7 +474,8 @@ class CentralAdapter(ServiceWorkloadAdapter):
             descriptor, client, self._admin_config["headers"], asks_first
         )
         super().__init__(CentralShopWorkload(self._logins), service)
-        self._http, self._endpoints = service.http_client, service.endpoints
+        self._http = service.http_client
+        self._endpoints = service.endpoints
         self._has_cache = descriptor.find_component_by_role(("cache",)) is not None
         self._resolver = _make_resolver(self._admin_config, descriptor)
         self._database_names = [
@@ -545,7 +546,8 @@ class CentralAdapter(ServiceWorkloadAdapter):
 
     async def preferred_endpoint(self, customer: int) -> int:
         """Return the index of the entrance that a customer prefers."""
-        urls, components = self._endpoints.urls, self._endpoints.components
+        urls = self._endpoints.urls
+        components = self._endpoints.components
         default_index = self.client.preferred_endpoint(customer)
         if self._resolver is None:
             return default_index
@@ -697,7 +699,8 @@ class CentralAdapter(ServiceWorkloadAdapter):
     ) -> JsonResponse:
         """Send an admin request to the first private address that responds."""
         headers = {"Authorization": f"Bearer {self._admin_config['token']}"}
-        urls, last_error = list(self._admin_config["urls"]), ""
+        urls = list(self._admin_config["urls"])
+        last_error = ""
         for url in urls:
             try:
                 async with asyncio.timeout(

@@ -151,10 +151,8 @@ class ChainAdapter(ChainWorkloadAdapter):
         Also record the contract's current order count, money and stock. `audit` later
         uses these as its starting values.
         """
-        nodes, height = (
-            self.client.direct_node_client,
-            await self.wait_for_common_height(),
-        )
+        nodes = self.client.direct_node_client
+        height = await self.wait_for_common_height()
         self._first_audited_block = height + 1
         self._initial_order_count = await audit.count_orders(nodes, self._shop, height)
         self._initial_escrow_wei = await audit.read_escrow_balance(

@@ -24,8 +24,10 @@ from chandlery.shop_contract.rules import default_catalogue
 # Gas limits, until the chain has been asked. They exceed the figures in the contract's
 # gas.json, because the first call of each kind writes more empty storage slots.
 DEPLOY_GAS = 15_000_000
-PLACE_ORDER_GAS, SET_PROFILE_GAS = 180_000, 70_000
-CANCEL_ORDER_GAS, WITHDRAW_GAS = 120_000, 60_000
+PLACE_ORDER_GAS = 180_000
+SET_PROFILE_GAS = 70_000
+CANCEL_ORDER_GAS = 120_000
+WITHDRAW_GAS = 60_000
 
 
 def shop_workload_costs(quantity_max: int) -> OnChainWorkloadCosts:

@@ -88,7 +88,8 @@ class ExternalChainFunds:
         terminal: Terminal,
         may_borrow: bool = False,
     ) -> None:
-        self._node_urls, self._node_limits = urls, limits
+        self._node_urls = urls
+        self._node_limits = limits
         self._accounts = list({a.address: a for a in accounts}.values())
         self._root_account = accounts[0]
         self._workload_costs = costs
@@ -135,7 +136,8 @@ class ExternalChainFunds:
             self._write_account_and_seed_files(
                 folder, sum(balances[1:]) > BORROWING_HEADROOM_FACTOR * load_wei
             )
-            self._has_outstanding_funds, self._are_all_funds_returned = True, False
+            self._has_outstanding_funds = True
+            self._are_all_funds_returned = False
             # Without a scenario the load is unknown, so the loan is generous.
             reserve_wei = 0 if scenario else sum(balances) // BORROWING_HEADROOM_FACTOR
             await self._borrow_from_dev_node(nodes, deploy_wei + load_wei + reserve_wei)
@@ -158,7 +160,8 @@ class ExternalChainFunds:
                 addresses = list(self._funds_record.funders)
                 balances = await read_balances(nodes, addresses)
                 self._check_sufficient_funds(addresses, balances, 0, load_wei)
-                self._has_outstanding_funds, self._are_all_funds_returned = True, False
+                self._has_outstanding_funds = True
+                self._are_all_funds_returned = False
                 await self._borrow_from_dev_node(nodes, load_wei)
         yield
         await self._return_funds_and_report()
@@ -181,7 +184,8 @@ class ExternalChainFunds:
                 )
             if self._funds_record_file is not None:
                 self._funds_record_file.close(self._are_all_funds_returned)
-            self._funds_record_file, self._has_outstanding_funds = None, False
+            self._funds_record_file = None
+            self._has_outstanding_funds = False
 
     @asynccontextmanager
     async def _connect_most_synced_node(self) -> AsyncIterator[NodeClient]:
@@ -220,7 +224,8 @@ class ExternalChainFunds:
         deploy_wei: int,
         load_wei: int,
     ) -> None:
-        cost_text, balance_wei = format_ether(deploy_wei + load_wei), sum(balances)
+        cost_text = format_ether(deploy_wei + load_wei)
+        balance_wei = sum(balances)
         if balance_wei < deploy_wei + load_wei:
             balance_text = (
                 f"hold {format_ether(balance_wei)}"
@@ -262,7 +267,8 @@ class ExternalChainFunds:
         seed = self._root_account.secret_seed(self._funds_record.salt)
         owner, *others = self._accounts
         if self._lender_address:
-            owner, others = Account.from_seed(seed, BORROWER_ACCOUNT_INDEX), []
+            owner = Account.from_seed(seed, BORROWER_ACCOUNT_INDEX)
+            others = []
         rows = [owner, *others] if do_others_suffice else [owner, *others, owner]
         write_json(folder / ACCOUNTS_FILE, [account.as_json() for account in rows])
         write_json(folder / FUNDS_FILE, {"seed": seed})

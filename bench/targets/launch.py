@@ -311,7 +311,8 @@ class Launcher:
         planned faults need. Tools that this machine or the target does not support are
         skipped.
         """
-        tools, faults = self._fault_tools, set(self._fault_kinds)
+        tools = self._fault_tools
+        faults = set(self._fault_kinds)
         if self._has_cgroups and why_no_cgroups() is None:
             tools.cgroups = self._exit_stack.enter_context(Cgroups.with_unique_folder())
         if (
@@ -605,10 +606,8 @@ async def copy_orders_between_shops(
     orders. Raises TargetError.
     """
     folder_options = ["--dir", str(source.folder), "--to", str(target.folder)]
-    arguments, log = (
-        ["central", "copy", *folder_options, "--json"],
-        log_folder / "copy.log",
-    )
+    arguments = ["central", "copy", *folder_options, "--json"]
+    log = log_folder / "copy.log"
     child = await run_command(arguments, log, COPY_ORDERS_TIMEOUT_S)
     return int(json.loads(child.read_json_output())["orders"])
 
@@ -662,7 +661,8 @@ def prepare_storefront(running: RunningTarget) -> StorefrontAccess:
             JsonRpcClient(url), owner, STOREFRONT_SETUP_TIMEOUT_S
         )
         shop = read_json(running.folder / SHOP_DEPLOYMENT_FILE)
-        call, to = encode_call("set_delivery_key", key), shop["address"]
+        call = encode_call("set_delivery_key", key)
+        to = shop["address"]
         sender.wait_for_receipt(
             sender.send(bytes.fromhex(to[2:]), call, SETUP_CALL_GAS_LIMIT)
         )

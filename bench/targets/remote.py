@@ -99,7 +99,8 @@ class RemoteTarget:
         """Name the first load, so that `start` can check the funds for it, and the
         terminal that shows what is spent.
         """
-        self._scenario, self._terminal = scenario, terminal
+        self._scenario = scenario
+        self._terminal = terminal
 
     async def start(self) -> RunningTarget:
         """Check the target and, on a chain, deploy a shop. Raises TargetError."""
@@ -135,7 +136,8 @@ class RemoteTarget:
         settings: ExternalChain,
         accounts_file: Path | None,
     ) -> RunningTarget:
-        url, limits = descriptor.endpoints[0].url, settings.limits or descriptor.limits
+        url = descriptor.endpoints[0].url
+        limits = settings.limits or descriptor.limits
         consensus = settings.consensus or descriptor.consensus
         consensus = consensus or await read_validator_set(url, limits)
         descriptor = replace(descriptor, consensus=consensus, limits=limits)
@@ -165,10 +167,8 @@ class RemoteTarget:
     def _make_external_chain_funds(
         self, descriptor: TargetDescriptor, accounts_file: Path | None
     ) -> ExternalChainFunds:
-        user_accounts, scenario = (
-            load_funded_accounts(self._spec.accounts_file, accounts_file),
-            self._scenario,
-        )
+        user_accounts = load_funded_accounts(self._spec.accounts_file, accounts_file)
+        scenario = self._scenario
         accounts = user_accounts or [
             Account(bytes.fromhex(row["private_key"][2:]))
             for row in development_accounts()

@@ -161,7 +161,8 @@ class FakeShop:
         """Sleep for the next random latency, and log both the intended and the actual
         duration. `reference` is set only for orders.
         """
-        began_ns, delay_ms = time.monotonic_ns(), self._latency_sequence.next_ms()
+        began_ns = time.monotonic_ns()
+        delay_ms = self._latency_sequence.next_ms()
         if reference and self._settings.orders_per_s_max:
             delay_ms += (
                 self._queue.schedule_order(began_ns / 1e9) * 1000 - began_ns / 1e6

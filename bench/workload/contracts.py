@@ -83,7 +83,8 @@ def find_artifact(name: str, folder: Path) -> ContractArtifact:
 
 
 def _find_contract_in_project(name: str, folder: Path) -> CompiledContract:
-    root, path = project_root(folder), name.partition(":")[0]
+    root = project_root(folder)
+    path = name.partition(":")[0]
     if not (folder / path).is_file() and (root / path).is_file():
         return SmartContractProject(root).find_contract(name)
     try:
@@ -103,7 +104,8 @@ def read_abi(abi: Sequence[Any] | str | Path, folder: Path) -> Abi:
         with read_errors_as_bench_errors():
             document = parse_json(abi, "the ABI")
     elif isinstance(abi, str | Path):
-        document, file = None, folder / abi
+        document = None
+        file = folder / abi
         if file.suffix in (".json", ".abi") and file.is_file():
             with read_errors_as_bench_errors():
                 document = read_json(file)
@@ -225,7 +227,8 @@ class _ContractFunction:
         self._argument_encoders = [*filter(None, encoders)] if is_simple else None
 
     def __call__(self, *arguments: Any, **keywords: Any) -> ContractCall:
-        entry, encoders = self._abi_entry, self._argument_encoders
+        entry = self._abi_entry
+        encoders = self._argument_encoders
         if encoders is not None and len(arguments) == len(encoders) and not keywords:
             words = [
                 encode(arg) for encode, arg in zip(encoders, arguments, strict=True)
@@ -253,7 +256,8 @@ def _bind_arguments(
     keywords: Mapping[str, Any],
 ) -> tuple[AbiEntry, bytes]:
     """Return the overload that fits the arguments, and the encoded arguments."""
-    arguments, keywords = list(arguments), dict(keywords)
+    arguments = list(arguments)
+    keywords = dict(keywords)
     kinds: dict[int | str, set[str]] = {}
     for item in overloads:
         for position, value in enumerate(AbiEntry.from_json(item).inputs):

@@ -10,7 +10,8 @@ from typing import Annotated
 
 from chandlery.common.settings import FieldCheck, OneOf
 
-READ_OPERATION_KIND, WRITE_OPERATION_KIND = "read", "write"
+READ_OPERATION_KIND = "read"
+WRITE_OPERATION_KIND = "write"
 AUDIT_UNSUPPORTED_MESSAGE = "the workload has no read-back"
 """The reason that a trial stores instead of an audit."""
 STRING_FIELD_CHECK = FieldCheck(

@@ -113,10 +113,8 @@ def load_scenario(
     if not workload.is_builtin:
         import tomlkit
 
-        tables, is_shipped = (
-            parse_toml(text, path.name),
-            path.parent == SHIPPED_SCENARIOS_DIR,
-        )
+        tables = parse_toml(text, path.name)
+        is_shipped = path.parent == SHIPPED_SCENARIOS_DIR
         text = tomlkit.dumps(
             adapt_scenario_to_workload(tables, path.name, is_shipped, workload)
         )
@@ -233,7 +231,8 @@ def _parse_scenario_collecting_errors(
         "arrivals",
         lambda: _read_arrivals(fields.read_table("arrivals"), mean_steps, sites),
     ) or ((), ())
-    has_trials, has_sweep = fields.has_field("trials"), fields.has_field("knee")
+    has_trials = fields.has_field("trials")
+    has_sweep = fields.has_field("knee")
     designs = read_table("designs", ProductSelectionSettings)
     scenario = Scenario(
         **asdict(general),
@@ -581,7 +580,8 @@ def _check_scenario_and_session_names(scenario: Scenario) -> Iterator[str]:
 
 
 def _check_faults_take_effect(scenario: Scenario) -> Iterator[str]:
-    loads, trials = get_load_levels(scenario), scenario.trials
+    loads = get_load_levels(scenario)
+    trials = scenario.trials
     if any(not fault.trial for fault in scenario.faults):
         if not any(load.with_fault for load in loads):
             yield ": no fault would be injected: no [[load]] has with_fault = true"

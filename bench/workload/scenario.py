@@ -184,7 +184,8 @@ class PhaseDurations:
 
     def truncated_at(self, end_s: float) -> "PhaseDurations":
         """Return these phases, shortened so that they end at second `end_s`."""
-        remaining_s, durations = end_s, []
+        remaining_s = end_s
+        durations = []
         for length_s in (
             self.warmup_s,
             self.baseline_s,
@@ -750,7 +751,8 @@ def derive_scenario_for_stored_trial(
     """Return the scenario of a stored trial, from the trial's saved metadata."""
     if "load_name" not in facts:
         return scenario
-    rate, with_fault = facts["sessions_per_s"], bool(facts["with_fault"])
+    rate = facts["sessions_per_s"]
+    with_fault = bool(facts["with_fault"])
     return derive_scenario_for_trial(
         scenario, target, rate, with_fault, facts["load_name"]
     )

@@ -104,7 +104,8 @@ def make_schedule(
 
 def expected_session_count(scenario: Scenario) -> float:
     """Return the expected number of sessions: the integral of the arrival rate."""
-    points, end_s = scenario.arrivals, scenario.phases.load_duration_s
+    points = scenario.arrivals
+    end_s = scenario.phases.load_duration_s
     times_s = [0.0, *(p.at_s for p in points if 0 < p.at_s < end_s), end_s]
     return sum(
         (later - earlier)
@@ -158,7 +159,8 @@ class CustomerPicker:
 
     def next_customer(self, at_s: float) -> int:
         """Return the customer for a session that arrives at `at_s`."""
-        scenario, site = self._scenario, 0
+        scenario = self._scenario
+        site = 0
         if scenario.sites:
             shares = [site.share for site in scenario.sites]
             if scenario.site_arrivals:
@@ -167,10 +169,8 @@ class CustomerPicker:
                     for points in scenario.site_arrivals
                 ]
             site = _weighted_choice(self._random, tuple(accumulate(shares)))
-        number, count = (
-            self._arrival_count_by_site[site],
-            len(self._arrival_count_by_site),
-        )
+        number = self._arrival_count_by_site[site]
+        count = len(self._arrival_count_by_site)
         self._arrival_count_by_site[site] += 1
         index_in_site = number % count_customers_in_shard(
             scenario.customers, site, count
@@ -211,7 +211,8 @@ def arrival_rate_at_time(points: Sequence[ArrivalRatePoint], at_s: float) -> flo
         return points[0].sessions_per_s
     if index == len(points):
         return points[-1].sessions_per_s
-    left, right = points[index - 1], points[index]
+    left = points[index - 1]
+    right = points[index]
     fraction = (at_s - left.at_s) / (right.at_s - left.at_s)
     return left.sessions_per_s + fraction * (right.sessions_per_s - left.sessions_per_s)
 

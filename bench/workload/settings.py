@@ -57,10 +57,8 @@ def _merge_inherited_settings(file_tables: TomlTables, source: str) -> TomlTable
     if "extends" not in file_tables:
         return file_tables
     file_tables = dict(file_tables)
-    name, names = (
-        file_tables.pop("extends"),
-        sorted(p.stem for p in SHIPPED_SCENARIOS_DIR.glob("*.toml")),
-    )
+    name = file_tables.pop("extends")
+    names = sorted(p.stem for p in SHIPPED_SCENARIOS_DIR.glob("*.toml"))
     if name not in names:
         raise BenchError(
             f"{source}.extends: {format_redacted_value(name)} is not a shipped "
@@ -144,7 +142,8 @@ class ErrorCollectingTomlReader(BenchFieldReader):
     ) -> Self:
         """Return a reader for `table` that records its errors under `setting`."""
         fields = cls(table, where)
-        fields.errors, fields.setting_name = problems, setting
+        fields.errors = problems
+        fields.setting_name = setting
         return fields
 
     def read_table(self, name: str) -> Self:

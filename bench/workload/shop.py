@@ -29,10 +29,8 @@ SHOP_WORKLOAD = WorkloadProfile(
     plural="orders",
     compares_values=True,
 )
-SHOP_OPERATION_NAMES, SHOP_WRITE_OPERATION_NAMES = (
-    SHOP_WORKLOAD.operation_names,
-    SHOP_WORKLOAD.write_operation_names,
-)
+SHOP_OPERATION_NAMES = SHOP_WORKLOAD.operation_names
+SHOP_WRITE_OPERATION_NAMES = SHOP_WORKLOAD.write_operation_names
 
 # Size of an encrypted delivery address: an ephemeral P-256 point, a nonce, an
 # authentication tag and a short address.

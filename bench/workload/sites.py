@@ -30,8 +30,12 @@ CITIES_FILE = "cities.toml"
 SITES_MAX = 12
 ROUND_TRIP_MS_MAX = 1000.0
 SITE_FIELD_NAMES = ("name", "share", "utc_offset_h", "round_trips_ms", "holds")
-DATABASE_ROLE, VALIDATOR_ROLE, EDGE_ROLE = "database", "validator", "edge"
-BALANCER_ROLE, DNS_ROLE, FOLLOWER_ROLE = "balancer", "dns", "follower"
+DATABASE_ROLE = "database"
+VALIDATOR_ROLE = "validator"
+EDGE_ROLE = "edge"
+BALANCER_ROLE = "balancer"
+DNS_ROLE = "dns"
+FOLLOWER_ROLE = "follower"
 # "primary" is not a component of its own, but a role that one of the databases holds.
 PRIMARY_ROLE = "primary"
 
@@ -98,7 +102,8 @@ def parse_sites_option(names: str) -> tuple[Site, ...]:
 
 def read_sites(tables: Iterable[BenchFieldReader]) -> tuple[Site, ...]:
     """Read a scenario's sites. Raises BenchError if a round-trip time is unknown."""
-    sites, rtt_tables = [], []
+    sites = []
+    rtt_tables = []
     for table in tables:
         table.declare_field_names(SITE_FIELD_NAMES)
         name = table.read_string("name")

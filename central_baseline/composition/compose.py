@@ -140,7 +140,8 @@ def _local_startup_groups(
 
 def _build_admin_config(tier: WebTier, edges: EdgeTier, dcs: str) -> dict[str, object]:
     """Return the content of admin.json."""
-    database, addressing = tier.database, tier.listen_addresses
+    database = tier.database
+    addressing = tier.listen_addresses
     cluster: dict[str, object] = {
         "agents": database.patroni_urls,
         "dcs": dcs,
@@ -165,7 +166,8 @@ def _add_edges_and_name_servers(
     graph: "_ServerGraph", tier: WebTier, port: int
 ) -> EdgeTier:
     """Add the topology's edge caches and name servers, if any, to the start order."""
-    topology, edges = tier.topology, EdgeTier()
+    topology = tier.topology
+    edges = EdgeTier()
     if topology.edge_regions:
         edges = build_edge_tier(
             tier.layout, topology.edge_regions, port, tier.detection_timeouts

@@ -142,7 +142,8 @@ def build_single_database(
         where.allocate_ports(name, 3)[2],
         allowed_client_cidr=where.allowed_database_clients,
     )
-    database, auditor = _database_name(rung), _auditor_credentials(rung, secrets)
+    database = _database_name(rung)
+    auditor = _auditor_credentials(rung, secrets)
     server = PostgresServer(location, secrets, rung.database_sizing, cores, database)
     access = DatabaseConnectionSetup(location.dsn(database, secrets.shop, database))
     component = Component("database", "database", [server])
@@ -260,7 +261,8 @@ class PatroniClusterInitializer:
                     await asyncio.sleep(CLUSTER_SETUP_RETRY_INTERVAL_S)
 
     async def _set_up_on_primary(self) -> None:
-        node, secrets = await find_primary(self._cluster.nodes), self._cluster.secrets
+        node = await find_primary(self._cluster.nodes)
+        secrets = self._cluster.secrets
         if node is None:
             raise ConnectionRefusedError("no node says that it is the primary")
         superuser_dsn = partial(_multi_host_dsn, [node], SUPERUSER, secrets.superuser)
@@ -283,11 +285,9 @@ def _build_database_node_configs(
             else layout.load_or_allocate_ports(name, 3)
         )
         postgres, rest, raft = ports
-        folder, log, host = (
-            layout.folder / name,
-            layout.log_file(name),
-            addressing.private_address(name),
-        )
+        folder = layout.folder / name
+        log = layout.log_file(name)
+        host = addressing.private_address(name)
         locations.append(
             DatabaseNodeConfig(name, folder, log, host, postgres, rest, raft)
         )

@@ -22,7 +22,8 @@ from chandlery.central_baseline.servers.patroni import (
     REPLICATION_TIMEOUT_S,
 )
 
-MIN_DETECTION_TIMEOUT_S, MAX_DETECTION_TIMEOUT_S = 1.0, 600.0
+MIN_DETECTION_TIMEOUT_S = 1.0
+MAX_DETECTION_TIMEOUT_S = 600.0
 # The failure detection timeout is divided into four equal parts. A server counts as
 # failed after two failed health checks. Each check takes two parts: one for the pause
 # before the check, and one for waiting for the response.

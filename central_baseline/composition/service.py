@@ -169,13 +169,15 @@ class CustomAppComponent(Component):
         password: str,
     ) -> None:
         super().__init__(name, role, servers)
-        self._startup_lock_dsn, self._password = lock_dsn, password
+        self._startup_lock_dsn = lock_dsn
+        self._password = password
 
     def describe_pending_start(self) -> str:
         return super().describe_pending_start().replace(self._password, REDACTED)
 
     async def start(self) -> None:
-        dsn, self._startup_lock_dsn = self._startup_lock_dsn, None
+        dsn = self._startup_lock_dsn
+        self._startup_lock_dsn = None
         try:
             if dsn is None:
                 await super().start()
@@ -243,10 +245,8 @@ class CustomAppTier(WebTier):
 
     def build_processes(self, name: str, port: int) -> list[ServerProcess]:
         """Return the database proxy, if there is one, and the service."""
-        access, addressing = (
-            self.database.connection_setup_for_app_server(name),
-            self.listen_addresses,
-        )
+        access = self.database.connection_setup_for_app_server(name)
+        addressing = self.listen_addresses
         host = (
             addressing.private_address(name)
             if self.topology.has_load_balancer

@@ -256,7 +256,8 @@ class WebTier:
         """
         access = self.database.connection_setup_for_app_server(name)
         size = self.topology.web_sizing
-        durability, folder = self.database.durability_text, self.layout.folder
+        durability = self.database.durability_text
+        folder = self.layout.folder
         page_config = storefront_config(
             self.topology.name, durability, folder, self.public_origins
         )
@@ -308,10 +309,8 @@ class WebTier:
         """Return the admin address of each worker of an app server, and add those that
         the shop's operator can reach to `admin_urls`.
         """
-        host, workers = (
-            self.listen_addresses.public_address(name),
-            self.topology.web_sizing.worker_count,
-        )
+        host = self.listen_addresses.public_address(name)
+        workers = self.topology.web_sizing.worker_count
         if self.listen_addresses.cluster_placement:
             admin_addresses = [(host, self.listen_addresses.allocate_ports(name, 2)[1])]
         else:
@@ -623,7 +622,8 @@ def build_balanced_tier(
     `public_port`, unless `entrances` gives the address and port of each.
     """
     app_addresses: dict[str, str] = {}
-    haproxies, addressing = {}, tier.listen_addresses
+    haproxies = {}
+    addressing = tier.listen_addresses
     entrances = entrances or addressing.public_listeners(tier.topology, public_port)
     for name, (host, port) in entrances.items():
         folder = tier.layout.runtime_dir / name.replace("balancer", "lb")

@@ -991,10 +991,8 @@ class ReadRouter:
         ]
         self._has_primary = primary is not None
         if primary is not None:
-            self._primary_wal_position, self._primary_last_seen_at_s = (
-                primary["position"],
-                now,
-            )
+            self._primary_wal_position = primary["position"]
+            self._primary_last_seen_at_s = now
             self._was_standby_when_primary_seen = [lsn is not None for lsn in positions]
             self._fallback_nodes = []
         else:

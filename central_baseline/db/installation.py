@@ -296,7 +296,8 @@ def scram_verifier(password: str) -> str:
     The verifier is sent instead of the password, because statements can appear in
     server logs.
     """
-    salt, rounds = secrets.token_bytes(16), SCRAM_ITERATIONS
+    salt = secrets.token_bytes(16)
+    rounds = SCRAM_ITERATIONS
     salted_password = hashlib.pbkdf2_hmac("sha256", password.encode(), salt, rounds)
     client_key, server_key = (
         hmac.digest(salted_password, name, "sha256")

@@ -382,15 +382,17 @@ def parse_region_addresses(given: list[str]) -> dict[str, str]:
 
 WILDCARD_HOST = "0.0.0.0"
 LOOPBACK_HOST = "127.0.0.1"
-WEB_PORT, ADMIN_PORT, DATABASE_PROXY_PORT, PROXY_HEALTH_PORT = 8080, 8081, 6432, 6433
-POSTGRES_PORT, PATRONI_API_PORT, RAFT_PORT, CACHE_PORT, DNS_PORT = (
-    5432,
-    8008,
-    2222,
-    6379,
-    5353,
-)
-PUBLIC_WEB_PORT, PUBLIC_DNS_PORT = 80, 53
+WEB_PORT = 8080
+ADMIN_PORT = 8081
+DATABASE_PROXY_PORT = 6432
+PROXY_HEALTH_PORT = 6433
+POSTGRES_PORT = 5432
+PATRONI_API_PORT = 8008
+RAFT_PORT = 2222
+CACHE_PORT = 6379
+DNS_PORT = 5353
+PUBLIC_WEB_PORT = 80
+PUBLIC_DNS_PORT = 53
 # Seconds for which an app server keeps serving requests after it is told to stop.
 # Containers get more time than local processes do, because their load balancer runs on
 # another machine.
@@ -552,7 +554,8 @@ def database_node_configs(count: int) -> list[DatabaseNodeConfig]:
     ]
 
 
-ETCD_CLIENT_PORT, ETCD_PEER_PORT = 2379, 2380
+ETCD_CLIENT_PORT = 2379
+ETCD_PEER_PORT = 2380
 ETCD_MEMBER_NAMES = ("etcd1", "etcd2", "etcd3")
 # A two-region deployment places one database node and one etcd member in this third
 # region. A majority then survives the loss of any one region.
@@ -652,7 +655,8 @@ def name_server_deployment_unit(
     number: int, options: ManifestOptions
 ) -> DeploymentUnit:
     """Return the deployment unit for one of the shop's two DNS servers."""
-    regions, addresses = options.topology.dns_regions, options.public_ip_by_region
+    regions = options.topology.dns_regions
+    addresses = options.public_ip_by_region
     settings = ZoneSettings(
         options.domain,
         WILDCARD_HOST,
@@ -683,7 +687,8 @@ def name_server_deployment_unit(
 # First three octets of a Docker Compose subnet. The shop's public-facing servers get
 # fixed IP addresses in this subnet.
 COMPOSE_SUBNET_PREFIX = "172.28.7."
-EDGE_IP_START_OFFSET, COMPOSE_ORIGIN_SERVER_IP = 11, f"{COMPOSE_SUBNET_PREFIX}10"
+EDGE_IP_START_OFFSET = 11
+COMPOSE_ORIGIN_SERVER_IP = f"{COMPOSE_SUBNET_PREFIX}10"
 
 
 def docker_compose_ip_by_region(options: ManifestOptions) -> dict[str, str]:
@@ -755,11 +760,9 @@ class _DeploymentModelBuilder:
         )
 
     def _add_balancers(self) -> None:
-        topology, options, apps = (
-            self._topology,
-            self._options,
-            self._unit_names_with_role("web"),
-        )
+        topology = self._topology
+        options = self._options
+        apps = self._unit_names_with_role("web")
         for index, name in enumerate(topology.balancer_names):
             unit = balancer_deployment_unit(
                 apps, options.has_dynamic_ips, name, topology
@@ -925,7 +928,8 @@ class _DeploymentModelBuilder:
     def _build_web_server_settings(
         self, app: str, index: int, workers: int
     ) -> WebSettings:
-        topology, secrets = self._topology, self._secrets
+        topology = self._topology
+        secrets = self._secrets
         cache = (
             f"valkey://:{secrets.cache}@cache:{CACHE_PORT}"
             if topology.has_cache
@@ -969,7 +973,8 @@ class _DeploymentModelBuilder:
         )
 
     def _primary_database_dsn(self) -> str:
-        options, password = self._options, self._secrets.rung.shop
+        options = self._options
+        password = self._secrets.rung.shop
         if options.database_dsn is not None:
             server = Dsn.parse(options.database_dsn)
             return options.database_names.login_dsn(

@@ -62,8 +62,11 @@ def load_postgres_server(path: Path) -> "PostgresServer":
         PostgresServer,
     )
 
-    config, log = read_json(path), Path("/dev/stdout")
-    folder, host, port = Path(config["folder"]), config["listen"], config["port"]
+    config = read_json(path)
+    log = Path("/dev/stdout")
+    folder = Path(config["folder"])
+    host = config["listen"]
+    port = config["port"]
     location = PostgresInstanceConfig(
         folder, log, host, port, allowed_client_cidr="all"
     )
@@ -94,7 +97,8 @@ def create_database(known: dict[str, Any]) -> int:
     from chandlery.central_baseline.errors import CentralError
     from chandlery.common.redaction import format_redacted_error
 
-    dsn, passwords = known["dsn"], DatabasePasswords(**known["passwords"])
+    dsn = known["dsn"]
+    passwords = DatabasePasswords(**known["passwords"])
     try:
         names = parse_database_names(known.get("name"), dsn)
         applied_count = asyncio.run(

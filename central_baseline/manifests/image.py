@@ -65,7 +65,8 @@ def symlink_executables(programs: Path, folders: Path) -> None:
     symlink to PostgreSQL's bin directory in the directory `folders`.
     """
     for program in SERVER_PROGRAMS:
-        source, target = find_executable(program).resolve(), programs / program.name
+        source = find_executable(program).resolve()
+        target = programs / program.name
         target.unlink(missing_ok=True)
         target.symlink_to(source)
     folders.mkdir(parents=True, exist_ok=True)

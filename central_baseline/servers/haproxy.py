@@ -208,7 +208,8 @@ class BalancerServer(ThirdPartyServer):
 
     async def is_ready(self) -> bool:
         """Return True once an app server responds through the balancer."""
-        host, port = self._settings.host, self._settings.port
+        host = self._settings.host
+        port = self._settings.port
         if self._settings.custom_app_health_path is not None:
             # Do not wait for a service, which may still be starting on another host.
             return await fetch_http_status(host, port, EDGE_HEALTH_PATH) is not None

@@ -176,7 +176,8 @@ async def update_patroni_dynamic_config(
     """Update the cluster's stored Patroni settings to match `cluster`. Raises OSError
     if Patroni rejects them.
     """
-    token, settings = cluster.secrets.admin_token, patroni_dynamic_config(cluster)
+    token = cluster.secrets.admin_token
+    settings = patroni_dynamic_config(cluster)
     await asyncio.to_thread(
         send_config_change_to_node, node.host, node.rest_port, token, settings
     )

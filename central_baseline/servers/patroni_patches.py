@@ -77,7 +77,8 @@ _ORIGINAL_FROM_PIDFILE = PostmasterProcess.from_pidfile
 PRIMARY_NODE_ROLE_NAMES = {"primary", "promoted"}
 # Artificial WAL positions that sort below and above all real ones. The low value is not
 # 0, because Patroni takes 0 to mean that the node is not running.
-MIN_WAL_POSITION, MAX_WAL_POSITION = 1, 2**63
+MIN_WAL_POSITION = 1
+MAX_WAL_POSITION = 2**63
 
 
 def run_pg_rewind(patronis: Any, connection: Any) -> bool:

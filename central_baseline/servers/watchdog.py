@@ -81,7 +81,8 @@ def kill_postgres_on_hang(listen: str, data_dir: str, timeout_s: float) -> None:
 def main(path: Path) -> None:
     """Run a node with this Patroni configuration. The timeout is the leader lease."""
     config = read_json(path)
-    server, lease_s = config["postgresql"], config["bootstrap"]["dcs"]["ttl"]
+    server = config["postgresql"]
+    lease_s = config["bootstrap"]["dcs"]["ttl"]
     arguments = server["listen"], server["data_dir"], lease_s
     threading.Thread(target=kill_postgres_on_hang, args=arguments, daemon=True).start()
     apply_patches()

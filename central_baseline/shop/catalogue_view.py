@@ -238,7 +238,8 @@ class ReadCoalescer(Generic[ResultT]):
             result = await read()
         finally:
             self._read_task = None
-        self._cached_results, self._cached_read_started_at_s = [result], started_s
+        self._cached_results = [result]
+        self._cached_read_started_at_s = started_s
         return result
 
 
@@ -386,12 +387,11 @@ class CachingCatalogueReader:
     ) -> bytes:
         while True:
             self._require_readable_database()
-            shared_read, since = self._coalesced_replica_read, self._invalidated_at_s
+            shared_read = self._coalesced_replica_read
+            since = self._invalidated_at_s
             if reader is self._read_router.primary:
-                shared_read, since = (
-                    self._coalesced_primary_read,
-                    max(since, last_write_s + WRITE_TIMESTAMP_RESOLUTION_S),
-                )
+                shared_read = self._coalesced_primary_read
+                since = max(since, last_write_s + WRITE_TIMESTAMP_RESOLUTION_S)
             cached = await shared_read.get(
                 lambda: self._load_cacheable_catalogue(reader), since
             )

@@ -276,7 +276,8 @@ class PurchaseResult:
 
     @property
     def order(self) -> Order:
-        current, status = self.stored_order.order, self.stored_order.initial_status
+        current = self.stored_order.order
+        status = self.stored_order.initial_status
         if (current.status, current.deadline_s) == (
             status,
             self.stored_order.initial_deadline_s,

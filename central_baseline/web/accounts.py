@@ -117,7 +117,8 @@ async def change_password(request: web.Request) -> web.Response:
     services = get_shared_services(request)
     body = await read_body(request, BODY_FIELDS_TO_CHANGE_PASSWORD)
     new_password = _validate_new_password(body, "new_password")
-    name, password = body["name"], body["password"]
+    name = body["name"]
+    password = body["password"]
     account = await accounts.find_account_by_reset_code(
         services.read_router.primary, name, password
     )
@@ -232,7 +233,8 @@ def _validate_new_account_name(raw_name: str) -> str:
 
 def _validate_new_password(body: dict[str, str], field: str) -> str:
     password = body[field]
-    min_length, max_length = sessions.MIN_PASSWORD_LENGTH, sessions.MAX_PASSWORD_LENGTH
+    min_length = sessions.MIN_PASSWORD_LENGTH
+    max_length = sessions.MAX_PASSWORD_LENGTH
     if not min_length <= len(unicodedata.normalize("NFC", password)) <= max_length:
         raise bad_request_error(
             f"'{field}' must have {min_length} to {max_length} characters"

@@ -103,7 +103,8 @@ def make_shared_services(settings: WebSettings) -> SharedServices:
     """Create the objects that a web server's requests share, such as database pools and
     caches. No connection is opened yet.
     """
-    dsn, name = settings.primary_dsn, settings.name
+    dsn = settings.primary_dsn
+    name = settings.name
     primary = Database(dsn, settings.connections, name, is_primary=True)
     # Reads get their own connection pool. Otherwise, commits that are waiting for a
     # standby could occupy every connection and block the reads.

@@ -133,10 +133,8 @@ def choose_database_for_catalogue(
 
 
 async def _read_catalogue_for_request(request: web.Request) -> CatalogueResponse:
-    services, since_write_s = (
-        get_shared_services(request),
-        seconds_since_last_write(request),
-    )
+    services = get_shared_services(request)
+    since_write_s = seconds_since_last_write(request)
     return await services.catalogue_view.read_catalogue_coalesced(
         choose_database_for_catalogue(services, since_write_s), since_write_s
     )
@@ -184,7 +182,8 @@ async def add_catalogue_option(request: web.Request) -> web.Response:
         raise bad_request_error(
             f"'kind' must be one of {', '.join(OptionKind)}"
         ) from error
-    name, key = body["name"], _idempotency_key(request, body["reference"])
+    name = body["name"]
+    key = _idempotency_key(request, body["reference"])
     version = await catalogue.add_catalogue_option(
         services.primary_database, kind, name, key
     )

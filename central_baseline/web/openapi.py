@@ -32,15 +32,11 @@ from chandlery.central_baseline.web.sessions import (
 )
 from chandlery.shop_contract.rules import OrderStatus, RejectionReason
 
-INTEGER_SCHEMA, AMOUNT_SCHEMA, TEXT_SCHEMA = (
-    messages.INTEGER_FIELD.schema,
-    messages.AMOUNT_FIELD.schema,
-    {"type": "string"},
-)
-IDEMPOTENCY_KEY_SCHEMA, DELIVERY_ADDRESS_SCHEMA = (
-    messages.IDEMPOTENCY_KEY_FIELD.schema,
-    messages.DELIVERY_ADDRESS_FIELD.schema,
-)
+INTEGER_SCHEMA = messages.INTEGER_FIELD.schema
+AMOUNT_SCHEMA = messages.AMOUNT_FIELD.schema
+TEXT_SCHEMA = {"type": "string"}
+IDEMPOTENCY_KEY_SCHEMA = messages.IDEMPOTENCY_KEY_FIELD.schema
+DELIVERY_ADDRESS_SCHEMA = messages.DELIVERY_ADDRESS_FIELD.schema
 
 
 def _object_schema(

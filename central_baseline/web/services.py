@@ -189,7 +189,8 @@ class AccessLog:
     def flush(self) -> None:
         """Write the buffered lines."""
         if self._buffered_lines:
-            lines, self._buffered_lines = self._buffered_lines, []
+            lines = self._buffered_lines
+            self._buffered_lines = []
             self._file.write(b"".join(lines))
             self._file.flush()
 

@@ -81,7 +81,8 @@ def split_list(data: bytes, most: int | None = None) -> list[bytes]:
     The parameter `most` is an optional maximum number of items. Raises RlpError if the
     list is malformed or has too many items.
     """
-    start, end = _list_payload_start(data), len(data)
+    start = _list_payload_start(data)
+    end = len(data)
     items: list[bytes] = []
     while start < end:
         if len(items) == most:

@@ -65,7 +65,8 @@ def sign(digest: bytes, secret: bytes) -> bytes:
         raise ValueError(
             "a private key must be greater than 0 and less than the curve order"
         )
-    signature, recovery_id = ffi.new(_BYTE_ARRAY_CTYPE, 65), ffi.new("int *")
+    signature = ffi.new(_BYTE_ARRAY_CTYPE, 65)
+    recovery_id = ffi.new("int *")
     lib.secp256k1_ecdsa_recoverable_signature_serialize_compact(
         _context, signature, recovery_id, signature_buffer
     )
@@ -80,7 +81,8 @@ def recover_public_key(digest: bytes, signature: bytes) -> bytes:
     """
     _check_length(digest, 32, "a digest")
     _check_length(signature, 65, "a signature")
-    signature_buffer, point = ffi.new(_SIGNATURE_CTYPE), ffi.new(_PUBLIC_KEY_CTYPE)
+    signature_buffer = ffi.new(_SIGNATURE_CTYPE)
+    point = ffi.new(_PUBLIC_KEY_CTYPE)
     if (
         signature[64] > 3
         or not lib.secp256k1_ecdsa_recoverable_signature_parse_compact(
@@ -93,7 +95,8 @@ def recover_public_key(digest: bytes, signature: bytes) -> bytes:
 
 
 def _serialize_public_key(point: object, length: int) -> bytes:
-    output, size = ffi.new(_BYTE_ARRAY_CTYPE, length), ffi.new("size_t *", length)
+    output = ffi.new(_BYTE_ARRAY_CTYPE, length)
+    size = ffi.new("size_t *", length)
     lib.secp256k1_ec_pubkey_serialize(
         _context, output, size, point, _FORMAT_FLAG_BY_KEY_LENGTH[length]
     )

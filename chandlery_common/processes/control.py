@@ -238,7 +238,8 @@ class ControlClient:
     async def close(self) -> None:
         """Close the connection. The supervisor keeps running."""
         if self._streams is not None:
-            writer, self._streams = self._streams[1], None
+            writer = self._streams[1]
+            self._streams = None
             writer.close()
             # An error here only means that the connection is already closed.
             with suppress(OSError):

@@ -326,7 +326,8 @@ def _read_process_usage(
 ) -> tuple[ResourceUsage, int]:
     """Return a live process's usage and, separately, its shared memory in bytes."""
     resident = shared = 0
-    read_bytes, write_bytes = last.read_bytes, last.write_bytes
+    read_bytes = last.read_bytes
+    write_bytes = last.write_bytes
     if not IS_LINUX:
         with suppress(psutil.Error):
             resident = psutil.Process(pid).memory_info().rss

@@ -107,7 +107,8 @@ def main() -> None:
     app.router.add_get("/accounts/{id}", get_account)
     app.router.add_post("/transfers", create_transfer)
     app.router.add_get("/transfers", list_transfers)
-    host, port = os.environ.get("HOST", "127.0.0.1"), int(os.environ["PORT"])
+    host = os.environ.get("HOST", "127.0.0.1")
+    port = int(os.environ["PORT"])
     web.run_app(app, host=host, port=port, access_log=None, shutdown_timeout=2)
 
 

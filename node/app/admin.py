@@ -60,7 +60,8 @@ class AdminServer:
         app.router.add_get("/metrics", self._serve_metrics)
         self._app_runner = web.AppRunner(app, access_log=None, auto_decompress=False)
         await self._app_runner.setup()
-        host, port = self._metrics_config.host, self._metrics_config.port
+        host = self._metrics_config.host
+        port = self._metrics_config.port
         try:
             await web.TCPSite(self._app_runner, host, port).start()
         except OSError as error:

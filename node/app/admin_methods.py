@@ -38,11 +38,9 @@ class AdminMethods:
         listenAddr, endpoints, ports, protocols}. `id` is the node's address.
         """
         Params(raw, 0)
-        status, host, port = (
-            self._chain.status(),
-            self._peer_mesh.settings.host,
-            self._peer_mesh.port,
-        )
+        status = self._chain.status()
+        host = self._peer_mesh.settings.host
+        port = self._peer_mesh.port
         eth = {
             "network": status["chain_id"],
             "genesis": status["genesis_hash"],

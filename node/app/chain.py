@@ -105,7 +105,8 @@ class BlockCache:
 
 def _estimate_block_memory_bytes(entry: BlockAndReceipts) -> int:
     """Estimate the memory that a block and its receipts take."""
-    raw_txs, receipts = entry.block.transactions, entry.receipts
+    raw_txs = entry.block.transactions
+    receipts = entry.receipts
     overhead = TX_OR_RECEIPT_OVERHEAD_BYTES * (len(raw_txs) + len(receipts))
     return (
         BLOCK_OVERHEAD_BYTES
@@ -183,15 +184,11 @@ class NodeChain(Chain):
             HISTORY_SCAN_THREADS, "scan", set_os_thread_name, ("scan",)
         )
         self._log_index = log_index
-        self._recent_block_cache, self._old_block_cache = (
-            BlockCache(),
-            BlockCache(MAX_OLD_BLOCK_CACHE_BYTES),
-        )
+        self._recent_block_cache = BlockCache()
+        self._old_block_cache = BlockCache(MAX_OLD_BLOCK_CACHE_BYTES)
         driver.new_head_topic.subscribe(self._recent_block_cache.put)
-        self.new_heads_topic, self.admitted_txs_topic = (
-            driver.new_head_topic,
-            driver.admitted_transactions_topic,
-        )
+        self.new_heads_topic = driver.new_head_topic
+        self.admitted_txs_topic = driver.admitted_transactions_topic
         self._pending_block_lock = asyncio.Lock()
         self._pending_block_cache: tuple[object, PendingBlock] | None = None
         """The cached result for the JSON-RPC block tag "pending", as (cache key,
@@ -252,10 +249,8 @@ class NodeChain(Chain):
             return None
         cached = self._cached_block(number)
         if cached is None:
-            stored, receipts = (
-                self._store.block_at(number),
-                self._store.receipts(number),
-            )
+            stored = self._store.block_at(number)
+            receipts = self._store.receipts(number)
             if stored is None or receipts is None:
                 return None
             cached = BlockAndReceipts(Block.decode(stored.block), receipts)
@@ -374,7 +369,8 @@ class NodeChain(Chain):
 
     async def pending_block(self) -> PendingBlock:
         async with self._pending_block_lock:
-            head, env = self.head, self.next_block_env()
+            head = self.head
+            env = self.next_block_env()
             selection = self.pool.select_for_block(
                 env.gas_limit, MAX_PENDING_BLOCK_BYTES, env.base_fee_per_gas
             )

@@ -82,7 +82,8 @@ class ChainVerifier:
             )
             self.recent_block_hashes.clear()
         self.recent_block_hashes.appendleft(block.digest)
-        self.last_verified_header, self._next_block_validators = block.header, signers
+        self.last_verified_header = block.header
+        self._next_block_validators = signers
         receipts = tuple(record.receipts)
         return FinalBlock(
             block, receipts, signers, (), record.block, record.certificate

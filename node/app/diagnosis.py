@@ -66,10 +66,8 @@ def clock_skew_findings(
     A clock is reported if its error in seconds is above `least_s` and at most
     `most_s`.
     """
-    peer_offsets, median_s = (
-        _clock_offset_s_by_validator(status),
-        -local_clock_offset_s(status),
-    )
+    peer_offsets = _clock_offset_s_by_validator(status)
+    median_s = -local_clock_offset_s(status)
     # Only two clocks are known: this node's and one peer's. There is no majority to
     # show which clock is wrong.
     if len(peer_offsets) == 1:
@@ -127,7 +125,8 @@ def min_network_latency_ms(status: NodeStatusJson) -> float | None:
     PREPARE and COMMIT phases follow, and each ends as soon as the necessary messages
     can have arrived.
     """
-    rtts, quorum = rtt_ms_by_validator_pair(status), int(status["quorum"])
+    rtts = rtt_ms_by_validator_pair(status)
+    quorum = int(status["quorum"])
     local_address = status.get("node", "")
     members = [row["address"] for row in status["validators"] if row["connected"]]
     if len(members) < quorum:
@@ -228,7 +227,8 @@ def describe_quorum_loss(status: NodeStatusJson, behind: list[str]) -> str:
     """Describe whether a quorum would remain if the validators listed in `behind`
     stopped.
     """
-    remaining, quorum = len(status["validators"]) - len(behind), status["quorum"]
+    remaining = len(status["validators"]) - len(behind)
+    quorum = status["quorum"]
     if remaining < quorum:
         return f"{remaining} would be left, {quorum} are needed: the chain would halt"
     return "the others would continue without them"
@@ -261,10 +261,8 @@ def next_settings_change_notices(status: NodeStatusJson) -> Iterator[tuple[str, 
     """
     next_settings = status.get("next_settings")
     if next_settings:
-        height, blocks_left = (
-            next_settings["height"],
-            next_settings["height"] - status["head"]["height"],
-        )
+        height = next_settings["height"]
+        blocks_left = next_settings["height"] - status["head"]["height"]
         yield (
             f"settings of block {height}",
             f"from block {height} on, {blocks_left} blocks from now: "
@@ -317,10 +315,8 @@ class GenesisCountdownMonitor:
         """Return the message to log now, if any."""
         left_s = status.get("starts_in_s") or 0.0
         if not left_s:
-            was_reported, self._last_logged_time_left_s = (
-                self._last_logged_time_left_s,
-                0.0,
-            )
+            was_reported = self._last_logged_time_left_s
+            self._last_logged_time_left_s = 0.0
             return (
                 "the genesis time has come: the chain starts" if was_reported else None
             )
@@ -504,8 +500,10 @@ def _stall_reason(status: NodeStatusJson) -> str:
 
 def _missing_validator_findings(status: NodeStatusJson) -> Iterator[Finding]:
     """Report the validators that are missing, and the consequence for the quorum."""
-    absent, rows = _absent_validators(status), status["validators"]
-    present, quorum = len(rows) - len(absent), status["quorum"]
+    absent = _absent_validators(status)
+    rows = status["validators"]
+    present = len(rows) - len(absent)
+    quorum = status["quorum"]
     if (
         not absent
         or _is_isolated_follower(status)
@@ -604,7 +602,8 @@ def _is_validator_absent(
 
 def _describe_absence(row: ValidatorStatus, status: NodeStatusJson) -> str:
     """Return a missing validator's address and what is known about its absence."""
-    address, evidence = row["address"], []
+    address = row["address"]
+    evidence = []
     if not row.get("has_log", True):
         evidence.append(
             "lost its safety log and does not sign: it resumes automatically after "
@@ -612,7 +611,8 @@ def _describe_absence(row: ValidatorStatus, status: NodeStatusJson) -> str:
         )
     elif (age_s := row.get("signed_age_s")) is not None:
         connected = "connected, but " if row["connected"] else ""
-        age, height = format_duration(age_s), row["signed_height"]
+        age = format_duration(age_s)
+        height = row["signed_height"]
         evidence.append(f"{connected}signed nothing since block {height}, {age} ago")
     if reason := (status.get("unreachable") or {}).get(address):
         evidence.append(reason)
@@ -724,7 +724,8 @@ def _peers_claiming_pruned_blocks(status: NodeStatusJson) -> list[str]:
 
 
 def _make_needs_snapshot_finding(status: NodeStatusJson) -> Finding:
-    height, syncing = status["head"]["height"], status["syncing"]
+    height = status["head"]["height"]
+    syncing = status["syncing"]
     highest = int(syncing["highestBlock"], 16) if syncing else height
     return Finding(
         NEEDS_SNAPSHOT_FINDING_ID,

@@ -88,7 +88,8 @@ async def submit_txs_within_gas_cap(
 
 async def _simulate_gas_used(chain: Chain, raw: bytes, cap: int) -> int:
     """Run a transaction as a call and return the gas that it uses before refunds."""
-    tx, [sender] = decode_transaction(raw), chain.recover_senders([raw])
+    tx = decode_transaction(raw)
+    [sender] = chain.recover_senders([raw])
     call = Call(
         sender=sender,
         to=tx.to,

@@ -16,7 +16,8 @@ from chandlery.node.primitives.types import Hash32
 
 POOL_JOURNAL_FILE = "pool.journal"
 COMPACTION_THRESHOLD_BYTES = 1_000_000
-TX_ACCEPTED_RECORD_TAG, TX_REMOVED_RECORD_TAG = b"+", b"-"
+TX_ACCEPTED_RECORD_TAG = b"+"
+TX_REMOVED_RECORD_TAG = b"-"
 _RECORD_HEADER = struct.Struct(">II")
 _CHECKSUM_SEEDS_BY_RECORD_KIND = {
     kind: zlib.crc32(kind) for kind in (TX_ACCEPTED_RECORD_TAG, TX_REMOVED_RECORD_TAG)

@@ -63,7 +63,8 @@ class RepeatedMessageFilter(logging.Filter):
                 "suppressed)"
             )
             record.args = ()
-        log_state.last_logged_at_s, log_state.suppressed_count = record.created, 0
+        log_state.last_logged_at_s = record.created
+        log_state.suppressed_count = 0
         return True
 
 

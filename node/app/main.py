@@ -111,7 +111,9 @@ if TYPE_CHECKING:
 
 GC_THRESHOLDS = 50_000, 20, 20
 MEMORY_RELEASE_INTERVAL_S = 60.0
-M_TRIM_THRESHOLD, M_TOP_PAD, M_MMAP_THRESHOLD = -1, -2, -3
+M_TRIM_THRESHOLD = -1
+M_TOP_PAD = -2
+M_MMAP_THRESHOLD = -3
 MALLOC_OPTIONS = {
     M_TRIM_THRESHOLD: 32 << 20,
     M_TOP_PAD: 1 << 20,
@@ -433,7 +435,8 @@ def _unused_cores_warning(config: NodeConfig) -> str:
     There is no warning if the parent directory contains other nodes. Those nodes
     probably share this machine, so the thread limit is intended.
     """
-    threads, cores = config.executor.threads, os.cpu_count() or 1
+    threads = config.executor.threads
+    cores = os.cpu_count() or 1
     directory = config.directory.resolve()
     if not 0 < threads < cores or len(list(directory.parent.glob("*/node.toml"))) > 1:
         return ""
@@ -534,11 +537,9 @@ async def _log_health_periodically(
     chain: NodeChain, disk: DiskSpaceMonitor, folder: Path
 ) -> None:
     """Log stalls, faults and low disk space periodically, until cancelled."""
-    countdown, stalls, problems = (
-        GenesisCountdownMonitor(),
-        StallMonitor(),
-        PersistentFaultMonitor(),
-    )
+    countdown = GenesisCountdownMonitor()
+    stalls = StallMonitor()
+    problems = PersistentFaultMonitor()
     while True:
         status = cast("NodeStatusJson", chain.status())
         if warning := countdown.due_log_message(status):
@@ -569,7 +570,8 @@ def _consensus_driver_settings(config: NodeConfig) -> DriverSettings:
     """Return the main loop's settings, which hold the endpoint and public URL that this
     node announces to peers. Raises ConfigError.
     """
-    endpoint, url = config.p2p.address, config.public.url
+    endpoint = config.p2p.address
+    url = config.public.url
     if not is_valid_network_address(RecordKind.PUBLIC_RPC_URL, url):
         raise ConfigError(
             f"[public] url is '{url}': expected a URL such as https://anna.example"

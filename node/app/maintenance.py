@@ -120,7 +120,8 @@ class BlockHistoryMaintenance:
         are always kept, because a restart must execute them again. They do not count
         towards `retained_block_count`.
         """
-        store, workers = self.store, self.worker_threads
+        store = self.store
+        workers = self.worker_threads
         oldest = store.oldest
         if self.retained_block_count:
             durable_height, _ = await thread(lambda: self.executor.head)

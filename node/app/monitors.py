@@ -64,15 +64,9 @@ class StallMonitor:
             # They do not show that the chain has resumed.
             if not status.get("ready", True):
                 return None
-            (
-                stalled_s,
-                self._current_stall_duration_s,
-                self._stall_warning_threshold_s,
-            ) = (
-                self._current_stall_duration_s,
-                0.0,
-                0.0,
-            )
+            stalled_s = self._current_stall_duration_s
+            self._current_stall_duration_s = 0.0
+            self._stall_warning_threshold_s = 0.0
             return (
                 f"blocks are produced again, after {stalled_s:.0f} s"
                 if stalled_s
@@ -119,10 +113,8 @@ class PersistentFaultMonitor:
         """
         if status["head"]["overdue"]:
             return []
-        faults, notices = (
-            dict(_diagnosed_problems(status)),
-            dict(informational_findings(status)),
-        )
+        faults = dict(_diagnosed_problems(status))
+        notices = dict(informational_findings(status))
         # Low disk space is logged by `DiskSpaceMonitor` instead.
         faults.pop("disk", None)
         # Do not log that this node is a non-validator; the operator configured it that
@@ -198,7 +190,8 @@ def _is_problem_resolved(subject: str, status: NodeStatusJson) -> bool:
     # height. So count the problem as resolved only before that height.
     if subject.startswith(UPGRADE_NEEDED_FINDING_PREFIX):
         return bool(status["head"]["height"] + 1 < int(subject.rpartition(" ")[2]))
-    signing, disk = status["consensus"]["signing"], status.get("disk")
+    signing = status["consensus"]["signing"]
+    disk = status.get("disk")
     resolved_by_id = {
         MISSING_PEER_LINKS_FINDING_ID: all(row["connected"] for row in others),
         NO_PEERS_FINDING_ID: bool(status["peers"]),
@@ -277,7 +270,8 @@ class DiskSpaceMonitor:
 
     def _sample_free_space(self, free: int) -> None:
         """Sample the free space hourly, and estimate when the disk will be full."""
-        now_s, samples = self._clock(), self._free_space_samples
+        now_s = self._clock()
+        samples = self._free_space_samples
         if samples and now_s - samples[-1][0] < DISK_SAMPLE_INTERVAL_S:
             return
         samples.append((now_s, free))
@@ -297,7 +291,8 @@ class DiskSpaceMonitor:
         status = self.status()
         if status is None:
             return None
-        free, reported_bytes = status["free_bytes"], self._last_logged_free_bytes
+        free = status["free_bytes"]
+        reported_bytes = self._last_logged_free_bytes
         if not status["is_low"]:
             self._last_logged_free_bytes = None
             if reported_bytes is None:

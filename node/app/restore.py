@@ -138,10 +138,8 @@ class StagedSnapshot:
         """Keep the node's state if it holds more than the snapshot's and can be brought
         up to date. Return a description of the choice.
         """
-        height, temp_dir = (
-            self.manifest.height,
-            self.staging_directory / "state" / "check",
-        )
+        height = self.manifest.height
+        temp_dir = self.staging_directory / "state" / "check"
         if config is not None:
             min_height = max(store.oldest, 1 if config.storage.archive else height + 1)
             local_height = find_height_of_reusable_state(
@@ -246,7 +244,8 @@ def _import_snapshot(
             else:
                 store.append_verified_blocks(map(verifier.verify_next_block, part))
             progress(f"verified {reader.percent_read} %")
-        head, manifest = verifier.last_verified_header, reader.manifest
+        head = verifier.last_verified_header
+        manifest = reader.manifest
         head_matches = (head.number, head.digest) == (
             manifest.height,
             manifest.block_hash,

@@ -133,7 +133,8 @@ class _BlockSalvager:
 
     def copy_auxiliary_records(self, local_blocks: BlockExportReader) -> None:
         """Copy prepared blocks, evidence of double signing and preimages."""
-        store, head = self.destination_store, self.destination_store.head()
+        store = self.destination_store
+        head = self.destination_store.head()
         with self.record_damage("its prepared blocks"):
             for height, digest, block in local_blocks.prepared_bodies():
                 if head is None or height > head.height:
@@ -211,7 +212,8 @@ def find_height_of_reusable_state(
     the state has the root of that block in `store`. `temp_dir` names a temporary
     folder. Raises DiskFull.
     """
-    folder, heights = config.directory / "state", []
+    folder = config.directory / "state"
+    heights = []
     for kind in filter(None, (config.executor.kind, config.executor.verify_with)):
         if not (folder / choose_executor(kind)).exists():
             return None

@@ -154,7 +154,8 @@ def _start_export_from_stopped_node(
     while stored := store.block_at(height + 1):
         executor.execute(stored.block)
         executor.commit(stored.digest)
-        height, digest = stored.height, stored.digest
+        height = stored.height
+        digest = stored.digest
     view = executor.view(digest)
     assert isinstance(view, ExportableState)
     return SnapshotManifest(genesis.digest, height, digest), lambda cursor: view.export(

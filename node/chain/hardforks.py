@@ -59,7 +59,9 @@ class BlobRules(NamedTuple):
 
         It approximates e ** (excess_gas / fraction) in integer arithmetic.
         """
-        total, term, step = 0, self.base_fee_update_fraction, 1
+        total = 0
+        term = self.base_fee_update_fraction
+        step = 1
         while term > 0:
             total += term
             term = term * excess_gas // (self.base_fee_update_fraction * step)

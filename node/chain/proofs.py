@@ -41,7 +41,8 @@ class UntrustedChainRestart(ProofInvalid):
     """
 
     def __init__(self, record: ChainRestartRecord) -> None:
-        remaining, lost = len(record.validators), len(record.lost)
+        remaining = len(record.validators)
+        lost = len(record.lost)
         super().__init__(
             f"after block {record.height} this chain was continued by {remaining} of "
             f"{remaining + lost} validators, fewer than a quorum, so later blocks "
@@ -125,7 +126,8 @@ def validator_set_changes(
     height = 0
     while digest_after(height) != digest_after(number - 1):
         current = digest_after(height)
-        last_unchanged, first_changed = height, number - 1
+        last_unchanged = height
+        first_changed = number - 1
         while first_changed - last_unchanged > 1:
             middle = (last_unchanged + first_changed) // 2
             if digest_after(middle) == current:

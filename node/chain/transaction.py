@@ -180,7 +180,8 @@ def _decode_typed_transaction(
 ) -> Transaction:
     chain_id, nonce, *rest = fields
     fee_count = 1 if tx_type == ACCESS_LIST_TX_TYPE else 2
-    priority_fee, max_fee = rlp.to_int(rest[0]), rlp.to_int(rest[fee_count - 1])
+    priority_fee = rlp.to_int(rest[0])
+    max_fee = rlp.to_int(rest[fee_count - 1])
     gas, to, value, data, access_list, *tail = rest[fee_count:]
     authorizations = tail.pop(0) if tx_type == SET_CODE_TX_TYPE else []
     blob_fee, blob_hashes = (

@@ -245,7 +245,8 @@ def run_vote_for_change(arguments: argparse.Namespace) -> int:
     """Vote for another validator's open proposal."""
     arguments.rpc = resolve_node_rpc_url(arguments.rpc, arguments.node)
     status = _fetch_node_status(arguments.rpc)
-    height, head = arguments.height, status["head"]["height"]
+    height = arguments.height
+    head = status["head"]["height"]
     proposals = [
         ChainSettingsChange.decode(word)
         for word in _votes_by_proposal(arguments.rpc)
@@ -462,13 +463,12 @@ def _settings_proposal_json(
     word: int, voters: list[str], status: NodeStatusJson
 ) -> dict[str, Any]:
     change = ChainSettingsChange.decode(word)
-    settings_json, outdated = (
-        change.to_json(),
-        validators_not_ready_for_change(status, change),
-    )
+    settings_json = change.to_json()
+    outdated = validators_not_ready_for_change(status, change)
     description = _describe_settings(settings_json, status)
     if word == VOTE_TO_KEEP_CURRENT_SETTINGS:
-        description, outdated = "no change", []
+        description = "no change"
+        outdated = []
     return {
         **settings_json,
         "change": description,

@@ -561,7 +561,8 @@ def state_files_to_load_and_dump(
 
     Raises CommandError if the file of --load-state does not exist.
     """
-    load, dump = arguments.load_state, arguments.dump_state
+    load = arguments.load_state
+    dump = arguments.dump_state
     if arguments.state:
         dump = arguments.state
         load = dump if dump.exists() else None

@@ -164,7 +164,8 @@ def _set_up_node_directory(
     from chandlery.node.storage.directory import may_have_unlogged_signatures
     from chandlery.node.storage.keystore import KEY_FILE
 
-    key, snapshot = _load_backup_key(arguments.key, directory), arguments.snapshot
+    key = _load_backup_key(arguments.key, directory)
+    snapshot = arguments.snapshot
     if snapshot and has_stored_blocks(directory, genesis):
         print(
             "the node has blocks, so the snapshot is not used; see `chandlery restore`"

@@ -66,7 +66,8 @@ def run(arguments: argparse.Namespace) -> int:
     from chandlery.node.networks.supervisor import active_link_faults
 
     directory: Path = arguments.directory
-    request, socket = _build_fault_request(arguments), control_socket_path(directory)
+    request = _build_fault_request(arguments)
+    socket = control_socket_path(directory)
     if socket.parent != directory:
         raise CommandError(
             f"{arguments.op} works only on a local network; `chandlery bench faults` "

@@ -217,7 +217,8 @@ def _quorum_status_lines(
     for row in non_signing:
         yield f"{row['name']} is running, but does not sign: {row['silent']}"
     running = [row for row in rows if row["height"] is not None]
-    signer_count, needed = len(running) - len(non_signing), quorum(len(rows))
+    signer_count = len(running) - len(non_signing)
+    needed = quorum(len(rows))
     if signer_count < needed:
         yield (
             f"No quorum: {signer_count} of {len(rows)} validators sign and {needed} "
@@ -387,7 +388,8 @@ def run_fault_on_component(arguments: argparse.Namespace) -> int:
         send_blocking_request,
     )
 
-    op, name = arguments.op, arguments.component
+    op = arguments.op
+    name = arguments.component
     socket = control_socket_path(arguments.directory)
     states = {
         row["name"]: row.get("state")

@@ -79,7 +79,8 @@ def run_add_node(arguments: argparse.Namespace) -> int:
     name = arguments.name and parse_node_name(arguments.name)
     with lock_membership(arguments.directory, _print_progress) as network:
         new_node = network.add_node(name, role)
-    address, count = f"0x{new_node.address.hex()}", network.validator_count
+    address = f"0x{new_node.address.hex()}"
+    count = network.validator_count
     if arguments.json:
         node = {"name": new_node.name, "address": address, "url": new_node.rpc_url}
         print_json({**node, "role": role, "validators": count})

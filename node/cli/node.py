@@ -222,7 +222,8 @@ def run_start(arguments: argparse.Namespace) -> int:
     }
     config = load_config(arguments.directory, overrides)
     check_config_is_complete(config)
-    host, port = config.metrics.host, config.metrics.port
+    host = config.metrics.host
+    port = config.metrics.port
     if arguments.metrics_port is None and is_port_in_use(host, port):
         # If the configured metrics port is in use, pick a free port instead of failing
         # to start.

@@ -137,10 +137,8 @@ def _replace_safety_log(
         with closing(
             SqliteBlockStore.open(directory / "blocks", genesis.digest)
         ) as store:
-            validators, store_id = (
-                _next_block_validators(store, genesis),
-                store.identity,
-            )
+            validators = _next_block_validators(store, genesis)
+            store_id = store.identity
         node = _read_node_recovery_info(directory.resolve(), genesis)
         log_owner = SafetyLogOwner(store_id, node.address, genesis.digest)
         node = replace(

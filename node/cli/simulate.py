@@ -63,7 +63,8 @@ def run(arguments: argparse.Namespace) -> int:
     """Simulate each seed. The exit code is 1 if any seed fails its checks."""
     if arguments.count < 1 or (arguments.log and arguments.count > 1):
         raise CommandError("--count must be 1 or more, and exactly 1 with --log")
-    outcomes, has_failed = list["SimulationResult"](), False
+    outcomes = list["SimulationResult"]()
+    has_failed = False
     for seed in range(arguments.seed, arguments.seed + arguments.count):
         outcome = _simulate_with_optional_log(
             _build_simulation_plan(arguments, seed), arguments.log
@@ -102,7 +103,8 @@ def _build_simulation_plan(
     index_texts = [word.strip() for word in arguments.keep.split(",") if word.strip()]
     if not all(word.isascii() and word.isdecimal() for word in index_texts):
         raise CommandError("--keep takes positions like 0,3,5")
-    kept_indexes, count = tuple(map(int, index_texts)), len(plan.fault_descriptions())
+    kept_indexes = tuple(map(int, index_texts))
+    count = len(plan.fault_descriptions())
     if any(position >= count for position in kept_indexes):
         raise CommandError(
             f"--keep: seed {seed} has {count} faults, and the first is at position 0"

@@ -82,7 +82,8 @@ def run_snapshot(arguments: argparse.Namespace) -> int:
         pack_node_files(config, arguments.keys),
         arguments.keys,
     )
-    height, size = manifest.height, path.stat().st_size
+    height = manifest.height
+    size = path.stat().st_size
     names = list(unpack_node_files(manifest.packed_node_files).contents_by_path)
     if arguments.json:
         block = {"height": height, "hash": f"0x{manifest.block_hash.hex()}"}
@@ -218,13 +219,16 @@ def _restore_snapshot(arguments: argparse.Namespace) -> dict[str, Any]:
     )
     from chandlery.node.storage.snapshot_file import read_manifest
 
-    directory, path, progress = arguments.directory, arguments.file, progress_printer()
+    directory = arguments.directory
+    path = arguments.file
+    progress = progress_printer()
     check_file_access(directory)  # Data that this user cannot open would seem damaged.
     check_directory_not_in_use(directory)
     file_plan = plan_file_restore(
         unpack_node_files(read_manifest(path).packed_node_files), directory
     )
-    config, genesis = file_plan.config(), file_plan.genesis()
+    config = file_plan.config()
+    genesis = file_plan.genesis()
     backup_dirs: list[Path] = []
     with ExitStack() as stack:
         staged = stack.enter_context(

@@ -120,10 +120,8 @@ def status_summary_rows(status: NodeStatusJson) -> list[tuple[str, str]]:
     """Return the labels and values that `status` prints above the validator table."""
     consensus = status["consensus"]
     head = status["head"]
-    time_left, latency_ms = (
-        describe_genesis_countdown(status),
-        min_network_latency_ms(status),
-    )
+    time_left = describe_genesis_countdown(status)
+    latency_ms = min_network_latency_ms(status)
     return [
         *([("not started", time_left)] if time_left else []),
         ("chain", str(status["chain_id"])),

@@ -63,10 +63,8 @@ def run(arguments: argparse.Namespace) -> int:
     """Print the transaction's call tree."""
     from chandlery.node.devchain.sources.project import ContractRegistry
 
-    url, sources = (
-        resolve_node_rpc_url(arguments.url),
-        ContractRegistry.from_artifact_paths(arguments.sources),
-    )
+    url = resolve_node_rpc_url(arguments.url)
+    sources = ContractRegistry.from_artifact_paths(arguments.sources)
     match = HASH_PATTERN.fullmatch(arguments.hash.strip())
     if match is None:
         raise CommandError("a transaction hash must be 0x and 64 hexadecimal digits")

@@ -211,7 +211,8 @@ def run_accept_validator_role(arguments: argparse.Namespace) -> int:
     that cannot sign could leave the chain without a quorum.
     """
     arguments.rpc = resolve_node_rpc_url(arguments.rpc, arguments.node)
-    arguments.signature, arguments.address = "accept()", None
+    arguments.signature = "accept()"
+    arguments.address = None
     deadline = time.monotonic() + CANDIDATE_READY_TIMEOUT_S
     last_reason = ""
     while not arguments.anyway and (reason := _why_candidate_is_not_ready(arguments)):
@@ -292,7 +293,8 @@ def run_leave_validator_set(arguments: argparse.Namespace) -> int:
     from chandlery.node.storage.keystore import read_node_key_address
 
     own_address = "0x" + read_node_key_address(arguments.node).hex()
-    arguments.signature, arguments.address = VOTE_COMMANDS["remove"][0], own_address
+    arguments.signature = VOTE_COMMANDS["remove"][0]
+    arguments.address = own_address
     code = run_vote(arguments)
     vote_reader = ValidatorContractReader(arguments.rpc, "latest")
     members = call(arguments.rpc, "qbft_getValidatorsByBlockNumber", "latest")

@@ -170,7 +170,9 @@ def _compile_c_files(
 ) -> None:
     sizes = {file: (work_dir / file).stat().st_size for file in files}
     files = sorted(files, key=sizes.__getitem__, reverse=True)
-    total, done_bytes, last_step = sum(sizes.values()), 0, 0
+    total = sum(sizes.values())
+    done_bytes = 0
+    last_step = 0
 
     def compile_file(file: str) -> int:
         _run_command([*command, file, "-o", f"{file}.o"], work_dir)

@@ -40,7 +40,8 @@ def rewrite_for_mypyc(source: str, path: str) -> str:
     lines around classes and after the module docstring, so it also raises ValueError if
     one of those blank lines is missing.
     """
-    tree, rewriter = ast.parse(source), _MypycSourceRewriter(source)
+    tree = ast.parse(source)
+    rewriter = _MypycSourceRewriter(source)
     rewriter.replace_blank_line(
         _line_number_after_statement(tree.body[0]), INJECTED_IMPORTS
     )
@@ -105,7 +106,8 @@ class _MypycSourceRewriter:
                 self.keep_coroutine_interpreted(member, item.name)
 
     def _generate_init(self, item: ast.ClassDef, decorator: str) -> None:
-        fields, name = _annotated_fields(item, is_shared=False), item.name
+        fields = _annotated_fields(item, is_shared=False)
+        name = item.name
         parameters = ", ".join(["self", *fields.values()])
         body = "; ".join(f"self.{field} = {field}" for field in fields) or "pass"
         self.replace_blank_line(
@@ -128,7 +130,8 @@ class _MypycSourceRewriter:
     def keep_coroutine_interpreted(
         self, item: ast.AsyncFunctionDef, owner: str
     ) -> None:
-        name, parameters = f"_{owner}_{item.name}", item.args
+        name = f"_{owner}_{item.name}"
+        parameters = item.args
         if (
             item.decorator_list
             or parameters.vararg
@@ -139,7 +142,8 @@ class _MypycSourceRewriter:
                 f"the coroutine {item.name} needs a return type, and may have no "
                 "decorator, *args or **kwargs"
             )
-        first, end = item.lineno, _line_number_after_statement(item)
+        first = item.lineno
+        end = _line_number_after_statement(item)
         self.lines_to_interpret[first:end] = self.lines_to_compile[first:end]
         header = self.lines_to_compile[first].replace(
             f"def {item.name}(", f"def {name}("

@@ -87,7 +87,8 @@ class EvidenceInvalid(ValueError):
 
 def encode_payload(payload: ConsensusPayload) -> bytes:
     """Return the RLP encoding of `payload`, which its signature covers."""
-    height, round_ = rlp.encode_int(payload.height), rlp.encode_int(payload.round)
+    height = rlp.encode_int(payload.height)
+    round_ = rlp.encode_int(payload.round)
     if not isinstance(payload, RoundChange):
         return rlp.encode_list((height, round_, rlp.encode(payload.digest)))
     if payload.prepared_round is None or payload.prepared_digest is None:
@@ -261,7 +262,8 @@ def decode_safety_record(data: bytes) -> SafetyRecord:
 
 def encode_evidence(evidence: Evidence) -> bytes:
     """Return the RLP of [code, author, payload, signature, payload, signature]."""
-    first, second = evidence.first, evidence.second
+    first = evidence.first
+    second = evidence.second
     return rlp.encode_list(
         [
             rlp.encode_int(first.payload.code),
@@ -301,7 +303,8 @@ def verify_evidence(
     A valid proof holds two different messages signed by the same key. Both must have
     the same type, height and round.
     """
-    first, second = evidence.first.payload, evidence.second.payload
+    first = evidence.first.payload
+    second = evidence.second.payload
     if first.code != second.code:
         raise EvidenceInvalid("the payloads are of different kinds")
     if (first.height, first.round) != (second.height, second.round):

@@ -222,7 +222,8 @@ class QbftEngine:
         )
         if previous is None or previous.height != parent.number:
             return
-        proposer, proposal = previous.proposer(0), previous.accepted_proposal
+        proposer = previous.proposer(0)
+        proposal = previous.accepted_proposal
         if parent.coinbase != proposer:
             self._proposer_timeout_tracker.on_proposer_turn_missed(
                 proposer, previous.height
@@ -246,10 +247,8 @@ class QbftEngine:
         If a peer has just lost its connection to a validator, send the peer that
         validator's latest messages.
         """
-        old_routes, self._outbox.relay_router.target_peers_by_author = (
-            self._outbox.relay_router.target_peers_by_author,
-            routes,
-        )
+        old_routes = self._outbox.relay_router.target_peers_by_author
+        self._outbox.relay_router.target_peers_by_author = routes
         new_routes = {
             author: [peer for peer in peers if peer not in old_routes.get(author, ())]
             for author, peers in routes.items()
@@ -335,8 +334,10 @@ class QbftEngine:
         """Return a snapshot of the engine, or None before the first NewHeight."""
         if self._height_consensus is None:
             return None
-        state, deadlines = self._height_consensus.state, self._outbox.timer_deadlines_ms
-        addresses, log = state.validators.addresses, state.message_log
+        state = self._height_consensus.state
+        deadlines = self._outbox.timer_deadlines_ms
+        addresses = state.validators.addresses
+        log = state.message_log
         _, prepares, commits, round_changes = log.senders_in_round(state.round)
         since_ms = self._outbox.now_ms - self._config.validator_liveness_window_ms
         starts_ms = deadlines.get(TimerKind.FIRST_ROUND_START)

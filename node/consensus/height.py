@@ -129,7 +129,8 @@ def highest_prepared_round_change(
     for signed in round_changes:
         prepared_round = signed.payload.prepared_round
         if prepared_round is not None and prepared_round > highest_round:
-            highest, highest_round = signed, prepared_round
+            highest = signed
+            highest_round = prepared_round
     return highest
 
 
@@ -145,7 +146,8 @@ def proposal_has_valid_hash_and_parent(
     """Return whether the proposed block's hash equals the hash that the proposer
     signed, and the block is a child of `parent`.
     """
-    payload, header = message.signed.payload, message.block.header
+    payload = message.signed.payload
+    header = message.block.header
     is_child = header.parent_hash == parent.digest and header.number == payload.height
     return is_child and header.digest == payload.digest
 
@@ -215,7 +217,8 @@ class RoundManager:
         """Schedule the start of round 0. If this node already signed at this height
         before a restart, resume the round in which it last signed instead.
         """
-        state, guard = self._state, self._outbox.signing_guard
+        state = self._state
+        guard = self._outbox.signing_guard
         if not state.may_sign:
             return
         if guard.is_latest_signed_height(state.height):
@@ -262,7 +265,8 @@ class RoundManager:
 
     def on_timer(self, event: TimerFired) -> None:
         """Handle an expired timer. Replaced and cancelled timers are ignored."""
-        state, kind = self._state, event.kind
+        state = self._state
+        kind = event.kind
         deadline_ms = self._outbox.timer_deadlines_ms.get(kind)
         if deadline_ms is None or event.round != state.round:
             return
@@ -335,7 +339,8 @@ class RoundManager:
         A Byzantine validator may have shown its round to this node alone. The others
         must count it too, or they would not follow under the f+1 rule.
         """
-        log, round_ = self._state.message_log, self._state.round_entered_speculatively
+        log = self._state.message_log
+        round_ = self._state.round_entered_speculatively
         if round_ is None:
             return
         justification = []
@@ -412,7 +417,8 @@ class RoundManager:
         """Restart the round timer, with the timeout doubled `doublings` more times. A
         node that may not sign sets no timers.
         """
-        state, config = self._state, self._config
+        state = self._state
+        config = self._config
         state.round_timeout_doublings = doublings
         if not state.may_sign:
             return
@@ -445,7 +451,8 @@ class RoundManager:
         """Enter `round_` and broadcast a ROUND_CHANGE. If this node has prepared a
         block, the message includes the PREPAREs that prove it.
         """
-        state, certificate = self._state, self._state.prepared_certificate
+        state = self._state
+        certificate = self._state.prepared_certificate
         if round_ - state.round >= self._failed_rounds_before_jump:
             # This node is skipping many rounds to catch up with other validators, so
             # reset its count of failed rounds.
@@ -471,7 +478,8 @@ class RoundManager:
         node's round. The timer is shortened if so many validators have moved on to
         later rounds that this round cannot get a quorum.
         """
-        state, quorum = self._state, self._state.validators.quorum
+        state = self._state
+        quorum = self._state.validators.quorum
         if state.round == 0 or not state.may_sign:
             return
         rounds = [state.round, *self._rounds_of_live_validators()]
@@ -510,11 +518,13 @@ class RoundManager:
         Each preceding round that failed despite having a quorum doubles the timeout.
         These doublings are skipped if this round's proposer appears to be offline.
         """
-        state, config = self._state, self._config
+        state = self._state
+        config = self._config
         state.is_quorum_in_current_round = True
         state.round_entered_speculatively = None
         self._restart_round_timer(state.timed_out_active_round_count)
-        proposer, since_ms = state.proposer(state.round), self._liveness_cutoff_ms
+        proposer = state.proposer(state.round)
+        since_ms = self._liveness_cutoff_ms
         is_proposer_live = (
             proposer == config.own
             or state.message_log.has_message_since(since_ms, proposer)
@@ -655,7 +665,8 @@ class RoundManager:
         """
         state = self._state
         proposal = Proposal(state.height, state.round, block.digest)
-        changes, prepares = justification.round_changes, justification.prepares
+        changes = justification.round_changes
+        prepares = justification.prepares
         self._outbox.request_sign_and_broadcast(
             ProposalDraft(proposal, block, changes, prepares), state
         )
@@ -674,7 +685,8 @@ class SingleHeightConsensus:
 
     def on_message(self, peer: Address | None, message: Message) -> None:
         """Process a message for this height."""
-        state, signed = self.state, message.signed
+        state = self.state
+        signed = message.signed
         if signed.author not in state.validators.members:
             # The author is not a validator, so ignore the message. Do not penalize the
             # peer, because the author may have been a validator until recently.
@@ -774,7 +786,8 @@ class SingleHeightConsensus:
 
         Return False if the PROPOSAL violates the protocol.
         """
-        state, proposal = self.state, message.signed.payload
+        state = self.state
+        proposal = message.signed.payload
         if message.signed.author != state.proposer(proposal.round):
             self._outbox.report_peer_violation(peer, "it proposed out of its turn")
             return False
@@ -799,7 +812,8 @@ class SingleHeightConsensus:
         Other validators may still commit the proposed block. They may also depend on
         this node to relay the PROPOSAL to them.
         """
-        state, latest = self.state, self.state.latest_justified_proposal
+        state = self.state
+        latest = self.state.latest_justified_proposal
         state.remember_block(message.block)
         is_newer = (
             not latest or latest.signed.payload.round < message.signed.payload.round
@@ -809,7 +823,8 @@ class SingleHeightConsensus:
 
     def _accept_proposal(self, peer: Address | None, message: ProposalMessage) -> None:
         """Accept the PROPOSAL for its round and request validation of its block."""
-        state, round_ = self.state, message.signed.payload.round
+        state = self.state
+        round_ = message.signed.payload.round
         if round_ > state.round or state.phase is RoundPhase.NOT_STARTED:
             self.round_manager.enter_round(round_)
         else:
@@ -829,7 +844,8 @@ class SingleHeightConsensus:
 
     def on_block_validated(self, event: BlockValidated) -> None:
         """Handle the validation result for a proposed or committed block."""
-        state, proposal = self.state, self.state.accepted_proposal
+        state = self.state
+        proposal = self.state.accepted_proposal
         if not event.valid:
             self._on_block_invalid(event)
             return
@@ -909,7 +925,8 @@ class SingleHeightConsensus:
 
     def _finalize_block(self, certificate: CommitCertificate) -> None:
         """Store the committed block, fetching and validating it first if necessary."""
-        state, digest = self.state, certificate.digest
+        state = self.state
+        digest = certificate.digest
         if state.is_block_commit_requested:
             return
         if digest in state.valid_block_hashes:

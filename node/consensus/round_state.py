@@ -511,7 +511,8 @@ class RelayPeerSelector:
         message's author has used up its MAX_RELAYED_MESSAGES_PER_AUTHOR for this
         retransmission interval.
         """
-        author, payload = message.signed.author, message.signed.payload
+        author = message.signed.author
+        payload = message.signed.payload
         peers = self.target_peers_by_author.get(author)
         if not peers:
             return []
@@ -542,7 +543,8 @@ class EffectCollector:
 
     def drain(self) -> list[Effect]:
         """Return the collected effects in order, and clear the list."""
-        effects, self._effects = self._effects, []
+        effects = self._effects
+        self._effects = []
         return effects
 
     def emit(self, effect: Effect) -> None:

@@ -224,10 +224,8 @@ class SigningGuard:
         """
         if not self._can_sign:
             return False
-        own_position, other_position = (
-            (self.height, self.round),
-            (payload.height, payload.round),
-        )
+        own_position = (self.height, self.round)
+        other_position = (payload.height, payload.round)
         if own_position != other_position:
             return other_position > own_position
         return self._signed_payloads_in_round.get(payload.code) != payload

@@ -233,7 +233,8 @@ class DevChainHeaderRules(HeaderRules):
         below the reserve price of EIP-7918.
         """
         rules = BlobRules.for_fork(self.hardfork)
-        used, target = parent.blob_gas_used, rules.target_blobs_per_block * GAS_PER_BLOB
+        used = parent.blob_gas_used
+        target = rules.target_blobs_per_block * GAS_PER_BLOB
         excess = parent.excess_blob_gas + used - target
         if excess < 0:
             return 0

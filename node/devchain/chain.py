@@ -487,10 +487,8 @@ class MiningChain(Chain):
             for info, raw in zip(infos, raw_txs, strict=True)
             if not isinstance(info, TxError)
         ]
-        accounts, fee = (
-            self._sender_accounts(infos),
-            self.header_rules.base_fee_after(self.head),
-        )
+        accounts = self._sender_accounts(infos)
+        fee = self.header_rules.base_fee_after(self.head)
         admissions = self.pool.add_transactions(
             entries, accounts, fee, _now_ms()
         ).admission_results
@@ -647,7 +645,8 @@ class MiningChain(Chain):
 
         Those that are still valid are restored afterwards.
         """
-        saved_pending, automine = self.pending_transactions, self.automine
+        saved_pending = self.pending_transactions
+        automine = self.automine
         self.remove_from_pool([entry.info.hash for entry in saved_pending])
         self.automine = False
         try:
@@ -680,10 +679,8 @@ class MiningChain(Chain):
 
     def next_block_env(self) -> BlockEnv:
         timestamp = self.clock.show_next_timestamp(self.head.timestamp)
-        coinbase, randao = (
-            self.block_settings.coinbase,
-            self.block_settings.next_prev_randao,
-        )
+        coinbase = self.block_settings.coinbase
+        randao = self.block_settings.next_prev_randao
         env = BlockEnv.for_next_block(
             self.head, self.header_rules, timestamp=timestamp, coinbase=coinbase
         )
@@ -715,10 +712,8 @@ class MiningChain(Chain):
         )
 
     def _commit_built_block(self, draft: BlockDraft, built: BuiltBlock) -> None:
-        result, selected_hashes = (
-            built.execution_result,
-            draft.selected_transactions.hashes,
-        )
+        result = built.execution_result
+        selected_hashes = draft.selected_transactions.hashes
         self.executor.commit(result.digest)
         block = draft.assemble_block(built)
         hashes = tuple(
@@ -979,7 +974,8 @@ class TransactionBatcher:
 
     def flush(self) -> None:
         """Close the current batch, and mine it if automine is on."""
-        batch, self._incoming_batch = self._incoming_batch, _SubmissionBatch()
+        batch = self._incoming_batch
+        self._incoming_batch = _SubmissionBatch()
         if not batch.waiters:
             return
         self._batches_being_mined.append(batch)
@@ -1117,10 +1113,8 @@ async def _strip_blobs(raw: bytes) -> bytes | TxError:
     )
     if isinstance(stripped_tx, TxError) or not is_impersonated(stripped_tx):
         return stripped_tx
-    kind, reason = (
-        ErrorKind.BAD_SIGNATURE,
-        "invalid sender: the signature is an impersonation mark",
-    )
+    kind = ErrorKind.BAD_SIGNATURE
+    reason = "invalid sender: the signature is an impersonation mark"
     return TxError(keccak256(stripped_tx), kind, reason)
 
 

@@ -82,7 +82,8 @@ class MiningMethods:
     def __init__(
         self, snapshots: Snapshots, sealer: IntervalMiner, wallet: WalletMethods
     ) -> None:
-        self._chain, self._snapshots = snapshots.chain, snapshots
+        self._chain = snapshots.chain
+        self._snapshots = snapshots
         self._wallet = wallet
         self._interval_miner = sealer
         self._is_hardhat_compat_mode = snapshots.chain.compat_mode == "hardhat"
@@ -167,7 +168,8 @@ class MiningMethods:
         options = params.raw_value(0)
         if not isinstance(options, dict):
             options = {"timestamp": options}
-        blocks, timestamp = options.get("blocks"), options.get("timestamp")
+        blocks = options.get("blocks")
+        timestamp = options.get("timestamp")
         count = 1 if blocks is None else parse_quantity(blocks, "blocks", max_blocks)
         if timestamp is not None:
             self._set_next_block_timestamp(
@@ -274,7 +276,8 @@ class MiningMethods:
         dropped; pending transactions stay pending.
         """
         params = Params(raw, 2)
-        options, pairs = params.required(0), params.raw_value(1)
+        options = params.required(0)
+        pairs = params.raw_value(1)
         if isinstance(options, dict):
             pairs = options.get("txBlockPairs", options.get("tx_block_pairs"))
             options = options.get("depth")
@@ -347,7 +350,8 @@ class CheatMethods:
     """anvil_setBalance, anvil_impersonateAccount and related methods."""
 
     def __init__(self, snapshots: Snapshots) -> None:
-        self._chain, self._snapshots = snapshots.chain, snapshots
+        self._chain = snapshots.chain
+        self._snapshots = snapshots
         self.is_logging_enabled = True
         self.fork_url: str | None = None
         """The upstream node's URL, with its secrets removed."""
@@ -401,7 +405,8 @@ class CheatMethods:
     async def add_balance(self, raw: Any) -> None:
         """Add to an account's balance. Params: [address, wei]."""
         params = Params(raw, 2)
-        address, amount = params.address(0), params.quantity(1)
+        address = params.address(0)
+        amount = params.quantity(1)
         balance = await self._chain.read_state(
             LATEST_BLOCK, lambda view: view.balance(address)
         )
@@ -463,7 +468,8 @@ class CheatMethods:
         enough.
         """
         header, view = await self._chain.state_at(LATEST_BLOCK)
-        env, call = BlockEnv.from_header(header), Call(ZERO_ADDRESS, token, data)
+        env = BlockEnv.from_header(header)
+        call = Call(ZERO_ADDRESS, token, data)
         expected = value.to_bytes(32, "big")
 
         def find_override() -> Mapping[Address, AccountOverride] | None:
@@ -626,7 +632,8 @@ class CheatMethods:
         }
 
     def _forked_network_metadata(self) -> dict[str, Any] | None:
-        fork_header, chain = self._chain.forked_block_header, self._chain
+        fork_header = self._chain.forked_block_header
+        chain = self._chain
         if fork_header is None:
             return None
         return {
@@ -694,7 +701,8 @@ class AnvilResetHandler:
         settings: ForkSettings | None,
         open_fork: ForkOpener,
     ) -> None:
-        self._chain, self._snapshots = snapshots.chain, snapshots
+        self._chain = snapshots.chain
+        self._snapshots = snapshots
         self._fork_settings = settings
         self._open_fork = open_fork
         self.fork_opened_topic = PubSubTopic[ForkSettings]()
@@ -738,8 +746,10 @@ class AnvilResetHandler:
         self.fork_opened_topic.publish(new_settings)
 
     def _requested_fork_settings(self, forking: dict[str, Any]) -> ForkSettings:
-        current, url = self._fork_settings, forking.get("jsonRpcUrl")
-        number, tx_hash = forking.get("blockNumber"), forking.get("transactionHash")
+        current = self._fork_settings
+        url = forking.get("jsonRpcUrl")
+        number = forking.get("blockNumber")
+        tx_hash = forking.get("transactionHash")
         fork_point: dict[str, Any] = {}
         if number is not None:
             fork_point["block"] = parse_quantity(number, "block", MAX_UINT64)

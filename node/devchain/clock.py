@@ -72,7 +72,8 @@ class DevClock:
         is_shared: bool = False,
         kind: str = WALL_CLOCK_MODE,
     ) -> None:
-        self._wall_clock, self._mode = now, kind
+        self._wall_clock = now
+        self._mode = kind
         self._min_timestamp_interval_s = 0 if is_shared else 1
         """Minimum number of seconds between two blocks."""
         self.state = ClockState()
@@ -188,7 +189,8 @@ class DevClock:
         if self.counts_from_test_start(parent_s):
             stop_s = self._test_start_s
         self._switch_to_virtual_time(stop_s)
-        now, state = self._now_s(), self.state
+        now = self._now_s()
+        state = self.state
         from_s = max(now + state.offset_s, parent_s)
         state = replace(
             state, offset_s=from_s + by_s - now, is_adjusted_since_last_block=True
@@ -210,7 +212,8 @@ class DevClock:
         the clock moved forward, or 0 if it moved backward.
         """
         self._switch_to_virtual_time(self._now_s() + self.state.offset_s)
-        now, state = self._now_s(), self.state
+        now = self._now_s()
+        state = self.state
         self.state = ClockState(
             to_s - now,
             None,
@@ -223,7 +226,8 @@ class DevClock:
 
     def resume_from_timestamp(self, head_s: int) -> None:
         """Set the clock to `head_s`, and clear any timestamp set for the next block."""
-        offset, state = head_s - self._now_s(), self.state
+        offset = head_s - self._now_s()
+        state = self.state
         self.state = ClockState(
             offset, None, state.timestamp_interval_s, virtual_now_s=state.virtual_now_s
         )

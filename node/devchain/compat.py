@@ -17,8 +17,10 @@ from chandlery.node.rpc.params import Params
 
 HARDHAT_COMPAT_MODE = "hardhat"
 PRIORITY_FEE_METHOD = "eth_maxPriorityFeePerGas"
-HEX_ZERO, EMPTY_HEX = "0x0", "0x"
-SET_GAS_LIMIT_METHOD, NODE_METADATA_METHOD = "setBlockGasLimit", "metadata"
+HEX_ZERO = "0x0"
+EMPTY_HEX = "0x"
+SET_GAS_LIMIT_METHOD = "setBlockGasLimit"
+NODE_METADATA_METHOD = "metadata"
 METHODS_WITH_NUMERIC_PARAMS = (
     *("setBalance", "setNonce", "setStorageAt", "mine", "setNextBlockBaseFeePerGas"),
     *("setNextBlockTimestamp", "increaseTime", SET_GAS_LIMIT_METHOD),
@@ -69,7 +71,8 @@ class DevChainRpcMethods:
     """JSON-RPC methods that are built on top of the dev chain's other methods."""
 
     def __init__(self, chain: MiningChain, dispatcher: Dispatcher) -> None:
-        self._chain, self._dispatcher = chain, dispatcher
+        self._chain = chain
+        self._dispatcher = dispatcher
         self._send_transaction, self._get_receipt, self._get_priority_fee = (
             dispatcher.handlers(
                 [
@@ -119,7 +122,8 @@ class DevChainRpcMethods:
         the latest base fee is zero, the offer could be too low for the next block. The
         suggested tip then includes the next block's base fee.
         """
-        head, tip = self._chain.head, int(await self._get_priority_fee(raw), 16)
+        head = self._chain.head
+        tip = int(await self._get_priority_fee(raw), 16)
         if not head.base_fee_per_gas:
             tip += self._chain.header_rules.base_fee_after(head)
         return hex(tip)
@@ -197,7 +201,8 @@ class EthConfigBeforePrague:
     async def eth_config(self, raw: Any) -> Any:
         response = await self._eth_config_handler(raw)
         current = response["current"]
-        precompiles, contracts = current["precompiles"], current["systemContracts"]
+        precompiles = current["precompiles"]
+        contracts = current["systemContracts"]
         last = (
             KZG_PRECOMPILE_ADDRESS
             if self._hardfork == Hardfork.CANCUN

@@ -57,7 +57,8 @@ class StateFileError(Exception):
 
 def dump_state(chain: MiningChain) -> bytes:
     """Return a gzipped dump of the latest state. Raises DumpTooLarge."""
-    head, rules = chain.head, chain.header_rules
+    head = chain.head
+    rules = chain.header_rules
     # A genesis account may have been deleted since the chain started. Write it as an
     # empty account, so that loading the dump deletes the account again.
     genesis_alloc = {} if chain.forked_block_header else chain.genesis.alloc

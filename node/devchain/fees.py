@@ -61,7 +61,8 @@ class StateViewWithGasPrice:
     """The call methods of a `StateView`, for calls that see a given gas price."""
 
     def __init__(self, view: StateView, price: int) -> None:
-        self._state_view, self._gas_price = view, price
+        self._state_view = view
+        self._gas_price = price
 
     def on_state(self, view: StateView) -> StateView:
         """Return a view of another state with the same gas price."""
@@ -107,7 +108,9 @@ class _StateForGasEstimate:
         overrides: StateOverrides,
         max_gas: int,
     ) -> None:
-        self._state_view, self._block_env, self._state_overrides = view, env, overrides
+        self._state_view = view
+        self._block_env = env
+        self._state_overrides = overrides
         self.max_gas = max_gas
 
     def copy(self) -> "_StateForGasEstimate":
@@ -173,16 +176,15 @@ class EthCallHandlersWithFees(StateMethods):
     async def _prepare_call(
         self, params: Params, block_id: BlockId | None
     ) -> PreparedCall:
-        prepared_call, request = (
-            await super()._prepare_call(params, block_id),
-            params.object(0),
-        )
+        prepared_call = await super()._prepare_call(params, block_id)
+        request = params.object(0)
         if any(
             request.get(name) is not None
             for name in ("gasPrice", EIP1559_FEE_FIELDS[0])
         ):
             return prepared_call
-        chain, env = self._chain, prepared_call.block_env
+        chain = self._chain
+        env = prepared_call.block_env
         overridden = params.object(3, optional=True).keys()
         is_latest = block_id is not None and block_id.tag == "latest"
         if is_latest and overridden.isdisjoint(("baseFee", "baseFeePerGas")):

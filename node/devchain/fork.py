@@ -183,7 +183,8 @@ class LazyForkExecutor(Generic[SourceT]):
         if self._thread_id_with_fetch_disabled == threading.get_ident():
             return run()
         for attempt in count():
-            version, failure = self._fetched_state_version, None
+            version = self._fetched_state_version
+            failure = None
             try:
                 result = run()
             except Exception as error:  # Re-raised below, unless state was missing.
@@ -210,7 +211,8 @@ class LazyForkExecutor(Generic[SourceT]):
 
         If upstream state was missing, pass the result to `undo` and return None.
         """
-        version, failure = self._fetched_state_version, None
+        version = self._fetched_state_version
+        failure = None
         self._thread_id_with_fetch_disabled = threading.get_ident()
         try:
             result = work()
@@ -335,7 +337,8 @@ class LazyForkStateView:
     """A `StateView` whose reads and calls fetch missing state and retry."""
 
     def __init__(self, executor: LazyForkExecutor[Any], inner: StateView) -> None:
-        self._executor, self._wrapped_view = executor, inner
+        self._executor = executor
+        self._wrapped_view = inner
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
         method = getattr(self._wrapped_view, name)
@@ -379,7 +382,8 @@ class LazyForkScratchState:
     def __init__(
         self, executor: LazyForkExecutor[Any], inner: WritableStateCopy
     ) -> None:
-        self._executor, self._wrapped_state = executor, inner
+        self._executor = executor
+        self._wrapped_state = inner
         self.max_gas = inner.max_gas
 
     def __getattr__(self, name: str) -> Callable[..., Any]:

@@ -293,7 +293,8 @@ class UpstreamRpcClient:
 
     def _parse_failure(self, error: Any) -> RpcFailure:
         table = error if isinstance(error, Mapping) else {"message": str(error)}
-        code, secrets = table.get("code"), self._secrets_to_mask()
+        code = table.get("code")
+        secrets = self._secrets_to_mask()
         message = _mask_secrets(str(table.get("message", "no reason given")), secrets)
         data = _mask_secrets(table.get("data"), secrets)
         return RpcFailure(code if type(code) is int else -32000, message, data)
@@ -369,7 +370,8 @@ def _mask_secrets(value: Any, secrets: Sequence[str], depth: int = 0) -> Any:
 
 
 async def _read_response_body(response: aiohttp.ClientResponse) -> bytes:
-    chunks, size = [], 0
+    chunks = []
+    size = 0
     async for chunk in response.content.iter_any():
         chunks.append(chunk)
         size += len(chunk)

@@ -105,7 +105,9 @@ async def fetch_local_and_upstream_fee_history(
     `heights` holds the numbers of the forked block and of the head.
     """
     fork_height, head = heights
-    count, newest, rest = parse_quantity(params[0], "argument 0"), params[1], params[2:]
+    count = parse_quantity(params[0], "argument 0")
+    newest = params[1]
+    rest = params[2:]
     last = _resolve_block_number(newest, head)
     local_count = max(last - fork_height, 0)
     if count <= local_count or last > head + 1:
@@ -292,7 +294,8 @@ class PreForkRequestRouter:
         """
         if name in TRANSACTION_LOOKUP_METHODS and params:
             return await self._look_up_upstream_transaction(upstream, name, params)
-        call_upstream, head = partial(_call_upstream, upstream), self._chain.head.number
+        call_upstream = partial(_call_upstream, upstream)
+        head = self._chain.head.number
         if name == "eth_getLogs" and len(params) == 1 and isinstance(params[0], dict):
             if await self._is_local_block(upstream, params[0].get("blockHash")):
                 return HANDLE_LOCALLY_SENTINEL

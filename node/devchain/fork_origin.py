@@ -332,7 +332,8 @@ def _common_transaction_fields(
         _hex_to_rlp_int(tx[name]) for name in FEE_FIELDS_BY_TRANSACTION_TYPE[tx_type]
     ]
     to = _hex_to_bytes(tx.get("to") or "0x")
-    value, data = _hex_to_rlp_int(tx["value"]), _hex_to_bytes(tx["input"])
+    value = _hex_to_rlp_int(tx["value"])
+    data = _hex_to_bytes(tx["input"])
     return [
         _hex_to_rlp_int(tx["nonce"]),
         *fees,

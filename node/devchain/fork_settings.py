@@ -125,7 +125,8 @@ def parse_fork_url(text: str) -> tuple[str, int | None]:
     url, at_sign, block = text.strip().rpartition("@")
     is_block = bool(at_sign) and (block.isdecimal() or block == LATEST_BLOCK_TAG)
     if not is_block:
-        url, block = text, LATEST_BLOCK_TAG
+        url = text
+        block = LATEST_BLOCK_TAG
     try:
         return parse_endpoint_url(url), None if block == LATEST_BLOCK_TAG else int(
             block

@@ -85,10 +85,8 @@ class Snapshots:
                 "them first"
             )
         snapshot = await self.capture_without_storing()
-        number, self._next_snapshot_number = (
-            self._next_snapshot_number,
-            self._next_snapshot_number + 1,
-        )
+        number = self._next_snapshot_number
+        self._next_snapshot_number = self._next_snapshot_number + 1
         self.snapshots_by_number[number] = snapshot
         return number
 
@@ -129,7 +127,8 @@ class Snapshots:
         """Restore the settings and the transaction pool from a snapshot. Accounts and
         blocks are not restored.
         """
-        chain, chain_id = self.chain, found.block_settings.chain_id
+        chain = self.chain
+        chain_id = found.block_settings.chain_id
         if chain_id != chain.chain_id:
             chain.apply_and_publish_change(("chain_id", chain_id))
         chain.block_settings = found.block_settings
@@ -234,7 +233,8 @@ class Checkpoints:
     """Records every change to a chain, so that any checkpoint can be restored."""
 
     def __init__(self, snapshots: Snapshots) -> None:
-        self._snapshots, self._chain = snapshots, snapshots.chain
+        self._snapshots = snapshots
+        self._chain = snapshots.chain
         self._initial_restore_point = self._chain.current_restore_point
         self._newest_history_entry: _HistoryEntry | None = None
         self._history_before_reset_to_fork: tuple[
@@ -254,7 +254,8 @@ class Checkpoints:
         if kind == "base":
             self._on_starting_point_replaced(*content)
             return
-        position, newest = self._chain.current_restore_point, self._newest_history_entry
+        position = self._chain.current_restore_point
+        newest = self._newest_history_entry
         while (
             newest
             and newest.resulting_restore_point.state_snapshot_id
@@ -283,15 +284,14 @@ class Checkpoints:
                 self._history_before_reset_to_fork
             )
         else:
-            self._initial_restore_point, self._newest_history_entry = (
-                self._chain.current_restore_point,
-                None,
-            )
+            self._initial_restore_point = self._chain.current_restore_point
+            self._newest_history_entry = None
 
     @property
     def chain_changes(self) -> list[ChainChange]:
         """The changes (blocks, edits and so on) that led to the current state."""
-        changes, newest = [], self._newest_history_entry
+        changes = []
+        newest = self._newest_history_entry
         while newest:
             changes.append(newest.step)
             newest = newest.previous_entry
@@ -443,10 +443,8 @@ def remine_block(
         BlockEnv.from_header(like),
         gas_limit=min(like.gas_limit, MAX_REPLAYED_BLOCK_GAS),
     )
-    snapshot_id, limits = (
-        executor.mark(),
-        BuildLimits(env.gas_limit, MAX_REPLAYED_BLOCK_BYTES, REPLAY_TIME_LIMIT_MS),
-    )
+    snapshot_id = executor.mark()
+    limits = BuildLimits(env.gas_limit, MAX_REPLAYED_BLOCK_BYTES, REPLAY_TIME_LIMIT_MS)
     built = executor.build(parent, env, tuple(raws), limits)
     if len(built.included_transaction_indexes) < len(raws):
         executor.discard(built.execution_result.digest)
@@ -490,11 +488,13 @@ async def _replay_chain_change(chain: MiningChain, record: RecordedChainChange) 
         )
         chain.publish_chain_change(record.change)
         return
-    template, raw_txs = content.header, content.transactions
+    template = content.header
+    raw_txs = content.transactions
     if not 0 < template.number - chain.head.number <= MAX_EMPTY_BLOCKS_TO_FILL_GAP:
         raise BlockInvalid("the block would get a different number")
     while chain.head.number + 1 < template.number:
-        number, time_s = chain.head.number + 1, chain.head.timestamp + 1
+        number = chain.head.number + 1
+        time_s = chain.head.timestamp + 1
         filler_header = replace(
             template, number=number, timestamp=min(time_s, template.timestamp)
         )

@@ -108,7 +108,8 @@ class ChainJournal:
         """
         if not self._entries:
             return asked
-        journal_dir, fork_block = self._path.parent, self._entries[0].get("forked")
+        journal_dir = self._path.parent
+        fork_block = self._entries[0].get("forked")
         if fork_block is None and asked is not None:
             raise InvalidForkSettings(
                 f"the chain in {journal_dir} is not a fork: use a new directory"

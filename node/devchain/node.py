@@ -79,7 +79,8 @@ from chandlery.node.rpc.methods.tracing import TracingMethods
 from chandlery.node.rpc.service import RpcService
 
 DEFAULT_CHAIN_ID = 31_337
-ETH_CONFIG_METHOD, ETH_GAS_PRICE_METHOD = "eth_config", "eth_gasPrice"
+ETH_CONFIG_METHOD = "eth_config"
+ETH_GAS_PRICE_METHOD = "eth_gasPrice"
 TIMESTAMP_MODE_INCREASING, TIMESTAMP_MODE_ALLOW_EQUAL = "rising", "shared"
 """The two modes for block timestamps. TIMESTAMP_MODE_INCREASING: each is greater than
 the parent block's. TIMESTAMP_MODE_ALLOW_EQUAL: a block may have the same timestamp as
@@ -267,7 +268,8 @@ class DevNode:
 
     def _apply_initial_settings(self, settings: DevSettings) -> None:
         """Apply the initial chain settings and install the optional method wrappers."""
-        chain, dispatcher = self.chain, self.dispatcher
+        chain = self.chain
+        dispatcher = self.dispatcher
         chain.impersonates_all_by_default = settings.auto_impersonate
         chain.impersonates_all_accounts = settings.auto_impersonate
         if settings.base_fee is not None:

@@ -126,7 +126,8 @@ class ExecutionExplainer:
         """Trace every transaction and call from now on, and pass each trace to the
         callback `call`.
         """
-        self._trace_subscriber, self._subscriber_needs_opcode_trace = call, with_steps
+        self._trace_subscriber = call
+        self._subscriber_needs_opcode_trace = with_steps
 
     @property
     def must_trace_successful_calls(self) -> bool:
@@ -182,7 +183,8 @@ class ExecutionExplainer:
 
         The list is empty if the block no longer exists or takes too long to trace.
         """
-        chain, encoded = self._chain, block.encode()
+        chain = self._chain
+        encoded = block.encode()
         try:
             view = chain.view(block.header.parent_hash)
             traces = await chain.run_blocking(
@@ -507,7 +509,8 @@ class ChainActivityLogger:
                 hashes = self._chain.mined_blocks[-1].transaction_hashes
                 self._spawn_task(self._log_block_explanations(head, hashes))
             return
-        block, header = head.block, head.block.header
+        block = head.block
+        header = head.block.header
         receipts = [decode_receipt(raw) for raw in head.receipts]
         lines = [
             f"block {header.number}: {len(receipts)} transactions, {header.gas_used} "
@@ -515,10 +518,8 @@ class ChainActivityLogger:
         ]
         sealed = self._chain.mined_blocks[-1]
         for index, gas in enumerate(gas_used_per_transaction(receipts)):
-            tx, sender = (
-                decode_transaction(block.transactions[index]),
-                sealed.senders[index],
-            )
+            tx = decode_transaction(block.transactions[index])
+            sender = sealed.senders[index]
             target = tx.to or created_contract_address(sender, tx.nonce)
             lines.append(
                 f"  0x{sealed.transaction_hashes[index].hex()} "
@@ -567,11 +568,9 @@ EVM_HALT_ERROR_PREFIXES = (
 )
 """The prefixes of the error messages for EVM failures other than REVERT."""
 ESTIMATE_FAILED_MESSAGE = "gas required exceeds allowance"
-ETH_CALL_METHOD, ETH_SEND_TRANSACTION_METHOD, TRACE_CALL_METHOD = (
-    "eth_call",
-    "eth_sendTransaction",
-    "debug_traceCall",
-)
+ETH_CALL_METHOD = "eth_call"
+ETH_SEND_TRANSACTION_METHOD = "eth_sendTransaction"
+TRACE_CALL_METHOD = "debug_traceCall"
 RPC_METHODS_TRACED_ON_FAILURE = (
     ETH_CALL_METHOD,
     "eth_estimateGas",
@@ -597,7 +596,8 @@ class EthCallLogger:
         """
         self._activity_logger = report
         self._wrapped_handlers = methods
-        self._default_sender, self._eth_call_methods = sender, calls
+        self._default_sender = sender
+        self._eth_call_methods = calls
 
     def method_table(self) -> HandlersByMethod:
         """Return the handlers by method name."""
@@ -606,10 +606,8 @@ class EthCallLogger:
         }
 
     def _wrap_handler(self, name: str) -> RpcMethodHandler:
-        handler, explainer = (
-            self._wrapped_handlers[name],
-            self._activity_logger.explainer,
-        )
+        handler = self._wrapped_handlers[name]
+        explainer = self._activity_logger.explainer
 
         @wraps(handler)
         async def run(raw: Any) -> Any:

@@ -27,11 +27,9 @@ class SkippedBlocks:
     def __init__(
         self, parent: Header, last: int, spacing_s: int, rules: HeaderRules
     ) -> None:
-        self.parent_header, self.last_height, self.timestamp_interval_s = (
-            parent,
-            last,
-            spacing_s,
-        )
+        self.parent_header = parent
+        self.last_height = last
+        self.timestamp_interval_s = spacing_s
         self._block_hash_prefix = keccak256(parent.digest + spacing_s.to_bytes(8))[
             :BLOCK_HASH_PREFIX_BYTES
         ]

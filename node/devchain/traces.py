@@ -296,10 +296,8 @@ class _CallTreePrinter:
 
     def format_call(self, call: Mapping[str, Any]) -> str:
         """Format one call on a line: gas, function, value and result."""
-        data, output = (
-            _hex_to_bytes(call.get("input")),
-            _hex_to_bytes(call.get("output")),
-        )
+        data = _hex_to_bytes(call.get("input"))
+        output = _hex_to_bytes(call.get("output"))
         if call.get("to") == CONSOLE_ADDRESS:
             return self._colorize(
                 "event",
@@ -313,16 +311,12 @@ class _CallTreePrinter:
             else ""
         )
         if call["type"].startswith("CREATE"):
-            description, result = (
-                self._format_creation(call, data),
-                f"{len(output):,} bytes of code",
-            )
+            description = self._format_creation(call, data)
+            result = f"{len(output):,} bytes of code"
         else:
             address = parse_address(call["to"])
-            description, result = (
-                self._format_function(call, address, data),
-                self._format_output(_implementation_address(call), data, output),
-            )
+            description = self._format_function(call, address, data)
+            result = self._format_output(_implementation_address(call), data, output)
         line = f"{gas} {description}{CALL_TYPE_LABELS.get(call['type'], '')}{value}"
         if call.get("error"):
             return f"{line} {self._colorize('error', self.format_failure(call))}"
@@ -360,17 +354,16 @@ class _CallTreePrinter:
     def _format_creation(self, call: Mapping[str, Any], data: bytes) -> str:
         creation_map = self._contract_resolver.creation_source_map(data)
         address = parse_address(call["to"]) if call.get("to") else None
-        name, values = "contract", None
+        name = "contract"
+        values = None
         if address in self._contract_resolver.names_by_address:
             # The deployed code matches a known contract.
             name = self._contract_resolver.names_by_address[address]
         if creation_map is not None:
             decoder = AbiDecoder(creation_map.abi, self._contract_resolver.display_name)
             encoded_args = data[len(creation_map.bytecode) :]
-            name, values = (
-                creation_map.name,
-                decoder.format_values(decoder.constructor_parameters, encoded_args),
-            )
+            name = creation_map.name
+            values = decoder.format_values(decoder.constructor_parameters, encoded_args)
         address_note = (
             f" at {to_checksum_address(address)}"
             if address and not call.get("error")

@@ -75,7 +75,9 @@ class ChandleryTransactHandler:
         wallet: WalletMethods,
         gas_cap: int,
     ) -> None:
-        self._chain, self._wallet, self._gas_cap = chain, wallet, gas_cap
+        self._chain = chain
+        self._wallet = wallet
+        self._gas_cap = gas_cap
         self._addresses_with_private_key = {key.address for key in keys}
         self.sponsored_transaction_hashes: set[str] = set()
         """The hashes of the transactions whose fee the chain has paid."""
@@ -92,11 +94,10 @@ class ChandleryTransactHandler:
         A transaction without a `gas` field is simulated first. If the simulation fails,
         its error is returned and nothing is sent.
         """
-        chain, request = self._chain, dict(Params(raw, 1).object(0))
-        call, has_gas = (
-            parse_call(request, self._gas_cap),
-            "gas" in _drop_null_fields(request),
-        )
+        chain = self._chain
+        request = dict(Params(raw, 1).object(0))
+        call = parse_call(request, self._gas_cap)
+        has_gas = "gas" in _drop_null_fields(request)
         if call.sender not in self._addresses_with_private_key:
             chain.impersonated_accounts |= {call.sender}
         async with self._wallet.sender_locks.lock_for_sender(call.sender):

@@ -90,7 +90,8 @@ def typed_data_digest(document: object) -> Hash32:
         raise ValueError(
             f"it is nested too deeply: at most {MAX_NESTING_DEPTH} levels are read"
         )
-    domain, primary_type = document.get("domain") or {}, document.get("primaryType")
+    domain = document.get("domain") or {}
+    primary_type = document.get("primaryType")
     encoder = _TypedDataEncoder(_parse_types(document, domain))
     preimage = b"\x19\x01" + encoder.hash_struct(EIP712_DOMAIN_TYPE_NAME, domain)
     if primary_type != EIP712_DOMAIN_TYPE_NAME:
@@ -168,7 +169,8 @@ class _TypedDataEncoder:
         """
         cached = self._type_hashes.get(name)
         if cached is None:
-            referenced, stack = {name}, [name]
+            referenced = {name}
+            stack = [name]
             while stack:
                 fields = self._types[stack.pop()]
                 field_types = {kind.partition("[")[0] for _, kind in fields}
@@ -207,7 +209,8 @@ def _encode_eip712_primitive(kind: str, value: Any, field_path: str) -> bytes:
             f"{field_path} has the type {_truncate_for_error_message(kind)}, "
             "which is not defined"
         )
-    name, size = match[1], int(match[2] or 0)
+    name = match[1]
+    size = int(match[2] or 0)
     if name == "bytes":
         raw = _eip712_value_to_bytes(value, field_path)
         if not size:

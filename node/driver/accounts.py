@@ -43,12 +43,14 @@ class NonceAndBalanceRefresher:
             self._timer.set(self._next_refresh_allowed_at_ms)
 
     def _on_timer(self) -> None:
-        self._are_cached_accounts_stale, self._is_refreshing = False, True
+        self._are_cached_accounts_stale = False
+        self._is_refreshing = True
         self._context.tasks.spawn(self._refresh_nonces_and_balances())
 
     async def _refresh_nonces_and_balances(self) -> None:
         context = self._context
-        executor, digest = context.ports.executor, context.head.header.digest
+        executor = context.ports.executor
+        digest = context.head.header.digest
         read = partial(
             _senders_with_changed_accounts,
             executor,

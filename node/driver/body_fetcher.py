@@ -140,10 +140,8 @@ class BodyFetcher:
         """Return the wanted transactions that are in executed or fetched blocks."""
         txs_by_hash = self._context.body_cache.find_transactions(wanted)
         for verified in self._fetched_blocks.values():
-            hashes, raw_txs = (
-                verified.reference.transaction_hashes,
-                verified.block.transactions,
-            )
+            hashes = verified.reference.transaction_hashes
+            raw_txs = verified.block.transactions
             txs_by_hash |= {
                 h: r for h, r in zip(hashes, raw_txs, strict=True) if h in wanted
             }
@@ -217,7 +215,9 @@ class BodyFetcher:
         """Send a consensus message to one peer. Another validator's PROPOSAL is relayed
         only once its body is here, and then with the true transaction hashes.
         """
-        peer, message, ports = effect.peer, effect.message, self._context.ports
+        peer = effect.peer
+        message = effect.message
+        ports = self._context.ports
         is_relayed = message.signed.author not in (peer, ports.signer.address)
         if not (is_relayed and isinstance(message, ProposalMessage)):
             ports.network.send(peer, message)
@@ -352,7 +352,8 @@ class BodyFetcher:
                     return block_future.result()
             await _wait_for_any_future((block_future,), pause_ms)
             # Wait longer for each peer, in case the peers have high latency.
-            wait_ms, attempt = min(2 * wait_ms, BLOCK_RESPONSE_TIMEOUT_MS), attempt + 1
+            wait_ms = min(2 * wait_ms, BLOCK_RESPONSE_TIMEOUT_MS)
+            attempt = attempt + 1
         return block_future.result()
 
     async def _request_block(
@@ -386,10 +387,8 @@ class BodyFetcher:
         of the followers in turn, so that silent followers cannot add up to a long
         delay.
         """
-        peers, validators = (
-            self._list_peers_starting_with(first_peer),
-            self._context.head.validators,
-        )
+        peers = self._list_peers_starting_with(first_peer)
+        validators = self._context.head.validators
         preferred = [peer for peer in peers if peer == first_peer or peer in validators]
         followers = [peer for peer in peers if peer not in preferred]
         return (

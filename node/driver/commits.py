@@ -101,7 +101,8 @@ class BlockCommitter:
         self._context.tasks.spawn(self._commit_decided_block(effect.certificate))
 
     async def _commit_decided_block(self, certificate: CommitCertificate) -> None:
-        context, digest = self._context, certificate.digest
+        context = self._context
+        digest = certificate.digest
         body = context.body_cache.get(digest)
         if body is not None:
             await self._finalize_block(body, certificate)
@@ -143,7 +144,8 @@ class BlockCommitter:
         await self._finalize_block(body, certified.certificate)
 
     async def _execute_block(self, certified: CertifiedBlock) -> ExecutedBlock:
-        executor, block = self._context.ports.executor, certified.block
+        executor = self._context.ports.executor
+        block = certified.block
         await self._context.validate_body(block, certified.raw_block)
         try:
             result = await self._context.executor_lock(
@@ -164,7 +166,8 @@ class BlockCommitter:
         self, body: ExecutedBlock, certificate: CommitCertificate
     ) -> None:
         async with self._lock:
-            context, executor = self._context, self._context.ports.executor
+            context = self._context
+            executor = self._context.ports.executor
             if body.height != context.head_height + 1:
                 return
             digest = body.reference.digest
@@ -176,7 +179,8 @@ class BlockCommitter:
                 encoded_block=body.encoded_block,
                 certificate=certificate.encode(),
             )
-            store, executor_lock = context.ports.store, context.executor_lock
+            store = context.ports.store
+            executor_lock = context.executor_lock
             commit = partial(_commit_block_state, executor, digest, body.encoded_block)
             is_committed = False
 
@@ -203,10 +207,8 @@ class BlockCommitter:
         """Return the validator set that applies after this block. If the validator
         contract's storage is malformed, the set stays unchanged.
         """
-        continuations, digest = (
-            self._context.genesis.chain_restarts,
-            body.reference.digest,
-        )
+        continuations = self._context.genesis.chain_restarts
+        digest = body.reference.digest
         if successor_set := validators_after_chain_restart(
             continuations, body.height, digest
         ):
@@ -221,12 +223,14 @@ class BlockCommitter:
         """Update the chain head, the transaction pool and all other in-memory state for
         a new final block, without yielding to other tasks.
         """
-        context, header = self._context, final.header
+        context = self._context
+        header = final.header
         validators_changed = final.validators != context.head.validators
         context.metrics.record_proposer(
             context.head.validators, context.head.header.coinbase, header.coinbase
         )
-        context.head, context.has_committed_since_start = final, True
+        context.head = final
+        context.has_committed_since_start = True
         if (
             int.from_bytes(header.logs_bloom, "big") & BLOOM_MASK_FOR_SETTINGS_VOTES
             == BLOOM_MASK_FOR_SETTINGS_VOTES
@@ -269,7 +273,8 @@ class BlockCommitter:
 
     def _begin_tx_index_flush(self) -> None:
         self._tx_index_flush_timer.set(None)
-        self._is_tx_index_flush_scheduled, self._is_flushing_tx_index = False, True
+        self._is_tx_index_flush_scheduled = False
+        self._is_flushing_tx_index = True
         self._context.tasks.spawn(self._flush_tx_index_and_reschedule())
 
     async def _flush_tx_index_and_reschedule(self) -> None:
@@ -281,7 +286,8 @@ class BlockCommitter:
         """Write the transaction index to disk. If the disk is full, pause and return,
         so that the caller can retry.
         """
-        context, store = self._context, self._context.ports.store
+        context = self._context
+        store = self._context.ports.store
         try:
             await context.ports.workers.run_on_background_thread(store.flush)
         except DiskFull:

@@ -646,7 +646,9 @@ class DriverContext:
             level = logging.DEBUG
             if item.reason is DropReason.QUARANTINED:
                 level = logging.WARNING
-            digest, reason, detail = item.hash.hex(), item.reason, item.detail
+            digest = item.hash.hex()
+            reason = item.reason
+            detail = item.detail
             log.log(level, "0x%s left the pool: %s; %s", digest, reason, detail)
             self.dropped_transaction_topic.publish_soon(item)
 

@@ -81,7 +81,8 @@ class PeerExchange:
         """Store the node address records that a peer sent. A record is stored only if
         it is new and is signed by the node whose addresses it lists.
         """
-        ports, info = self._context.ports, self._peer_info(peer)
+        ports = self._context.ports
+        info = self._peer_info(peer)
         if info is None:
             return
         if (
@@ -135,7 +136,8 @@ class PeerExchange:
         )
 
     def _on_timer(self) -> None:
-        context, now_ms = self._context, self._context.now_ms
+        context = self._context
+        now_ms = self._context.now_ms
         if now_ms >= self._renew_own_records_at_ms:
             self._renew_own_address_records()
         due_records = self._address_book.pop_records_to_forward(now_ms)
@@ -150,10 +152,8 @@ class PeerExchange:
         self._schedule_timer()
 
     async def _save_address_records(self) -> None:
-        ports, records = (
-            self._context.ports,
-            self._address_book.all_records(self._unix_time_ms),
-        )
+        ports = self._context.ports
+        records = self._address_book.all_records(self._unix_time_ms)
         await ports.workers.run_on_background_thread(
             lambda: ports.address_record_store.save(records)
         )

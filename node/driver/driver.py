@@ -203,17 +203,14 @@ class Driver:
         context.post_event = self._engine_loop.post_event
         context.queued_transaction_count = intake.queued_transaction_count
         self.submit_transactions = intake.submit
-        self.new_head_topic, self.admitted_transactions_topic = (
-            context.new_head_topic,
-            context.admitted_transactions_topic,
-        )
+        self.new_head_topic = context.new_head_topic
+        self.admitted_transactions_topic = context.admitted_transactions_topic
         self.dropped_transaction_topic = context.dropped_transaction_topic
-        self.store, self.executor, self.address_book = (
-            ports.store,
-            ports.executor,
-            ports.address_book,
-        )
-        self.pool, self.metrics = pool, context.metrics
+        self.store = ports.store
+        self.executor = ports.executor
+        self.address_book = ports.address_book
+        self.pool = pool
+        self.metrics = context.metrics
 
     @property
     def head(self) -> FinalBlock:
@@ -236,7 +233,8 @@ class Driver:
         """Recover the chain state and the transaction pool from disk. Raises
         StorageFailed.
         """
-        context, ports = self._context, self._context.ports
+        context = self._context
+        ports = self._context.ports
         self._stopped_future = asyncio.get_running_loop().create_future()
         genesis = context.genesis
         context.head = await recover_state_from_block_log(
@@ -284,12 +282,11 @@ class Driver:
 
     def status(self) -> DriverStatus:
         """Return the current status of this node."""
-        context, sync = self._context, self.peer_dispatcher.sync_runner
+        context = self._context
+        sync = self.peer_dispatcher.sync_runner
         executable, gapped = context.pool.pending_and_queued_counts
-        own_address, safety = (
-            context.ports.signer.address,
-            context.ports.safety_log.load(),
-        )
+        own_address = context.ports.signer.address
+        safety = context.ports.safety_log.load()
         seen_at_ms = context.unlogged_signature_seen_at_ms
         peers = tuple(
             replace(
@@ -356,10 +353,8 @@ class Driver:
             RecordEvidence: self._on_evidence,
             SendTo: self._body_fetcher.on_send_consensus_message,
         }
-        on_records, before_send = (
-            self.peer_dispatcher.own_signature_checker.record_signed_messages,
-            self.peer_dispatcher.gossip.on_outgoing_vote,
-        )
+        on_records = self.peer_dispatcher.own_signature_checker.record_signed_messages
+        before_send = self.peer_dispatcher.gossip.on_outgoing_vote
         return EngineLoop(self._engine, context, handlers, on_records, before_send)
 
     def _start_consensus(self) -> None:
@@ -407,7 +402,8 @@ class Driver:
         self._context.ports.network.set_allowed_validators(members)
 
     def _on_evidence(self, effect: RecordEvidence) -> None:
-        store, evidence = self._context.ports.store, effect.evidence
+        store = self._context.ports.store
+        evidence = effect.evidence
         author = evidence.first.author.hex()
         self._context.metrics.equivocation_counts[
             evidence.first.payload.code.name.lower()

@@ -147,10 +147,8 @@ class EngineLoop:
         """Take one of the sender's reserved places, and return whether it had one."""
         if event.peer is None or event.peer not in self._context.head.validators:
             return False
-        used_slots, kind = (
-            self._used_queue_reserve_by_validator.setdefault(event.peer, []),
-            type(event.message),
-        )
+        used_slots = self._used_queue_reserve_by_validator.setdefault(event.peer, [])
+        kind = type(event.message)
         is_second_proposal = kind is ProposalMessage and kind in used_slots
         if is_second_proposal or len(used_slots) >= RESERVED_QUEUE_SLOTS_PER_VALIDATOR:
             return False
@@ -166,7 +164,8 @@ class EngineLoop:
             if not self._queued_events:
                 self._wakeup_future = loop.create_future()
                 effects = await self._wakeup_future
-            batch, self._queued_events = self._queued_events, []
+            batch = self._queued_events
+            self._queued_events = []
             self._queued_transaction_hash_count = 0
             self._used_queue_reserve_by_validator.clear()
             effects += self._feed_events_to_engine(batch)
@@ -269,7 +268,8 @@ class EngineLoop:
         """Return (height, hash, encoded block) for a prepared block that must be
         stored, or None if block sync has meanwhile committed that block.
         """
-        bodies, store = self._context.body_cache, self._context.ports.store
+        bodies = self._context.body_cache
+        store = self._context.ports.store
         body = bodies.get(effect.digest)
         block = body.encoded_block if body else store.body(effect.digest)
         if block is None and store.height_of(effect.digest) == effect.height:
@@ -333,7 +333,8 @@ class EngineLoop:
     def _set_timer(self, effect: SetTimer) -> None:
         kind = effect.kind
         if kind is TimerKind.ROUND:
-            metrics, now_ms = self._context.metrics, self._context.now_ms
+            metrics = self._context.metrics
+            now_ms = self._context.now_ms
             metrics.record_round_start(effect.height, effect.round, now_ms)
         if kind not in self._timers:
             clock = self._context.ports.clock

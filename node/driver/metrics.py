@@ -151,7 +151,8 @@ class DriverMetrics:
         if (height, round_) == self._height_and_round:
             return
         self.record_round_end(now_ms)
-        self._height_and_round, self._round_started_at_ms = (height, round_), now_ms
+        self._height_and_round = (height, round_)
+        self._round_started_at_ms = now_ms
 
     def record_round_end(self, now_ms: int) -> None:
         """Record the duration of a round that has ended with a commit or a round

@@ -95,11 +95,9 @@ class BlockPacer:
         Return True if the next block should start now. Otherwise a TransactionsPending
         event is sent to the consensus engine when the next block is due.
         """
-        context, proposed_at_ms, self._next_block_proposed_at_ms = (
-            self._context,
-            self._next_block_proposed_at_ms,
-            None,
-        )
+        context = self._context
+        proposed_at_ms = self._next_block_proposed_at_ms
+        self._next_block_proposed_at_ms = None
         commit_ms = context.head_updated_at_ms
         self._recent_blocks.append((commit_ms, included))
         while self._recent_blocks[0][0] <= commit_ms - TRANSACTION_RATE_WINDOW_MS:
@@ -154,7 +152,8 @@ class BlockPacer:
         """Return whether the next block may be delayed. It may not if its proposer
         missed its last turn, because the others then use a shorter timeout.
         """
-        context, validators = self._context, self._context.head.validators
+        context = self._context
+        validators = self._context.head.validators
         proposer = validators.proposer(context.head.header.coinbase, 0)
         missed_turns = count_missed_proposer_turns(
             tuple(context.recent_coinbases), validators, proposer

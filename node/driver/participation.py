@@ -110,7 +110,8 @@ class ParticipationTracker:
         """Return the other validators' signing activity, for the node's status."""
         connected = {peer.address for peer in peers}
         others = [a for a in head.validators.addresses if a != own]
-        now_ms, last = self._now_ms(), self._last_signature_by_validator
+        now_ms = self._now_ms()
+        last = self._last_signature_by_validator
         return ValidatorSigningReport(
             {
                 a: (last[a].height, now_ms - last[a].seen_at_ms)
@@ -146,7 +147,8 @@ class ParticipationTracker:
         """Switch to the validator set of the new block `head`. A newly added validator
         is treated as if it had just signed.
         """
-        members, height = head.validators.addresses, head.header.number
+        members = head.validators.addresses
+        height = head.header.number
         for address in [
             a for a in self._last_signature_by_validator if a not in head.validators
         ]:

@@ -184,7 +184,8 @@ class BlockServer:
         """Read as many of the requested blocks as fit into a response, but at least
         one.
         """
-        store, height = self._context.ports.store, request.first
+        store = self._context.ports.store
+        height = request.first
         end = height + min(request.count, MAX_BLOCKS_PER_RESPONSE)
         blocks: list[tuple[bytes, bytes]] = []
         size = 0
@@ -330,7 +331,8 @@ class PeerDispatcher:
         self._on_consensus_message(peer, message)
 
     def _on_consensus_message(self, peer: Address, message: Message) -> None:
-        context, payload = self.context, message.signed.payload
+        context = self.context
+        payload = message.signed.payload
         head = context.head
         if payload.height <= head.header.number:
             context.metrics.late_message_counts[payload.code.name.lower()] += 1

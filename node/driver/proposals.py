@@ -187,7 +187,8 @@ class ProposalHandler:
         gas limit above that budget is still tried, because it may use much less gas.
         Such transactions are left out only after MAX_BLOCK_SIZE_HALVINGS halvings.
         """
-        pool, limits = self._context.pool, self._limits_for_new_block(effect)
+        pool = self._context.pool
+        limits = self._limits_for_new_block(effect)
         gas = (
             env.gas_limit
             if effect.halvings < MAX_BLOCK_SIZE_HALVINGS
@@ -252,7 +253,8 @@ class ProposalHandler:
         """Build a block. If a transaction crashes the executor, find it by bisection
         and quarantine it. An empty block is always possible.
         """
-        executor, lock = self._context.ports.executor, self._context.executor_lock
+        executor = self._context.ports.executor
+        lock = self._context.executor_lock
         candidates = list(selection.raw_transactions[:MAX_PROPOSAL_TRANSACTIONS])
         gas = self._context.sum_transaction_gas_limits(selection.hashes)
         while True:
@@ -299,7 +301,8 @@ class ProposalHandler:
         )
 
     def _limits_for_new_block(self, effect: BuildBlock) -> BuildLimits:
-        consensus, halvings = self._context.consensus_config, effect.halvings
+        consensus = self._context.consensus_config
+        halvings = effect.halvings
         return BuildLimits(
             max_gas=consensus.gas_limit >> halvings,
             max_bytes=consensus.max_block_bytes >> halvings,
@@ -392,7 +395,8 @@ class ProposalHandler:
 
     async def _execute_block(self, verified: VerifiedBlock) -> str:
         """Execute the block and keep the result. Return why it is invalid, or ""."""
-        block, reference = verified.block, verified.reference
+        block = verified.block
+        reference = verified.reference
         encoded = block.encode()
         try:
             gas = self._context.sum_transaction_gas_limits(reference.transaction_hashes)
@@ -420,7 +424,8 @@ class ProposalHandler:
         Execution has a time limit, so that a malicious proposer cannot keep the
         executor busy. The limit does not apply to a block that a quorum has voted for.
         """
-        executor, lock = self._context.ports.executor, self._context.executor_lock
+        executor = self._context.ports.executor
+        lock = self._context.executor_lock
         if not _has_quorum_voted_for_block(self._active_validations[digest]):
             try:
                 work = partial(executor.execute, block, self._execution_timeout_ms)
@@ -438,7 +443,8 @@ class ProposalHandler:
         clock.
         """
         rules = self._context.header_rules
-        header, parent = effect.block.header, self._context.head.header
+        header = effect.block.header
+        parent = self._context.head.header
         try:
             rules.validate(header, parent, now_s=None)
         except HeaderInvalid as error:
@@ -503,6 +509,7 @@ class ProposalHandler:
         await self._discard_execution_results(self._context.body_cache.add(body))
 
     async def _discard_execution_results(self, digests: Sequence[Hash32]) -> None:
-        executor, lock = self._context.ports.executor, self._context.executor_lock
+        executor = self._context.ports.executor
+        lock = self._context.executor_lock
         for digest in digests:
             await lock(partial(executor.discard, digest))

@@ -81,7 +81,8 @@ class ObservedSignatures:
         """Store a validator's message, and discard that validator's messages from lower
         heights.
         """
-        author, payload = message.signed.author, message.signed.payload
+        author = message.signed.author
+        payload = message.signed.payload
         key = payload.height, payload.round, int(payload.code)
         author_messages = self._latest_messages_by_validator.get(author)
         if author_messages is None:
@@ -185,7 +186,8 @@ class SafetyLogAuditor:
 
         A sole validator is exempt, because no other validator could continue the chain.
         """
-        context, state = self._context, self._context.ports.safety_log.load()
+        context = self._context
+        state = self._context.ports.safety_log.load()
         signed_height = context.participation_tracker.last_final_height_by_signer.get(
             context.ports.signer.address, 0
         )
@@ -412,7 +414,8 @@ class SignatureCollector:
     def __init__(self, context: DriverContext, observed: ObservedSignatures) -> None:
         self._context = context
         self._observed_signatures = observed
-        settings, network = context.settings, context.ports.network
+        settings = context.settings
+        network = context.ports.network
         self.pending_signature_requests = PendingRequests[CollectedSignatures](
             network, settings.request_timeout_ms
         )
@@ -449,7 +452,8 @@ class SignatureCollector:
         and store those messages. Skip the validators in `already_asked`. Return the
         validators that answered.
         """
-        network, validators = self._context.ports.network, self._context.head.validators
+        network = self._context.ports.network
+        validators = self._context.head.validators
         connected = [peer.address for peer in network.peers()]
         peers = [p for p in connected if p in validators and p not in already_asked]
         timeout_ms = wait_ms // 2
@@ -483,7 +487,8 @@ class SignatureCollector:
     async def _serve_signatures_request(
         self, peer: Address, request: CollectSignatures
     ) -> None:
-        own_address, validator = self._context.ports.signer.address, request.validator
+        own_address = self._context.ports.signer.address
+        validator = request.validator
         try:
             already_asked = (*request.asked, own_address, validator)
             wait_ms = request.wait_ms if self._try_use_forwarding_quota(peer) else 0
@@ -597,7 +602,8 @@ class LostSafetyLogMonitor:
         this node. Return 0 if this node still has its log or is not a validator.
         """
         context = self._context
-        own_address, validators = context.ports.signer.address, context.head.validators
+        own_address = context.ports.signer.address
+        validators = context.head.validators
         if context.ports.safety_log.load().can_sign or own_address not in validators:
             return 0
         return 1 + sum(
@@ -613,7 +619,8 @@ class LostSafetyLogMonitor:
 
     def _has_caught_up(self) -> bool:
         context = self._context
-        peers, validators = context.ports.network.peers(), context.head.validators
+        peers = context.ports.network.peers()
+        validators = context.head.validators
         # The other validators that lost their logs may have exited already.
         sees_validator = bool(self.validators_without_safety_log) or any(
             p.address in validators for p in peers

@@ -154,7 +154,8 @@ class SyncRunner:
         implausible, and those of inbound followers if a validator or a dialled peer
         reports a height.
         """
-        context, heights = self._context, self._recent_peer_heights()
+        context = self._context
+        heights = self._recent_peer_heights()
         preferred = {
             peer.address: heights[peer.address]
             for peer in context.ports.network.peers()
@@ -199,7 +200,8 @@ class SyncRunner:
 
     def _is_in_sync_with_quorum(self) -> bool:
         """Return whether a quorum of validators reports no newer block."""
-        context, validators = self._context, self._context.head.validators
+        context = self._context
+        validators = self._context.head.validators
         peer_count = sum(peer in validators for peer in self._in_sync_peers())
         # A sole validator that has lost its data may not know of later validators.
         is_confirmed = peer_count > 0 or context.ports.safety_log.load().can_sign
@@ -239,7 +241,8 @@ class SyncRunner:
         The block's timestamp is used rather than its arrival time, because block sync
         may have just delivered an old block.
         """
-        context, consensus = self._context, self._context.consensus_config
+        context = self._context
+        consensus = self._context.consensus_config
         age_s = context.ports.clock.wall_s() - context.head.header.timestamp
         periods_s = (
             MAX_HEAD_AGE_IN_BLOCK_PERIODS * consensus.empty_block_period_ms / 1000
@@ -250,7 +253,8 @@ class SyncRunner:
         """Continue block sync from the current chain head, using the validation rules
         that apply to the next block.
         """
-        head, now_ms = self._context.head, self._context.now_ms
+        head = self._context.head
+        now_ms = self._context.now_ms
         if self.state_machine.verification_context.header_rules is not (
             rules := self._context.header_rules
         ):

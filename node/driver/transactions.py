@@ -76,7 +76,8 @@ class GossipRunner:
     @property
     def status_message(self) -> Status:
         """Return the status message for peers."""
-        context, header = self._context, self._context.head.header
+        context = self._context
+        header = self._context.head.header
         has_log = context.ports.safety_log.load().can_sign
         return Status(header.number, header.digest, len(context.pool), has_log)
 
@@ -94,7 +95,8 @@ class GossipRunner:
         """Announce a new block: immediately to non-validators, and within
         MAX_BLOCK_ANNOUNCE_DELAY_MS to validators.
         """
-        network, validators = self._context.ports.network, self._context.head.validators
+        network = self._context.ports.network
+        validators = self._context.head.validators
         followers = [p.address for p in network.peers() if p.address not in validators]
         if followers:
             status = self.status_message
@@ -138,7 +140,8 @@ class GossipRunner:
         pool is much smaller than this node's, or if they have been pending for
         PENDING_TX_RESEND_INTERVAL_MS.
         """
-        context, now_ms = self._context, self._context.now_ms
+        context = self._context
+        now_ms = self._context.now_ms
         if self.gossip.on_status(peer, theirs, context.head_height, now_ms):
             self._schedule_gossip_timer()
         elif now_ms >= self._next_tx_resend_at_ms:
@@ -149,10 +152,8 @@ class GossipRunner:
             is_relay = (
                 bool(self.gossip.relay_targets_by_origin) and not context.is_validator
             )
-            since_ms, base_fee = (
-                now_ms - PENDING_TX_RESEND_INTERVAL_MS,
-                context.next_base_fee,
-            )
+            since_ms = now_ms - PENDING_TX_RESEND_INTERVAL_MS
+            base_fee = context.next_base_fee
             self.rebroadcast_transactions(
                 context.pool.long_pending_tx_hashes(since_ms, base_fee, not is_relay)
             )
@@ -297,7 +298,8 @@ class IncomingTransactionQueue:
         )
 
     def _is_throttled_by_full_pool(self, count: int) -> bool:
-        context, pool = self._context, self._context.pool
+        context = self._context
+        pool = self._context.pool
         max_count, max_bytes = pool.limits.max_count_and_bytes(is_local=True)
         if len(pool) < max_count and pool.size_bytes < max_bytes:
             return False
@@ -384,7 +386,8 @@ class IncomingTransactionQueue:
 
     async def _admit_batch(self, batch: list[_QueuedSubmission]) -> None:
         context = self._context
-        executor, digest = context.ports.executor, context.head.header.digest
+        executor = context.ports.executor
+        digest = context.head.header.digest
         # Put the clients' transactions first, so that they can be added to the pool and
         # sent to peers in a single call.
         from_clients = [item for item in batch if item.result_future is not None]
@@ -478,14 +481,13 @@ class IncomingTransactionQueue:
             for info, raw in zip(infos, raw_txs, strict=True)
             if isinstance(info, TxSummary)
         ]
-        fee, now_ms = context.next_base_fee, context.now_ms
+        fee = context.next_base_fee
+        now_ms = context.now_ms
         result = context.pool.add_transactions(
             valid_txs, accounts, fee, now_ms, is_local=origin is None
         )
-        outcomes, new_txs = (
-            build_submit_results(infos, result.admission_results),
-            dict[Hash32, bytes](),
-        )
+        outcomes = build_submit_results(infos, result.admission_results)
+        new_txs = dict[Hash32, bytes]()
         for outcome, raw in zip(outcomes, raw_txs, strict=True):
             if not isinstance(outcome, TxError):
                 new_txs[outcome] = raw

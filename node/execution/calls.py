@@ -211,7 +211,8 @@ PANIC_REASONS = {
 
 def revert_reason(output: bytes) -> str:
     """Return the message of a Solidity Error or Panic, or "" for other data."""
-    selector, arguments = output[:4], output[4:]
+    selector = output[:4]
+    arguments = output[4:]
     if len(arguments) < WORD_BYTES:
         return ""
     first_word = _read_abi_word(arguments, 0)
@@ -219,7 +220,8 @@ def revert_reason(output: bytes) -> str:
         return PANIC_REASONS.get(first_word, f"unknown panic code: {first_word:#x}")
     if selector != ERROR_STRING_SELECTOR or first_word + WORD_BYTES > len(arguments):
         return ""
-    length, start = _read_abi_word(arguments, first_word), first_word + WORD_BYTES
+    length = _read_abi_word(arguments, first_word)
+    start = first_word + WORD_BYTES
     if start + length > len(arguments):
         return ""
     text = arguments[start : start + length].decode(errors="replace")

@@ -139,7 +139,9 @@ def decode_accounts(data: bytes) -> Iterator[AccountRecord]:
         key = take(32)
         if take(1) != ACCOUNT_EXISTS_MARKER:
             raise ChunkInvalid
-        nonce, balance, code_hash = read_int(), read_int(), take(32)
+        nonce = read_int()
+        balance = read_int()
+        code_hash = take(32)
         count = int.from_bytes(take(4), "big")
         slots = [(take(32), read_int()) for _ in range(count)]
         yield AccountRecord(key, nonce, balance, code_hash, slots)

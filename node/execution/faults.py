@@ -159,25 +159,22 @@ MAX_MEMORY_BYTES_BEFORE_GAS_OVERFLOW = 0x1FFFFFFFE0
 
 CALL_OPCODES = ("CALL", "CALLCODE", "DELEGATECALL", "STATICCALL")
 CREATE_OPCODES = ("CREATE", "CREATE2")
-GAS_WARM_ACCESS, GAS_COLD_SLOT, GAS_COLD_ACCOUNT, GAS_NEW_ACCOUNT = (
-    100,
-    2_100,
-    2_600,
-    25_000,
-)
-GAS_SSTORE_SENTRY, GAS_SET_SLOT, GAS_RESET_SLOT, REFUND_CLEAR_SLOT = (
-    2_300,
-    20_000,
-    2_900,
-    4_800,
-)
-GAS_COPY_WORD, GAS_KECCAK256_WORD, GAS_INITCODE_WORD, GAS_CODE_DEPOSIT_PER_BYTE = (
-    3,
-    6,
-    2,
-    200,
-)
-GAS_LOG, GAS_LOG_BYTE, GAS_EXP, GAS_EXP_BYTE = 375, 8, 10, 50
+GAS_WARM_ACCESS = 100
+GAS_COLD_SLOT = 2_100
+GAS_COLD_ACCOUNT = 2_600
+GAS_NEW_ACCOUNT = 25_000
+GAS_SSTORE_SENTRY = 2_300
+GAS_SET_SLOT = 20_000
+GAS_RESET_SLOT = 2_900
+REFUND_CLEAR_SLOT = 4_800
+GAS_COPY_WORD = 3
+GAS_KECCAK256_WORD = 6
+GAS_INITCODE_WORD = 2
+GAS_CODE_DEPOSIT_PER_BYTE = 200
+GAS_LOG = 375
+GAS_LOG_BYTE = 8
+GAS_EXP = 10
+GAS_EXP_BYTE = 50
 
 OUT_OF_GAS_ERROR = "out of gas"
 GAS_OVERFLOW_ERROR = "gas uint64 overflow"
@@ -229,7 +226,8 @@ def frame_error_message(fault: InstructionFault) -> str:
 
 def _code_deposit_error(fault: InstructionFault, gas: int) -> str:
     """Return the reason why the code that a constructor returned was not stored."""
-    size, limit = fault.operands[1], fault.max_code_bytes
+    size = fault.operands[1]
+    limit = fault.max_code_bytes
     if fault.returns_ef:
         return "invalid code: must not begin with 0xef"
     if size * GAS_CODE_DEPOSIT_PER_BYTE > gas:
@@ -255,7 +253,8 @@ def instruction_gas_and_error(fault: InstructionFault) -> tuple[int, str]:
     if instruction is None:
         return 0, ""
     name, cost, pops, pushes, _ = instruction
-    size, limit = fault.stack_size, STACK_LIMIT + pops - pushes
+    size = fault.stack_size
+    limit = STACK_LIMIT + pops - pushes
     if size < pops:
         return cost, f"stack underflow ({size} <=> {pops})"
     if size > limit:
@@ -307,7 +306,8 @@ def _dynamic_gas_error(
     if memory_bytes > MAX_MEMORY_BYTES_BEFORE_GAS_OVERFLOW:
         return GAS_OVERFLOW_ERROR
     if name in CREATE_OPCODES and fault.fork >= Hardfork.SHANGHAI:
-        size, limit = fault.operands[2], fault.max_initcode_bytes
+        size = fault.operands[2]
+        limit = fault.max_initcode_bytes
         if size > limit:
             return f"max initcode size exceeded: code size {size} limit {limit}"
     return OUT_OF_GAS_ERROR if name in CALL_OPCODES else ""

@@ -311,7 +311,8 @@ class PyEvmExecutor:
     def _decode_and_validate_tx(self, raw: bytes) -> ValidatedTransaction:
         validated = self._decoded_transaction_cache.get(raw)
         if validated is None:
-            allow_unprotected, rules = self._allows_unprotected_txs, self._store.rules
+            allow_unprotected = self._allows_unprotected_txs
+            rules = self._store.rules
             validated = decode_and_validate_tx(
                 raw, self._chain_id, allow_unprotected, rules
             )
@@ -328,7 +329,8 @@ class PyEvmExecutor:
         Unlike `_decode_and_validate_tx`, this method applies the rules of the current
         block's hard fork. Those rules may be stricter than the genesis rules.
         """
-        validated, rules = self._decode_and_validate_tx(raw), execution.context.rules
+        validated = self._decode_and_validate_tx(raw)
+        rules = execution.context.rules
         if rules != self._store.rules:
             validate_tx_stateless(validated.tx, rules)
         return validated
@@ -619,10 +621,8 @@ class PyEvmDevExecutor(PyEvmExecutor):
     ) -> None:
         self._memory_store = memory or MemoryStore()
         super().__init__(Path(), genesis, self._memory_store)
-        rules_class, rules = (
-            EvmRules if has_gas_cap else EvmRulesWithoutTxGasCap,
-            self._memory_store.rules,
-        )
+        rules_class = EvmRules if has_gas_cap else EvmRulesWithoutTxGasCap
+        rules = self._memory_store.rules
         self._memory_store.rules = rules_class(
             rules.fork, rules.max_code_bytes, has_blobs=True
         )
@@ -689,10 +689,8 @@ class PyEvmDevExecutor(PyEvmExecutor):
         self._decoded_transaction_cache.clear()
 
     def _store_block_state(self, entry: UncommittedBlock) -> None:
-        additions, state_keys = (
-            entry.trie_update,
-            _changed_state_keys(entry.world_state),
-        )
+        additions = entry.trie_update
+        state_keys = _changed_state_keys(entry.world_state)
         self._memory_store.add_block_with_state_keys(
             entry.block_record, additions.nodes, additions.bytecodes_by_hash, state_keys
         )
@@ -721,10 +719,8 @@ class PyEvmDevExecutor(PyEvmExecutor):
 
     def _decode_signed_or_impersonated_tx(self, raw: bytes) -> ValidatedTransaction:
         if not is_impersonated(raw):
-            allow_unprotected, rules = (
-                self._allows_unprotected_txs,
-                self._memory_store.rules,
-            )
+            allow_unprotected = self._allows_unprotected_txs
+            rules = self._memory_store.rules
             return decode_and_validate_tx(raw, self._chain_id, allow_unprotected, rules)
         try:
             tx, sender = decode_impersonated(raw)

@@ -221,7 +221,8 @@ def _validate_blobs(tx: Transaction, rules: EvmRules) -> None:
 
 def blob_hash_error_message(hashes: Sequence[Hash32], rules: EvmRules) -> str:
     """Return geth's error message for invalid blob hashes, or "" if valid."""
-    count, max_blobs = len(hashes), rules.max_blobs_per_transaction
+    count = len(hashes)
+    max_blobs = rules.max_blobs_per_transaction
     if not count:
         return "blob transaction missing blob hashes"
     if count > max_blobs:

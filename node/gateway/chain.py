@@ -171,7 +171,8 @@ class VerifiedChain:
             and not self.untrusted_chain_restart_error
         ):
             log.warning(reason)
-        self.median_upstream_height, self.head_lag_reason = reported_height, reason
+        self.median_upstream_height = reported_height
+        self.head_lag_reason = reason
 
     def fetch_hash_preimage(self, digest: Hash32) -> bytes | None:
         """Return the value with this hash, or None if no node supplies it."""
@@ -352,7 +353,9 @@ class VerifiedChain:
             requests += _build_header_requests(number)
             requests.append(("eth_getBlockReceipts", [hex(number)]))
         responses = iter(send_batch(requests))
-        headers, receipts, tx_requests = [], [], list[RpcRequest]()
+        headers = []
+        receipts = []
+        tx_requests = list[RpcRequest]()
         for number in numbers:
             header, certificate = _parse_certified_header(
                 number, (next(responses), next(responses))

@@ -322,7 +322,8 @@ class GatewayChainAdapter(Chain):
         )
 
     def block(self, number: int) -> Block | None:
-        head, blocks = self.head.number, self._verified_chain.block_cache
+        head = self.head.number
+        blocks = self._verified_chain.block_cache
         if number > head:
             return None
         # The previous block is cached but this one is not. The client is probably
@@ -373,7 +374,8 @@ class GatewayChainAdapter(Chain):
         return self._verified_chain.validator_set_for_block(number + 1).addresses
 
     def status(self) -> dict[str, Any]:
-        height, highest = self.head.number, self._verified_chain.median_upstream_height
+        height = self.head.number
+        highest = self._verified_chain.median_upstream_height
         syncing = sync_progress(height, highest) if highest > height else None
         return {"syncing": syncing, "peers": [], "head": {"height": height}}
 
@@ -488,7 +490,8 @@ class VerifiedState:
     def __init__(
         self, chain: GatewayChainAdapter, proven: VerifiedChain, header: Header
     ) -> None:
-        self._chain, self._header = chain, header
+        self._chain = chain
+        self._header = header
         self._genesis_consensus_config = proven.genesis.consensus
         self._state_fetcher = VerifyingStateFetcher(proven, header)
         self._executors_by_hardfork: dict[
@@ -556,10 +559,14 @@ def verify_account(
     """
     nodes = tuple(map(parse_hex_data, answer["accountProof"]))
     raw = _verify_proof(header.state_root, keccak256(account), nodes)
-    nonce, balance, root, code_hash = 0, 0, trie.EMPTY_TRIE_ROOT, EMPTY_CODE_HASH
+    nonce = 0
+    balance = 0
+    root = trie.EMPTY_TRIE_ROOT
+    code_hash = EMPTY_CODE_HASH
     if raw:
         fields = rlp.require_list(rlp.decode(raw), 4)
-        nonce, balance = rlp.to_int(fields[0]), rlp.to_int(fields[1])
+        nonce = rlp.to_int(fields[0])
+        balance = rlp.to_int(fields[1])
         root = Hash32(rlp.require_bytes(fields[2], 32))
         code_hash = Hash32(rlp.require_bytes(fields[3], 32))
     if keccak256(code) != code_hash:
@@ -568,10 +575,8 @@ def verify_account(
         )
     slots = []
     for row in answer["storageProof"]:
-        slot, proof_nodes = (
-            int(row["key"], 16),
-            tuple(map(parse_hex_data, row["proof"])),
-        )
+        slot = int(row["key"], 16)
+        proof_nodes = tuple(map(parse_hex_data, row["proof"]))
         word = _verify_proof(root, keccak256(slot.to_bytes(32, "big")), proof_nodes)
         slots.append((slot, rlp.to_int(rlp.decode(word)) if word else 0, proof_nodes))
     return AccountProof(balance, nonce, code_hash, root, nodes, tuple(slots))

@@ -227,7 +227,8 @@ class BlockSync:
         """Return whether the peer says that it lacks the block after this node's head.
         Older releases announce no oldest block, and send an empty response instead.
         """
-        peer_state, next_height = self._peers.get(peer), self.head_header.number + 1
+        peer_state = self._peers.get(peer)
+        next_height = self.head_header.number + 1
         return peer_state is not None and (
             peer_state.oldest_block_height > next_height
             or peer_state.unavailable_block_height == next_height
@@ -324,7 +325,8 @@ class BlockSync:
         self, head: Header, validators: ValidatorSet, at_ms: int
     ) -> list[SyncEffect]:
         """Continue from a new head, whether it came from consensus or from sync."""
-        self.head_header, self.next_block_validators = head, validators
+        self.head_header = head
+        self.next_block_validators = validators
         if (
             self._block_being_applied
             and self._block_being_applied.source_peer in self._peers
@@ -341,7 +343,8 @@ class BlockSync:
         """Handle a downloaded block whose transactions do not match its header.
         Penalize the peer that sent the block, and request the block again.
         """
-        bad_block, self._block_being_applied = self._block_being_applied, None
+        bad_block = self._block_being_applied
+        self._block_being_applied = None
         effects = (
             self._penalize_peer(bad_block.source_peer, reason, at_ms)
             if bad_block

@@ -108,7 +108,8 @@ def decode_record(raw: bytes) -> NodeRecord:
     fields = list(map(rlp.require_bytes, rlp.require_list(rlp.decode(raw))))
     if len(fields) != 5 or len(fields[4]) != 65:
         raise ValueError("expected five fields, the last one a signature")
-    kind, at_ms = RecordKind(rlp.to_int(fields[1])), rlp.to_int(fields[2])
+    kind = RecordKind(rlp.to_int(fields[1]))
+    at_ms = rlp.to_int(fields[2])
     location = fields[3].decode("ascii")
     if not is_valid_network_address(kind, location) or at_ms >= MAX_TIMESTAMP_MS:
         raise ValueError("the record has an invalid location or time")
@@ -284,10 +285,8 @@ class AddressBook:
         must be newer than the record that it replaces. A node's first record needs room
         in the table, unless the node is a validator or candidate.
         """
-        key, latest_ms = (
-            (record.address, record.kind),
-            wall_ms + MAX_FUTURE_TIMESTAMP_SKEW_MS,
-        )
+        key = (record.address, record.kind)
+        latest_ms = wall_ms + MAX_FUTURE_TIMESTAMP_SKEW_MS
         existing = self._records.get(key)
         if record.at_ms > latest_ms or self._is_expired(record, wall_ms):
             return False

@@ -90,7 +90,8 @@ def benchmark_executor(kind: str) -> ExecutorCalibration:
         try:
             view = executor.view(genesis.digest)
             call = Call(sender, BENCHMARK_LOOP_ADDRESS, gas=BENCHMARK_GAS)
-            gas_used, spent_s = 0, 0.0
+            gas_used = 0
+            spent_s = 0.0
             while spent_s < MIN_BENCHMARK_DURATION_S:
                 started_cpu_s = time.process_time()
                 gas_used += view.call(call, env, {}).gas_used

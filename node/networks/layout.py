@@ -282,7 +282,8 @@ def _node_settings(plan: NetworkPlan) -> dict[str, dict[str, Any]]:
 def _check_ports_differ(nodes: Mapping[str, Mapping[str, Any]]) -> None:
     users: dict[int, str] = {}
     for name, key in product(nodes, ("p2p.port", "rpc.port", "public.port")):
-        port, user = nodes[name].get(key), f"{key} of {name}"
+        port = nodes[name].get(key)
+        user = f"{key} of {name}"
         if port and users.setdefault(port, user) != user:
             raise NetworkError(f"{users[port]} and {user} are both {port}")
 
@@ -327,10 +328,8 @@ def metrics_ports(rpc_ports: Sequence[int], are_fixed: bool) -> list[int]:
     `are_fixed` is false, or if one of those ports is unavailable, arbitrary free ports
     are returned.
     """
-    host, preferred_ports = (
-        MetricsConfig().host,
-        [port + METRICS_PORT_OFFSET for port in rpc_ports],
-    )
+    host = MetricsConfig().host
+    preferred_ports = [port + METRICS_PORT_OFFSET for port in rpc_ports]
     if not are_fixed or any(
         p > MAX_PORT or is_port_in_use(host, p) for p in preferred_ports
     ):

@@ -22,7 +22,8 @@ class NetworkLogs:
     """The logs of the named nodes, or of all nodes, including those added later."""
 
     def __init__(self, directory: Path, names: list[str]) -> None:
-        self._directory, self._selected_node_names = directory, names
+        self._directory = directory
+        self._selected_node_names = names
         self._read_positions: dict[str, tuple[int, int]] = {}
         """The inode of each node's log, and the offset of its first unread line."""
         self._last_timestamp_by_node: dict[str, str] = {}

@@ -105,7 +105,8 @@ class RunningNetwork:
     """
 
     def __init__(self, directory: Path, say: ProgressReporter) -> None:
-        self._directory, self._report_progress = directory, say
+        self._directory = directory
+        self._report_progress = say
         self._quoted_directory = quote(str(directory))
         self._link_faults = active_link_faults(directory)
         self._nodes_by_name = {
@@ -268,7 +269,9 @@ class RunningNetwork:
         connected to a quorum. The time limit restarts with each block it gets.
         """
         target = self._fetch_chain_height()
-        best_height, progress_s, reported_s = -1, time.monotonic(), time.monotonic()
+        best_height = -1
+        progress_s = time.monotonic()
+        reported_s = time.monotonic()
         min_peers = (
             quorum(len(self._validator_addresses) + 1) - 1
             if role == VALIDATOR_ROLE
@@ -285,7 +288,8 @@ class RunningNetwork:
             elif (height := status["head"]["height"]) < target - behind_max:
                 reason = f"has {height} of {target} blocks"
                 if height > best_height:
-                    best_height, progress_s = height, now_s
+                    best_height = height
+                    progress_s = now_s
             elif (
                 sum(p["address"] in self._validator_addresses for p in status["peers"])
                 < min_peers
@@ -354,7 +358,8 @@ class RunningNetwork:
         return not has_process and node_status(node) is not None
 
     def _vote_validator_out(self, node: LocalNode) -> None:
-        address, remaining = hex_data(node.address), len(self._validator_addresses) - 1
+        address = hex_data(node.address)
+        remaining = len(self._validator_addresses) - 1
         if remaining < (
             min_validators := max(1, self._consensus_config.min_validators)
         ):
@@ -417,10 +422,8 @@ class RunningNetwork:
     # Shared steps
 
     def _require_voting_quorum(self, purpose: str) -> None:
-        count, needed = (
-            len(self._validator_addresses),
-            quorum(len(self._validator_addresses)),
-        )
+        count = len(self._validator_addresses)
+        needed = quorum(len(self._validator_addresses))
         if len(self._voting_nodes) < needed:
             raise self._unsafe_membership_change_error(
                 f"{len(self._voting_nodes)} of {count} validators sign and reach each "

@@ -189,7 +189,8 @@ class FileRestorePlan:
         """Write the files. If `join` has created a node.toml in the meantime, its
         addresses and ports override those of the backup.
         """
-        config_path, addresses = self.directory / CONFIG_FILE, dict[str, object]()
+        config_path = self.directory / CONFIG_FILE
+        addresses = dict[str, object]()
         if CONFIG_FILE in self.files_to_write and config_path.exists():
             for section, table in tomllib.loads(read_text(config_path)).items():
                 addresses |= {f"{section}.{key}": table[key] for key in table}

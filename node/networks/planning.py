@@ -110,7 +110,8 @@ def _node_settings(
 def _check_network_size(
     plan: NetworkPlan, settings: NetworkSettingsWithSources
 ) -> None:
-    count, source = len(plan.node_names), settings.describe_source
+    count = len(plan.node_names)
+    source = settings.describe_source
     if count > MAX_NODES:
         raise NetworkError(
             f"{source('followers')}: a local network has at most {MAX_NODES} nodes"
@@ -273,10 +274,8 @@ def _listener_conflicts(
 ) -> SettingConflicts:
     first = first_node_with_readable_config(nodes)
     config = load_config(first.directory, environment={})
-    offset, node_settings = (
-        node_number(first.name) - 1,
-        _node_settings(settings, first.name),
-    )
+    offset = node_number(first.name) - 1
+    node_settings = _node_settings(settings, first.name)
     for key, node_key, actual in (
         ("host", "rpc.host", config.rpc.host),
         ("rpc_port", "rpc.port", config.rpc.port - offset),

@@ -241,7 +241,8 @@ def reassign_busy_ports(directory: Path, section: str) -> None:
     replacements: dict[str, str] = {}
     for node in nodes:
         settings = getattr(load_config(node, environment={}), section)
-        host, port = settings.host, settings.port
+        host = settings.host
+        port = settings.port
         if not is_port_in_use(host, port):
             continue
         (new_port,) = find_free_ports(1, host)

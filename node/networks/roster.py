@@ -73,7 +73,8 @@ def read_roles_of_partly_added_nodes(directory: Path) -> dict[str, str]:
 
 def resolve_new_node_name(directory: Path, name: str | None, role: str) -> str:
     """Return the node that `network add` is about. Raises NetworkError."""
-    quoted_dir, nodes = quote(str(directory)), known_nodes(directory)
+    quoted_dir = quote(str(directory))
+    nodes = known_nodes(directory)
     used_names = [node.name for node in nodes]
     removed = [
         p.name
@@ -116,10 +117,8 @@ def create_node(
     # The new node inherits the others' settings, and must not miss a token among them.
     if problems := invalid_settings_messages(directory):
         raise NetworkError("\n".join(problems))
-    staging, others = (
-        directory / NEW_NODE_STAGING_FOLDER,
-        _nodes_with_readable_config(directory),
-    )
+    staging = directory / NEW_NODE_STAGING_FOLDER
+    others = _nodes_with_readable_config(directory)
     shutil.rmtree(staging, ignore_errors=True)
     staging.mkdir()
     try:
@@ -234,10 +233,8 @@ def _copy_state_via_snapshot(source: LocalNode, node_dir: Path) -> None:
     from chandlery.node.app.restore import verify_and_stage_snapshot
     from chandlery.node.app.snapshot import take_snapshot
 
-    file, executor = (
-        node_dir.parent / "snapshot",
-        load_config(node_dir, environment={}).executor,
-    )
+    file = node_dir.parent / "snapshot"
+    executor = load_config(node_dir, environment={}).executor
     take_snapshot(
         _load_node_config(source),
         file,
@@ -270,7 +267,8 @@ def retire_node(directory: Path, old_node: LocalNode) -> None:
 
 
 def _update_peer_list(node: LocalNode, peer: LocalNode, is_listed: bool) -> None:
-    old_peers, prefix = _load_node_config(node).p2p.peers, f"{hex_data(peer.address)}@"
+    old_peers = _load_node_config(node).p2p.peers
+    prefix = f"{hex_data(peer.address)}@"
     others = [line for line in old_peers if not line.lower().startswith(prefix)]
     if (len(others) < len(old_peers)) != is_listed:
         peers = [*others, peer.peer_line] if is_listed else others

@@ -220,7 +220,9 @@ def _parse_wei(amount: object) -> int:
         return int(text, 16)
     if not (match := _AMOUNT_PATTERN.fullmatch(text)):
         raise ValueError('an amount is needed, such as 1.5 (ether) or "100 wei"')
-    integer_part, fraction, unit = match[1], (match[2] or "").rstrip("0"), match[3]
+    integer_part = match[1]
+    fraction = (match[2] or "").rstrip("0")
+    unit = match[3]
     if unit is None and len(integer_part) > MAX_DIGITS_WITHOUT_UNIT:
         raise ValueError(
             'a number is in ether; for wei, write a string such as "1 wei"'

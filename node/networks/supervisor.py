@@ -211,7 +211,8 @@ class NetworkSupervisor(Supervisor):
                     self.components[name].role = node.role
 
     async def _handle_network_change(self, op: str, request: dict[str, Any]) -> None:
-        faults, names = self._link_faults, list(self._nodes)
+        faults = self._link_faults
+        names = list(self._nodes)
         match op:
             case "partition" | "delay" | "heal":
                 await self._apply_faults(faults.apply_fault_request(op, request, names))

@@ -42,11 +42,13 @@ def add_node_to_deployment(
     written files. Raises NetworkError or ConfigError before anything is written.
     """
     directory = directory.resolve()
-    text, genesis = render_manifest(directory, form), load_genesis(directory)
+    text = render_manifest(directory, form)
+    genesis = load_genesis(directory)
     url = choose_rpc_url_for_benchmark(
         load_config(directory, environment={}), form, host
     )
-    name, address = service_name(directory), read_node_key_address(directory)
+    name = service_name(directory)
+    address = read_node_key_address(directory)
     role = "validator" if address in genesis.validators else "node"
     node_entry = {"name": name, "role": role, "address": hex_data(address)}
     urls, components = _read_descriptor(folder, hex_data(genesis.digest))
@@ -90,7 +92,8 @@ def choose_rpc_url_for_benchmark(
     """Return the URL at which the benchmark reaches a node that runs from a manifest.
     Raises NetworkError if no port of the node would accept its requests.
     """
-    public, rpc = config.public, config.rpc
+    public = config.public
+    rpc = config.rpc
     if public.url and host is None:
         return public.url
     host = host or "127.0.0.1"

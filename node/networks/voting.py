@@ -26,7 +26,8 @@ class ValidatorContractReader:
     """Reads the candidates and votes from the validator contract at one block."""
 
     def __init__(self, url: str, block: str) -> None:
-        self._url, self._block_tag = url, block
+        self._url = url
+        self._block_tag = block
 
     def candidates(self) -> list[str]:
         """Return the proposed validators that still need votes, or that have not yet

@@ -34,7 +34,8 @@ def parse_address(text: str) -> Address:
     if match is None or len(match[1]) != 40:
         length_note = "" if match is None else f", not {len(match[1])}"
         raise ValueError(f"an address has 20 bytes: 0x and 40 hex digits{length_note}")
-    digits, address = match[1], Address(bytes.fromhex(match[1]))
+    digits = match[1]
+    address = Address(bytes.fromhex(match[1]))
     has_checksum = digits not in (digits.lower(), digits.upper())
     if has_checksum and digits != to_checksum_address(address)[2:]:
         raise ValueError(

@@ -76,7 +76,8 @@ class ResponseCache:
         not cached is executed immediately if it is cheap enough.
         """
         block_hash = self.current_block_hash()
-        result, (name, params) = self._encoded_results_by_request.get(key), key
+        result = self._encoded_results_by_request.get(key)
+        (name, params) = key
         if (
             result is None
             and name == "eth_call"
@@ -93,11 +94,9 @@ class ResponseCache:
         """
         block_hash = self._chain.head.digest
         if block_hash != self._cached_head_hash:
-            (
-                self._cached_head_hash,
-                self._encoded_results_by_request,
-                self._cached_bytes,
-            ) = block_hash, {}, 0
+            self._cached_head_hash = block_hash
+            self._encoded_results_by_request = {}
+            self._cached_bytes = 0
         return block_hash
 
     def store_result(self, key: CacheKey, result: bytes, block: Hash32) -> None:

@@ -161,7 +161,8 @@ def parse_state_overrides(raw: Mapping[str, Any]) -> dict[Address, AccountOverri
 
 
 def _parse_account_override(label: str, change: Mapping[str, Any]) -> AccountOverride:
-    state, state_diff = change.get("state"), change.get("stateDiff")
+    state = change.get("state")
+    state_diff = change.get("stateDiff")
     if state is not None and state_diff is not None:
         raise server_error(f"account {label} has both 'state' and 'stateDiff'")
     code = _parse_optional_field(change, "code", parse_hex_bytes)

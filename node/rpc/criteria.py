@@ -190,7 +190,8 @@ def matching_logs(
     if not positions:
         return []
     logs = []
-    hashes, tx_positions = block.transaction_hashes(), transaction_positions(block)
+    hashes = block.transaction_hashes()
+    tx_positions = transaction_positions(block)
     log_index = next_position = 0
     for position in positions:
         log_index += sum(map(count_receipt_logs, receipts[next_position:position]))

@@ -490,7 +490,8 @@ def _summarize_oversized_message(body: bytes) -> RequestSummary:
     before or after the large parameters. For a batch, only one id is extracted, as in
     geth.
     """
-    head, tail = body[:_ID_SEARCH_WINDOW_BYTES], body[-_ID_SEARCH_WINDOW_BYTES:]
+    head = body[:_ID_SEARCH_WINDOW_BYTES]
+    tail = body[-_ID_SEARCH_WINDOW_BYTES:]
     match = _LEADING_ID_PATTERN.match(head) or _TRAILING_ID_PATTERN.search(tail)
     request_id = None
     if match is not None:

@@ -157,7 +157,8 @@ def transaction_rejection_error(error: TxError, more: str = "") -> RpcError:
     followed by the details. Errors from the transaction pool already start with geth's
     wording.
     """
-    message, geth_message = error.message, ""
+    message = error.message
+    geth_message = ""
     if isinstance(error.kind, ErrorKind):
         geth_message = GETH_ERROR_MESSAGES.get(error.kind, "")
     if not message.startswith(geth_message):

@@ -172,7 +172,8 @@ class HttpConnection(web.RequestHandler):
         """Allow the client to send `size` more bytes before it is disconnected.
         `is_idle` means that no request is in progress.
         """
-        self._read_allowance_bytes, self._is_idle = size, is_idle
+        self._read_allowance_bytes = size
+        self._is_idle = is_idle
 
     def abort(self) -> None:
         """End the connection without sending what is buffered."""
@@ -406,7 +407,8 @@ async def _body_chunks(
     request: web.BaseRequest, max_bytes: int
 ) -> AsyncIterator[bytes]:
     """Yield the body as it arrives."""
-    content, loop = request.content, asyncio.get_running_loop()
+    content = request.content
+    loop = asyncio.get_running_loop()
     deadline_s = loop.time() + BODY_TIMEOUT_S
     try:
         # This loop is usually skipped, because most bodies arrive with their headers.
@@ -447,7 +449,8 @@ def _decoded_body_chunks(
 async def _decompressed_chunks(
     chunks: AsyncIterator[bytes], is_deflate: bool, admission: AdmissionController
 ) -> AsyncIterator[bytes]:
-    stream, ticket = None, RequestQueueTicket(RequestPriority.STATUS_POLL)
+    stream = None
+    ticket = RequestQueueTicket(RequestPriority.STATUS_POLL)
     try:
         async for compressed in chunks:
             if stream is None and compressed:

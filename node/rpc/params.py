@@ -190,7 +190,8 @@ def truncate_for_error(value: str) -> str:
 def parse_block_id(value: Any, name: str) -> BlockId:
     """Parse a block tag, number, hash, or {blockNumber} / {blockHash} (EIP-1898)."""
     if isinstance(value, dict):
-        digest, number = value.get("blockHash"), value.get("blockNumber")
+        digest = value.get("blockHash")
+        number = value.get("blockNumber")
         if digest is not None and number is not None:
             raise invalid_params(
                 f"invalid {name}: cannot specify both BlockHash and BlockNumber, "
@@ -200,7 +201,8 @@ def parse_block_id(value: Any, name: str) -> BlockId:
             return BlockId(digest=parse_hash(digest, "blockHash"))
         if number is None:
             raise invalid_params(f"invalid {name}: needs blockNumber or blockHash")
-        value, name = number, "blockNumber"
+        value = number
+        name = "blockNumber"
         if isinstance(value, str) and len(value) == BYTES32_HEX_LENGTH:
             raise invalid_params(f"invalid {name}: number is out of range")
     if isinstance(value, str) and value in BLOCK_TAGS:

@@ -214,10 +214,8 @@ class RequestScheduler:
     async def _wait_in_queue(
         self, ticket: RequestQueueTicket, may_expire: bool
     ) -> bool:
-        loop, queue = (
-            asyncio.get_running_loop(),
-            self._queues_by_priority[ticket.priority],
-        )
+        loop = asyncio.get_running_loop()
+        queue = self._queues_by_priority[ticket.priority]
         self._waiting_counts_by_priority[ticket.priority] += 1
         try:
             while True:

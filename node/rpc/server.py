@@ -233,7 +233,8 @@ class RpcServer:
 
     async def start(self) -> None:
         """Bind and serve. Raises RpcPortUnavailableError."""
-        host, port = self._config.host, self._config.port
+        host = self._config.host
+        port = self._config.port
         self._http_server = HttpServer(self._handle_request)
         try:
             limit = connection_limit()

@@ -88,7 +88,8 @@ class RpcService:
         self._config = config
         self._directory = directory
         self._servers: list[RpcServer] = []
-        self.port, self.public_port = config.port, 0
+        self.port = config.port
+        self.public_port = 0
 
     async def start(self) -> None:
         """Start listening, and set `port` to the bound port.

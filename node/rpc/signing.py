@@ -128,7 +128,8 @@ async def fill_transaction(
     else:
         gas = parse_quantity(request["gas"], "gas", MAX_UINT64)
     fees = priority_fee, max_fee
-    tx_type, chain_id = infer_transaction_type(request, call), chain.chain_id
+    tx_type = infer_transaction_type(request, call)
+    chain_id = chain.chain_id
     nonce = await _resolve_nonce(chain, request, call.sender)
     return call, build_unsigned_transaction(
         replace(call, gas=gas), tx_type, chain_id, nonce, fees

@@ -152,7 +152,8 @@ def _parse_requested_block(raw: Any) -> RequestedBlock:
     overrides = dict(_parse_optional_object(raw, "blockOverrides"))
     if overrides.pop("withdrawals", None):
         raise server_error("withdrawals are not simulated: this chain has none")
-    number, time = overrides.pop("number", None), overrides.pop("time", None)
+    number = overrides.pop("number", None)
+    time = overrides.pop("time", None)
     root = overrides.pop("beaconRoot", None)
     accounts = _parse_optional_object(raw, "stateOverrides")
     calls = raw.get("calls") or []
@@ -186,7 +187,8 @@ def _assign_block_numbers_and_times(
     numbers, insert empty blocks for them, as geth does. Raises RpcError.
     """
     numbered_blocks: list[RequestedBlock] = []
-    number, time = base.number, base.timestamp
+    number = base.number
+    time = base.timestamp
     for block in blocks:
         target_number = number + 1 if block.number < 0 else block.number
         if target_number <= number:
@@ -207,7 +209,8 @@ def _assign_block_numbers_and_times(
             raise RpcError(
                 INVALID_BLOCK_TIMESTAMP, f"block timestamp {timestamp} is out of range"
             )
-        number, time = target_number, timestamp
+        number = target_number
+        time = timestamp
         numbered_blocks.append(replace(block, number=number, timestamp=time))
     return tuple(numbered_blocks)
 
@@ -338,7 +341,8 @@ def _fee_validation_error(
             f"max fee per gas less than block base fee: address {sender_text}, "
             f"maxFeePerGas: {tx.max_fee}, baseFee: {base_fee}"
         )
-    balance, cost = state.balance(call.sender), call.value + call.gas * tx.max_fee
+    balance = state.balance(call.sender)
+    cost = call.value + call.gas * tx.max_fee
     if balance < cost:
         return INSUFFICIENT_FUNDS, (
             f"insufficient funds for gas * price + value: address {sender_text} have "
@@ -452,7 +456,8 @@ class BlockSimulation:
 
     def run(self) -> list[dict[str, Any]]:
         """Simulate the blocks and return one result per block. Raises RpcError."""
-        parent, results = self.base_header, []
+        parent = self.base_header
+        results = []
         scratch = self.base_state_view.scratch(BlockEnv.from_header(parent))
         for block in self.request.blocks:
             parent, result = self._simulate_block(scratch, block, parent)
@@ -539,7 +544,9 @@ def _build_simulated_block(
     """Return a simulated block's header and JSON result. `roots` holds the state root
     and the parent beacon block root.
     """
-    receipts, gas_used, bloom = [], 0, 0
+    receipts = []
+    gas_used = 0
+    bloom = 0
     for sim_call in calls:
         gas_used += sim_call.result.gas_used
         logs = tuple(Log(*entry) for entry in sim_call.result.logs)
@@ -592,7 +599,8 @@ def _build_simulated_block(
 def _call_results_json(
     header: Header, raw_txs: tuple[bytes, ...], calls: list[_SimulatedCall]
 ) -> list[dict[str, Any]]:
-    results, log_index = [], 0
+    results = []
+    log_index = 0
     for position, (raw, sim_call) in enumerate(zip(raw_txs, calls, strict=True)):
         result: dict[str, Any] = {
             # Revert data goes into `error`, as in the execution-apis examples.

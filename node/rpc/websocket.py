@@ -438,7 +438,8 @@ class WebSocketSession:
                 await asyncio.sleep(0)
 
     async def _start_request(self, body: bytes, subscriptions: Subscriptions) -> None:
-        budget, size = self._admission_controller.request_memory_budget, len(body)
+        budget = self._admission_controller.request_memory_budget
+        size = len(body)
         await self._request_semaphore.acquire()
 
         def release(_: object) -> None:

@@ -140,7 +140,8 @@ class ByzantineNode:
     def _tampered_proposal(
         self, behaviour: Misbehaviour, message: ProposalMessage, current: Message
     ) -> Message:
-        header, reference = message.block.header, message.block
+        header = message.block.header
+        reference = message.block
         match behaviour:
             case Misbehaviour.BAD_STATE_ROOT:
                 forged_header = replace(header, state_root=keccak256(header.state_root))
@@ -205,8 +206,10 @@ class ByzantineNode:
         - The block was never prepared, or not in the highest prepared round.
         - The block is new, although a prepared block should be proposed again.
         """
-        payload, changes = message.signed.payload, message.round_changes
-        block, prepares = message.block, message.prepares
+        payload = message.signed.payload
+        changes = message.round_changes
+        block = message.block
+        prepares = message.prepares
         variant = self.random.choice(
             (0, 1, 2, 3, 4, 5, 6, 7, 4, 7) if prepares else (0, 1, 3, 4, 5, 6)
         )
@@ -223,7 +226,8 @@ class ByzantineNode:
         elif variant == 7:
             block, changes, prepares = self._forge_stale_justification(message)
         else:
-            block, prepares = self._conflicting_block(block.header) or block, ()
+            block = self._conflicting_block(block.header) or block
+            prepares = ()
             if variant == 5 and payload.round > 0:
                 changes = self._substitute_false_round_change(
                     changes, payload, block.digest
@@ -284,7 +288,8 @@ class ByzantineNode:
         A valid proposal must use the block from the highest prepared round. This
         proposal uses a block from an earlier round.
         """
-        payload, changes = message.signed.payload, message.round_changes
+        payload = message.signed.payload
+        changes = message.round_changes
         prepared_rounds = [s.payload.prepared_round or 0 for s in changes]
         for seen_message in self._seen_messages:
             if (
@@ -352,7 +357,8 @@ class ByzantineNode:
         """Return the malicious messages to send in addition to `message`."""
         extras = list[WireMessage]()
         payload = message.signed.payload
-        height, round_ = payload.height, payload.round
+        height = payload.height
+        round_ = payload.round
         if Misbehaviour.DOUBLE_SIGN in self.misbehaviours:
             for block_height, digest in list(self._proposed_blocks):
                 if block_height == height and not isinstance(payload, RoundChange):
@@ -477,7 +483,8 @@ class ByzantineNode:
         Its signatures are too few, duplicated, from non-validators or for another
         block.
         """
-        number, digest = block.header.number, block.digest
+        number = block.header.number
+        digest = block.digest
         variant = self.random.randrange(5)
         own_seal = self._sign_commit_seal(self.signer, number, digest)
         seals: tuple[Signature, ...] = (own_seal,)

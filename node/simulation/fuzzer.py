@@ -80,7 +80,8 @@ class Fuzzer:
         self, peer: Address, message: WireMessage
     ) -> list[WireMessage]:
         """Return the messages to send to `peer` in place of `message`."""
-        kind, random = type(message), self._random
+        kind = type(message)
+        random = self._random
         is_too_large = (
             self._withholds_large_messages
             and len(encode_frame(message)) > LARGE_MESSAGE_BYTES

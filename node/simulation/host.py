@@ -75,11 +75,9 @@ TX_LIFETIMES_IN_POOL_MS = 8_000, 3_000
 transaction, the second to one that waits for a missing earlier nonce.
 """
 DRIVER_SETTINGS = DriverSettings(sync_timeout_ms=1_500, status_interval_ms=1_000)
-MAX_DISK_LATENCY_S, MAX_EXECUTOR_LATENCY_S, MAX_BACKGROUND_JOB_LATENCY_S = (
-    0.004,
-    0.003,
-    0.006,
-)
+MAX_DISK_LATENCY_S = 0.004
+MAX_EXECUTOR_LATENCY_S = 0.003
+MAX_BACKGROUND_JOB_LATENCY_S = 0.006
 FAST_HOST_PROBABILITY = 0.5
 """The probability that a node starts in fast mode. In fast mode, the simulated disk has
 no latency, and small jobs run on the event loop instead of on a worker thread.
@@ -289,7 +287,8 @@ class Host:
         await driver.start()
         port.inbox = driver.peer_dispatcher
         self._attach_checks_and_misbehaviours(driver, port, ledger)
-        self.driver, self._network_port = driver, port
+        self.driver = driver
+        self._network_port = port
         self._tasks = [environment.loop.create_task(driver.run())]
         self._tasks[0].add_done_callback(self._on_driver_task_done)
         if self.disk.cached_content(LOST_SAFETY_LOG_MARKER):
@@ -320,10 +319,8 @@ class Host:
         self, driver: Driver, port: HostNetworkInterface, ledger: LedgerExecutor
     ) -> None:
         """Attach the checks to a node, and its misbehaviour to a Byzantine one."""
-        environment, is_byzantine = (
-            self._environment,
-            bool(self.misbehaviours or self.fuzzer),
-        )
+        environment = self._environment
+        is_byzantine = bool(self.misbehaviours or self.fuzzer)
         port.fuzzer = self.fuzzer
         self.observer = HostObserver(
             self.name, driver, self.block_store, self.disk, environment.history
@@ -333,7 +330,8 @@ class Host:
             a for a in environment.possible_equivocators if a != self.signer.address
         ]
         if suspects and not is_byzantine:
-            engine, history = driver._engine, environment.history
+            engine = driver._engine
+            history = environment.history
             driver._engine_loop.engine = EquivocationRecorder(
                 engine, self.name, suspects, history
             )
@@ -354,7 +352,8 @@ class Host:
         return replace(DRIVER_SETTINGS, advertised_endpoint=endpoint)
 
     def _make_workers(self) -> WorkerThreads:
-        loop, random = self._environment.loop, self.random
+        loop = self._environment.loop
+        random = self.random
         is_fast = random.random() < FAST_HOST_PROBABILITY
         disk_s = 0.0 if is_fast else MAX_DISK_LATENCY_S
         executor, *_ = self._workers = [
@@ -398,7 +397,8 @@ class Host:
         self.driver = self.observer = self._network_port = None
         for worker in self._workers:
             worker.cancel_all_jobs()
-        tasks, self._tasks = self._tasks, []
+        tasks = self._tasks
+        self._tasks = []
         for task in tasks:
             task.cancel()
         self.disk.crash(is_power_cut)

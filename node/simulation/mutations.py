@@ -151,11 +151,9 @@ class MessageMutator:
     def _mutate_list(self, items: tuple[Any, ...], name: str) -> tuple[Any, ...]:
         random = self._random
         index = random.randrange(len(items)) if items else 0
-        before, selected, after = (
-            items[:index],
-            items[index : index + 1],
-            items[index + 1 :],
-        )
+        before = items[:index]
+        selected = items[index : index + 1]
+        after = items[index + 1 :]
         if items and random.random() < (
             0.2 if _is_short_byte_string(items[index]) else 0.7
         ):

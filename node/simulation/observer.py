@@ -94,11 +94,10 @@ def describe_if_stuck_in_old_round(driver: Driver) -> str:
     consensus = driver._engine._height_consensus
     if consensus is None or consensus.state.phase is RoundPhase.FINAL:
         return ""
-    state, own_address = (
-        consensus.state,
-        driver.peer_dispatcher.context.ports.signer.address,
-    )
-    log, latest_rounds = state.message_log, list[int]()
+    state = consensus.state
+    own_address = driver.peer_dispatcher.context.ports.signer.address
+    log = state.message_log
+    latest_rounds = list[int]()
     for validator in state.validators.addresses:
         change = log._round_changes.get(validator)
         rounds = [change.signed.payload.round] if change else []
@@ -289,11 +288,9 @@ class OnDiskSafetyLogReader:
         offset = len(self._last_read_content)
         if not offset or not data.startswith(self._last_read_content):
             # The log was rewritten.
-            offset, self._signing_record_fields, self._raw_signing_records = (
-                HEADER_BYTES,
-                [],
-                [],
-            )
+            offset = HEADER_BYTES
+            self._signing_record_fields = []
+            self._raw_signing_records = []
         while offset + RECORD_PREFIX_BYTES <= len(data):
             end = (
                 offset

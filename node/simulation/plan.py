@@ -29,7 +29,8 @@ from chandlery.common.released_fields import (
 from chandlery.node.simulation.machine.keys import FOLLOWER_HOST_NAMES, HOST_NAMES
 
 VALIDATOR_COUNT_CHOICES = (1, 4, 4, 4, 4, 5, 6, 7, 7, 10)
-FAULTS_START_AT_S, FAULTS_END_AT_S = 1.0, 16.0
+FAULTS_START_AT_S = 1.0
+FAULTS_END_AT_S = 16.0
 MAX_FAULTS_PER_PLAN = 9
 SAFETY_LOG_WIPE_PROBABILITY = 0.1
 """The probability that more than f validators lose their safety logs at once. It
@@ -343,10 +344,8 @@ class SimulationPlan(ReleasedFields):
         The indices refer to the concatenation of the fields `misbehaviours_by_host`,
         `duplicated_validators` and `faults`.
         """
-        byzantine_count, twin_count = (
-            len(self.misbehaviours_by_host),
-            len(self.duplicated_validators),
-        )
+        byzantine_count = len(self.misbehaviours_by_host)
+        twin_count = len(self.duplicated_validators)
         return replace(
             self,
             misbehaviours_by_host=tuple(
@@ -642,11 +641,9 @@ def _split_validators_by_fault_type(
     The first group is Byzantine. In the second group, each key also runs on a second
     host. In the third group, the log of signed messages is lost or replaced.
     """
-    byzantine, twins, bad_log_hosts = (
-        list[tuple[str, tuple[Misbehaviour, ...]]](),
-        list[str](),
-        list[str](),
-    )
+    byzantine = list[tuple[str, tuple[Misbehaviour, ...]]]()
+    twins = list[str]()
+    bad_log_hosts = list[str]()
     for name in faulty:
         role = random.random()
         if role < 0.6:
@@ -761,7 +758,8 @@ def _random_benign_fault(random: Random, names: list[str], honest: list[str]) ->
     until_s = min(
         FAULTS_END_AT_S, at_s + random.choice((0.2, 1.0, 3.0, 8.0)) * random.random()
     )
-    hosts, value = tuple[str, ...](), 0.0
+    hosts = tuple[str, ...]()
+    value = 0.0
     if kind in SINGLE_HOST_FAULT_KINDS:
         hosts = (random.choice(honest),)
     if kind is FaultKind.POWER_CUT_AT_WRITE:
@@ -772,7 +770,8 @@ def _random_benign_fault(random: Random, names: list[str], honest: list[str]) ->
         # other hosts must still form a quorum that accepts block timestamps. A jump of
         # all clocks together is a separate fault (see `_plan_clock_jump`).
         if value > 14:
-            hosts, value = (honest[0],), value if len(names) >= 4 else 14.0
+            hosts = (honest[0],)
+            value = value if len(names) >= 4 else 14.0
     elif kind is FaultKind.DROP_COMMITS_AND_PREPARES:
         until_s = min(FAULTS_END_AT_S, at_s + random.uniform(4, 12))
         value = random.choice((0.3, 0.45))
@@ -852,10 +851,8 @@ def _list_reliable_validators(plan: SimulationPlan) -> list[str]:
 
 def _validators_allowed_to_fail(plan: SimulationPlan, needed: int) -> list[str]:
     """Return the validators of which one more may fail if `needed` must remain."""
-    reliable, leaving = (
-        _list_reliable_validators(plan),
-        plan.hosts_with_fault(FaultKind.REMOVE_VALIDATOR),
-    )
+    reliable = _list_reliable_validators(plan)
+    leaving = plan.hosts_with_fault(FaultKind.REMOVE_VALIDATOR)
     # In these plans, the validators depend on each other to stay connected or to be
     # recovered.
     kinds = (FaultKind.MISSING_LINK, FaultKind.IP_CHANGE, FaultKind.RESTORE_ALL_HOSTS)
@@ -902,10 +899,8 @@ def _plan_random_storage_restores(
     candidates = _validators_allowed_to_fail(
         plan, plan.validator_count - max_byzantine_validators(plan.validator_count)
     )
-    share, trigger = (
-        random.choice((0.5, 1.0)),
-        random.choice(CRASH_TRIGGER_MESSAGE_TYPES),
-    )
+    share = random.choice((0.5, 1.0))
+    trigger = random.choice(CRASH_TRIGGER_MESSAGE_TYPES)
     is_intact = (
         len(_list_reliable_validators(plan)) == plan.validator_count
         and not plan.byzantine_hosts

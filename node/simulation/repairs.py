@@ -55,7 +55,8 @@ class StorageRepairCommands:
 
     def recovery_info(self) -> NodeRecoveryInfo:
         """Return what `chandlery recover` finds in this host's directory."""
-        own_address, store = self.validator_address, self.block_store
+        own_address = self.validator_address
+        store = self.block_store
         votes = read_safety_state(
             Path(SAFETY_LOG_FILE), self.genesis.digest, own_address, self.disk
         )

@@ -84,7 +84,8 @@ def _run_and_check_simulation(
         except Deadlock as error:
             cluster.history.unfinished_client_requests.append(str(error))
         history = cluster.history
-        digest, lines = history.event_log_digest, tuple(history.log_lines)
+        digest = history.event_log_digest
+        lines = tuple(history.log_lines)
         simulated_s = loop.time()
         verdict = run_checkers(cluster)
     finally:
@@ -172,7 +173,8 @@ def find_minimal_failing_faults(
         for position in kept_indexes:
             candidate = tuple(i for i in kept_indexes if i != position)
             if is_failing(plan.with_faults(candidate)):
-                kept_indexes, progress = candidate, True
+                kept_indexes = candidate
+                progress = True
     return kept_indexes
 
 

@@ -61,11 +61,9 @@ from chandlery.node.simulation.plan import (
 from chandlery.node.storage.log_recovery import NodeRecoveryInfo
 
 CHAIN_ID = 7_001
-OPERATOR_ACCOUNT_INDEX, TRANSACTION_BURST_ACCOUNT_INDEX, FIRST_CLIENT_ACCOUNT_INDEX = (
-    0,
-    1,
-    2,
-)
+OPERATOR_ACCOUNT_INDEX = 0
+TRANSACTION_BURST_ACCOUNT_INDEX = 1
+FIRST_CLIENT_ACCOUNT_INDEX = 2
 FUNDED_ACCOUNT_COUNT = 8
 LOAD_DURATION_AFTER_FAULTS_S = 2.0
 FAULT_RECOVERY_SLACK_S = 6.0
@@ -370,7 +368,8 @@ class SimulatedCluster:
             message, CONSENSUS_MESSAGE_TYPES
         ):
             return
-        now_s, kind = self.loop.time(), message.signed.payload.code.name
+        now_s = self.loop.time()
+        kind = message.signed.payload.code.name
         for fault in [
             f for f in self._faults_awaiting_trigger if f.trigger_message_type == kind
         ]:
@@ -714,10 +713,12 @@ class SimulatedCluster:
         self.history.faults_healed_at_ms = self.loop.now_ms
         self._recover_wiped_validators()
         for host in list(self.hosts.values()):
-            host.disk.is_full, host.disk.remaining_sync_failures = False, 0
+            host.disk.is_full = False
+            host.disk.remaining_sync_failures = 0
             host.disk.scheduled_power_cut = None
             self.loop.resume_host(host.name)
-        untriggered, self._faults_awaiting_trigger = self._faults_awaiting_trigger, []
+        untriggered = self._faults_awaiting_trigger
+        self._faults_awaiting_trigger = []
         for fault in self.plan.faults:
             was_undone = fault.kind in (FaultKind.PAUSE, FaultKind.DISK_FULL)
             if fault.is_permanent and (was_undone or fault in untriggered):

@@ -124,7 +124,8 @@ class BlockExportReader:
                 size += len(record.block) + sum(map(len, record.receipts))
                 if size >= BLOCK_BATCH_TARGET_BYTES:
                     yield batch
-                    batch, size = [], 0
+                    batch = []
+                    size = 0
         if batch:
             yield batch
 

@@ -632,7 +632,8 @@ class SqliteBlockStore:
         expected = self._head.height + 1 if self._head else 1
         if height != expected:
             raise ValueError(f"block {height} does not follow {expected - 1}")
-        digest, row = final.header.digest, self._block_row(final)
+        digest = final.header.digest
+        row = self._block_row(final)
         if final.validators is self._last_stored_validators:
             with translate_sqlite_errors(self._path):
                 self._writer.execute(APPEND_BLOCK_SQL, row)
@@ -739,7 +740,8 @@ class SqliteBlockStore:
         header, block = compress_block(
             final.header.encoded, final.encoded_block, self._block_one_header
         )
-        height, digest = final.header.number, final.header.digest
+        height = final.header.number
+        digest = final.header.digest
         return height, digest, header, final.certificate, receipts, block
 
     def _append_block_and_validator_set(

@@ -218,7 +218,8 @@ class StateDirectory:
         node has already stored a block or signed a message. Raises StorageFailed.
         """
         with closing(SqliteBlockStore(self.path / "blocks")) as store:
-            old_genesis, store_id = store.genesis_hash, store.identity
+            old_genesis = store.genesis_hash
+            store_id = store.identity
             if old_genesis == genesis_hash or store.head() is not None:
                 return
         log_path = self.path / SAFETY_LOG_FILE
@@ -371,10 +372,8 @@ def restore_staging_folder(directory: Path) -> Iterator[Path]:
     """
     if (directory / COMMITTED_RESTORE_FOLDER).exists():
         StateDirectory.open(directory).close()
-    folder, targets = (
-        directory / RESTORE_STAGING_FOLDER,
-        [directory / name for name in RESTORED_FOLDERS],
-    )
+    folder = directory / RESTORE_STAGING_FOLDER
+    targets = [directory / name for name in RESTORED_FOLDERS]
     for target in targets:
         validate_folder_replaceable(target)
     new_folders = [path for path in (*targets, *folder.parents) if not path.exists()]

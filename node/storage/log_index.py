@@ -200,7 +200,8 @@ class LogIndex:
             heights.update(entry & HEIGHT_MASK for (entry,) in rows)
             if len(heights) >= MAX_HEIGHTS_PER_SQL_QUERY:
                 ordered = sorted(heights)[:MAX_HEIGHTS_PER_SQL_QUERY]
-                heights, last = set(ordered), ordered[-1]
+                heights = set(ordered)
+                last = ordered[-1]
         return heights, last
 
     def _write_index_rows(
@@ -235,7 +236,8 @@ class LogIndex:
                 closing(SqliteReader(self._path, "NORMAL"))
             )
             self._exit_stack = exit_stack.pop_all()
-        self.indexed_height, self._saved_coverage = coverage.last_height, coverage
+        self.indexed_height = coverage.last_height
+        self._saved_coverage = coverage
 
     def _recreate(self, cause: object) -> None:
         self.indexed_height = 0

@@ -229,7 +229,8 @@ def install_safety_log(
     `suffix`. Return the new path of the old `safety.log`, if there was one.
     """
     # A crash must not leave an empty log, which would allow signing at any height.
-    path, temp_path = folder / SAFETY_LOG_FILE, folder / f"{SAFETY_LOG_FILE}.new"
+    path = folder / SAFETY_LOG_FILE
+    temp_path = folder / f"{SAFETY_LOG_FILE}.new"
     files.remove(temp_path)
     FileSafetyLog.create(temp_path, owner, files)
     with closing(FileSafetyLog(temp_path, owner, files)) as log:

@@ -111,11 +111,14 @@ def scan_safety_log(data: bytes, name: str) -> ParsedSafetyLog:
     """Parse and verify the content of a safety log file. Raises SafetyLogCorrupt, whose
     message includes `name` and the byte offset of the damage.
     """
-    header, checksum = data[:HEADER_BYTES], data[HEADER_BYTES - CHECKSUM_BYTES :]
-    body, checksum = header[:-CHECKSUM_BYTES], checksum[:CHECKSUM_BYTES]
+    header = data[:HEADER_BYTES]
+    checksum = data[HEADER_BYTES - CHECKSUM_BYTES :]
+    body = header[:-CHECKSUM_BYTES]
+    checksum = checksum[:CHECKSUM_BYTES]
     if len(header) < HEADER_BYTES or _checksum(body) != checksum:
         raise _corruption_error(name, 0, "its header does not check")
-    offset, payloads = HEADER_BYTES, []
+    offset = HEADER_BYTES
+    payloads = []
     while offset < len(data):
         size = _payload_size(data, offset, checksum, name)
         end = offset + RECORD_PREFIX_BYTES + size + CHECKSUM_BYTES
@@ -128,7 +131,8 @@ def scan_safety_log(data: bytes, name: str) -> ParsedSafetyLog:
                 break
             raise _corruption_error(name, offset, "a record does not check")
         payloads.append(data[offset + RECORD_PREFIX_BYTES : end - CHECKSUM_BYTES])
-        offset, checksum = end, stored_checksum
+        offset = end
+        checksum = stored_checksum
     return ParsedSafetyLog(_decode_log_owner(body), tuple(payloads), checksum, offset)
 
 
@@ -150,7 +154,8 @@ def _payload_size(data: bytes, offset: int, checksum: bytes, name: str) -> int:
 
 def _is_torn_write(data: bytes, end: int, expected: bytes) -> bool:
     """Return whether the record that should end at `end` was only partly written."""
-    written, start = len(data.rstrip(b"\0")), end - CHECKSUM_BYTES
+    written = len(data.rstrip(b"\0"))
+    start = end - CHECKSUM_BYTES
     if written <= start:
         return True
     boundary = _next_sector_boundary(written)
@@ -227,10 +232,8 @@ class FileSafetyLog:
             self._file_descriptor = files.open(path, os.O_RDWR)
             files.truncate(self._file_descriptor, parsed_log.valid_length_bytes)
             files.sync(self._file_descriptor)
-        self._file_size_bytes, self._last_checksum = (
-            parsed_log.valid_length_bytes,
-            parsed_log.last_checksum,
-        )
+        self._file_size_bytes = parsed_log.valid_length_bytes
+        self._last_checksum = parsed_log.last_checksum
         self._safety_state = decode_safety_state(parsed_log.record_payloads)
 
     @classmethod
@@ -304,7 +307,8 @@ class FileSafetyLog:
         if not signed:
             return
         stripped_records = [replace(record, prepared=None) for record in signed]
-        code, round_ = MessageCode.ROUND_CHANGE, max(r.round for r in signed) + 1
+        code = MessageCode.ROUND_CHANGE
+        round_ = max(r.round for r in signed) + 1
         stripped_records.append(SafetyRecord(height, round_, code, None, None))
         records = [
             SIGNED_MESSAGE_RECORD_TAG + codec.encode_safety_record(record)
@@ -372,10 +376,8 @@ class FileSafetyLog:
     def _rewrite(self, payloads: Sequence[bytes]) -> None:
         header, checksum = encode_header(self._owner)
         data, checksum = encode_records(payloads, checksum)
-        temp_path, files = (
-            self._path.with_name(self._path.name + ".new"),
-            self._file_system,
-        )
+        temp_path = self._path.with_name(self._path.name + ".new")
+        files = self._file_system
         with _OsErrorTranslator(temp_path):
             file = files.open(temp_path, os.O_RDWR | os.O_CREAT | os.O_TRUNC)
             try:
@@ -390,7 +392,8 @@ class FileSafetyLog:
             files.sync_folder(self._path.parent)
         if self._file_descriptor is not None:
             files.close(self._file_descriptor)
-        self._file_descriptor, self._last_checksum = file, checksum
+        self._file_descriptor = file
+        self._last_checksum = checksum
         self._file_size_bytes = len(header) + len(data)
 
 
@@ -400,9 +403,11 @@ def decode_safety_state(payloads: Sequence[bytes]) -> SafetyLogContents:
     The result holds two things: the messages that the validator signed at the newest
     height, and a height limit. The validator must not sign at or below that limit.
     """
-    sign_above, records = 0, list[SafetyRecord]()
+    sign_above = 0
+    records = list[SafetyRecord]()
     for payload in payloads:
-        kind, content = payload[:1], payload[1:]
+        kind = payload[:1]
+        content = payload[1:]
         if kind == SIGNING_BAN_RECORD_TAG:
             sign_above = max(sign_above, int.from_bytes(content, "big"))
         else:
@@ -423,7 +428,8 @@ def _write_all_at_offset(
     view = memoryview(data)
     while view:
         written = files.pwrite(file, view, offset)
-        view, offset = view[written:], offset + written
+        view = view[written:]
+        offset = offset + written
 
 
 class _OsErrorTranslator:

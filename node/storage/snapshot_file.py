@@ -37,7 +37,9 @@ MAX_FRAME_BYTES = 1 << 30
 large because a block is never split across frames.
 """
 COMPRESSION_LEVEL = 1
-MANIFEST_FRAME, ACCOUNT_STATE_FRAME, BLOCKS_FRAME = b"manifest", b"state", b"blocks"
+MANIFEST_FRAME = b"manifest"
+ACCOUNT_STATE_FRAME = b"state"
+BLOCKS_FRAME = b"blocks"
 PREIMAGES_FRAME = b"preimages"
 
 

@@ -54,7 +54,8 @@ def bind_arguments(
 
     Raises ArgumentError if no overload fits, or if the choice is ambiguous.
     """
-    matching, problems = [], []
+    matching = []
+    problems = []
     for item in overloads:
         try:
             matching.append(_bind_to_overload(item, arguments, named))
@@ -124,7 +125,8 @@ def options_to_transaction_fields(
     options: Mapping[str, Any], default_sender: str
 ) -> dict[str, str]:
     """Convert `sender`, `value` and `gas` to JSON-RPC fields. Raises ArgumentError."""
-    sender, gas = options.get("sender"), options.get("gas")
+    sender = options.get("sender")
+    gas = options.get("gas")
     request = {
         "from": default_sender if sender is None else abi.to_address(sender),
         "value": hex(abi.to_wei(options.get("value", 0))),

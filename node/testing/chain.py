@@ -443,14 +443,16 @@ class InProcessChain(ContractApiMixin):
         return self._url is not None or self._node.interval_miner.interval_s > 0
 
     async def _capture_chain_state(self) -> SavedChainState:
-        chain, interval_s = self._node.chain, self._node.interval_miner.interval_s
+        chain = self._node.chain
+        interval_s = self._node.interval_miner.interval_s
         settings = chain.automine, interval_s, chain.impersonates_all_accounts
         return SavedChainState(
             self._request_count, await self._checkpoints.capture(), *settings
         )
 
     async def _restore_saved_state(self, state: SavedChainState) -> None:
-        chain, miner = self._node.chain, self._node.interval_miner
+        chain = self._node.chain
+        miner = self._node.interval_miner
         await self._node.activity_logger.wait_until_idle()
         if miner.interval_s != state.mining_interval_s:
             miner.set_interval(state.mining_interval_s)
@@ -647,7 +649,8 @@ class InProcessChain(ContractApiMixin):
             return
         if not control.currently_in_test_context():
             return
-        state, self._is_in_hypothesis_example = self.save_state(), True
+        state = self.save_state()
+        self._is_in_hypothesis_example = True
 
         def restore() -> None:
             self._is_in_hypothesis_example = False

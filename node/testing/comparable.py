@@ -75,41 +75,25 @@ class AmountComparableInt(int):
 
     __slots__ = ()
 
-    __eq__, __ne__ = (
-        _wrap_comparison_operator(int.__eq__),
-        _wrap_comparison_operator(int.__ne__),
-    )
-    __lt__, __le__ = (
-        _wrap_comparison_operator(int.__lt__),
-        _wrap_comparison_operator(int.__le__),
-    )
-    __gt__, __ge__ = (
-        _wrap_comparison_operator(int.__gt__),
-        _wrap_comparison_operator(int.__ge__),
-    )
+    __eq__ = _wrap_comparison_operator(int.__eq__)
+    __ne__ = _wrap_comparison_operator(int.__ne__)
+    __lt__ = _wrap_comparison_operator(int.__lt__)
+    __le__ = _wrap_comparison_operator(int.__le__)
+    __gt__ = _wrap_comparison_operator(int.__gt__)
+    __ge__ = _wrap_comparison_operator(int.__ge__)
     __hash__ = int.__hash__
-    __add__, __radd__ = (
-        _wrap_arithmetic_operator(int.__add__),
-        _wrap_arithmetic_operator(int.__radd__),
-    )
-    __sub__, __rsub__ = (
-        _wrap_arithmetic_operator(int.__sub__),
-        _wrap_arithmetic_operator(int.__rsub__),
-    )
-    __mul__, __rmul__ = (
-        _wrap_arithmetic_operator(int.__mul__),
-        _wrap_arithmetic_operator(int.__rmul__),
-    )
+    __add__ = _wrap_arithmetic_operator(int.__add__)
+    __radd__ = _wrap_arithmetic_operator(int.__radd__)
+    __sub__ = _wrap_arithmetic_operator(int.__sub__)
+    __rsub__ = _wrap_arithmetic_operator(int.__rsub__)
+    __mul__ = _wrap_arithmetic_operator(int.__mul__)
+    __rmul__ = _wrap_arithmetic_operator(int.__rmul__)
     __floordiv__ = _wrap_arithmetic_operator(int.__floordiv__)
     __rfloordiv__ = _wrap_arithmetic_operator(int.__rfloordiv__)
-    __mod__, __rmod__ = (
-        _wrap_arithmetic_operator(int.__mod__),
-        _wrap_arithmetic_operator(int.__rmod__),
-    )
-    __neg__, __abs__ = (
-        _wrap_arithmetic_operator(int.__neg__),
-        _wrap_arithmetic_operator(int.__abs__),
-    )
+    __mod__ = _wrap_arithmetic_operator(int.__mod__)
+    __rmod__ = _wrap_arithmetic_operator(int.__rmod__)
+    __neg__ = _wrap_arithmetic_operator(int.__neg__)
+    __abs__ = _wrap_arithmetic_operator(int.__abs__)
 
 
 class HexComparableBytes(bytes):

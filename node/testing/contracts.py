@@ -159,7 +159,9 @@ class Contract(HasAddress):
         """
         # Use double underscores, so that these attributes cannot hide a contract
         # function such as `_user_name`.
-        self.__chain, self.__name, self.__first = chain, made.name, first
+        self.__chain = chain
+        self.__name = made.name
+        self.__first = first
         self.__made = made
         self.__found: dict[str, Function] = {}
         self.address = to_address(address)
@@ -260,8 +262,10 @@ class Function:
         made: CompiledContract | None = None,
     ) -> None:
         self._compiled_contract = made or _abi_only_contract(contract.abi)
-        self._chain, self._contract = chain, contract
-        self._display_name, self._overloads = title.partition("(")[0], overloads
+        self._chain = chain
+        self._contract = contract
+        self._display_name = title.partition("(")[0]
+        self._overloads = overloads
 
     def __call__(self, /, *arguments: Any, **kwargs: Any) -> Any:
         """Run the function and return its result.
@@ -337,7 +341,8 @@ class Function:
         clock since that block, the function sees the new time. Any other function runs
         on the pending block, as a transaction would.
         """
-        chain, request = self._chain, self._build_transaction_request(bound)
+        chain = self._chain
+        request = self._build_transaction_request(bound)
         block = "latest" if is_view(bound.item) else "pending"
         with self._decode_contract_errors():
             output = chain.run_eth_call(request, is_view(bound.item))
@@ -410,7 +415,8 @@ class Receipt:
         outputs: Entries,
         made: CompiledContract | None = None,
     ) -> None:
-        self._chain, self._abi_outputs = chain, outputs
+        self._chain = chain
+        self._abi_outputs = outputs
         self._compiled_contract = made or _abi_only_contract(entries)
         self._receipt_json: Mapping[str, Any] | None = None
         self._is_gas_sponsored = chain.is_gas_sponsored(digest)
@@ -786,11 +792,9 @@ class ContractApiMixin(ABC):
         )
         if why is None or (failure := why.failed_call) is None:
             return Reverted(error, self.sources.error_decoder_for(output), line, hints)
-        emitters, emitter_decoder, decoder = (
-            self._known_contracts.possible_reverting_contracts(failure),
-            None,
-            None,
-        )
+        emitters = self._known_contracts.possible_reverting_contracts(failure)
+        emitter_decoder = None
+        decoder = None
         if is_custom_error(failure, (ERROR_STRING_SELECTOR, PANIC_SELECTOR)):
             emitter_decoder = find_custom_error_decoder(emitters, output)
             decoder = emitter_decoder or find_custom_error_decoder(
@@ -810,7 +814,8 @@ class ContractApiMixin(ABC):
         trace = self._call_method(
             "debug_traceTransaction", transaction, TRACER_WITHOUT_SUBCALLS
         )
-        message, data = trace.get("error", "failed"), trace.get("output", "0x")
+        message = trace.get("error", "failed")
+        data = trace.get("output", "0x")
         error = {"code": REVERT_ERROR_CODE, "message": message, "data": data}
         return self.to_reverted_error(error, self.explain_transaction(transaction))
 
@@ -833,7 +838,8 @@ class ContractApiMixin(ABC):
         """
         __tracebackhide__ = True
         _validate_expected_revert(reason, arguments)
-        height, caught = int(self._call_method("eth_blockNumber"), 16), CaughtRevert()
+        height = int(self._call_method("eth_blockNumber"), 16)
+        caught = CaughtRevert()
         revert: Reverted | None = None
         self._explain_last_failure = None
         try:

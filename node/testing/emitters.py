@@ -69,7 +69,8 @@ class KnownContracts:
     def __init__(
         self, sources: ContractRegistry, project: Callable[[], SmartContractProject]
     ) -> None:
-        self._contract_registry, self._get_project = sources, project
+        self._contract_registry = sources
+        self._get_project = project
         self._deployments_by_address: dict[Address, tuple[bytes, CompiledContract]] = {}
         self._attached_abis_by_address: dict[
             Address, list[tuple[bytes, CompiledContract]]
@@ -199,7 +200,8 @@ def _contracts_with_runtime_code(
     code: bytes, contracts: Iterable[CompiledContract]
 ) -> list[CompiledContract]:
     """Return the contracts whose deployed code is `code`."""
-    candidates, digits = list(contracts), code.hex()
+    candidates = list(contracts)
+    digits = code.hex()
     matching = [c for c in candidates if c.matches_runtime_code(code)]
     longest = max((len(c.runtime_code_hex) for c in matching), default=0)
     # An artifact without runtime code still contains it within its creation code.
@@ -222,7 +224,8 @@ def _matches_creation_code(compiled: CompiledContract, code: bytes) -> bool:
 def _elide_middle_lines(lines: Sequence[str]) -> Sequence[str]:
     if len(lines) <= MAX_CALL_TREE_LINES:
         return lines
-    half, hidden = MAX_CALL_TREE_LINES // 2, len(lines) - MAX_CALL_TREE_LINES
+    half = MAX_CALL_TREE_LINES // 2
+    hidden = len(lines) - MAX_CALL_TREE_LINES
     return [*lines[:half], f"... {hidden:,} more lines ...", *lines[-half:]]
 
 
@@ -293,11 +296,9 @@ class LogAbiResolver:
 
         Code is read at `block`. Blocks below `first_traceable` are not traced.
         """
-        self._known_contracts, self._rpc_request, self._code_lookup_block = (
-            contracts,
-            request,
-            block,
-        )
+        self._known_contracts = contracts
+        self._rpc_request = request
+        self._code_lookup_block = block
         self._contract_under_test_address, self._contract_under_test = own
         self._first_traceable_block = first_traceable
         self._code_by_address: dict[Address, bytes | None] = {}

@@ -32,7 +32,9 @@ class Event(Mapping[Any, Any]):
         signature: str = "",
     ) -> None:
         self.__signature = signature
-        self.__title, self.__emitter, self.__has_names = name, emitter, has_names
+        self.__title = name
+        self.__emitter = emitter
+        self.__has_names = has_names
         # Event fields become attributes, so a field named `values` hides
         # Mapping.values.
         vars(self).update(fields)
@@ -147,7 +149,8 @@ class _DeclaredEvent:
 
         Raises ValueError if the topics match this event but the data does not.
         """
-        topics, data = list(log["topics"]), bytes.fromhex(log["data"][2:])
+        topics = list(log["topics"])
+        data = bytes.fromhex(log["data"][2:])
         if self.topic is not None and topics[:1] != [self.topic]:
             return None
         indexed_topics = [
@@ -286,8 +289,10 @@ class Events:
         other events. With `emitters`, a receipt or a proxy also has the events of other
         ABIs.
         """
-        self.__own, self.__logs = _event_decoder_for(entries), logs
-        self.__emitters, self.__is_receipt = emitters, is_receipt
+        self.__own = _event_decoder_for(entries)
+        self.__logs = logs
+        self.__emitters = emitters
+        self.__is_receipt = is_receipt
 
     def __getitem__(self, name: str) -> list[Event]:
         if not isinstance(name, str):

@@ -462,7 +462,8 @@ def coverage_report_lines(hits: LineHits) -> Iterator[str]:
     total = missing = 0
     for path, lines in hits.items():
         missed = [line for line, count in lines.items() if not count]
-        total, missing = total + len(lines), missing + len(missed)
+        total = total + len(lines)
+        missing = missing + len(missed)
         share = _format_coverage(len(lines), len(missed))
         yield (
             f"{path.ljust(width)}  {share}  {_format_line_ranges(missed, list(lines))}"
@@ -596,7 +597,8 @@ class GasCoveragePlugin:
         """Print the reports and write the lcov file."""
         if self._config.option.collectonly:
             return
-        write_line, recorder = terminalreporter.write_line, self._recorder
+        write_line = terminalreporter.write_line
+        recorder = self._recorder
         if self._shows_gas_report:
             terminalreporter.section("gas used on dev chains")
             for line in gas_report_lines(recorder.gas_histograms_by_function):

@@ -110,7 +110,8 @@ class ChainChangesByFixture:
 
     def _add_state_diff(self, before: dict[str, Any], after: dict[str, Any]) -> None:
         for address, post_state in after.items():
-            pre_state, account = before.get(address, {}), self._account_deltas[address]
+            pre_state = before.get(address, {})
+            account = self._account_deltas[address]
             if "balance" in post_state:
                 balance_delta = int(post_state["balance"], 16) - int(
                     pre_state.get("balance", "0x0"), 16
@@ -124,7 +125,8 @@ class ChainChangesByFixture:
     def _add_account_override(self, address: str, change: Any) -> None:
         account = self._account_deltas[address]
         if change.balance is not None:
-            account.balance_override, account.balance_delta = change.balance, 0
+            account.balance_override = change.balance
+            account.balance_delta = 0
         account.nonce = max(account.nonce, change.nonce or 0)
         if change.code is not None:
             account.code = f"0x{change.code.hex()}"
@@ -204,7 +206,8 @@ class Isolated:
         Those changes survive the exit from the enclosing `with chain.isolated()`
         statement.
         """
-        chain, prior_steps = self._chain, self._chain.steps
+        chain = self._chain
+        prior_steps = self._chain.steps
         is_unchanged = self._state_to_restore is not None and chain.is_in_state(
             self._state_to_restore
         )

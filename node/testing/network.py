@@ -335,7 +335,8 @@ class _Web3ClientDescriptor:
 
 class _CallableWeb3Client:
     def __init__(self, method: "Callable[..., Web3]", network: "QbftNetwork") -> None:
-        self._client_factory, self._network = method, network
+        self._client_factory = method
+        self._network = network
 
     def __call__(self, node: int = 0) -> "Web3":
         return self._client_factory(self._network, node)
@@ -416,8 +417,10 @@ class QbftNetwork(NetworkContractApiMixin):
         if self._background_loop is not None:
             self._background_loop.run(self._tcp_relay_mesh.close())
             self._background_loop.stop()
-        self.nodes, self._background_loop = [], None
-        self._signer, self._web3_clients_by_url = None, {}
+        self.nodes = []
+        self._background_loop = None
+        self._signer = None
+        self._web3_clients_by_url = {}
 
     def _start_nodes(self, directory: Path) -> None:
         nodes = create_network(directory, self._network_plan)

@@ -193,17 +193,13 @@ class _TransactionSimulation:
     def __init__(
         self, network: NetworkContractApiMixin, request: Mapping[str, Any], block: str
     ) -> None:
-        self._transaction_fields, self._network, self._block_tag = (
-            request,
-            network,
-            block,
-        )
+        self._transaction_fields = request
+        self._network = network
+        self._block_tag = block
         header = network.request("eth_getBlockByNumber", "pending", False)
         self._base_fee = int(header["baseFeePerGas"], 16)
-        consensus, self.gas_limit = (
-            network._consensus_config,
-            int(header["gasLimit"], 16),
-        )
+        consensus = network._consensus_config
+        self.gas_limit = int(header["gasLimit"], 16)
         if consensus.initial_evm_rules.fork >= Hardfork.OSAKA:
             self.gas_limit = min(self.gas_limit, MAX_TRANSACTION_GAS)
         if "gas" in request:
@@ -224,7 +220,8 @@ class _TransactionSimulation:
 
     def trace(self, gas: int, options: Mapping[str, Any]) -> Any:
         """Return the result of debug_traceCall with a gas limit and tracer options."""
-        request, price = self._transaction_fields, self._base_fee + self._priority_fee
+        request = self._transaction_fields
+        price = self._base_fee + self._priority_fee
         fields = {name: v for name, v in request.items() if name not in self.fees}
         fields["gas"] = hex(gas)
         overrides: dict[str, Any] = {}

@@ -191,7 +191,8 @@ class Reverted(DevChainError):
             self.reason = decoded or entry.name
 
     def __str__(self) -> str:
-        text, reason = str(self.args[0]), self.reason
+        text = str(self.args[0])
+        reason = self.reason
         if self.name == "Panic":
             text += "" if reason in text else f": {reason}"
             reason = f"panic {self.arguments[0]:#04x}"

@@ -66,7 +66,8 @@ class QbftSimulation:
         They replace any faults scheduled so far. Scheduling a timed fault afterwards
         raises TypeError.
         """
-        self.plan, self._has_seeded_faults = self._plan_with_seeded_faults, True
+        self.plan = self._plan_with_seeded_faults
+        self._has_seeded_faults = True
 
     def kill(self, node: int, at_s: float, until_s: float) -> None:
         """Kill a node's process at `at_s`, and restart it at `until_s`."""

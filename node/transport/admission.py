@@ -234,7 +234,8 @@ class FollowerConnectionPolicy:
         another node. Such a peer is accepted only while fewer than half of the slots
         for non-validators are taken. Allowlisted peers are exempt from that rule.
         """
-        admission, settings = self._admission, self._settings
+        admission = self._admission
+        settings = self._settings
         earliest_s = now_s - limits.HANDSHAKE_TIMEOUT_S
         self._reserved_slots = {
             a: s for a, s in self._reserved_slots.items() if s > earliest_s
@@ -309,7 +310,8 @@ class FollowerConnectionPolicy:
     def on_peer_height(self, height: int, now_s: float) -> None:
         """Record the height that a peer has reported."""
         if height > self._highest_peer_height:
-            self._highest_peer_height, self._last_new_block_at_s = height, now_s
+            self._highest_peer_height = height
+            self._last_new_block_at_s = now_s
 
     def on_suggested_peers(self, asked: DialTarget, lines: list[str]) -> None:
         """Record alternative nodes to dial.

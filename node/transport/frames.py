@@ -296,7 +296,8 @@ def decode_frames(data: bytes, consensus: ConsensusDecoder) -> Iterator[Received
     count = end = 0
     if data[:2] == STATUS_FRAME_PREFIX and (status := _decode_leading_status(data)):
         yield status
-        data, count = data[status.size_bytes :], 1
+        data = data[status.size_bytes :]
+        count = 1
     # Fast path: most WebSocket messages hold a single vote.
     if data[:3] == VOTE_FRAME_PREFIX and len(data) == 4 + sum(data[3:4]):
         vote, cost = _decode_consensus_message(data[4:], consensus)
@@ -320,7 +321,8 @@ def decode_frames(data: bytes, consensus: ConsensusDecoder) -> Iterator[Received
         else:
             message = DECODERS_BY_FRAME_KIND[kind](reader)
             cost = message_rate_limit_cost(message)
-        start, end = end, reader.offset
+        start = end
+        end = reader.offset
         yield ReceivedFrame(message, end - start, cost)
     if not count:
         raise FrameError("empty")
@@ -464,7 +466,8 @@ def _read_transactions_response(reader: MsgpackReader) -> Transactions:
 
 
 def _read_status(reader: MsgpackReader) -> Status:
-    height, digest = reader.read_int(), Hash32(reader.read_fixed_bytes(32))
+    height = reader.read_int()
+    digest = Hash32(reader.read_fixed_bytes(32))
     return Status(height, digest, reader.read_int(), bool(reader.read_int(1)))
 
 
@@ -517,7 +520,8 @@ def _read_unlinked_validators(reader: MsgpackReader) -> Unlinked:
 
 
 def _read_collect_signatures_request(reader: MsgpackReader) -> CollectSignatures:
-    request_id, validator = reader.read_int(), Address(reader.read_fixed_bytes(20))
+    request_id = reader.read_int()
+    validator = Address(reader.read_fixed_bytes(20))
     already_asked = _read_validator_addresses(reader)
     return CollectSignatures(
         request_id,
@@ -528,7 +532,8 @@ def _read_collect_signatures_request(reader: MsgpackReader) -> CollectSignatures
 
 
 def _read_collected_signatures(reader: MsgpackReader) -> CollectedSignatures:
-    request_id, witnesses = reader.read_int(), _read_validator_addresses(reader)
+    request_id = reader.read_int()
+    witnesses = _read_validator_addresses(reader)
     messages = reader.read_bytes_array(
         MAX_SIGNATURES_PER_RESPONSE, MAX_STRIPPED_QBFT_MESSAGE_BYTES
     )

@@ -370,7 +370,8 @@ def answer_challenge(
             f"0x{challenge.address.hex()} answers there: "
             "correct the address in p2p.peers"
         )
-    fingerprint, nonce = challenge.certificate_fingerprint, challenge.nonce
+    fingerprint = challenge.certificate_fingerprint
+    nonce = challenge.nonce
     digest = _handshake_digest(
         SERVER_ROLE, fingerprint, hello, nonce, challenge.address
     )

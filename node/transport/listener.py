@@ -260,7 +260,8 @@ class Listener:
         await self._http_server.shutdown(limits.CLOSE_TIMEOUT_S)
 
     async def _accept_connections(self, server_socket: socket.socket) -> None:
-        loop, accept_count = asyncio.get_running_loop(), 0
+        loop = asyncio.get_running_loop()
+        accept_count = 0
         while True:
             try:
                 sock, peer_name = await loop.sock_accept(server_socket)

@@ -163,7 +163,8 @@ class RecentEventsByPeer:
         """Record that the event happened for this peer. Forget the peers for which it
         has not happened within DUPLICATE_KEY_WINDOW_S seconds.
         """
-        now_s, recent = time.monotonic(), self.event_timestamps_s
+        now_s = time.monotonic()
+        recent = self.event_timestamps_s
         for other in [
             a for a in recent if now_s - recent[a][-1] > limits.DUPLICATE_KEY_WINDOW_S
         ]:
@@ -239,7 +240,8 @@ class Mesh:
         self._vote_decoder = VoteDecoder(self._signing_domain, self._verifier)
         is_open = genesis.consensus.open_to_followers
         self._admission = PeerAdmission(self.settings.observer_addresses, is_open)
-        self._read_invited_peers, self._read_revoked_peers = invited, revoked
+        self._read_invited_peers = invited
+        self._read_revoked_peers = revoked
         self._peer_route_file = PeerRouteFile(config.routes)
         self._invitations_poll_timer: asyncio.TimerHandle | None = None
         self._peers: dict[Address, Peer] = {}
@@ -535,7 +537,8 @@ class Mesh:
             peer.address, self._signing_domain, self._verifier, self._vote_decoder
         )
         peer.rtts_to_report = self._member_rtts_ms
-        reason, start_s = "the node stops", time.monotonic()
+        reason = "the node stops"
+        start_s = time.monotonic()
         try:
             reason = await peer.run(
                 partial(self._decode_and_deliver_frames, peer, decoder)

@@ -226,10 +226,8 @@ class Peer:
         if the peer exceeds a rate limit, stop reading and schedule a call to continue
         later.
         """
-        was_paused, self._resume_reading_timer = (
-            self._resume_reading_timer is not None,
-            None,
-        )
+        was_paused = self._resume_reading_timer is not None
+        self._resume_reading_timer = None
         try:
             wait_s = self._process_frames_until_pause()
         # Pass the error to `run`, so that it ends only this connection.

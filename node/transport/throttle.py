@@ -80,10 +80,8 @@ class HandshakeThrottle:
 
     def _admit_or_expire_connections(self, address: str) -> None:
         self._retry_timers_by_ip.pop(address, None)
-        queue, bucket = (
-            self._queued_connections_by_ip[address],
-            self.token_buckets[address],
-        )
+        queue = self._queued_connections_by_ip[address]
+        bucket = self.token_buckets[address]
         cutoff_s = time.monotonic() - rate_limits.HANDSHAKE_QUEUE_TIMEOUT_S
         while queue and queue[0][0] <= cutoff_s:
             queue.popleft()[1].close()
@@ -91,10 +89,8 @@ class HandshakeThrottle:
         while queue:
             if wait_s := bucket.take_with_overdraft(1):
                 bucket.take_with_overdraft(-1)
-                loop, wait_s = (
-                    asyncio.get_running_loop(),
-                    min(wait_s, TIMEOUT_CHECK_INTERVAL_S),
-                )
+                loop = asyncio.get_running_loop()
+                wait_s = min(wait_s, TIMEOUT_CHECK_INTERVAL_S)
                 self._retry_timers_by_ip[address] = loop.call_later(
                     wait_s, self._admit_or_expire_connections, address
                 )

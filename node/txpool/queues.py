@@ -615,7 +615,8 @@ def _eviction_heap_item(
     if entry.info.hash in local_hashes and (
         executable or len(entry.raw) <= MAX_EVICTION_EXEMPT_TX_BYTES
     ):
-        executable, count = 1, 0
+        executable = 1
+        count = 0
     return (executable, tip, count), -entry.seq, queue
 
 
@@ -663,7 +664,8 @@ class ReplacementRule:
         """Return whether the new transaction `info` may replace the pending transaction
         `old` at time `at_ms`.
         """
-        max_fee, priority_fee = old.info.max_fee, old.info.priority_fee
+        max_fee = old.info.max_fee
+        priority_fee = old.info.priority_fee
         if info.max_fee < max_fee or info.priority_fee < priority_fee:
             return False
         fee_increases = info.max_fee > max_fee, info.priority_fee > priority_fee

@@ -186,10 +186,14 @@ class ModelAdapter:
 
     def __init__(self, now_s: int = 1_750_000_000) -> None:
         self.shop = shop = ModelShop(owner="owner", now_s=now_s)
-        self.place, self.place_unpaid = shop.place, shop.place_unpaid
-        self.set_profile, self.withdraw = shop.set_profile, shop.withdraw
-        self.add_option, self.set_prices = shop.add_option, shop.set_prices
-        self.adjust_stock, self.set_paused = shop.adjust_stock, shop.set_paused
+        self.place = shop.place
+        self.place_unpaid = shop.place_unpaid
+        self.set_profile = shop.set_profile
+        self.withdraw = shop.withdraw
+        self.add_option = shop.add_option
+        self.set_prices = shop.set_prices
+        self.adjust_stock = shop.adjust_stock
+        self.set_paused = shop.set_paused
         self.set_role = shop.set_role
         self.transfer_ownership = shop.transfer_ownership
         self.accept_ownership = shop.accept_ownership

@@ -229,7 +229,8 @@ class _StepGenerator:
             if self._order_by_name(n).status is OrderStatus.PLACED
         ]
         name = self._random.choice(unpaid) if unpaid else self._random_order_name()
-        amount, actor = 1000, self._random.choice(WEIGHTED_BUYER_NAMES)
+        amount = 1000
+        actor = self._random.choice(WEIGHTED_BUYER_NAMES)
         if name != "unknown":
             order = self._order_by_name(name)
             amount = order.total + self._random.choice(PRICE_DEVIATION_CHOICES)
@@ -250,10 +251,8 @@ class _StepGenerator:
         }
 
     def _make_set_profile_step(self) -> VectorStep:
-        actor, length = (
-            self._random.choice(WEIGHTED_BUYER_NAMES),
-            self._random.choice(DELIVERY_ADDRESS_LENGTH_CHOICES),
-        )
+        actor = self._random.choice(WEIGHTED_BUYER_NAMES)
+        length = self._random.choice(DELIVERY_ADDRESS_LENGTH_CHOICES)
         return {"op": "set_profile", "by": actor, "delivery": f"bytes:{length}"}
 
     def _make_withdrawal_step(self) -> VectorStep:
@@ -368,7 +367,8 @@ class _StepGenerator:
         return {"op": "add_option", "by": actor, "kind": kind, "name": name}
 
     def _make_admin_step(self) -> VectorStep:
-        shop, actor = self._model.shop, self._random_admin_account()
+        shop = self._model.shop
+        actor = self._random_admin_account()
         if self._random.random() < (0.8 if shop.paused else 0.12):
             return {"op": "set_paused", "by": actor, "paused": not shop.paused}
         return {

@@ -270,7 +270,8 @@ class ConformanceVectorRunner:
 
     def perform_operation(self, step: VectorStep) -> object:
         """Perform one step's operation and return the shop's result."""
-        shop, actor = self.shop, step.get("by", "")
+        shop = self.shop
+        actor = step.get("by", "")
         match step["op"]:
             case "wait":
                 shop.wait(parse_integer(step["seconds"]))
@@ -311,7 +312,8 @@ class ConformanceVectorRunner:
                 return self._perform_owner_operation(step)
 
     def _perform_owner_operation(self, step: VectorStep) -> object:
-        shop, actor = self.shop, step.get("by", "")
+        shop = self.shop
+        actor = step.get("by", "")
         operations: dict[str, Callable[[], object]] = {
             "add_option": lambda: shop.add_option(
                 actor, OptionKind(step["kind"]), step["name"]

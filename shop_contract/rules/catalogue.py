@@ -217,10 +217,8 @@ def parse_catalogue(document: object) -> Catalogue:
                 if not (0 < sku.price <= MAX_PRICE and 0 <= stock <= MAX_STOCK):
                     raise ValueError(f"price or stock out of bounds: {sku}")
                 skus[sku.design] = sku
-    shapes, scents = (
-        _parse_option_names([*base_prices], "base_prices"),
-        _parse_option_names([*surcharges], "scents"),
-    )
+    shapes = _parse_option_names([*base_prices], "base_prices")
+    scents = _parse_option_names([*surcharges], "scents")
     return Catalogue(shapes, sizes, scents, 1, skus)
 
 
@@ -286,12 +284,14 @@ def _parse_integer(
         and abs(value) <= MAX_EXACT_JSON_INTEGER
     ):
         return int(value)  # Some tools write integers as 4e15 or 1000000.0.
-    value_text, suggestion = "the given value", ""
+    value_text = "the given value"
+    suggestion = ""
     if isinstance(value, bool | float):
         value_text = json.dumps(value)
         suggestion = f"{value:.0f}" if isinstance(value, float) else ""
     elif isinstance(value, str) and len(value) <= 40:
-        value_text, suggestion = f"'{value}'", re.sub(r"[_,\s]", "", value)
+        value_text = f"'{value}'"
+        suggestion = re.sub(r"[_,\s]", "", value)
     can_suggest = suggestion.isdecimal() and (
         isinstance(value, str) or float(suggestion) == value
     )

@@ -74,7 +74,8 @@ def render_command_sections(
     `usage` is the start of the command line, without the command's arguments.
     `listed_as` is the command's one-line summary from the parent command's help.
     """
-    arguments, subcommands = [], []
+    arguments = []
+    subcommands = []
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
             subcommands.append(action)

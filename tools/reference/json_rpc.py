@@ -128,7 +128,8 @@ def _namespace_section(
     """Yield a table of methods. A method whose description contains a list or a code
     block also gets its own subsection.
     """
-    rows, subsections = [], []
+    rows = []
+    subsections = []
     for names, availability, text in methods:
         if "\n- " in text or "\n    " in text:
             subsections += [f"### `{names[0]}`", text]

@@ -57,7 +57,8 @@ def describe_type_hint(hint: Any) -> str:
     """Describe the values that a type annotation allows, such as "integer, 1 to
     100".
     """
-    origin, arguments = get_origin(hint), get_args(hint)
+    origin = get_origin(hint)
+    arguments = get_args(hint)
     if origin in (Union, UnionType):
         return " or ".join(
             describe_type_hint(arg) for arg in arguments if arg is not NoneType
@@ -93,10 +94,8 @@ def field_table(
     `defaults`, `types` and `keys` override the default, type and key shown for
     individual fields.
     """
-    hints, texts = (
-        get_type_hints(class_, include_extras=True),
-        docstrings_by_name(class_),
-    )
+    hints = get_type_hints(class_, include_extras=True)
+    texts = docstrings_by_name(class_)
     return format_table(
         ("Key", "Type", "Default", "Description"),
         (

@@ -203,7 +203,8 @@ def _render_class_section(class_: type, module: str = "") -> Iterator[str]:
     """Yield a class's section, with the public methods that it defines or inherits."""
     name = class_.__name__
     default_module = testing.__name__ if name in testing.__all__ else qbft.__name__
-    is_workload, module = bool(module), module or default_module
+    is_workload = bool(module)
+    module = module or default_module
     yield f"### {name}"
     yield f"`{module}.{name}`"
     yield read_docstring(class_)

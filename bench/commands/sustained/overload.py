@@ -99,7 +99,8 @@ class LoadPhase:
     @property
     def finalized_orders_per_s(self) -> float:
         """The orders per second that became final after the warm-up."""
-        finalized, end_s = self.order_progress.finality_time_s_by_order, self.ended_at_s
+        finalized = self.order_progress.finality_time_s_by_order
+        end_s = self.ended_at_s
         start_s = self.began_at_s + WARMUP_SHARE * (end_s - self.began_at_s)
         count = sum(
             start_s <= finalized[h] <= end_s
@@ -209,7 +210,8 @@ async def _run_load_phase(
     load: LoadPhase,
 ) -> None:
     """Offer orders at one rate, then wait until every accepted order is final."""
-    nodes, attempts = target.nodes, load.offered_orders_per_s * plan.duration_s
+    nodes = target.nodes
+    attempts = load.offered_orders_per_s * plan.duration_s
     expected = plan.orders_per_s * plan.duration_s * 1.5 + TX_POOL_CAPACITY
     price = await read_candle_price(nodes, plan.shop_address)
     params = OrderParameters(await read_fees(nodes), plan.shop_address, price)

@@ -139,17 +139,16 @@ async def connect_to_running_network(
         descriptor = json.loads(
             (plan.network_directory / "descriptor.json").read_text()
         )
-        endpoints, socket = descriptor["endpoints"], str(descriptor["control"])
+        endpoints = descriptor["endpoints"]
+        socket = str(descriptor["control"])
     except (OSError, ValueError, KeyError) as error:
         raise BenchError(
             f"{plan.network_directory} is not a running network "
             f"({format_redacted_error(error)}): start "
             f"one with `chandlery network up {quote(str(plan.network_directory))}`"
         ) from None
-    nodes, control = (
-        NodeClient([row["url"] for row in endpoints]),
-        SupervisorClient(socket),
-    )
+    nodes = NodeClient([row["url"] for row in endpoints])
+    control = SupervisorClient(socket)
     names = tuple(row["component"] for row in endpoints)
     await nodes.open()
     try:

@@ -56,7 +56,9 @@ class ResendQueue:
     def __init__(
         self, nodes: NodeClient, node: int, batch: int, progress: OrderProgress
     ) -> None:
-        self._node_client, self._node_index, self._batch_size = nodes, node, batch
+        self._node_client = nodes
+        self._node_index = node
+        self._batch_size = batch
         self._progress = progress
         self._submitted_count = 0
         self._waiting_orders: list[tuple[int, SignedTransaction]] = []
@@ -83,7 +85,8 @@ class ResendQueue:
             self._is_draining = False
 
     async def _resend_waiting_orders(self) -> None:
-        accepted_at_s, has_capacity = time.monotonic(), False
+        accepted_at_s = time.monotonic()
+        has_capacity = False
         while self._waiting_orders:
             if not has_capacity:
                 await asyncio.sleep(RESEND_DELAY_S)
@@ -102,10 +105,8 @@ class ResendQueue:
         number of orders that were queued.
         """
         calls = build_order_batch(order for _, order in batch)
-        responses, deferred = (
-            await self._node_client.call_batch(self._node_index, calls),
-            [],
-        )
+        responses = await self._node_client.call_batch(self._node_index, calls)
+        deferred = []
         for (number, order), response in zip(batch, responses, strict=True):
             reason = str(response) if isinstance(response, RpcRefusal) else ""
             if reason.startswith(TEMPORARY_REFUSALS) and not is_last:
@@ -158,7 +159,8 @@ async def measure_constant_rate(plan: MeasurementPlan) -> dict[str, Any]:
         sender = RetryingOrderSender(
             nodes, await _presign_orders(plan, nodes), plan.batch_size
         )
-        progress, ecrecover_us = sender.progress, [measure_ecrecover_us()]
+        progress = sender.progress
+        ecrecover_us = [measure_ecrecover_us()]
         before = await target.read_counters(plan.is_profiled)
         async with track_receipts(nodes, progress):
             period = await run_load(plan, target, plan.orders_per_s, sender)
@@ -213,7 +215,8 @@ def _summarize_measurement(
             f"no order became final; refused: {progress.refusal_messages[:1]}"
         )
     per_order_us = 1e6 * sum(usage.cpu_s for usage in usages.values()) / ok_count
-    final, due_s = progress.finality_time_s_by_order, progress.due_time_s_by_order
+    final = progress.finality_time_s_by_order
+    due_s = progress.due_time_s_by_order
     return {
         "offered_per_s": plan.orders_per_s,
         "orders": ok_count,

@@ -25,9 +25,13 @@ from chandlery.common.ethereum import rlp
 
 TEXT_LANE_WIDTH_CHARS = 11
 LABEL_WIDTH_MAX = 60
-SVG_LANE_WIDTH, SVG_ROW_HEIGHT, SVG_TOP_MARGIN, SVG_LEFT_MARGIN = 130, 26, 40, 90
+SVG_LANE_WIDTH = 130
+SVG_ROW_HEIGHT = 26
+SVG_TOP_MARGIN = 40
+SVG_LEFT_MARGIN = 90
 DIAGRAM_ROWS_MAX = 60
-CUSTOMERS_LANE, TEACHER_LANE = "shoppers", "teacher"
+CUSTOMERS_LANE = "shoppers"
+TEACHER_LANE = "teacher"
 OPERATIONS_SHOWN_IN_DIAGRAM = ("browse", "place_order")
 MESSAGE_KIND_NAMES = {0: "PROPOSAL", 1: "PREPARE", 2: "COMMIT", 3: "ROUND-CHANGE"}
 DIGEST_DIGITS_SHOWN = 6
@@ -207,7 +211,8 @@ def shop_diagram_lanes(components: Sequence[str], entrance: str) -> list[str]:
 
 
 def _event_row(line: dict[str, Any]) -> DiagramRow | None:
-    time_s, component = line["at_ns"] / NS_PER_S, str(line["component"])
+    time_s = line["at_ns"] / NS_PER_S
+    component = str(line["component"])
     match line["event"]:
         case "asked":
             return DiagramRow(time_s, TEACHER_LANE, (component,), str(line["fault"]))
@@ -251,11 +256,9 @@ def _build_rows_showing_fault_impact(
     ]
     if not failures:
         return []
-    operation_label, first, last = (
-        operation.replace("_", " "),
-        failures[0],
-        failures[-1],
-    )
+    operation_label = operation.replace("_", " ")
+    first = failures[0]
+    last = failures[-1]
     reason = (first.error or first.outcome)[:40]
     highlights = [(first, f"first {operation_label} not served: {reason}")]
     successes = (a for a in attempts if a.outcome == "ok" and a.sent_ns >= last.sent_ns)
@@ -332,7 +335,8 @@ def parse_simulation_log(
         document = orjson.loads(line)
         if "entry" not in document:
             continue
-        host, entry = document["host"], document["entry"]
+        host = document["host"]
+        entry = document["entry"]
         if "at_ms" in entry:
             time_by_host[host] = entry["at_ms"] / 1000
         parsed = parse_log_entry(entry, host, names, time_by_host.get(host, 0.0))

@@ -233,7 +233,8 @@ def _read_consensus_logs(
 
 def analyse_lesson(course: LessonRun) -> LessonResults:
     """Compute a lesson's results from its raw data."""
-    records, operations = course.operation_records, course.operation_names
+    records = course.operation_records
+    operations = course.operation_names
     baseline_p99s = baseline_p99s_ms(records, operations, [course.baseline_span])
     fault_results = tuple(
         add_operation_verdicts(result, records, operations, baseline_p99s)
@@ -417,10 +418,12 @@ def count_messages_by_kind(heard: tuple[ConsensusLogEntry, ...]) -> dict[str, in
     return dict(sorted(counts.items()))
 
 
-EQUIVOCATION_SEED, VALIDATOR_COUNT = 558, 4
+EQUIVOCATION_SEED = 558
+VALIDATOR_COUNT = 4
 EQUIVOCATION_FAULT = "liar B: two proposals a round"
 SEED_SEARCH_LIMIT = 600
-BYZANTINE_NODE, NODE_NAMES = "B", "ABCD"
+BYZANTINE_NODE = "B"
+NODE_NAMES = "ABCD"
 SIMULATION_TIMEOUT_S = 120.0
 SIMULATION_LOG_FILE = "simulation.jsonl"
 

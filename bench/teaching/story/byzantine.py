@@ -38,7 +38,8 @@ class ByzantineSimulation:
         self._background_errors = failures
         self._simulation_task: asyncio.Task[None] | None = None
         self._action_count = 0
-        self._status_message, self._outcome = ALL_NODES_HONEST_MESSAGE, ""
+        self._status_message = ALL_NODES_HONEST_MESSAGE
+        self._outcome = ""
         self._narration_lines: list[str] = []
 
     async def apply_action(self, part: str, action: str) -> int:
@@ -52,11 +53,9 @@ class ByzantineSimulation:
             )
         if self._simulation_task is None or self._simulation_task.done():
             self._action_count += 1
-            self._status_message, self._outcome, self._narration_lines = (
-                SIMULATION_RUNNING_MESSAGE,
-                "",
-                [],
-            )
+            self._status_message = SIMULATION_RUNNING_MESSAGE
+            self._outcome = ""
+            self._narration_lines = []
             self._simulation_task = asyncio.create_task(self._simulate())
         return self._action_count
 
@@ -85,7 +84,8 @@ class ByzantineSimulation:
             )
             self._outcome = "caught" if is_equivocation_detected(results) else "other"
         if not self._outcome:
-            self._status_message, self._outcome = SIMULATION_FAILED_MESSAGE, "other"
+            self._status_message = SIMULATION_FAILED_MESSAGE
+            self._outcome = "other"
 
 
 def is_equivocation_detected(found: EquivocationFindings) -> bool:

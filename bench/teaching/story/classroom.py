@@ -67,7 +67,8 @@ class ClassroomProxy:
         """Answer one request from a pupil's device."""
         if request.path == "/favicon.ico":
             return web.Response(status=204)
-        body, shops = await request.read(), self._get_shop_urls()
+        body = await request.read()
+        shops = self._get_shop_urls()
         backend = _backend_for_request(request.method, request.path, body)
         if backend in shops:
             return await self._forward_request_to_shop(request, body, shops[backend])

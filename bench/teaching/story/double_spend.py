@@ -30,7 +30,8 @@ from chandlery.shop_contract.keys import load_demo_accounts
 from chandlery.shop_contract.rules.catalogue import default_catalogue
 
 FINALITY_TIMEOUT_S = 20.0
-ORDER_GAS, TRANSFER_GAS = 400_000, 21_000
+ORDER_GAS = 400_000
+TRANSFER_GAS = 21_000
 # The buyer's account is funded for this multiple of the current gas fee. The margin
 # covers a rise in the gas price before the orders are sent.
 FEE_HEADROOM_FACTOR = 4
@@ -77,7 +78,8 @@ def attempt_double_spend(running: RunningTarget, first: str) -> dict[str, int]:
 
     def send_order(sender: TransactionSender) -> str | None:
         order_args = (design.shape, design.size, design.scent, 1, sku.price)
-        reference, delivery = secrets.token_bytes(32), fake_encrypted_address(0, 0)
+        reference = secrets.token_bytes(32)
+        delivery = fake_encrypted_address(0, 0)
         call = encode_call("place", *order_args, reference, delivery)
         try:
             return sender.send(shop, call, ORDER_GAS, sku.price)

@@ -79,7 +79,8 @@ class PresenterAction:
         self, lost: int, sentence: str, shoppers: LiveCustomerStats
     ) -> None:
         """Record how many confirmed orders are missing."""
-        self.lost_order_count, self.order_audit_sentence = lost, sentence
+        self.lost_order_count = lost
+        self.order_audit_sentence = sentence
         if self._final_outcome is None and self.outcome(shoppers) == "repaired":
             self.freeze_outcome("repaired", shoppers.describe_impact(self.began_at_s))
 

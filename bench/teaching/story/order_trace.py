@@ -61,7 +61,8 @@ def trace_order(
     """
     if len(record.attempts) != 1 or record.order is None:
         return None
-    folder, descriptor = session.running_target.folder, session.descriptor
+    folder = session.running_target.folder
+    descriptor = session.descriptor
     if descriptor.world == "central":
         start_s = session.clock.start_unix_time_s
         lines = list(_read_logged_purchases(folder / "logs", descriptor))

@@ -120,7 +120,8 @@ class StoryPageServer:
             if "chapter" in body:
                 await self._story.go_to_chapter(int(body["chapter"]))
                 return json_response({})
-            shop, component = int(body["shop"]), str(body["part"])
+            shop = int(body["shop"])
+            component = str(body["part"])
             event = await self._story.apply_action(shop, component, str(body["action"]))
         except (ValueError, LookupError, TypeError):
             return json_response({"error": "that is not an action"}, 400)
@@ -153,7 +154,8 @@ async def run_story(
     If `record` is a path, also save a replayable recording there. If `host` is given,
     pupils can buy from their own devices at `host`:`shop_port`.
     """
-    terminal, classroom_url = Terminal(), ""
+    terminal = Terminal()
+    classroom_url = ""
     async with AsyncExitStack() as stack:
         # Enable the nodes' consensus event logs. The tour's page needs these logs to
         # show the steps of a purchase.

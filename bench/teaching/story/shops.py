@@ -150,7 +150,8 @@ class RunningShop:
         action. The key `event` holds that action's sequence number. The key `said_now`
         describes what customers experienced in the last few seconds.
         """
-        session, stats = self._session, self._customer_stats
+        session = self._session
+        stats = self._customer_stats
         if session.background_error is not None:
             self._background_errors.record_error(
                 "Simulating the shoppers", session.background_error
@@ -163,7 +164,8 @@ class RunningShop:
             with self._background_errors.catch_and_record_errors("Tracing an order"):
                 await self._trace_recent_order(leaders[0] if leaders else None)
             self._audit_if_due(order)
-        action, latency_s = self._last_action, stats.median_latency_s()
+        action = self._last_action
+        latency_s = stats.median_latency_s()
         diagram["shoppers"] = stats.customer_counts_for_diagram(
             action.began_at_s if action else None
         )
@@ -393,10 +395,8 @@ class RunningChapter:
         self._report_progress = progress
         self._shops: dict[str, RunningShop] = {}
         self._simulation = ByzantineSimulation(folder, self.background_errors)
-        self._shops_ready_event, self._open_requested_event = (
-            asyncio.Event(),
-            asyncio.Event(),
-        )
+        self._shops_ready_event = asyncio.Event()
+        self._open_requested_event = asyncio.Event()
         self._shops_opened_event = asyncio.Event()
         self._previous_chapter: RunningChapter | None = None
         self._migrated_order_count = (

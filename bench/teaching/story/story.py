@@ -21,7 +21,8 @@ from chandlery.bench.teaching.story.shops import RunningChapter
 
 # Seconds between updates of the page. The shorter `FAST_REFRESH_INTERVAL_S` applies
 # until every shop has made its first sale.
-REFRESH_INTERVAL_S, FAST_REFRESH_INTERVAL_S = 1.0, 0.25
+REFRESH_INTERVAL_S = 1.0
+FAST_REFRESH_INTERVAL_S = 0.25
 # Seconds to wait after opening a chapter. The next chapter's shops then start in the
 # background.
 PREPARE_NEXT_CHAPTER_AFTER_S = 3.0
@@ -89,12 +90,10 @@ class Story:
         Return the sequence number of that shop's latest action. Raises BenchError.
         """
         async with self._action_lock:
-            index, shops = (
-                self.chapter_index,
-                self._running_chapters[
-                    self.tour_content.find_main_chapter_index(self.chapter_index)
-                ].visible_shops,
-            )
+            index = self.chapter_index
+            shops = self._running_chapters[
+                self.tour_content.find_main_chapter_index(self.chapter_index)
+            ].visible_shops
             if not 0 <= shop < len(shops):
                 raise BenchError("this shop is not open yet")
             action_number = await shops[shop].apply_action(part, action)

@@ -178,7 +178,8 @@ def detect_build_tools(root: Path) -> list[BuildTool]:
         output = root / str(foundry_settings(root).get("out", "out"))
         tools.append(BuildTool(root, "forge build", forge, files, output))
     if files := _existing_files(root, HARDHAT_CONFIG_FILE_NAMES):
-        hardhat, output = find_program(root, "hardhat"), root / "artifacts"
+        hardhat = find_program(root, "hardhat")
+        output = root / "artifacts"
         tools.append(BuildTool(root, "npx hardhat compile", hardhat, files, output))
     return [tool for tool in tools if tool.executable_path][:1] or tools
 

@@ -54,7 +54,8 @@ class FileIndex:
             file_revision(folder) == revision for folder, revision in cached_folders
         ):
             return self
-        revisions, count = {}, 0
+        revisions = {}
+        count = 0
         files: dict[str, list[Path]] = {suffix: [] for suffix in INDEXED_FILE_SUFFIXES}
         for folder, folders, names in os.walk(self._root):
             revisions[folder] = file_revision(folder)
@@ -69,7 +70,8 @@ class FileIndex:
             for name in sorted(names):
                 if name.endswith(INDEXED_FILE_SUFFIXES):
                     files[name[name.rindex(".") :]].append(Path(folder, name))
-        self._files_by_suffix, self._folder_revisions = files, revisions
+        self._files_by_suffix = files
+        self._folder_revisions = revisions
         return self
 
 

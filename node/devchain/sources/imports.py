@@ -107,7 +107,8 @@ class ImportResolver:
             # forge adds a slash that only one side of a remapping has.
             prefix, equals, target = map(str.strip, text.partition("="))
             if target and "/" in (prefix[-1:], target[-1:]):
-                prefix, target = f"{prefix.rstrip('/')}/", f"{target.rstrip('/')}/"
+                prefix = f"{prefix.rstrip('/')}/"
+                target = f"{target.rstrip('/')}/"
             yield f"{prefix}{equals}{target.removeprefix('./')}"
 
     def resolve_import_path(self, path: str, importer: str = "") -> str:
@@ -132,7 +133,8 @@ class ImportResolver:
 
     def transitive_imports(self, names: Iterable[str]) -> dict[str, SolidityFile]:
         """Return these files and all that they import. solc reports missing files."""
-        sources, stack = {}, list(names)
+        sources = {}
+        stack = list(names)
         while stack:
             name = stack.pop()
             if name not in sources and (path := self.find_source_file(name)):

@@ -121,10 +121,8 @@ class AbiDecoder:
         if entry is None:
             return None
         unindexed = [param for param in entry.inputs if not param.is_indexed]
-        decoded, indexed_topics = (
-            _try_decode_abi_values(unindexed, data),
-            iter(topics[1:]),
-        )
+        decoded = _try_decode_abi_values(unindexed, data)
+        indexed_topics = iter(topics[1:])
         if decoded is None:
             return None
         data_values = iter(decoded)
@@ -217,7 +215,8 @@ def _parse_parameters(items: Iterable[Mapping[str, Any]]) -> tuple[AbiParameter,
 
 
 def _parse_parameter(item: Mapping[str, Any]) -> AbiParameter:
-    kind, components = str(item["type"]), _parse_parameters(item.get("components", ()))
+    kind = str(item["type"])
+    components = _parse_parameters(item.get("components", ()))
     if kind.startswith("tuple"):
         member_types = ",".join(member.canonical_type for member in components)
         kind = f"({member_types}){kind[len('tuple') :]}"

@@ -94,7 +94,8 @@ def compile_solidity(
     The first compiler that the version pragmas allow is used. If there is none,
     `may_install` allows a download. Raises SourcesError with the compiler's messages.
     """
-    requests, errors = _compiler_inputs(name, root), []
+    requests = _compiler_inputs(name, root)
+    errors = []
     for program in installed_compilers(root):
         for request in requests:
             build = _run_solc_build(
@@ -118,7 +119,8 @@ def compile_solidity(
 
 def _compiler_inputs(name: str, root: Path) -> list[str]:
     """Return the compiler's input for each optimizer setting that is worth trying."""
-    imports, profile = ImportResolver(root), foundry_settings(root)
+    imports = ImportResolver(root)
+    profile = foundry_settings(root)
     sources = {}
     for path, file in imports.transitive_imports([name]).items():
         if re.search("[\udc80-\udcff]", file.text):

@@ -52,11 +52,14 @@ from chandlery.node.primitives.keccak import keccak256
 # Jumps that the source map marks as function calls are not counted. Source: libevmasm,
 # BlockDeduplicator.
 
-JUMP, JUMPDEST, ISZERO = 0x56, 0x5B, 0x15
+JUMP = 0x56
+JUMPDEST = 0x5B
+ISZERO = 0x15
 FAILING_OPCODES = frozenset({0xFD, 0xFE})
 TERMINATING_OPCODES = frozenset({0x00, JUMP, 0xF3, 0xFF, *FAILING_OPCODES})
 """The opcodes that never fall through to the next instruction."""
-PUSH1, PUSH32 = 0x60, 0x7F
+PUSH1 = 0x60
+PUSH32 = 0x7F
 JUMP_INTO_FUNCTION, JUMP_OUT_OF_FUNCTION = "i", "o"
 """The source map's marks for a jump into a function and for a return from one."""
 
@@ -109,7 +112,8 @@ def pcs_with_unreliable_source_range(
     contract.
     """
     blocks, entries = _basic_blocks(instructions, jumps)
-    unreliable, is_helper = set(), False
+    unreliable = set()
+    is_helper = False
     for pc, *_ in instructions:
         is_helper = pc in helpers if pc in entries else is_helper
         if is_helper:
@@ -264,7 +268,8 @@ class _SoliditySourceFile:
 
     @cached_property
     def _statement_ends(self) -> list[int]:
-        ends, depth = [0], 0
+        ends = [0]
+        depth = 0
         for token in STATEMENT_END_PATTERN.finditer(self.content):
             depth += (token[0] == b"(") - (token[0] == b")")
             if not depth and token[0] in (b"{", b"}", b";"):
@@ -700,10 +705,8 @@ class _FailureLocator:
         """Return the source range that a function executed last. Raises
         _AmbiguousFailureLocation.
         """
-        last_range, in_revert_block = (
-            None,
-            steps[0].instruction.opcode in FAILING_OPCODES,
-        )
+        last_range = None
+        in_revert_block = steps[0].instruction.opcode in FAILING_OPCODES
         for index, step in enumerate(steps):
             in_revert_block = in_revert_block and step.instruction.opcode not in (
                 JUMPDEST,
@@ -785,10 +788,8 @@ class _FailureLocator:
         the `require`. Return None if there is no such `require`, or if the variable has
         other uses.
         """
-        statement, source = (
-            self._enclosing_statement(source_range),
-            self._files.get_by_source_id(source_range.file_index),
-        )
+        statement = self._enclosing_statement(source_range)
+        source = self._files.get_by_source_id(source_range.file_index)
         name = BOOL_DECLARATION_PATTERN.match(self._source_text(statement))
         if name is None or source is None:
             return None
@@ -998,7 +999,8 @@ def _source_hashes(entries: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
 
 def _transitive_import_paths(path: str, sources: Mapping[str, Any]) -> set[str]:
     """Return a file and all that it imports, or all files without syntax trees."""
-    imported, stack = set(), [path]
+    imported = set()
+    stack = [path]
     while stack:
         if (name := stack.pop()) in imported:
             continue
@@ -1183,10 +1185,15 @@ def _build_source_map(
     # The data that follows the code has no source positions.
     positions = zip(instructions, _parse_source_map(code.source_map), strict=False)
     mapped_ops = [MappedInstruction(op, span, jump) for op, (span, jump) in positions]
-    lines, files_by_pc, header_pcs, helpers = {}, {}, set(), set()
-    branches, last_operand = {}, 0
+    lines = {}
+    files_by_pc = {}
+    header_pcs = set()
+    helpers = set()
+    branches = {}
+    last_operand = 0
     for (pc, opcode, _, operand), (start, length, source_id), _ in mapped_ops:
-        target, last_operand = last_operand, operand
+        target = last_operand
+        last_operand = operand
         source = files.get_by_source_id(source_id)
         if source is None:
             continue
@@ -1253,7 +1260,9 @@ def _find_function_body_ranges(content: bytes) -> Iterator[tuple[int, int]]:
             if not depth:
                 yield start, token.end()
         elif text == b"{" and in_header:
-            start, depth, in_header = token.start(), 1, False
+            start = token.start()
+            depth = 1
+            in_header = False
         else:
             in_header = text not in (b"{", b"}", b";")
 

@@ -174,7 +174,8 @@ def _parse_imports(text: str) -> Iterator[tuple[int, str]]:
     """Yield the number of leading dots and the module of each import, in order."""
     for match in IMPORT_PATTERN.finditer(text):
         if match["whole"]:
-            dots, module = 0, match["whole"]
+            dots = 0
+            module = match["whole"]
         else:
             dots = len(match["dots"])
             module = ".".join(part for part in (match["module"], match["name"]) if part)
@@ -184,7 +185,8 @@ def _parse_imports(text: str) -> Iterator[tuple[int, str]]:
 
 def _path_relative_to_cwd(path: Path) -> str:
     """Return `path` relative to the working directory if it is inside it."""
-    resolved, cwd = path.resolve(), Path.cwd()
+    resolved = path.resolve()
+    cwd = Path.cwd()
     return str(resolved.relative_to(cwd) if cwd in resolved.parents else resolved)
 
 
@@ -226,7 +228,8 @@ def _build_bytecode_source_map(
     }
     nodes = positions.get("pc_ast_map") or {}
     source_ids = {int(key): node[0] for key, node in nodes.items()}
-    lines, files = {}, {}
+    lines = {}
+    files = {}
     spans: dict[int, SourceSpan] = {}
     for counter, (line, column, last_line, end) in source_ranges.items():
         number = source_ids.get(counter, main_module)
@@ -240,7 +243,8 @@ def _build_bytecode_source_map(
             files[counter] = file
         spans[counter] = (number, int(line), int(last_line) if column == 0 else 0)
     bytecode = bytes.fromhex(code.removeprefix("0x"))
-    branches, last_operand = {}, 0
+    branches = {}
+    last_operand = 0
     for pc, opcode, _, number in disassemble(bytecode):
         if opcode == JUMPI and pc in lines:
             line, column, *_ = source_ranges[pc]

@@ -121,7 +121,8 @@ def run_transaction(
 def _execute_transaction(
     state: PyEvmStateAdapter, validated: ValidatedTransaction
 ) -> TransactionOutcome:
-    tx, sender = validated.tx, validated.sender
+    tx = validated.tx
+    sender = validated.sender
     world = state.world
     base_fee = state.execution_context.base_fee_per_gas
     price = tx.effective_gas_price(base_fee)
@@ -154,7 +155,8 @@ def run_message(
     frame. The caller must already have charged the sender for gas and incremented the
     sender's nonce.
     """
-    tx, sender = admitted.tx, admitted.sender
+    tx = admitted.tx
+    sender = admitted.sender
     context = CancunTransactionContext(price, sender, tx.blob_hashes)
     _prewarm_addresses_and_slots(state, tx, sender)
     refund = sum(
@@ -323,7 +325,8 @@ class BlockExecution:
         """Check a transaction's gas limit and fees against the block's gas limit and
         base fees. Raises TransactionError.
         """
-        context, blob_base_fee = self.context, self.evm_state.blob_base_fee
+        context = self.context
+        blob_base_fee = self.evm_state.blob_base_fee
         validate_for_block(
             admitted.tx, context.base_fee_per_gas, context.gas_limit, blob_base_fee
         )
@@ -350,10 +353,8 @@ class BlockExecution:
 
     def has_room_for_transaction(self, admitted: ValidatedTransaction) -> bool:
         """Return whether the block has enough gas and blob space for a transaction."""
-        tx, max_blobs = (
-            admitted.tx,
-            BlobRules.for_fork(self.context.rules.fork).max_blobs_per_block,
-        )
+        tx = admitted.tx
+        max_blobs = BlobRules.for_fork(self.context.rules.fork).max_blobs_per_block
         if self.blob_gas_used + tx.blob_gas > max_blobs * GAS_PER_BLOB:
             return False
         return self.total_gas_used + tx.gas_limit <= self.context.gas_limit

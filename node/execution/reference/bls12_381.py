@@ -22,9 +22,12 @@ FIELD_MODULUS = int(
     16,
 )
 SUBGROUP_ORDER = 0x73EDA753299D7D483339D80809A1D80553BDA402FFFE5BFEFFFFFFFF00000001
-FIELD_ELEMENT_BYTES, PADDED_FIELD_ELEMENT_BYTES, WORD_BYTES = 48, 64, 32
+FIELD_ELEMENT_BYTES = 48
+PADDED_FIELD_ELEMENT_BYTES = 64
+WORD_BYTES = 32
 FIELD_ELEMENT_PADDING = bytes(PADDED_FIELD_ELEMENT_BYTES - FIELD_ELEMENT_BYTES)
-GAS_PAIRING_BASE, GAS_PER_PAIR = 37_700, 32_600
+GAS_PAIRING_BASE = 37_700
+GAS_PER_PAIR = 32_600
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,10 +47,8 @@ class CurveGroup:
     def add(self, frame: Any) -> None:
         """Add two points, which need not be in the subgroup. Raises VMError."""
         frame.consume_gas(self.add_gas, "BLS12 addition")
-        data, size = (
-            _require_input_length(frame.msg.data, 2 * self.point_bytes),
-            self.point_bytes,
-        )
+        data = _require_input_length(frame.msg.data, 2 * self.point_bytes)
+        size = self.point_bytes
         frame.output = self._encode_point(
             self._decode_point(data[:size]) + self._decode_point(data[size:])
         )

@@ -24,8 +24,12 @@ FIELD_MODULUS = (
     + 1
 )
 SUBGROUP_ORDER = FIELD_MODULUS - 6 * BN_CURVE_PARAMETER**2
-GAS_ADD, GAS_MULTIPLY, GAS_PAIRING_BASE, GAS_PER_PAIR = 150, 6_000, 45_000, 34_000
-WORD_BYTES, POINT_PAIR_BYTES = 32, 192
+GAS_ADD = 150
+GAS_MULTIPLY = 6_000
+GAS_PAIRING_BASE = 45_000
+GAS_PER_PAIR = 34_000
+WORD_BYTES = 32
+POINT_PAIR_BYTES = 192
 
 Fp2 = tuple[int, int]
 Fp12 = list[int]
@@ -64,7 +68,8 @@ def check_pairing(frame: Any) -> None:
     pairs = []
     for offset in range(0, len(data), POINT_PAIR_BYTES):
         coordinates = _read_words(data[offset : offset + POINT_PAIR_BYTES], 6)
-        g1, g2 = _decode_g1(*coordinates[:2]), _decode_g2(coordinates[2:])
+        g1 = _decode_g1(*coordinates[:2])
+        g2 = _decode_g2(coordinates[2:])
         if g1 is not None and g2 is not None:
             pairs.append((g1, g2))
     is_identity = not pairs or _is_one_after_final_exponentiation(_miller_loop(pairs))
@@ -114,22 +119,20 @@ def _multiply_g1(point: G1Point | None, scalar: int) -> G1Point | None:
         return None
     x, y, z = *point, 1
     for bit in f"{scalar:b}"[1:]:
-        slope, yy = 3 * x * x % FIELD_MODULUS, y * y % FIELD_MODULUS
-        scaled, z = 4 * x * yy % FIELD_MODULUS, 2 * y * z % FIELD_MODULUS
+        slope = 3 * x * x % FIELD_MODULUS
+        yy = y * y % FIELD_MODULUS
+        scaled = 4 * x * yy % FIELD_MODULUS
+        z = 2 * y * z % FIELD_MODULUS
         x = (slope * slope - 2 * scaled) % FIELD_MODULUS
         y = (slope * (scaled - x) - 8 * yy * yy) % FIELD_MODULUS
         if bit == "1":
             zz = z * z % FIELD_MODULUS
-            run, rise = (
-                (point[0] * zz - x) % FIELD_MODULUS,
-                (point[1] * zz * z - y) % FIELD_MODULUS,
-            )
+            run = (point[0] * zz - x) % FIELD_MODULUS
+            rise = (point[1] * zz * z - y) % FIELD_MODULUS
             square = run * run % FIELD_MODULUS
-            cube, scaled, z = (
-                square * run % FIELD_MODULUS,
-                x * square % FIELD_MODULUS,
-                z * run % FIELD_MODULUS,
-            )
+            cube = square * run % FIELD_MODULUS
+            scaled = x * square % FIELD_MODULUS
+            z = z * run % FIELD_MODULUS
             x = (rise * rise - cube - 2 * scaled) % FIELD_MODULUS
             y = (rise * (scaled - x) - y * cube) % FIELD_MODULUS
     inverse = pow(z, -1, FIELD_MODULUS)
@@ -259,16 +262,15 @@ def _miller_step(
     `g1`. Return the product and the sum of the two points.
     """
     slope, result = _add_g2_with_slope(total, addend)
-    linear, cubic = (
-        _fp2_multiply(slope, (-g1[0], 0)),
-        _fp2_subtract(_fp2_multiply(slope, total[0]), total[1]),
-    )
+    linear = _fp2_multiply(slope, (-g1[0], 0))
+    cubic = _fp2_subtract(_fp2_multiply(slope, total[0]), total[1])
     line = _embed_in_fp12([(g1[1], 0), linear, (0, 0), cubic, (0, 0), (0, 0)])
     return _fp12_multiply(line, value), result
 
 
 def _miller_loop(pairs: Sequence[tuple[G1Point, G2Point]]) -> Fp12:
-    value, totals = FP12_ONE, [g2 for _, g2 in pairs]
+    value = FP12_ONE
+    totals = [g2 for _, g2 in pairs]
     for bit in f"{6 * BN_CURVE_PARAMETER + 2:b}"[1:]:
         value = _fp12_multiply(value, value)
         for index, (g1, g2) in enumerate(pairs):

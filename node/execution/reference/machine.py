@@ -364,7 +364,8 @@ class ReferenceComputation(PragueComputation):
         end = start_position + size
         if end <= len(memory):
             return
-        old_words, new_words = len(memory) // 32, (end + 31) // 32
+        old_words = len(memory) // 32
+        new_words = (end + 31) // 32
         self.consume_gas(_memory_gas(new_words) - _memory_gas(old_words), "memory")
         self._memory.extend(start_position, size)
 

@@ -70,7 +70,9 @@ from chandlery.node.primitives.types import Address
 
 STACK_LIMIT = 1_024
 JUMP_TARGET_CACHE_SIZE = 512
-PUSH1, PUSH32, JUMPDEST = 0x60, 0x7F, 0x5B
+PUSH1 = 0x60
+PUSH32 = 0x7F
+JUMPDEST = 0x5B
 CODE_END_PADDING = bytes(33)
 
 
@@ -367,20 +369,23 @@ OPCODES_BY_FORK = {
     # Osaka has Prague's opcodes plus CLZ, which `opcode_table` adds.
     Hardfork.OSAKA: PRAGUE_OPCODES,
 }
-POP, JUMP, JUMPI, JUMPDEST, PUSH0, DUP1, SWAP1 = (
-    0x50,
-    0x56,
-    0x57,
-    0x5B,
-    0x5F,
-    0x80,
-    0x90,
-)
-CREATE, CREATE2 = 0xF0, 0xF5
+POP = 0x50
+JUMP = 0x56
+JUMPI = 0x57
+JUMPDEST = 0x5B
+PUSH0 = 0x5F
+DUP1 = 0x80
+SWAP1 = 0x90
+CREATE = 0xF0
+CREATE2 = 0xF5
 CALLCODE = 0xF2
 DELEGATECALL = 0xF4
 SELFDESTRUCT = 0xFF
-GAS_BASE, GAS_VERY_LOW, GAS_MID, GAS_HIGH, GAS_JUMPDEST = 2, 3, 8, 10, 1
+GAS_BASE = 2
+GAS_VERY_LOW = 3
+GAS_MID = 8
+GAS_HIGH = 10
+GAS_JUMPDEST = 1
 
 
 def _wrap_with_gas_charge(logic: OpcodeHandler, gas: int) -> OpcodeHandler:

@@ -37,7 +37,8 @@ def export_state_chunk(
     """
     records: list[AccountRecord] = []
     codes: dict[bytes, bytes] = {}
-    leaves_left, next_cursor = max(leaves, 2), None
+    leaves_left = max(leaves, 2)
+    next_cursor = None
     for key, encoded in trie.leaves(store.node, root, cursor[:32]):
         if leaves_left <= 0:
             next_cursor = key + ZERO_HASH
@@ -70,7 +71,9 @@ class PyEvmSnapshotImporter:
 
     def add(self, accounts: bytes, codes: Sequence[bytes]) -> None:
         by_hash: dict[bytes, bytes] = {keccak256(code): code for code in codes}
-        load, nodes, changes = self._store.node, dict[bytes, trie.TrieNode](), {}
+        load = self._store.node
+        nodes = dict[bytes, trie.TrieNode]()
+        changes = {}
         for key, nonce, balance, code_hash, slots in decode_accounts(accounts):
             if code_hash != EMPTY_CODE_HASH and code_hash not in by_hash:
                 raise ChunkInvalid

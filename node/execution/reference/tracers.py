@@ -43,7 +43,10 @@ from chandlery.node.execution.validation import (
 from chandlery.node.primitives.secp256k1 import SignatureError
 from chandlery.node.primitives.types import Address, hex_data
 
-SLOAD, SSTORE, RETURN, SELFDESTRUCT = 0x54, 0x55, 0xF3, 0xFF
+SLOAD = 0x54
+SSTORE = 0x55
+RETURN = 0xF3
+SELFDESTRUCT = 0xFF
 CALL_OPCODES = {
     0xF1: "CALL",
     0xF2: "CALLCODE",
@@ -129,7 +132,8 @@ def _inspect_state_access(
     """Return whether an opcode accesses a cold account or slot, and for SSTORE the
     slot's original and current value.
     """
-    state, address = frame.state, frame.msg.storage_address
+    state = frame.state
+    address = frame.msg.storage_address
     if opcode in (SLOAD, SSTORE) and values:
         slot = values[-1]
         is_cold = not state.is_storage_warm(address, slot)
@@ -147,7 +151,8 @@ def _inspect_state_access(
 def _build_instruction_fault(frame: Any) -> faults.InstructionFault:
     """Describe the state before a frame's latest instruction."""
     gas, stack_size, top, memory_bytes, (is_cold, original, current) = frame.latest
-    rules, operands = frame.state.execution_context.rules, tuple(reversed(top))
+    rules = frame.state.execution_context.rules
+    operands = tuple(reversed(top))
     has_output = frame.current == RETURN and stack_size >= 2 and operands[1] > 0
     first_byte = (
         frame._memory._bytes[operands[0] : operands[0] + 1] if has_output else b""
@@ -218,7 +223,8 @@ def make_evm_class_with_opcode_hook(
             for opcode in self.code:
                 if time.monotonic() > self.state.deadline:
                     raise TimeLimitExceeded
-                self.current, self.returned_gas = opcode, 0
+                self.current = opcode
+                self.returned_gas = 0
                 try:
                     step(self, opcode, self.opcodes[opcode])
                 except Halt:
@@ -276,7 +282,8 @@ class StructLogger(TracerWithoutPrestate):
         entry = self._build_log_entry(frame, opcode)
         if entry is not None:
             frame.latest = _take_frame_snapshot(frame, opcode)
-        refund, frame_refund = self._gas_refund, frame._gas_meter.gas_refunded
+        refund = self._gas_refund
+        frame_refund = frame._gas_meter.gas_refunded
         child_count = len(frame.children)
         try:
             execute(frame)
@@ -418,7 +425,8 @@ class CallTracer(TracerWithoutPrestate):
 
     def leave_call(self, frame: Any, message: Any) -> None:
         """Record the end of a call frame. `frame` is None if it could not start."""
-        node, logs_before = self._open_calls.pop(), self._log_counts_at_call_entry.pop()
+        node = self._open_calls.pop()
+        logs_before = self._log_counts_at_call_entry.pop()
         if frame is None:
             return
         node["gasUsed"] = hex(message.gas - frame.get_gas_remaining())
@@ -479,7 +487,8 @@ def _make_evm_class_for_call_tracer(tracer: CallTracer) -> type[ReferenceComputa
 
     def step(frame: Any, opcode: int, execute: OpcodeHandler) -> None:
         frame.latest = _take_frame_snapshot(frame, opcode)
-        child_count, balance = len(frame.children), 0
+        child_count = len(frame.children)
+        balance = 0
         if opcode == SELFDESTRUCT:
             balance = frame.state.get_balance(frame.msg.storage_address)
         try:
@@ -539,7 +548,8 @@ def _build_call_tree_node(
         kind = "CREATE" if message.is_create else "CALL"
     else:
         kind = CALL_OPCODES.get(opcode) or CREATE_OPCODES[opcode]
-    sender, target = message.sender, message.storage_address
+    sender = message.sender
+    target = message.storage_address
     if kind in ("DELEGATECALL", "CALLCODE"):
         sender = parent.msg.storage_address
         target = _word_to_address(_build_instruction_fault(parent).operands[1])
@@ -562,7 +572,8 @@ def _frame_error_message(frame: Any) -> str:
         return "execution reverted"
     if getattr(frame, "latest", None) is not None:
         return faults.frame_error_message(_build_instruction_fault(frame))
-    address, state = frame.msg.code_address, frame.state
+    address = frame.msg.code_address
+    state = frame.state
     is_precompile = state.precompile_at.get(address, address) in state.precompiles
     if is_precompile and type(frame._error) is VMError:
         return "precompiled failed"
@@ -573,8 +584,10 @@ def _describe_refused_call(frame: Any) -> dict[str, Any]:
     """Describe the call or creation that a frame's latest instruction failed to start.
     py-evm creates no frame for it, but geth reports it.
     """
-    fault, message = _build_instruction_fault(frame), frame.msg
-    kind, operands = faults.opcode_name(fault.opcode, fault.fork), fault.operands
+    fault = _build_instruction_fault(frame)
+    message = frame.msg
+    kind = faults.opcode_name(fault.opcode, fault.fork)
+    operands = fault.operands
     offset, size = (
         operands[i] for i in faults.OFFSET_AND_SIZE_OPERANDS_BY_OPCODE[kind][0]
     )
@@ -604,10 +617,8 @@ def _describe_refused_call(frame: Any) -> dict[str, Any]:
 def _describe_refused_creation(
     frame: Any, fault: faults.InstructionFault
 ) -> dict[str, str]:
-    gas_left, value = (
-        fault.gas - faults.instruction_gas_and_error(fault)[0],
-        fault.operands[0],
-    )
+    gas_left = fault.gas - faults.instruction_gas_and_error(fault)[0]
+    value = fault.operands[0]
     fields = {"gas": hex(gas_left - gas_left // 64), "value": hex(value)}
     creator = frame.msg.storage_address
     if frame.state.get_balance(creator) < value:
@@ -653,10 +664,8 @@ class FourByteTracer(CallTracer):
         while stack:
             node = stack.pop()
             stack += node.get("calls", ())
-            selector, args_hex = (
-                node["input"][:SELECTOR_HEX_LENGTH],
-                node["input"][SELECTOR_HEX_LENGTH:],
-            )
+            selector = node["input"][:SELECTOR_HEX_LENGTH]
+            args_hex = node["input"][SELECTOR_HEX_LENGTH:]
             is_function = (
                 node["type"] in faults.CALL_OPCODES and node["to"] not in precompiles
             )
@@ -700,7 +709,8 @@ class TouchedStateTracer:
         """Record the initial values of the accounts that a transaction always accesses.
         These are the sender, the recipient, the coinbase and the EIP-7702 signers.
         """
-        tx, sender = admitted.tx, admitted.sender
+        tx = admitted.tx
+        sender = admitted.sender
         self.record_account(state, sender)
         self.record_account(state, state.coinbase)
         if tx.to is None:
@@ -744,7 +754,8 @@ class TouchedStateTracer:
         values = frame._stack.values
         state = frame.state
         if opcode in (SLOAD, SSTORE) and values:
-            address, slot = frame.msg.storage_address, values[-1]
+            address = frame.msg.storage_address
+            slot = values[-1]
             slots = self._original_slot_values.setdefault(address, {})
             if slot not in slots:
                 slots[slot] = state.get_storage(address, slot)
@@ -792,7 +803,8 @@ def _predict_contract_address(frame: Any, kind: str) -> Address | None:
     create, whether or not the creation will succeed. Return None if CREATE2 has too few
     operands or oversized initcode.
     """
-    creator, values = frame.msg.storage_address, frame._stack.values
+    creator = frame.msg.storage_address
+    values = frame._stack.values
     if kind == "CREATE":
         nonce = frame.state.get_nonce(creator)
         return Address(generate_contract_address(creator, nonce))
@@ -836,7 +848,8 @@ class AccessListTracer:
         """Record the addresses that are already warm: the sender, the recipient, the
         coinbase (EIP-3651), the precompiles and the signers of authorizations.
         """
-        tx, sender = admitted.tx, admitted.sender
+        tx = admitted.tx
+        sender = admitted.sender
         new_address = generate_contract_address(sender, state.get_nonce(sender))
         self._warm_addresses = {
             sender,

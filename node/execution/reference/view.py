@@ -199,7 +199,8 @@ class PyEvmWritableState:
         self, block_hash_at: Callable[[int], bytes]
     ) -> Callable[[int], bytes]:
         """Extend a block hash lookup function to cover the simulated blocks."""
-        first, simulated = self.base_block_height + 1, self.simulated_block_hashes
+        first = self.base_block_height + 1
+        simulated = self.simulated_block_hashes
 
         def ancestor_hash(height: int) -> bytes:
             offset = height - first
@@ -302,10 +303,8 @@ def _call_validation_error(
             "max fee per blob gas less than block blob gas fee: "
             f"{call.max_fee_per_blob_gas} is below {blob_price}"
         )
-    balance, cost = (
-        world.account_or_empty(call.sender).balance,
-        max_transaction_cost(tx),
-    )
+    balance = world.account_or_empty(call.sender).balance
+    cost = max_transaction_cost(tx)
     if balance < cost:
         return (
             "insufficient funds for gas * price + value: "
@@ -428,10 +427,8 @@ class PyEvmStateView(BaseStateView):
         built, post_state = self._build_block(
             self._block_record, parent, env, raws, limits
         )
-        store, head = (
-            self._store.with_block(post_state.block_record, post_state.trie_update),
-            post_state.block_record,
-        )
+        store = self._store.with_block(post_state.block_record, post_state.trie_update)
+        head = post_state.block_record
         return built, PyEvmStateView(
             store, head, self._chain_id, self._validate_transaction, self._build_block
         )
@@ -446,7 +443,9 @@ class PyEvmStateView(BaseStateView):
             self._world_state(), context, self._block_record.block_hash
         )
         execution.evm_state.deadline = time.monotonic() + TRACE_TIME_LIMIT_S
-        traces, budget, log_count = [], TraceSizeBudget(), 0
+        traces = []
+        budget = TraceSizeBudget()
+        log_count = 0
         last = len(decoded.transactions) - 1 if only is None else only
         for index, raw in enumerate(decoded.transactions[: last + 1]):
             validated_tx = self._validate_transaction(raw)
@@ -482,10 +481,8 @@ class PyEvmStateView(BaseStateView):
         context = block_context(
             env, self._chain_id, self._store, self._block_record.state_root
         )
-        stored_hash, head_number = (
-            context.block_hash_at_height,
-            self._block_record.height + self._store.block_number_offset,
-        )
+        stored_hash = context.block_hash_at_height
+        head_number = self._block_record.height + self._store.block_number_offset
 
         def ancestor_hash(height: int) -> bytes:
             # A call with an overridden block number must not see later blocks.

@@ -536,7 +536,8 @@ class ForkedWorldState(WorldState):
         return super().storage(at)
 
     def _load_slot(self, address: Address, storage: AccountStorage, slot: int) -> int:
-        load, root = self.source.node, storage.root
+        load = self.source.node
+        root = storage.root
         if root != EMPTY_TRIE_ROOT:
             raw = trie.get_value(load, root, hash_slot(slot))
             if raw:

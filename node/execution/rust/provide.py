@@ -296,7 +296,8 @@ def diagnose_c_compiler(compiler: str) -> str:
 def run_command_with_log_file(command: Sequence[str], log: Path) -> bool:
     """Run a command with its output in a log file, and print progress periodically."""
     environment = {**os.environ, "MATURIN_NO_INSTALL_RUST": "1"}
-    crate_count, started_s = 0, time.monotonic()
+    crate_count = (0)
+    started_s = (time.monotonic())
     reported_s = started_s
     with (
         log.open("w") as file,

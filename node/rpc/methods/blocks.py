@@ -213,7 +213,8 @@ class BlockMethods:
         full_block = await self._chain.find_block(block_id)
         if full_block is None or index >= len(full_block.block.transactions):
             return None
-        block, raw = full_block.block, full_block.block.transactions[index]
+        block = full_block.block
+        raw = full_block.block.transactions[index]
         [sender] = await self._recover_senders([raw])
         tx = decode_transaction(raw)
         if block_id.tag == "pending":
@@ -264,7 +265,8 @@ class BlockMethods:
         if location is None:
             return None
         stored_block, position = location
-        block, receipts = stored_block.block, stored_block.receipts
+        block = stored_block.block
+        receipts = stored_block.receipts
         [sender] = await self._recover_senders([block.transactions[position]])
         preceding = self._preceding_gas_and_log_totals(block, receipts, position)
         receipt = decode_receipt(receipts[position])
@@ -287,7 +289,8 @@ class BlockMethods:
         full_block = await self._chain.find_block(block_id)
         if full_block is None:
             return None
-        block, receipts = full_block.block, full_block.receipts
+        block = full_block.block
+        receipts = full_block.receipts
         senders = self._sender_cache.get(block.digest)
         if senders is None:
             senders = await self._recover_senders(block.transactions)
@@ -395,7 +398,8 @@ class BlockMethods:
         if not pairs:
             return [0] * len(percentiles)
         tips = []
-        index, gas_sum = 0, pairs[0][1]
+        index = 0
+        gas_sum = pairs[0][1]
         for percentile in percentiles:
             threshold = block.header.gas_used * percentile / 100
             while gas_sum < threshold and index < len(pairs) - 1:

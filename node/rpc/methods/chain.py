@@ -303,7 +303,8 @@ class ChainMethods:
           was committed.
         - `lastProposedBlockNumber`: its newest block in the range, or 0.
         """
-        params, head = Params(raw, 2), self._chain.head.number
+        params = Params(raw, 2)
+        head = self._chain.head.number
         # Start no earlier than the second-oldest stored block, because a block's
         # expected proposer is derived from its parent.
         earliest = BlockId(
@@ -333,7 +334,9 @@ class ChainMethods:
         return header or self._chain.require_block(BlockId(number=number)).header
 
     def _compute_signer_metrics(self, first: int, end: int) -> list[dict[str, str]]:
-        chain, proposed, missed = self._chain, Counter[Address](), Counter[Address]()
+        chain = self._chain
+        proposed = Counter[Address]()
+        missed = Counter[Address]()
         last_proposed = dict.fromkeys(chain.validators(max(0, end - 1)), 0)
         parent = self._require_header(first - 1)
         for number in range(first, end):
@@ -344,7 +347,8 @@ class ChainMethods:
                 )
                 missed.update(skipped)
             proposed[header.coinbase] += 1
-            last_proposed[header.coinbase], parent = number, header
+            last_proposed[header.coinbase] = number
+            parent = header
         return [
             {
                 "address": hex_data(address),
@@ -516,7 +520,8 @@ class EthUtilityMethods:
         return await self._chain.read(self._build_fork_config)
 
     def _build_fork_config(self) -> dict[str, Any]:
-        forks, height = self._chain.forks, self._chain.head.number
+        forks = self._chain.forks
+        height = self._chain.head.number
         active_count = sum(fork.height <= height for fork in forks)
         has_later = active_count < len(forks)
         return {

@@ -195,7 +195,8 @@ class LogMethods:
         first, last = self._block_range(request, head)
         self._chain.check_block_not_pruned(first)
         logs: list[dict[str, Any]] = []
-        size, deadline_s = 0, time.monotonic() + LOG_SCAN_TIME_LIMIT_S
+        size = 0
+        deadline_s = time.monotonic() + LOG_SCAN_TIME_LIMIT_S
         for count, number in enumerate(
             self._candidate_heights(criteria, first, last), 1
         ):
@@ -330,7 +331,8 @@ class LogMethods:
     def _on_head(self, head: BlockAndReceipts) -> None:
         if not self._filters:
             return
-        number, digest = head.block.header.number, hex_data(head.block.digest)
+        number = head.block.header.number
+        digest = hex_data(head.block.digest)
         expiry_cutoff = time.monotonic() - FILTER_LIFETIME_S
         for filter_id, installed_filter in list(self._filters.items()):
             is_old = (
@@ -404,7 +406,8 @@ class LogMethods:
         """Return the items that a filter has buffered since its last poll, and clear
         them.
         """
-        items, installed_filter.pending_changes = installed_filter.pending_changes, []
+        items = installed_filter.pending_changes
+        installed_filter.pending_changes = []
         self._filter_memory_bytes -= installed_filter.buffered_bytes
         installed_filter.buffered_bytes = 0
         return items

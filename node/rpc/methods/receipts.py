@@ -57,7 +57,8 @@ def matching_receipts(
 
 
 def _encode_receipts(chain: Chain, head: BlockAndReceipts) -> EncodedReceipts:
-    block, header = head.block, head.header
+    block = head.block
+    header = head.header
     blob_fee = chain.blob_base_fee(header.excess_blob_gas, header.number)
     senders = chain.recover_senders(block.transactions)
     receipts = receipts_json(block, head.receipts, senders, blob_fee)

@@ -79,10 +79,8 @@ class SnapshotMethods:
         following chunk. It is null in the last chunk, which ends the export.
         """
         params = Params(raw, 2)
-        export_id, cursor = (
-            str(params.required(0)),
-            parse_hex_bytes(params.required(1), "cursor"),
-        )
+        export_id = str(params.required(0))
+        cursor = parse_hex_bytes(params.required(1), "cursor")
         if len(cursor) != len(EXPORT_START_CURSOR):
             raise invalid_params(
                 f"invalid argument 1: a cursor has {len(EXPORT_START_CURSOR)} bytes"

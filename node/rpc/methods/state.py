@@ -100,7 +100,8 @@ class StateMethods:
 
     async def get_transaction_count(self, raw: Any) -> str:
         params = Params(raw, 2)
-        account, block_id = params.address(0), params.block_id(1)
+        account = params.address(0)
+        block_id = params.block_id(1)
         if block_id.tag == "pending":
             # Take the nonce from the pool, without executing its transactions.
             return hex(await self._chain.read(lambda: self._chain.next_nonce(account)))
@@ -258,7 +259,8 @@ class StateMethods:
         Once the batch's time or size limit is exceeded, the remaining calls get errors.
         """
         outputs: list[str | RpcError] = []
-        deadline_s, size = time.monotonic() + BATCH_TIME_LIMIT_S, 0
+        deadline_s = time.monotonic() + BATCH_TIME_LIMIT_S
+        size = 0
         while len(outputs) < len(calls):
             remaining = len(calls) - len(outputs)
             if time.monotonic() > deadline_s:

@@ -89,7 +89,8 @@ def prestate_trace(
 def _prestate_diff(
     accounts: TouchedAccounts, options: Mapping[str, Any]
 ) -> dict[str, Any]:
-    pre, post = {}, {}
+    pre = {}
+    post = {}
     for address, entry in accounts.items():
         is_deleted = entry["after"] is None
         if not is_deleted:
@@ -129,7 +130,8 @@ def _changed_account_fields(
     """Return the new values of the account fields that a transaction changed, or None
     if it changed none. Storage slots that were set to zero are omitted.
     """
-    before, after = entry["before"], entry["after"]
+    before = entry["before"]
+    after = entry["after"]
     fields: dict[str, Any] = {}
     if after["balance"] != before["balance"]:
         fields["balance"] = after["balance"]
@@ -262,7 +264,8 @@ def state_diff(accounts: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _account_diff(entry: Mapping[str, Any]) -> dict[str, Any]:
-    before, after = entry["before"], entry["after"]
+    before = entry["before"]
+    after = entry["after"]
     fields = ("balance", "code", "nonce")
     is_created = is_empty_account(before)
     slots = {
@@ -318,7 +321,8 @@ def _is_precompile_call(precompiles: Collection[str], call: Mapping[str, Any]) -
 
 
 def _parity_action(node: Mapping[str, Any]) -> dict[str, Any]:
-    kind, value = node["type"].lower(), node.get("value") or "0x0"
+    kind = node["type"].lower()
+    value = node.get("value") or "0x0"
     if kind == "selfdestruct":
         action = {
             "address": node["from"],
@@ -424,7 +428,8 @@ class TracingMethods:
         location = await self._chain.block_containing(Params(raw, 1).hash(0))
         if location is None:
             return []
-        block, position = location[0].block, location[1]
+        block = location[0].block
+        position = location[1]
         [(rows, _)] = await self._parity_traces(block, position)
         return add_tx_position_to_traces(rows, block, position)
 
@@ -460,10 +465,8 @@ class TracingMethods:
         fromAddress, toAddress, mode, after, count}].
         """
         request = Params(raw, 1).object(0)
-        is_wanted, page = (
-            _build_address_filter_for_traces(request),
-            pagination_slice(request),
-        )
+        is_wanted = _build_address_filter_for_traces(request)
+        page = pagination_slice(request)
         head = self._chain.head.number
         first = await self._resolve_range_bound(
             request.get("fromBlock"), "earliest", head
@@ -647,7 +650,8 @@ class TracingMethods:
             _parse_optional_object(options, "stateOverrides"),
             _parse_optional_object(options, "blockOverrides"),
         )
-        block_id, position = params.block_id(1), None
+        block_id = params.block_id(1)
+        position = None
         if options.get("txIndex") is not None:
             position = await self._resolve_tx_index(block_id, options["txIndex"])
             block_id = BlockId(digest=position[0].digest)
@@ -757,7 +761,8 @@ def _build_address_filter_for_traces(
     ]
 
     def is_wanted(row: Mapping[str, Any]) -> bool:
-        action, result = row["action"], row.get("result") or {}
+        action = row["action"]
+        result = row.get("result") or {}
         sender = action.get("from") or action.get("address")
         to = action.get("to") or action.get("refundAddress") or result.get("address")
         pairs = zip((sender, to), address_sets, strict=True)

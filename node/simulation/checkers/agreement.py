@@ -68,7 +68,8 @@ def check_certificates(
     validator_sets = validators_by_height(genesis, finals)
     checked: dict[bytes, None] = {}
     for final in finals:
-        header, certificate = final.block.header, final.certificate
+        header = final.block.header
+        certificate = final.certificate
         label = f"certificate of height {header.number} at {final.host}"
         if (certificate.height, certificate.digest) != (header.number, header.digest):
             yield (f"validity: the {label} is for another block")

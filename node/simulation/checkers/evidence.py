@@ -56,17 +56,20 @@ class EquivocationRecorder:
         return self._engine.step(event)
 
     def _record_if_equivocation(self, message: Message) -> None:
-        consensus, payload = self._engine._height_consensus, message.signed.payload
+        consensus = self._engine._height_consensus
+        payload = message.signed.payload
         if consensus is None or isinstance(payload, RoundChange):
             return
-        state, author = consensus.state, message.signed.author
+        state = consensus.state
+        author = message.signed.author
         if payload.height != state.height or state.phase is RoundPhase.FINAL:
             return
         if author not in state.validators:
             return
         if state is not self._tracked_height_state:
             self._tracked_height_state = state
-            self._first_seen_block_digests, self._senders_over_round_limit = {}, {}
+            self._first_seen_block_digests = {}
+            self._senders_over_round_limit = {}
         kind = int(payload.code)
         # The consensus engine keeps each validator's messages for at most
         # MAX_RETAINED_ROUNDS rounds. Beyond that limit the engine may miss conflicting

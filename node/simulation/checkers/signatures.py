@@ -197,7 +197,8 @@ def is_proposal_justified(
     """Return whether a PROPOSAL satisfies `isProposalJustification` in the QBFT
     specification.
     """
-    proposal, quorum = message.signed.payload, quorum_size(len(members))
+    proposal = message.signed.payload
+    quorum = quorum_size(len(members))
     proposer = expected_proposer(members, parent, proposal.round)
     is_fresh = message.block.header.coinbase == proposer and not message.prepares
     if message.signed.author != proposer:

@@ -37,7 +37,8 @@ def run_checkers(world: SimulatedCluster) -> CheckerVerdict:
 
 
 def _collect_violations(cluster: SimulatedCluster) -> Iterator[str]:
-    history, genesis = cluster.history, cluster.genesis
+    history = cluster.history
+    genesis = cluster.genesis
     honest = [host.name for host in cluster.honest_hosts]
     finals = [f for f in history.final_blocks if f.host in honest]
     signed = [s for s in history.signed_messages if s.host in honest]
@@ -83,7 +84,8 @@ def check_liveness(world: SimulatedCluster) -> Iterator[str]:
     """Check that after the temporary faults end, every healthy host finalizes a block
     in time, restored validators sign again, and every client's transactions complete.
     """
-    history, timeout_s = world.history, fault_recovery_timeout_s(world.plan)
+    history = world.history
+    timeout_s = fault_recovery_timeout_s(world.plan)
     for host in world.healthy_hosts:
         resumed_ms = history.finalization_resumed_at_ms.get(host.name)
         if resumed_ms is None:

@@ -28,10 +28,8 @@ from chandlery.node.storage.memory import MemoryBlockStore
 SECTOR_BYTES = 512
 DISK_ERROR_MARKER = "the simulated disk"
 """The words by which the checks recognize an injected disk error."""
-SYNC_FAILURE_MESSAGE, NO_SPACE_MESSAGE = (
-    f"{DISK_ERROR_MARKER} failed to sync",
-    f"no room on {DISK_ERROR_MARKER}",
-)
+SYNC_FAILURE_MESSAGE = f"{DISK_ERROR_MARKER} failed to sync"
+NO_SPACE_MESSAGE = f"no room on {DISK_ERROR_MARKER}"
 
 
 class PowerLost(BaseException):
@@ -242,7 +240,8 @@ class Disk:
         self.scheduled_power_cut = None
 
     def _partly_apply_unsynced_writes(self, inode: Inode) -> None:
-        writes, content = inode.unsynced_writes, bytearray(inode.durable_content)
+        writes = inode.unsynced_writes
+        content = bytearray(inode.durable_content)
         surviving_count = self._random.randrange(len(writes) + 1) if writes else 0
         for write in writes[:surviving_count]:
             _apply_write(content, *write)
@@ -252,7 +251,8 @@ class Disk:
                 _apply_write(
                     content, offset, self._bytes_surviving_torn_write(offset, data)
                 )
-        inode.cached_content, inode.durable_content = bytearray(content), content
+        inode.cached_content = bytearray(content)
+        inode.durable_content = content
         inode.unsynced_writes = []
 
     def _bytes_surviving_torn_write(self, offset: int, data: bytes) -> bytes:
@@ -376,7 +376,8 @@ class SimulatedBlockStore(MemoryBlockStore):
         self, store: SqliteBlockStore, snapshot: Sequence[FinalBlock]
     ) -> None:
         """Of this store and the chain `snapshot`, keep exactly what `store` holds."""
-        bodies, height = self._prepared_blocks_by_hash, len(self._final_blocks)
+        bodies = self._prepared_blocks_by_hash
+        height = len(self._final_blocks)
         chain = [*self._final_blocks, *snapshot[height:]]
         MemoryBlockStore.__init__(self, store.identity)
         self._indexed_height = 0

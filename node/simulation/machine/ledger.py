@@ -143,12 +143,10 @@ class LedgerStateView:
         ][slot]
 
 
-(
-    TX_KIND_PAY,
-    TX_KIND_ADD_VALIDATOR,
-    TX_KIND_REMOVE_VALIDATOR,
-    TX_KIND_CHANGE_SETTINGS,
-) = 0, 1, 2, 3
+TX_KIND_PAY = 0
+TX_KIND_ADD_VALIDATOR = 1
+TX_KIND_REMOVE_VALIDATOR = 2
+TX_KIND_CHANGE_SETTINGS = 3
 TRANSACTION_BYTES = 62
 GAS_PER_TRANSACTION = 21_000
 EMPTY_RECEIPT_RLP = b"\xc0"
@@ -264,7 +262,8 @@ class ExecutionTimeModel:
 
     def read_and_reset_elapsed_seconds(self) -> float:
         """Return the time charged since the previous call."""
-        spent_s, self._accumulated_duration_s = self._accumulated_duration_s, 0.0
+        spent_s = self._accumulated_duration_s
+        self._accumulated_duration_s = 0.0
         return spent_s
 
 
@@ -324,8 +323,10 @@ class LedgerExecutor:
     ) -> BuiltBlock:
         """Build a block from the valid transactions that fit within `limits`."""
         state = self._parent_state(parent.digest)
-        accounts, included = dict(state.accounts), list[int]()
-        gas, size = limits.max_gas, limits.max_bytes
+        accounts = dict(state.accounts)
+        included = list[int]()
+        gas = limits.max_gas
+        size = limits.max_bytes
         for position, raw in enumerate(raws):
             info = _summarize_transaction(raw)
             if (
@@ -338,7 +339,8 @@ class LedgerExecutor:
             if info.nonce == nonce and info.max_cost <= balance:
                 accounts[info.sender] = (nonce + 1, balance)
                 included.append(position)
-                gas, size = gas - GAS_PER_TRANSACTION, size - len(raw)
+                gas = gas - GAS_PER_TRANSACTION
+                size = size - len(raw)
         included_txs = tuple(raws[position] for position in included)
         transition = self._apply_transactions(state, included_txs)
         sealed = _assemble_block(parent, env, transition, included_txs)
@@ -430,7 +432,8 @@ class LedgerExecutor:
     ) -> StateTransitionResult:
         """Apply transactions to `parent`. Raises BlockInvalid for an invalid one."""
         accounts = dict(parent.accounts)
-        validators, touched = parent.validators, dict[Address, None]()
+        validators = parent.validators
+        touched = dict[Address, None]()
         changes = parent.settings_changes
         for raw in raw_txs:
             info = _summarize_transaction(raw)
@@ -532,7 +535,9 @@ def _assemble_block(
 def _make_block_execution(
     parent: LedgerState, block: Block, transition: StateTransitionResult
 ) -> CachedBlockExecution:
-    header, accounts, count = block.header, transition.accounts, len(block.transactions)
+    header = block.header
+    accounts = transition.accounts
+    count = len(block.transactions)
     post_state = LedgerState(
         header.number,
         header.digest,
@@ -558,12 +563,11 @@ def _summarize_transaction(raw: bytes) -> TxSummary | TxError:
     digest = keccak256(raw)
     if len(raw) != TRANSACTION_BYTES or raw != _append_checksum(raw[:-4]):
         return TxError(digest, ErrorKind.MALFORMED, "not a transaction of the ledger")
-    sender, nonce = Address(raw[1:21]), int.from_bytes(raw[21:29], "big")
+    sender = Address(raw[1:21])
+    nonce = int.from_bytes(raw[21:29], "big")
     _, _, amount = _decode_transaction_fields(raw)
-    cost, priority = (
-        GAS_PER_TRANSACTION * MAX_FEE_PER_GAS_WEI + amount,
-        1 + amount % DISTINCT_PRIORITY_FEE_COUNT,
-    )
+    cost = GAS_PER_TRANSACTION * MAX_FEE_PER_GAS_WEI + amount
+    priority = 1 + amount % DISTINCT_PRIORITY_FEE_COUNT
     return TxSummary(
         digest, sender, nonce, GAS_PER_TRANSACTION, MAX_FEE_PER_GAS_WEI, priority, cost
     )

@@ -43,7 +43,8 @@ from chandlery.node.transport.rate_limits import (
     INVALID_MESSAGE_PENALTY,
 )
 
-MIN_MESSAGE_DELAY_S, JITTER_S = 0.002, 0.028
+MIN_MESSAGE_DELAY_S = 0.002
+JITTER_S = 0.028
 LAN_JITTER_S = 0.008
 """Maximum random jitter of a message's delay on a local network."""
 MAX_CODEC_CACHE_ENTRIES = 256
@@ -253,10 +254,8 @@ class SimulatedNetwork:
         """Break the connection between two hosts until `heal_link` is called."""
         for link in ((one, other), (other, one)):
             self.severed_links[link] = self.severed_links.get(link, 0) + 1
-        local_end, remote_end = (
-            self.ports_by_host.get(one),
-            self.ports_by_host.get(other),
-        )
+        local_end = self.ports_by_host.get(one)
+        remote_end = self.ports_by_host.get(other)
         if local_end and remote_end:
             local_end.drop_connection(remote_end)
             remote_end.drop_connection(local_end)
@@ -265,10 +264,8 @@ class SimulatedNetwork:
         """Undo one `sever_link` call, and reconnect the hosts unless still severed."""
         for link in ((one, other), (other, one)):
             self.severed_links[link] -= 1
-        local_end, remote_end = (
-            self.ports_by_host.get(one),
-            self.ports_by_host.get(other),
-        )
+        local_end = self.ports_by_host.get(one)
+        remote_end = self.ports_by_host.get(other)
         if local_end and remote_end:
             self.connect(local_end, remote_end)
 
@@ -326,22 +323,17 @@ class SimulatedNetwork:
             if self.drop_rates_by_message_type
             else self.message_loss_rate
         )
-        duplicate_rate, reorder_faults, blackholed = (
-            self.message_duplication_rate,
-            self.active_reorder_fault_count,
-            self.blackholed_links,
-        )
-        random, last_delivery_s, schedule = (
-            self._random.random,
-            self._last_delivery_at_s,
-            self._loop.schedule_uncancellable_call,
-        )
-        now_s, name = self._loop.time(), source.name
-        is_undisturbed, jitter_s, one_way_delays_s = (
-            not (self.extra_delay_s or reorder_faults),
-            self.jitter_s,
-            self.one_way_delays_s,
-        )
+        duplicate_rate = self.message_duplication_rate
+        reorder_faults = self.active_reorder_fault_count
+        blackholed = self.blackholed_links
+        random = self._random.random
+        last_delivery_s = self._last_delivery_at_s
+        schedule = self._loop.schedule_uncancellable_call
+        now_s = self._loop.time()
+        name = source.name
+        is_undisturbed = not (self.extra_delay_s or reorder_faults)
+        jitter_s = self.jitter_s
+        one_way_delays_s = self.one_way_delays_s
         for target in targets:
             link = (name, target.name)
             if blackholed and blackholed.get(link):
@@ -514,10 +506,8 @@ class HostNetworkInterface:
     def peers(self) -> list[PeerInfo]:
         """Return the connected peers, with one entry per validator address."""
         if self._network.ip_reachability is not None:
-            info, links = (
-                self._network.ip_reachability.peer_info,
-                self.connected_ports_by_host.values(),
-            )
+            info = self._network.ip_reachability.peer_info
+            links = self.connected_ports_by_host.values()
             return list({port.address: info(self, port) for port in links}.values())
         addresses = dict.fromkeys(
             port.address for port in self.connected_ports_by_host.values()
@@ -710,10 +700,8 @@ class IpReachabilityModel:
         self, one: "HostNetworkInterface", other: "HostNetworkInterface"
     ) -> PeerInfo:
         """Return how the host `one` sees its connection to the host `other`."""
-        ip, is_inbound = (
-            self.current_host_ip(other.name),
-            other.name not in one.dialled_hosts,
-        )
+        ip = self.current_host_ip(other.name)
+        is_inbound = other.name not in one.dialled_hosts
         endpoint = ip if is_inbound else f"{ip}:{P2P_PORT}"
         height = one.claimed_peer_heights.get(other.address, 0)
         return PeerInfo(

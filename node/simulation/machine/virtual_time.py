@@ -144,9 +144,12 @@ class VirtualLoop(base_events.BaseEventLoop):
 
     def _run_once(self) -> None:
         """Run callbacks until the loop stops, advancing time when none is ready."""
-        timers, deferred, pop = self._timers, self._paused_callbacks, heapq.heappop
+        timers = self._timers
+        deferred = self._paused_callbacks
+        pop = heapq.heappop
         while not self._stopping:  # type: ignore[attr-defined]
-            batch, self._ready = self._ready, []
+            batch = self._ready
+            self._ready = []
             if not batch:
                 if not timers:
                     raise Deadlock(
