@@ -35,18 +35,39 @@ _PASSWORD_ESCAPING_HINT = "/ and @ in a password are written %2F and %40"
 _ADDRESS_AND_LOGIN_OPTIONS = {"host", "hostaddr", "port", "user", "password", "dbname"}
 # asyncpg interprets these URL options the same way as libpq.
 _ASYNCPG_SUPPORTED_OPTIONS = {
-    *("passfile", "sslmode", "sslcert", "sslkey", "sslrootcert", "sslcrl"),
-    *("sslpassword", "sslnegotiation", "target_session_attrs", "krbsrvname", "gsslib"),
-    *("ssl_min_protocol_version", "ssl_max_protocol_version"),
+    "passfile",
+    "sslmode",
+    "sslcert",
+    "sslkey",
+    "sslrootcert",
+    "sslcrl",
+    "sslpassword",
+    "sslnegotiation",
+    "target_session_attrs",
+    "krbsrvname",
+    "gsslib",
+    "ssl_min_protocol_version",
+    "ssl_max_protocol_version",
 }
 # Users may put these libpq options in a database URL, but the options are removed
 # before the URL is passed to asyncpg. The shop configures some of them separately, and
 # asyncpg does not use the others.
 _LIBPQ_ONLY_OPTIONS = {
-    *("connect_timeout", "client_encoding", "fallback_application_name", "keepalives"),
-    *("keepalives_idle", "keepalives_interval", "keepalives_count", "tcp_user_timeout"),
-    *("sslcompression", "sslsni", "sslkeylogfile", "gssdelegation"),
-    *("load_balance_hosts", "min_protocol_version", "max_protocol_version"),
+    "connect_timeout",
+    "client_encoding",
+    "fallback_application_name",
+    "keepalives",
+    "keepalives_idle",
+    "keepalives_interval",
+    "keepalives_count",
+    "tcp_user_timeout",
+    "sslcompression",
+    "sslsni",
+    "sslkeylogfile",
+    "gssdelegation",
+    "load_balance_hosts",
+    "min_protocol_version",
+    "max_protocol_version",
 }
 # asyncpg does not support these libpq options. For each option, this dict lists the
 # values that are safe to ignore. Any other value is an error.

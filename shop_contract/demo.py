@@ -83,8 +83,13 @@ def run(arguments: argparse.Namespace) -> int:
     try:
         count = arguments.validators
         _run_chandlery(
-            *("network", "up", str(directory), "--p2p-port", "0"),
-            *("--rpc-port", str(arguments.rpc_port)),
+            "network",
+            "up",
+            str(directory),
+            "--p2p-port",
+            "0",
+            "--rpc-port",
+            str(arguments.rpc_port),
             *(() if count is None else ("--validators", str(count))),
         )
         _deploy_demo_shop(directory)

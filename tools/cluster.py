@@ -51,8 +51,15 @@ def network_init_arguments(
 ) -> list[str]:
     """Return the arguments of `init` or `network up` for a network on free ports."""
     return [
-        *(str(directory), "--validators", str(validators)),
-        *("--rpc-port", "0", "--p2p-port", "0", "--chain-id", str(chain_id)),
+        str(directory),
+        "--validators",
+        str(validators),
+        "--rpc-port",
+        "0",
+        "--p2p-port",
+        "0",
+        "--chain-id",
+        str(chain_id),
     ]
 
 

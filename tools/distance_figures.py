@@ -182,12 +182,10 @@ async def measure_latency_at_link_delay(
     """Run all measurements for one delay, and return them as a table row."""
     limiter = OrderConcurrencyLimiter()
     plan = SteadyLoadPlan(
-        *(
-            BENCHMARK_TARGET_NAME,
-            folder,
-            10 * (WARMUP_DURATION_S + seconds),
-            SESSIONS_PER_S,
-        ),
+        BENCHMARK_TARGET_NAME,
+        folder,
+        10 * (WARMUP_DURATION_S + seconds),
+        SESSIONS_PER_S,
         should_start_session=limiter.may_order,
         scenario_text=scenario_toml_for_link_delay(delay_ms, seconds),
     )

@@ -315,8 +315,12 @@ async def start_flooder(
     that process's connection statistics.
     """
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "tools.flooder"),
-        *(str(directory), kind, str(seconds)),
+        sys.executable,
+        "-m",
+        "tools.flooder",
+        str(directory),
+        kind,
+        str(seconds),
         stdout=asyncio.subprocess.PIPE,
         preexec_fn=_minimize_own_cpu_priority,
     )

@@ -134,9 +134,11 @@ def render_index_page(runs: RunsByScenario) -> str:
     """Return the page that lists the runs, and holds what their pages would repeat."""
     rows: list[ReportRow] = [
         [
-            *(f"[{name}]({name}/README.md)", run.scenario.summary),
+            f"[{name}]({name}/README.md)",
+            run.scenario.summary,
             release_label(run.manifest),
-            *(machine_label(run.manifest), _invalid_trial_count_text(run)),
+            machine_label(run.manifest),
+            _invalid_trial_count_text(run),
         ]
         for name, run in runs.items()
     ]
@@ -189,9 +191,13 @@ def readme_result_blocks(run: RunResult) -> list[ReportBlock]:
     tail = _tail_latency_percentile_label(run)
     throughput_kind = "Peak" if _has_peaks(run) else "Maximum sustained"
     header = (
-        *("Setup", f"{throughput_kind} throughput, orders/s"),
-        *("Order latency p50, ms", f"{tail}, ms"),
-        *(f"Outage after a {fault}", "Detection timeout", "Orders lost"),
+        "Setup",
+        f"{throughput_kind} throughput, orders/s",
+        "Order latency p50, ms",
+        f"{tail}, ms",
+        f"Outage after a {fault}",
+        "Detection timeout",
+        "Orders lost",
     )
     charts = headline_charts(run)[-1:]
     return [
@@ -304,7 +310,8 @@ def component_table_blocks(path: Path) -> list[ReportBlock]:
     data = read_json(path)
     rows: list[ReportRow] = [
         [
-            *(figure["metric"], f"{format_number(figure['value'])} {figure['unit']}"),
+            figure["metric"],
+            f"{format_number(figure['value'])} {figure['unit']}",
             f"`tools/{figure['tool']}.py`",
         ]
         for figure in data["figures"]

@@ -402,17 +402,16 @@ def price_report_blocks(run_folder: Path) -> list[ReportBlock]:
         by_day = price.cost_by_daily_order_count.values()
         rows.append(
             [
-                *(result.target, format_number(price.hourly_machine_cost)),
+                result.target,
+                format_number(price.hourly_machine_cost),
                 format_number(price.resource_usage_cost * 1000) + caveat,
                 *(format_number(cost * 1000) for cost in by_day),
             ]
         )
     header = (
-        *(
-            "target",
-            f"machines, {currency} an hour",
-            f"1,000 orders by use, {currency}",
-        ),
+        "target",
+        f"machines, {currency} an hour",
+        f"1,000 orders by use, {currency}",
         *(f"by the hour at {n:,} a day, {currency}" for n in DAILY_ORDER_VOLUMES),
     )
     return (

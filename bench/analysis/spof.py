@@ -502,11 +502,9 @@ def _matrix_report_blocks(matrix: SpofMatrix) -> list[ReportBlock]:
     ]
     rows = [
         [
-            *(
-                _component_label(result),
-                result.fault_kind,
-                result.injection_method or "not run",
-            ),
+            _component_label(result),
+            result.fault_kind,
+            result.injection_method or "not run",
             TableCell(
                 _fault_duration_text(result), result.ended_at_s - result.began_at_s
             ),

@@ -404,13 +404,14 @@ def _build_operation_result(
     return OperationResult(
         name,
         outcome_counts.total(),
-        *(
-            outcome_counts["ok"],
-            outcome_counts["failed"],
-            outcome_counts["unknown"],
-            retried,
-        ),
-        *(summarize_latency(latency), summarize_latency(service), accepted, latency),
+        outcome_counts["ok"],
+        outcome_counts["failed"],
+        outcome_counts["unknown"],
+        retried,
+        summarize_latency(latency),
+        summarize_latency(service),
+        accepted,
+        latency,
     )
 
 

@@ -24,8 +24,10 @@ from chandlery.common.keystore import parse_private_keys
 
 # Nodes use these error texts for a transaction that they already have.
 ALREADY_KNOWN_TX_ERRORS = (
-    *("already known", "alreadyknown"),
-    *("already imported", "known transaction"),
+    "already known",
+    "alreadyknown",
+    "already imported",
+    "known transaction",
 )
 USED_NONCE_ERRORS = ("nonce too low", "nonce is too low", "oldnonce")
 PERMANENT_TX_ERRORS = (

@@ -269,7 +269,12 @@ class ServiceUser(User, _ServiceRequests):
         endpoint = await adapter.preferred_endpoint(operation.session.customer)
         try:
             return await adapter.client.request(
-                *(endpoint, operation.attempt_number, method, path, body, headers),
+                endpoint,
+                operation.attempt_number,
+                method,
+                path,
+                body,
+                headers,
                 is_write=self._is_write_operation,
                 expected_key=expected_key,
             )

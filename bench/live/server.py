@@ -518,7 +518,9 @@ async def serve_live_page(folder: Path, terminal: Terminal) -> AsyncIterator[Non
     does not start, the benchmark continues without the live page.
     """
     process = await asyncio.create_subprocess_exec(
-        *(*PYTHON_MODULE_COMMAND, "chandlery.bench.live.server", str(folder)),
+        *PYTHON_MODULE_COMMAND,
+        "chandlery.bench.live.server",
+        str(folder),
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
         start_new_session=True,

@@ -743,7 +743,8 @@ async def calibrate_http_client(client: str) -> HttpClientCalibration:
     that responds immediately. This takes a second or two.
     """
     server = await asyncio.create_subprocess_exec(
-        *(*PYTHON_MODULE_COMMAND, "chandlery.bench.load.generator"),
+        *PYTHON_MODULE_COMMAND,
+        "chandlery.bench.load.generator",
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
         # Keep Ctrl-C away from the server; this process stops the server itself.

@@ -519,12 +519,11 @@ def timeline_chart(
         legend_html(legend_colours) + latency_plot.html(has_x=False) + rate_plot.html(),
         ReportTable(
             (
-                *(
-                    "second",
-                    f"{wording.plural_noun} completed",
-                    f"{wording.plural_noun} started",
-                ),
-                *("of these not served", "slowest, ms"),
+                "second",
+                f"{wording.plural_noun} completed",
+                f"{wording.plural_noun} started",
+                "of these not served",
+                "slowest, ms",
             ),
             [
                 [str(s), str(n), *_timeline_cells_for_second(trial, s)]

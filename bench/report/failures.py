@@ -56,19 +56,21 @@ def failed_operations_section(result: RunResult) -> Section:
     """Return the section that lists failed operations by reason."""
     rows: list[ReportRow] = [
         [
-            *(
-                target.name,
-                operation_label(result.workload, failure.operation),
-                _failure_reason_text(failure),
-            ),
-            *(f"{failure.count_before_fault:,}", f"{failure.count_after_fault:,}"),
+            target.name,
+            operation_label(result.workload, failure.operation),
+            _failure_reason_text(failure),
+            f"{failure.count_before_fault:,}",
+            f"{failure.count_after_fault:,}",
         ]
         for target in result.measured_targets
         for failure in total_failures(target)
     ]
     header = (
-        *("target", "operation", "reason"),
-        *("before any fault", "after a fault"),
+        "target",
+        "operation",
+        "reason",
+        "before any fault",
+        "after a fault",
     )
     note = Paragraph(
         "The reason is that of the last attempt. Operations that the load generator "
@@ -97,19 +99,15 @@ def failures_section(result: RunResult) -> Section:
         rows += [
             [
                 name if outage.trial.is_valid else f"{name} (INVALID)",
-                *(
-                    faulted_component_label(outage),
-                    f"{outage.observation_duration_s:.0f} s",
-                    outage_cell(outage),
-                ),
+                faulted_component_label(outage),
+                f"{outage.observation_duration_s:.0f} s",
+                outage_cell(outage),
                 format_time_to_last_affected_client(outage) or NOT_AVAILABLE,
                 longest_stall_cell(outage) or NOT_AVAILABLE,
                 outage.detection or NOT_AVAILABLE,
                 *[lost_orders_cell(outage)] * has_writes,
-                *(
-                    f"{outage.impact.buyer_count:,}",
-                    f"{outage.impact.unserved_buyer_count:,}",
-                ),
+                f"{outage.impact.buyer_count:,}",
+                f"{outage.impact.unserved_buyer_count:,}",
                 f"{_count_late_buyers(outage):,}",
                 format_milliseconds(outage.impact.max_order_latency_ms),
             ]
@@ -150,11 +148,18 @@ def _outage_table_header(result: RunResult) -> Sequence[str]:
     if result.workload.is_builtin:
         counts = "buyers", "without an order"
     return (
-        *("target", "component", "observed for", "outage (RTO)"),
-        *(f"last affected {wording.client_noun}", "longest stall", "detection timeout"),
+        "target",
+        "component",
+        "observed for",
+        "outage (RTO)",
+        f"last affected {wording.client_noun}",
+        "longest stall",
+        "detection timeout",
         *[f"{wording.plural_noun} lost (RPO)"]
         * bool(result.workload.write_operation_names),
-        *(*counts, "delayed", f"slowest {wording.singular_noun}"),
+        *counts,
+        "delayed",
+        f"slowest {wording.singular_noun}",
     )
 
 
@@ -182,9 +187,19 @@ def _availability_table(result: RunResult) -> ReportTable:
         for fault in trial.faults
     ]
     header = (
-        *("target", "fault", "role", "down for", "requests failed", "last failure"),
-        *("99 % succeed", "p99 is normal", f"slowest {result.wording.singular_noun}"),
-        *("sessions served", "worst second", "worst 10 s", "worst 60 s"),
+        "target",
+        "fault",
+        "role",
+        "down for",
+        "requests failed",
+        "last failure",
+        "99 % succeed",
+        "p99 is normal",
+        f"slowest {result.wording.singular_noun}",
+        "sessions served",
+        "worst second",
+        "worst 10 s",
+        "worst 60 s",
     )
     return ReportTable(header, rows)
 
@@ -208,7 +223,9 @@ def _availability_row(name: str, fault: FaultTimeline) -> ReportRow:
         else fault.last_request_failure_at_s - fault_s
     )
     return [
-        *(name, f"{fault.kind} {fault.component}", fault.role),
+        name,
+        f"{fault.kind} {fault.component}",
+        fault.role,
         ReportCell(format_seconds(down_s), down_s),
         ReportCell(f"{fault.failed_request_count:,}", fault.failed_request_count),
         ReportCell(
@@ -243,21 +260,23 @@ def _block_statistics_table(result: RunResult) -> ReportTable:
         for target in result.measured_targets
     ]
     header = (
-        *("chain", "blocks", "median interval", "longest gap", "began"),
-        *("transactions", "most in a block"),
+        "chain",
+        "blocks",
+        "median interval",
+        "longest gap",
+        "began",
+        "transactions",
+        "most in a block",
     )
     rows: list[ReportRow] = [
         [
-            *(name, number_cell(len(blocks.block_arrival_times_s))),
-            *(
-                format_seconds(blocks.median_interval_s),
-                format_seconds(blocks.longest_gap_s),
-            ),
+            name,
+            number_cell(len(blocks.block_arrival_times_s)),
+            format_seconds(blocks.median_interval_s),
+            format_seconds(blocks.longest_gap_s),
             f"at {format_seconds(blocks.longest_gap_start_s)}",
-            *(
-                number_cell(blocks.transaction_count),
-                number_cell(blocks.max_transactions_per_block),
-            ),
+            number_cell(blocks.transaction_count),
+            number_cell(blocks.max_transactions_per_block),
         ]
         for name, blocks in block_statistics
         if blocks is not None

@@ -89,7 +89,9 @@ def hosts_section(result: RunResult) -> Section:
 def _hardware_table(hosts: HostInfoByName) -> ReportTable:
     rows: list[ReportRow] = [
         [
-            *(name, host["cpu"], str(host["cores"])),
+            name,
+            host["cpu"],
+            str(host["cores"]),
             f"{format_number(host['memory_bytes'] / GIB)} GiB",
             host["kernel"],
             f"{format_milliseconds(host['fsync_ms']['median'])} ({host['filesystem']})",
@@ -132,8 +134,11 @@ def _component_resource_use_table(
             ]
     per = f"per {result.wording.singular_noun}"
     header = (
-        *("component", "host", f"CPU {per}, ms"),
-        *(f"disk {per}, kB", f"network {per}, kB"),
+        "component",
+        "host",
+        f"CPU {per}, ms",
+        f"disk {per}, kB",
+        f"network {per}, kB",
     )
     return ReportTable(header, rows, is_sortable=False)
 

@@ -112,8 +112,11 @@ def _trial_table(result: RunResult) -> ReportTable:
             ]
             rows.append(
                 [
-                    *(target.name, number_cell(trial.number), trial.load_name),
-                    *(number_cell(trial.repetition), str(trial.seed)),
+                    target.name,
+                    number_cell(trial.number),
+                    trial.load_name,
+                    number_cell(trial.repetition),
+                    str(trial.seed),
                     _pass_or_fail_cell("INVALID", reasons, "valid"),
                     ReportCell(result.wording.not_audited_text, None, "note")
                     if trial.unaudited_reason
@@ -135,7 +138,9 @@ def _pass_or_fail_cell(
 def _validity_table(result: RunResult) -> ReportTable:
     rows: list[ReportRow] = [
         [
-            *(target.name, str(trial.number), gate.name),
+            target.name,
+            str(trial.number),
+            gate.name,
             *(
                 f"{format_number(value)} {gate.unit}"
                 for value in (gate.measured_value, gate.max_allowed_value)

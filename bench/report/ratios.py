@@ -94,17 +94,13 @@ def target_comparison_table(result: RunResult) -> ReportTable:
     """Return every ratio that has a confidence interval."""
     rows: list[ReportRow] = [
         [
-            *(
-                pair.load_name,
-                pair.metric.label,
-                pair.numerator_target.name,
-                pair.denominator_target.name,
-            ),
+            pair.load_name,
+            pair.metric.label,
+            pair.numerator_target.name,
+            pair.denominator_target.name,
             ReportCell(format_number(pair.verdict.ratio), pair.verdict.ratio),
-            *(
-                format_confidence_interval(pair.verdict.interval),
-                COMPARISON_OUTCOME_LABELS[pair.verdict.outcome],
-            ),
+            format_confidence_interval(pair.verdict.interval),
+            COMPARISON_OUTCOME_LABELS[pair.verdict.outcome],
         ]
         for pair in pairwise_comparisons(result)
         if pair.verdict.interval is not None

@@ -157,7 +157,8 @@ def _cpu_cores_table(result: RunResult) -> ReportTable:
         known_intervals = [gap for gap in intervals if gap is not None]
         rows.append(
             [
-                *(target.name, cores),
+                target.name,
+                cores,
                 _cores_used_text(target, trials),
                 _format_median_cores(
                     trial.machine_load.cores_used_by_load_generator for trial in trials
@@ -172,8 +173,13 @@ def _cpu_cores_table(result: RunResult) -> ReportTable:
             ]
         )
     header = (
-        *("target", "cores available", "used by it", "by the load generator"),
-        *("by other programs", "block interval", "cache"),
+        "target",
+        "cores available",
+        "used by it",
+        "by the load generator",
+        "by other programs",
+        "block interval",
+        "cache",
     )
     return ReportTable(header, rows, is_sortable=False)
 
@@ -226,9 +232,14 @@ def _sweep_section(result: RunResult) -> Section:
             )
     wording = result.wording
     header = (
-        *("target", "sessions/s", wording.rate_unit),
-        *(f"{wording.singular_noun} p50", f"{wording.singular_noun} {percentile}"),
-        *("generator CPU", "busiest server", "result"),
+        "target",
+        "sessions/s",
+        wording.rate_unit,
+        f"{wording.singular_noun} p50",
+        f"{wording.singular_noun} {percentile}",
+        "generator CPU",
+        "busiest server",
+        "result",
     )
     explanation = (
         f"An open-loop step is sustained if 99.9 % of its {wording.plural_noun} are "
@@ -321,8 +332,15 @@ def _latency_section(result: RunResult) -> Section:
     )
     session_note = " A session's latency is the sum of its steps, without think time."
     header = (
-        *("target", "operation", "count", "not ok", "retried"),
-        *(*map(quantile_name, QUANTILES), "max", "service p50", "accepted p50"),
+        "target",
+        "operation",
+        "count",
+        "not ok",
+        "retried",
+        *map(quantile_name, QUANTILES),
+        "max",
+        "service p50",
+        "accepted p50",
     )
     explanation = Paragraph(
         "Latency runs from the intended start to the acknowledgement; on a chain, to "
@@ -361,7 +379,9 @@ def _gas_tables(result: RunResult) -> list[ReportTable]:
 def _latency_row(name: str, label: str, operation: OperationResult) -> ReportRow:
     accepted = operation.latency_until_accepted
     return [
-        *(name, label, number_cell(operation.count)),
+        name,
+        label,
+        number_cell(operation.count),
         error_count_cell(operation.failure_count + operation.unknown_outcome_count),
         number_cell(operation.retried_count),
         *[milliseconds_cell(operation.latency.quantiles_ms[q]) for q in QUANTILES],

@@ -144,8 +144,11 @@ def trust_table(result: RunResult) -> ReportTable:
         else "write"
     )
     header = (
-        *("target", "who must be trusted", "failures tolerated"),
-        *("Byzantine operators tolerated", f"durability of an acknowledged {noun}"),
+        "target",
+        "who must be trusted",
+        "failures tolerated",
+        "Byzantine operators tolerated",
+        f"durability of an acknowledged {noun}",
     )
     rows = [
         [

@@ -48,7 +48,10 @@ from chandlery.bench.targets.launch import prepare_storefront
 
 BROWSER_EXECUTABLES = (
     "chromium-headless-shell",  # preferred, because it uses less CPU
-    *("chromium", "chromium-browser", "google-chrome", "chrome"),
+    "chromium",
+    "chromium-browser",
+    "google-chrome",
+    "chrome",
 )
 CHROMEDRIVER_EXECUTABLE = "chromedriver"
 DISABLED_CHROMIUM_FEATURES = (

@@ -583,7 +583,11 @@ class Campaign:
         self, scenario: Scenario, seed: int, target: RunningTarget, folder: Path
     ) -> TrialPlan:
         return TrialPlan(
-            *(scenario, seed, target, folder, self._terminal),
+            scenario,
+            seed,
+            target,
+            folder,
+            self._terminal,
             worker_pool=self.worker_pool,
             workload=self.workload,
             setup_results=self._setup_results,

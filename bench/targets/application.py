@@ -26,8 +26,14 @@ BYTES_SAVED_PER_LOG_MAX = 4 << 20  # Only this much of the end of each log is ke
 SERVICE_FOLDER_MB_MAX = 200
 SERVICE_FOLDER_FILES_MAX = 100_000
 SKIPPED_PATH_NAMES = (
-    *(".git", "__pycache__", ".mypy_cache", ".ruff_cache"),
-    *(".ssh", ".gnupg", ".aws", ".kube"),
+    ".git",
+    "__pycache__",
+    ".mypy_cache",
+    ".ruff_cache",
+    ".ssh",
+    ".gnupg",
+    ".aws",
+    ".kube",
 )
 MARKERS_OF_FOLDERS_TO_SKIP = (
     ("pyvenv.cfg",),  # a virtual environment

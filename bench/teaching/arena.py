@@ -106,7 +106,10 @@ async def run_arena(
             terminal.activity_prefix = f"{name}: "
             sample_dir, load_s = folder.trial_folder(name, 1), minutes * 60.0
             load = SteadyLoadPlan(
-                *(name, sample_dir, load_s, ArrivalRate.max_sessions_per_s),
+                name,
+                sample_dir,
+                load_s,
+                ArrivalRate.max_sessions_per_s,
                 has_cgroups=True,
                 sites=sites,
                 should_start_session=admission,

@@ -342,12 +342,10 @@ def _read_arrivals(
         total_share = sum(site.share for site in sites)
         by_site = tuple(
             daily_arrival_curve(
-                *(
-                    curve,
-                    per_day * site.share / total_share,
-                    day_s,
-                    requests_per_session,
-                ),
+                curve,
+                per_day * site.share / total_share,
+                day_s,
+                requests_per_session,
                 utc_offset_h=site.utc_offset_h,
             )
             for site in sites

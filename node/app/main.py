@@ -492,8 +492,18 @@ def _open_node_components(
     journal = TxPoolJournalFile(config.directory / POOL_JOURNAL_FILE)
     stack.callback(journal.close)
     ports = DriverPorts(
-        *(SystemClock(), workers, store, safety_log, executor, mesh),
-        *(key, verifier, on_event, journal, mesh.address_book, known_nodes),
+        SystemClock(),
+        workers,
+        store,
+        safety_log,
+        executor,
+        mesh,
+        key,
+        verifier,
+        on_event,
+        journal,
+        mesh.address_book,
+        known_nodes,
         on_consensus_settings_changed=mesh.slots.apply_settings,
         on_rejected_transactions=mesh.on_rejected_transactions,
     )

@@ -103,8 +103,27 @@ HEADER_FIELD_NAMES = tuple(f.name for f in fields(Header) if f.init)
 # The length of each header field in bytes. None marks an integer of at most 32 bytes,
 # and -1 a byte string of variable length.
 HEADER_FIELD_SIZES: tuple[int | None, ...] = (
-    *(32, 32, 20, 32, 32, 32, 256, None, None, None, None, None, -1, 32, 8),
-    *(None, 32, None, None, 32, 32),
+    32,
+    32,
+    20,
+    32,
+    32,
+    32,
+    256,
+    None,
+    None,
+    None,
+    None,
+    None,
+    -1,
+    32,
+    8,
+    None,
+    32,
+    None,
+    None,
+    32,
+    32,
 )
 MAX_EXTRA_DATA_BYTES = 32
 MAX_HEADER_BYTES = 1_024

@@ -232,8 +232,15 @@ MAX_PROOFS_PER_ORDER = 32
 MAX_VALIDATOR_SET_CHANGES = 1_024
 MAX_PROOF_NODES = 16
 ORDER_STATUSES = (
-    *("", "placed", "paid", "moulding", "shipped"),
-    *("delivered", "cancelled", "refunded", "expired"),
+    "",
+    "placed",
+    "paid",
+    "moulding",
+    "shipped",
+    "delivered",
+    "cancelled",
+    "refunded",
+    "expired",
 )
 
 ORDER_PLACED_EVENT_SIGNATURE = (
@@ -242,7 +249,12 @@ ORDER_PLACED_EVENT_SIGNATURE = (
 )
 ORDER_STATUS_EVENT_SIGNATURE = "OrderMoved(uint256,uint256,address,uint256)"
 ORDER_PLACED_FIELDS = (
-    *("shape", "size", "scent", "quantity", "total", "catalogue_version"),
+    "shape",
+    "size",
+    "scent",
+    "quantity",
+    "total",
+    "catalogue_version",
     "deadline",
 )
 _ORDER_PLACED_EVENT_TOPIC = keccak256(ORDER_PLACED_EVENT_SIGNATURE.encode())

@@ -138,9 +138,18 @@ IMMUTABLE_CHAIN_SETTINGS = (
 )
 """The settings that cannot be changed after a chain has been created with `--dir`."""
 DEV_CHAIN_ONLY_OPTIONS = (
-    *("compat", "block_time", "no_mining", "allow_host"),
-    *("cors", "gas_limit", "sources", "timestamps", "code_size_limit", "fork_url"),
-    *("derivation_path", "clock"),
+    "compat",
+    "block_time",
+    "no_mining",
+    "allow_host",
+    "cors",
+    "gas_limit",
+    "sources",
+    "timestamps",
+    "code_size_limit",
+    "fork_url",
+    "derivation_path",
+    "clock",
     *ANVIL_OPTION_NAMES,
 )
 

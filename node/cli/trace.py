@@ -129,7 +129,8 @@ def _fetch_trace(url: str, tx_hash: str, tracer: Mapping[str, Any]) -> Any:
         return call(
             url,
             "debug_traceTransaction",
-            *(tx_hash, tracer),
+            tx_hash,
+            tracer,
             timeout_s=TRACE_TIMEOUT_S,
             most_bytes=MAX_TRACE_RESPONSE_BYTES,
             depth=MAX_JSON_DEPTH,

@@ -22,8 +22,14 @@ EMPTY_HEX = "0x"
 SET_GAS_LIMIT_METHOD = "setBlockGasLimit"
 NODE_METADATA_METHOD = "metadata"
 METHODS_WITH_NUMERIC_PARAMS = (
-    *("setBalance", "setNonce", "setStorageAt", "mine", "setNextBlockBaseFeePerGas"),
-    *("setNextBlockTimestamp", "increaseTime", SET_GAS_LIMIT_METHOD),
+    "setBalance",
+    "setNonce",
+    "setStorageAt",
+    "mine",
+    "setNextBlockBaseFeePerGas",
+    "setNextBlockTimestamp",
+    "increaseTime",
+    SET_GAS_LIMIT_METHOD,
 )
 """The JSON-RPC methods that have no byte-string parameter. For these methods, the value
 "0x" cannot mean empty bytes, so it can safely be read as the number zero.

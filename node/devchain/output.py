@@ -561,10 +561,18 @@ class ChainActivityLogger:
 
 
 EVM_HALT_ERROR_PREFIXES = (
-    *("out of gas", "invalid opcode", "invalid jump destination", "stack underflow"),
-    *("stack limit reached", "write protection", "return data out of bounds"),
-    *("max code size exceeded", "invalid code", "contract address collision"),
-    *("max call depth exceeded", "execution failed"),
+    "out of gas",
+    "invalid opcode",
+    "invalid jump destination",
+    "stack underflow",
+    "stack limit reached",
+    "write protection",
+    "return data out of bounds",
+    "max code size exceeded",
+    "invalid code",
+    "contract address collision",
+    "max call depth exceeded",
+    "execution failed",
 )
 """The prefixes of the error messages for EVM failures other than REVERT."""
 ESTIMATE_FAILED_MESSAGE = "gas required exceeds allowance"

@@ -158,9 +158,23 @@ CALL_TYPE_LABELS = {
     "CALLCODE": " callcode",
 }
 PRECOMPILE_NAMES = (
-    *("", "ecrecover", "sha256", "ripemd160", "identity", "modexp", "ecadd", "ecmul"),
-    *("ecpairing", "blake2f", "point_evaluation", "bls12_g1add", "bls12_g1msm"),
-    *("bls12_g2add", "bls12_g2msm", "bls12_pairing", "bls12_map_fp_to_g1"),
+    "",
+    "ecrecover",
+    "sha256",
+    "ripemd160",
+    "identity",
+    "modexp",
+    "ecadd",
+    "ecmul",
+    "ecpairing",
+    "blake2f",
+    "point_evaluation",
+    "bls12_g1add",
+    "bls12_g1msm",
+    "bls12_g2add",
+    "bls12_g2msm",
+    "bls12_pairing",
+    "bls12_map_fp_to_g1",
     "bls12_map_fp2_to_g2",
 )
 """The precompiles' names, indexed by address."""

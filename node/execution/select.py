@@ -24,7 +24,10 @@ from chandlery.node.primitives.types import Address, Hash32
 EXECUTOR_KINDS = ("auto", "native", "pyevm")
 NATIVE_MODULE_NAME = "chandlery_native"
 STATE_CORRUPTION_MESSAGES = (
-    *("corrupted", "malformed", "not a database", "not a redb database"),
+    "corrupted",
+    "malformed",
+    "not a database",
+    "not a redb database",
     "failed to fill whole buffer",  # This error means that the file is truncated.
 )
 

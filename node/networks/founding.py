@@ -72,10 +72,26 @@ from chandlery.node.transport.settings import DialTarget, MeshError, parse_dial_
 
 DEFAULT_P2P_PORT = 30301
 KNOWN_NAMES_IN_NODE_DIRECTORY = {
-    *("node.toml", "genesis.json", "accounts.json", "shop.json", "password", "tls"),
-    *("safety.log", "returning", "blocks", "state", "logs", "pool.journal"),
-    *("known_nodes", "VERSION", "LOCK", "HALTED", "lost+found"),
-    *("invited", "revoked", "delivery.pem"),
+    "node.toml",
+    "genesis.json",
+    "accounts.json",
+    "shop.json",
+    "password",
+    "tls",
+    "safety.log",
+    "returning",
+    "blocks",
+    "state",
+    "logs",
+    "pool.journal",
+    "known_nodes",
+    "VERSION",
+    "LOCK",
+    "HALTED",
+    "lost+found",
+    "invited",
+    "revoked",
+    "delivery.pem",
 }
 """The names of the files that a node creates. A directory counts as free for a new node
 even if it contains these files, because they may be leftovers from a damaged node.

@@ -38,12 +38,19 @@ from chandlery.node.primitives.types import hex_data
 from chandlery.node.storage.keystore import read_node_key_address
 
 NETWORK_PLAN_OPTION_NAMES = (
-    *("validators", "followers", "chain_id", "accounts"),
-    *("host", "rpc_port", "p2p_port"),
+    "validators",
+    "followers",
+    "chain_id",
+    "accounts",
+    "host",
+    "rpc_port",
+    "p2p_port",
 )
 CONSENSUS_OPTION_NAMES = (
-    *("gas_limit", "round_timeout_ms"),
-    *("zero_base_fee", "allow_unprotected_txs"),
+    "gas_limit",
+    "round_timeout_ms",
+    "zero_base_fee",
+    "allow_unprotected_txs",
 )
 
 

@@ -248,12 +248,27 @@ def _expand_cors_origin_entry(entry: str) -> tuple[str, ...]:
 
 
 READ_METHOD_PREFIXES = (
-    *("eth_get", "eth_block", "eth_base", "eth_blob", "eth_fee", "eth_gas", "eth_max"),
-    *("eth_call", "eth_chainId", "eth_config", "eth_createAccessList", "eth_syncing"),
-    *("eth_estimateGas", "eth_simulateV1", "net_version", "web3_"),
+    "eth_get",
+    "eth_block",
+    "eth_base",
+    "eth_blob",
+    "eth_fee",
+    "eth_gas",
+    "eth_max",
+    "eth_call",
+    "eth_chainId",
+    "eth_config",
+    "eth_createAccessList",
+    "eth_syncing",
+    "eth_estimateGas",
+    "eth_simulateV1",
+    "net_version",
+    "web3_",
     "qbft_getCommitCertificate",
-    *("qbft_getValidatorsByBlockNumber", "qbft_getReceiptProof"),
-    *("chandlery_publicNodes", "chandlery_getTransactionStatus"),
+    "qbft_getValidatorsByBlockNumber",
+    "qbft_getReceiptProof",
+    "chandlery_publicNodes",
+    "chandlery_getTransactionStatus",
     "chandlery_getPreimage",
 )
 """Name prefixes of the read-only methods that the public port serves."""

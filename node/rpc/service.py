@@ -109,7 +109,9 @@ class RpcService:
         }
         folder = self._directory
         server = RpcServer(
-            *(self._chain, self.dispatcher, self._config),
+            self._chain,
+            self.dispatcher,
+            self._config,
             siblings=FallbackNodesForWebPages(folder),
             pages=WebPageRouter(page_config, folder, (), self._public_rpc_urls),
             gate=self._new_admission_controller(self.dispatcher, self._config),

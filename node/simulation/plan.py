@@ -142,20 +142,16 @@ RESTORE_FAULTS = (
 )
 """The faults after which a validator must resume signing automatically."""
 PERMANENT_FAULT_KINDS = (
-    *(
-        FaultKind.KILL,
-        FaultKind.PAUSE,
-        FaultKind.PARTITION,
-        FaultKind.LINK_FAILURE,
-        FaultKind.ONE_WAY_LINK_FAILURE,
-        FaultKind.DROP_INBOUND_MESSAGES,
-    ),
-    *(
-        FaultKind.DROP_OUTBOUND_MESSAGES,
-        FaultKind.DISK_FULL,
-        FaultKind.SLOW_DISK,
-        FaultKind.SLOW_EXECUTION,
-    ),
+    FaultKind.KILL,
+    FaultKind.PAUSE,
+    FaultKind.PARTITION,
+    FaultKind.LINK_FAILURE,
+    FaultKind.ONE_WAY_LINK_FAILURE,
+    FaultKind.DROP_INBOUND_MESSAGES,
+    FaultKind.DROP_OUTBOUND_MESSAGES,
+    FaultKind.DISK_FULL,
+    FaultKind.SLOW_DISK,
+    FaultKind.SLOW_EXECUTION,
 )
 """The faults that can be permanent. Each counts against the first of its hosts."""
 
@@ -793,30 +789,24 @@ def _random_benign_fault(random: Random, names: list[str], honest: list[str]) ->
 
 
 _BENIGN_FAULT_KINDS = (
-    *(
-        FaultKind.KILL,
-        FaultKind.POWER_CUT,
-        FaultKind.PAUSE,
-        FaultKind.POWER_CUT_ALL_HOSTS,
-        FaultKind.POWER_CUT_AT_WRITE,
-        FaultKind.PARTITION,
-    ),
-    *(
-        FaultKind.ONE_WAY_LINK_FAILURE,
-        FaultKind.LINK_FAILURE,
-        FaultKind.MESSAGE_LOSS,
-        FaultKind.DROP_MESSAGE_TYPE,
-        FaultKind.DROP_COMMITS_AND_PREPARES,
-        FaultKind.DUPLICATE_MESSAGES,
-    ),
-    *(
-        FaultKind.REORDER_MESSAGES,
-        FaultKind.SLOW_NETWORK,
-        FaultKind.DISK_FULL,
-        FaultKind.FSYNC_FAILURE,
-        FaultKind.CLOCK_JUMP,
-        FaultKind.TRANSACTION_BURST,
-    ),
+    FaultKind.KILL,
+    FaultKind.POWER_CUT,
+    FaultKind.PAUSE,
+    FaultKind.POWER_CUT_ALL_HOSTS,
+    FaultKind.POWER_CUT_AT_WRITE,
+    FaultKind.PARTITION,
+    FaultKind.ONE_WAY_LINK_FAILURE,
+    FaultKind.LINK_FAILURE,
+    FaultKind.MESSAGE_LOSS,
+    FaultKind.DROP_MESSAGE_TYPE,
+    FaultKind.DROP_COMMITS_AND_PREPARES,
+    FaultKind.DUPLICATE_MESSAGES,
+    FaultKind.REORDER_MESSAGES,
+    FaultKind.SLOW_NETWORK,
+    FaultKind.DISK_FULL,
+    FaultKind.FSYNC_FAILURE,
+    FaultKind.CLOCK_JUMP,
+    FaultKind.TRANSACTION_BURST,
 )
 CRASH_TRIGGER_MESSAGE_TYPES = (
     "PROPOSAL",

@@ -78,19 +78,15 @@ TARGETED_MESSAGE_LOSS_RATE = 0.9
 HOST_CHECK_INTERVAL_S = 1.0
 SAFETY_LOG_BACKUP_COUNT = 4
 IRREVERSIBLE_FAULT_KINDS = (
-    *(
-        FaultKind.ADD_VALIDATOR,
-        FaultKind.REMOVE_VALIDATOR,
-        FaultKind.TRANSACTION_BURST,
-        FaultKind.CLONE_HOST,
-        FaultKind.MISSING_LINK,
-    ),
-    *(
-        FaultKind.SETTINGS_CHANGE,
-        FaultKind.IP_CHANGE,
-        FaultKind.WAN_LATENCY,
-        FaultKind.LAN_LATENCY,
-    ),
+    FaultKind.ADD_VALIDATOR,
+    FaultKind.REMOVE_VALIDATOR,
+    FaultKind.TRANSACTION_BURST,
+    FaultKind.CLONE_HOST,
+    FaultKind.MISSING_LINK,
+    FaultKind.SETTINGS_CHANGE,
+    FaultKind.IP_CHANGE,
+    FaultKind.WAN_LATENCY,
+    FaultKind.LAN_LATENCY,
 )
 """The kinds of fault that are never undone."""
 

@@ -574,8 +574,14 @@ REQUIRED_READABLE_PATHS = (
 )
 """Files that a node only reads, so another user may own them."""
 REQUIRED_WRITABLE_PATHS = (
-    *("LOCK", "VERSION", SAFETY_LOG_FILE, LOST_SAFETY_LOG_MARKER, "blocks", "state"),
-    *("pool.journal", "known_nodes"),
+    "LOCK",
+    "VERSION",
+    SAFETY_LOG_FILE,
+    LOST_SAFETY_LOG_MARKER,
+    "blocks",
+    "state",
+    "pool.journal",
+    "known_nodes",
 )
 """The files and folders that a node must be able to write. The node must also be able
 to write their temporary copies, named NAME.new.

@@ -113,8 +113,10 @@ DEPLOYMENT_LABEL = "(deployment)"
 CALL_OPCODES = ("CALL", "CALLCODE", "DELEGATECALL", "STATICCALL", "CREATE", "CREATE2")
 """The opcodes that start a subcall."""
 ERRORS_BEFORE_CALL_STARTS = (
-    *("insufficient balance for transfer", "max call depth exceeded"),
-    *("nonce uint64 overflow", "contract address collision"),
+    "insufficient balance for transfer",
+    "max call depth exceeded",
+    "nonce uint64 overflow",
+    "contract address collision",
 )
 EIP7702_DELEGATION_PREFIX = bytes.fromhex("ef0100")
 

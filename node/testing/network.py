@@ -275,7 +275,8 @@ DEFAULT_CONSENSUS_CONFIG = ConsensusConfig(
 )
 HOST_AND_PORT_SETTING_NAMES = ("host", "rpc_port", "p2p_port")
 NETWORK_SETTING_NAMES = (
-    *("config", "consensus"),
+    "config",
+    "consensus",
     *(
         key.name
         for key in fields(NetworkSettings)

@@ -253,8 +253,12 @@ class Mesh:
         self.address_book.on_change = self._dial_known_members
         block_period_s = genesis.consensus.empty_block_period_ms / 1000
         self.slots = FollowerConnectionPolicy(
-            *(signer.address, self.settings, self._admission, self.address_book),
-            *(self._peers, block_period_s),
+            signer.address,
+            self.settings,
+            self._admission,
+            self.address_book,
+            self._peers,
+            block_period_s,
         )
         self._peers_changed_event = asyncio.Event()
         self._replaced_connection_detector = RecentEventsByPeer()

@@ -47,8 +47,12 @@ ALLOWED_RPC_METHODS = re.compile(
 )
 FORWARDED_REQUEST_HEADERS = ("Authorization", "Content-Type", "Cookie", "X-CSRF-Token")
 FORWARDED_RESPONSE_HEADERS = (
-    *("Content-Security-Policy", "Content-Type", "Location", "Retry-After"),
-    *("Set-Cookie", "X-Content-Type-Options"),
+    "Content-Security-Policy",
+    "Content-Type",
+    "Location",
+    "Retry-After",
+    "Set-Cookie",
+    "X-Content-Type-Options",
 )
 REQUEST_BODY_BYTES_MAX = 256 * 1024
 UPSTREAM_TIMEOUT_S = 20.0

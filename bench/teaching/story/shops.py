@@ -503,7 +503,10 @@ class RunningChapter:
 
     async def _run_shop(self, target: str) -> None:
         load = SteadyLoadPlan(
-            *(target, self._folder / target, LOAD_DURATION_S, SESSIONS_PER_S),
+            target,
+            self._folder / target,
+            LOAD_DURATION_S,
+            SESSIONS_PER_S,
             load_start_event=self._open_requested_event,
             on_target_started=self._prepare_shop,
             fault_kinds=self._fault_kinds,
