@@ -177,7 +177,7 @@ def _invalid_trial_count_text(run: RunResult) -> str:
     ]
     reruns = [find_rerun_of_trial(*pair) for pair in trials if not pair[1].is_valid]
     count = sum(trial is not None for trial in reruns)
-    return f"{len(reruns)} of {len(trials)}" + f"; {count} repeated" * bool(reruns)
+    return f"{len(reruns)} of {len(trials)}" + (f"; {count} repeated" if reruns else "")
 
 
 # The README's table and charts

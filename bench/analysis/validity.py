@@ -242,7 +242,7 @@ def observer_lag_checks(
             lag_ms,
             allowed_ms,
             "ms",
-            description * (lag_ms > allowed_ms),
+            description if lag_ms > allowed_ms else "",
         )
     ]
 

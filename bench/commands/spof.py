@@ -496,7 +496,7 @@ def _add_browser_impact(
 
 def _fault_progress_line(result: FaultResult) -> str:
     label = f"{result.fault_kind} {result.component}" + (
-        f" ({result.replication_role})" * bool(result.replication_role)
+        f" ({result.replication_role})" if result.replication_role else ""
     )
     if result.not_injected_reason is not None:
         return f"{label}: not run, {result.not_injected_reason}"

@@ -92,7 +92,7 @@ def _serious_caveats(result: RunResult) -> Iterator[str]:
         yield (
             "Latencies are not ranked, because more than half of the machine's CPU "
             "was in use"
-            f"{f' at the {busy_loads[0]} load' * bool(result.scenario.loads)}."
+            f"{f' at the {busy_loads[0]} load' if result.scenario.loads else ''}."
         )
     if (cluster := cluster_manifest_entry(result)) is not None:
         yield from cluster_caveats(result, cluster)

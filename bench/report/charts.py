@@ -117,7 +117,7 @@ def load_sweep_chart(result: RunResult) -> Chart | None:
         210,
     )
     for limit in limits:
-        label = "SLO " * (limit == limits[-1]) + format_milliseconds(limit)
+        label = ("SLO " if limit == limits[-1] else "") + format_milliseconds(limit)
         plot.draw_horizontal_line(limit, label)
     colours = {name: target_colours(result)[name] for name in curves}
     for name, curve in curves.items():
@@ -146,7 +146,7 @@ def load_sweep_chart(result: RunResult) -> Chart | None:
 def slo_operation_names(result: RunResult, conjunction: str) -> str:
     """Name the operations to which the SLO applies, as in "orders and reads"."""
     has_others = throughput_excludes_reads(result.workload)
-    return result.wording.plural_noun + f" {conjunction} reads" * has_others
+    return result.wording.plural_noun + (f" {conjunction} reads" if has_others else "")
 
 
 def _valid_probes(probes: Sequence[ProbeResult]) -> list[ProbeResult]:
@@ -324,7 +324,8 @@ def fault_chart(
     return build_publishable_chart(
         FAILURE_SVG,
         fault_experiment_title(result, experiment),
-        f"{bars * has_series}Shaded: the outage, in which {wording.client_noun}s "
+        f"{bars if has_series else ''}Shaded: the outage, in which "
+        f"{wording.client_noun}s "
         "failed or missed the SLO.",
         plots,
         {},
@@ -460,8 +461,8 @@ def cost_chart(result: RunResult) -> Chart:
     return Chart(
         f"CPU per {wording.singular_noun}, by component",
         "CPU time in the baseline of the first trial, including idle CPU"
-        f"{' and reads' * throughput_excludes_reads(result.workload)}, divided by the "
-        f"{wording.plural_noun} completed in it.",
+        f"{' and reads' if throughput_excludes_reads(result.workload) else ''}, "
+        f"divided by the {wording.plural_noun} completed in it.",
         legend_html(roles) + plot.html(),
         ReportTable(_cost_column_names(wording.singular_noun), rows),
     )

@@ -83,11 +83,9 @@ def failed_operations_section(result: RunResult) -> Section:
 
 def _failure_reason_text(failure: FailureCount) -> str:
     has_prefix = failure.reason.startswith(WORKLOAD_ERROR_PREFIX)
-    return (
-        GENERATOR_ERROR_PREFIX
-        * (failure.is_caused_by_load_generator and not has_prefix)
-        + failure.reason
-    )
+    if failure.is_caused_by_load_generator and not has_prefix:
+        return GENERATOR_ERROR_PREFIX + failure.reason
+    return failure.reason
 
 
 def failures_section(result: RunResult) -> Section:
@@ -105,7 +103,7 @@ def failures_section(result: RunResult) -> Section:
                 format_time_to_last_affected_client(outage) or NOT_AVAILABLE,
                 longest_stall_cell(outage) or NOT_AVAILABLE,
                 outage.detection or NOT_AVAILABLE,
-                *[lost_orders_cell(outage)] * has_writes,
+                *([lost_orders_cell(outage)] if has_writes else []),
                 f"{outage.impact.buyer_count:,}",
                 f"{outage.impact.unserved_buyer_count:,}",
                 f"{_count_late_buyers(outage):,}",
@@ -155,8 +153,11 @@ def _outage_table_header(result: RunResult) -> Sequence[str]:
         f"last affected {wording.client_noun}",
         "longest stall",
         "detection timeout",
-        *[f"{wording.plural_noun} lost (RPO)"]
-        * bool(result.workload.write_operation_names),
+        *(
+            [f"{wording.plural_noun} lost (RPO)"]
+            if result.workload.write_operation_names
+            else []
+        ),
         *counts,
         "delayed",
         f"slowest {wording.singular_noun}",

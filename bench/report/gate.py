@@ -350,6 +350,7 @@ def _regression_condition(
         detail += (
             f"; {TOO_FEW_TRIALS_PHRASE} "
             f"{format_count(difference.min_trial_count, 'trial')}, it takes "
-            f"{'about ' * (verdict.interval is not None)}{trials_needed} in both runs"
+            f"{'about ' if verdict.interval is not None else ''}{trials_needed} "
+            "in both runs"
         )
     return PassFailCondition(name, holds, detail, ExitCode.CHECK_FAILED)

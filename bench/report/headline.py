@@ -266,7 +266,7 @@ def _steady_state_rows(result: RunResult) -> list[ReportRow]:
     def machine_use(target: TargetResult) -> ReportCell | None:
         if (share := target.machine_cpu_fraction(load)) is None:
             return None
-        tone = "note" * (share > BUSY_MACHINE_CPU_FRACTION)
+        tone = "note" if share > BUSY_MACHINE_CPU_FRACTION else ""
         return ReportCell(f"{min(share, 1) * 100:.0f} %", None, tone)
 
     median_row = row("order_latency_ms_p50")
@@ -319,7 +319,7 @@ def _offered_load_title(result: RunResult, trials: Sequence[TrialResult]) -> str
         f"{format_number(median_offered_orders_per_s(trials))} "
         f"{result.wording.rate_unit}"
     )
-    return f"At {rate}{' on average' * varies}"
+    return f"At {rate}{' on average' if varies else ''}"
 
 
 COMPLETED_ORDER_FRACTION_MIN = 0.95

@@ -87,10 +87,13 @@ def _primary_metric_names(result: RunResult) -> list[str]:
     if not workload.is_builtin:
         names = names | {
             "place_order_latency_ms": f"{wording.singular_noun} latency",
-            "browse_latency_ms": "read latency" * throughput_excludes_reads(workload),
+            "browse_latency_ms": "read latency"
+            if throughput_excludes_reads(workload)
+            else "",
             "cpu_ms_per_order": f"CPU per {wording.singular_noun}",
             "orders_lost": f"{wording.plural_noun} lost"
-            * bool(workload.write_operation_names),
+            if workload.write_operation_names
+            else "",
         }
     return [names[name] for name in result.scenario.primary if names[name]]
 

@@ -139,7 +139,7 @@ def _run_conditions_text(result: RunResult) -> str:
     local = machine_label(manifest), result.typed_manifest.machine.kernel
     return " · ".join(
         [
-            *[f"Workload {name}"] * (not workload.is_builtin),
+            *([f"Workload {name}"] if not workload.is_builtin else []),
             f"Scenario {result.scenario.name}",
             release_label(manifest),
             *([hardware_summary(cluster)] if cluster else local),
@@ -158,7 +158,7 @@ def _caveat_blocks(
     result: RunResult, shared: Collection[str] = ()
 ) -> list[ReportBlock]:
     lines = [line for line in main_caveats(result) if line not in shared]
-    lines += [SHARED_CAVEATS_NOTE] * bool(shared)
+    lines += [SHARED_CAVEATS_NOTE] if shared else []
     return [Heading("Limits"), BulletList(lines)] if lines else []
 
 
@@ -251,7 +251,7 @@ def _status_badges(result: RunResult) -> str:
         is_partly = any(
             t.order_verdict for target in result.measured_targets for t in target.trials
         )
-        badges["unaudited"] = (f"{'in part ' * is_partly}not audited", "note")
+        badges["unaudited"] = (f"{'in part ' if is_partly else ''}not audited", "note")
     if memory_filesystems(result):
         badges["memory"] = ("data in memory, not on a disk", "bad")
     spans = (
@@ -325,10 +325,10 @@ def markdown_report(result: RunResult, shared: Collection[str] = ()) -> str:
     assumptions.
     """
     headline, reason = opening_summary(result)
-    names = [MANIFEST_FILE, "scenario.toml", FIGURES_FILE] + [RESULTS_FILE] * (
-        not result.has_only_medians
+    names = [MANIFEST_FILE, "scenario.toml", FIGURES_FILE] + (
+        [RESULTS_FILE] if not result.has_only_medians else []
     )
-    names += [COST_FILE] * (result.folder / COST_FILE).is_file()
+    names += [COST_FILE] if (result.folder / COST_FILE).is_file() else []
     # The shop's text holds no names that a user chose, and may contain Markdown.
     escape_text = str if result.workload.is_builtin else escape_markdown
     intro: list[ReportBlock] = [

@@ -109,14 +109,16 @@ def regions_table(result: RunResult) -> ReportTable:
     header = ["region"]
     has_reads = throughput_excludes_reads(result.workload)
     for target in result.measured_targets:
-        first, *others = ["read"] * has_reads + [result.wording.singular_noun]
+        first, *others = (["read"] if has_reads else []) + [
+            result.wording.singular_noun
+        ]
         header += [f"{target.name}: {first}", *others]
-        header += ["sessions served after the fault"] * _has_faults(target)
+        header += ["sessions served after the fault"] if _has_faults(target) else []
     rows: list[ReportRow] = []
     for index, site in enumerate(result.scenario.sites):
         row: list[ReportCell | str] = [site.name]
         for target in result.measured_targets:
-            for field in ["read_p50_ms"] * has_reads + ["order_p50_ms"]:
+            for field in (["read_p50_ms"] if has_reads else []) + ["order_p50_ms"]:
                 ms = _median_latency_ms(result, target, index, field)
                 row.append(ReportCell(format_milliseconds(ms), ms))
             if _has_faults(target):

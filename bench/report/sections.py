@@ -322,7 +322,7 @@ def _latency_section(result: RunResult) -> Section:
         for trial in [target.representative_trial]
         for operation in (
             *trial.operations.values(),
-            *[trial.buyer_session_result] * has_steps,
+            *([trial.buyer_session_result] if has_steps else []),
         )
     ]
     write_noun = (
@@ -346,8 +346,7 @@ def _latency_section(result: RunResult) -> Section:
         "Latency runs from the intended start to the acknowledgement; on a chain, to "
         "the final block. n/a means too few samples. Service time runs from the first "
         f"request, and 'accepted' until a node admitted the {write_noun}."
-        + session_note
-        * has_steps,
+        + (session_note if has_steps else ""),
         "soft",
     )
     return Section(
@@ -402,7 +401,7 @@ def _percentile_charts(result: RunResult) -> list[Chart]:
     is_multi_load = len(result.load_level_names) > 1
     return [
         charts.percentile_chart(
-            result, name, load.name, title + f", {load.name}" * is_multi_load
+            result, name, load.name, title + (f", {load.name}" if is_multi_load else "")
         )
         for load in (
             get_load_levels(result.scenario) if result.measured_targets else ()

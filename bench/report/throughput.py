@@ -30,7 +30,7 @@ CPU_QUOTA_CAVEAT = (
 
 def format_core_count(cores: float) -> str:
     """Format a number of cores, as in "0.2 core" or "2 cores"."""
-    return f"{format_number(cores)} core{'s' * (cores > 1)}"
+    return f"{format_number(cores)} core{'s' if cores > 1 else ''}"
 
 
 def describe_cpu_allowance(allowance: CpuAllowance) -> str:
@@ -48,7 +48,9 @@ def describe_cpu_allowance(allowance: CpuAllowance) -> str:
 
 def cpu_allowance_caveat(allowance: CpuAllowance) -> str:
     """Return what limits the meaning of a run's throughput figures."""
-    caveat = f" {CPU_QUOTA_CAVEAT}" * (allowance.limit_method == CPU_LIMITED_BY_QUOTA)
+    caveat = (
+        f" {CPU_QUOTA_CAVEAT}" if allowance.limit_method == CPU_LIMITED_BY_QUOTA else ""
+    )
     return describe_cpu_allowance(allowance) + caveat
 
 

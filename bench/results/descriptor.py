@@ -92,10 +92,12 @@ def _describe_architecture(descriptor: Mapping[str, Any], name: str) -> str:
         consensus = descriptor.get("consensus")
         count = consensus["validators"] if consensus else roles.count("validator")
         return (
-            f"a chain of {count} validator{'s' * (count > 1)}" if count else "a chain"
+            f"a chain of {count} validator{'s' if count > 1 else ''}"
+            if count
+            else "a chain"
         )
     if web := re.match(r"horizontal.*-web-(\d)\b", name):
-        return f"{web[1]} web server{'s' * (web[1] != '1')} on one database"
+        return f"{web[1]} web server{'s' if web[1] != '1' else ''} on one database"
     return TOPOLOGY_DESCRIPTIONS.get(descriptor.get("rung", name), name)
 
 

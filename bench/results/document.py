@@ -175,7 +175,7 @@ def _html_table(table: ReportTable) -> str:
     if table.has_numeric_columns:
         numeric = [column > 0 for column in range(len(table.header))]
     head = "".join(
-        f'<th scope="col"{_html_class_attribute("number" * is_number)}>'
+        f'<th scope="col"{_html_class_attribute("number" if is_number else "")}>'
         f"{escape(name)}</th>"
         for name, is_number in zip(table.header, numeric, strict=True)
     )
@@ -191,7 +191,8 @@ def _html_table(table: ReportTable) -> str:
                 )
         body += f"<tr>{cells}</tr>"
     css_classes = " ".join(
-        ["sortable"] * table.is_sortable + ["numeric"] * table.has_numeric_columns
+        (["sortable"] if table.is_sortable else [])
+        + (["numeric"] if table.has_numeric_columns else [])
     )
     return (
         f'<div class="wide"><table{_html_class_attribute(css_classes)}>'
@@ -203,7 +204,7 @@ def _html_table(table: ReportTable) -> str:
 def _html_cell(cell: ReportCell | str, is_number: bool) -> str:
     cell = ReportCell(cell) if isinstance(cell, str) else cell
     css_classes = " ".join(
-        name for name in ("number" * is_number, cell.highlight_style) if name
+        name for name in ("number" if is_number else "", cell.highlight_style) if name
     )
     sort_attr = "" if cell.sort_value is None else f' data-sort="{cell.sort_value!r}"'
     # Wrap a trailing confidence interval in <small>, so that a line break cannot split
@@ -224,7 +225,7 @@ def as_markdown(sections: Iterable[Section]) -> str:
             text for block in section.blocks if (text := _block_as_markdown(block))
         ]
         if paragraphs:
-            parts += [f"## {section.title}"] * bool(section.title) + paragraphs
+            parts += ([f"## {section.title}"] if section.title else []) + paragraphs
     return "\n\n".join(parts) + "\n"
 
 

@@ -121,7 +121,7 @@ class FaultSchedule:
             name, role = await self._find_live_component(fault.roles, rng)
         if not name:
             reason = f"the target has no component with role {', '.join(fault.roles)}"
-            reason += " that still runs" * bool(self._down_components)
+            reason += " that still runs" if self._down_components else ""
             self._record_event("not_run", "", fault, reason=reason)
         elif active := await self._begin_fault(control, fault, name, role):
             if fault.kind == "crash":  # It has no duration and restarts automatically.
@@ -197,8 +197,8 @@ class FaultSchedule:
     async def _run_fault_commands(self, fault: Fault, start_s: float) -> None:
         """Inject a fault with its shell command, keep it for its duration, heal it."""
         self._command_fault_count += 1
-        name = COMMAND_FAULT_LABEL + f" {self._command_fault_count}" * (
-            self._command_fault_count > 1
+        name = COMMAND_FAULT_LABEL + (
+            f" {self._command_fault_count}" if self._command_fault_count > 1 else ""
         )
 
         def on_heal_error(reason: str) -> None:

@@ -373,9 +373,9 @@ class HaproxyRuntimeClient:
     async def add_server(self, name: str, address: str) -> None:
         """Add a server, which receives requests once its health check passes."""
         server = f"{APP_SERVER_BACKEND_NAME}/{name}"
-        options = haproxy_options_for_app_server(
-            self._health_check_timing
-        ) + " backup" * self._backup_server_predicate(name)
+        options = haproxy_options_for_app_server(self._health_check_timing) + (
+            " backup" if self._backup_server_predicate(name) else ""
+        )
         response = await self.send_command(f"add server {server} {address} {options}")
         if "registered" not in response:
             raise ProcessStartError(f"HAProxy refused {name}: {response.strip()}")

@@ -293,7 +293,7 @@ def _print_network_status(
         *{row["starts"] for row in rows},
         *(
             f"{name} is being added; if that was interrupted, run `chandlery network "
-            f"add {quote(str(directory))}{' --follower' * (role == 'follower')}`"
+            f"add {quote(str(directory))}{' --follower' if role == 'follower' else ''}`"
             for name, role in read_roles_of_partly_added_nodes(directory).items()
         ),
         *faults.describe(),

@@ -137,7 +137,7 @@ def _apply_format_specifier(match: re.Match[str], value: Any) -> str:
         if fraction
         else str(integer_part)
     )
-    return f"{'-' * (value < 0)}{decimal_text}{'' if digits else f'e{exponent}'}"
+    return f"{'-' if value < 0 else ''}{decimal_text}{'' if digits else f'e{exponent}'}"
 
 
 def _format_console_value(value: Any) -> str:

@@ -365,7 +365,7 @@ class RunningNetwork:
         ):
             raise CommandError(
                 f"{node.name} stays, because the network needs at least "
-                f"{min_validators} validator{'s' * (min_validators > 1)}",
+                f"{min_validators} validator{'s' if min_validators > 1 else ''}",
                 ExitCode.UNSAFE_OPERATION_REFUSED,
             )
         self._require_voting_quorum(f"vote {node.name} out")

@@ -89,7 +89,7 @@ def render_command_sections(
     yield parser.description or sentence or f"{title}: {NO_DESCRIPTION_TEXT}"
     if not subcommands:
         has_options = not all(map(_is_required_or_positional, arguments))
-        yield f"Usage: `{usage}{' [OPTIONS]' * has_options}`"
+        yield f"Usage: `{usage}{' [OPTIONS]' if has_options else ''}`"
     yield format_table(
         ("Argument", "Description"),
         (

@@ -99,7 +99,8 @@ class ImportResolver:
             for line in _read_lines(folder / REMAPPINGS_FILE):
                 yield line.replace("=", f"={base}", 1)
             if not (self._root / folder.name).exists():
-                yield f"{folder.name}/={base}{'src/' * (folder / 'src').is_dir()}"
+                sources = "src/" if (folder / "src").is_dir() else ""
+                yield f"{folder.name}/={base}{sources}"
 
     def _configured_remappings(self) -> Iterator[str]:
         remappings = foundry_settings(self._root).get("remappings", ())

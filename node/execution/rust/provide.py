@@ -323,7 +323,7 @@ def run_command_with_log_file(command: Sequence[str], log: Path) -> bool:
 def format_build_progress(compiled: int, took_s: float) -> str:
     """Return a message that reports a build's progress."""
     percent = min(95, 100 * compiled // ESTIMATED_CRATE_COUNT)
-    minutes = f"{took_s / 60:.0f} minute{'s' * (took_s >= 90)}"
+    minutes = f"{took_s / 60:.0f} minute{'s' if took_s >= 90 else ''}"
     return f"the native executor is about {percent} % built after {minutes}"
 
 
