@@ -49,6 +49,8 @@ NON_CONFIG_ENV_VAR_HELP = {
     "HAPROXY_BIN": "The HAProxy program to use, or its directory.",
     "NGINX_BIN": "The nginx program to use, or its directory.",
     "VALKEY_BIN": "The Valkey program to use, or its directory.",
+    "CONDA_MIRROR": "The URL of a conda-forge mirror, from which missing server "
+    "programs are installed.",
     "ETCD_HOSTS": "The etcd cluster for `central up --dcs etcd3`, as comma-separated "
     "`HOST:PORT` addresses.",
     "CGROUP": "A cgroup v2 directory below which a supervisor gives each component its "

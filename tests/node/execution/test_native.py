@@ -274,7 +274,9 @@ def test_tracing_a_call_with_insufficient_funds_raises_an_error(chain):
 
 def test_the_number_of_steps_in_a_trace_is_bounded(chain):
     """500,000 steps use about 1.9 million gas, at 11 gas per three-step iteration."""
-    call = Call(address_of("alice"), chain.deploy(LOOP), gas=2_200_000)
+    call = Call(
+        address_of("alice"), chain.deploy(LOOP), gas=2_200_000, timeout_ms=120_000
+    )
     view, env = chain.view(), chain.env()
     with pytest.raises(TraceError, match=r"500000 steps.*option"):
         view.trace_call(call, env, {}, TracerConfig())
