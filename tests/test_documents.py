@@ -200,7 +200,9 @@ def test_testing_guide_example_passes_and_reports_gas_used(
 ) -> None:
     """All examples are run by tests/node/testing/test_plugin.py."""
     reader.types(command_of("docs/testing.md", "def test_a_payment"), Promise("passed"))
-    reader.types(command_of("docs/testing.md", "pytest"), Promise("gas used"))
+    reader.types(
+        command_of("docs/testing.md", "pytest --chandlery-gas"), Promise("gas used")
+    )
 
 
 def founded(reader: Reader) -> list[Reader]:
