@@ -28,6 +28,7 @@ from chandlery.node.devchain.frames import (
     called_address,
     frame_that_caused_revert,
     is_creation,
+    mark_as_rethrown,
     mark_own_failures,
     reverting_subcall,
     source_lines_by_frame_id,
@@ -367,6 +368,9 @@ def describe_failing_source_line(
         FailedCall(trace, steps, {}),
         lambda frame: source_map if frame is cause else None,
     )
+    # No statement of a frame has a reason that it caught and then reverted with.
+    if id(cause) not in lines and source_map is not None and mark_as_rethrown(cause):
+        return describe_failing_source_line(sources, trace, steps, code_of)
     return lines.get(id(cause))
 
 
