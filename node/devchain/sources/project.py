@@ -260,7 +260,7 @@ class SmartContractProject:
         if interfaces:
             return self._compile_own_source(interfaces, contract_name, tools)
         candidates = self._find_in_dependencies(path, contract_name, built)
-        # A stale artifact gives way only to a new build of the same source.
+        # Only a new build of the same source replaces a stale artifact.
         stale_names = {build.full_name for build in prebuilt if build.creation_code_hex}
         if stale_names:
             candidates = [
