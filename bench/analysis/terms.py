@@ -8,57 +8,26 @@ about the counted operations of any workload. Only text uses the workload's own 
 """
 
 from collections.abc import Iterable
-from dataclasses import dataclass
 
 from chandlery.bench.workload.profile import AUDIT_UNSUPPORTED_MESSAGE, WorkloadProfile
-from chandlery.bench.workload.shop import SHOP_WORKLOAD
-
-
-@dataclass(frozen=True, slots=True)
-class WorkloadWording:
-    """The words for a workload's counted operations."""
-
-    singular_noun: str
-    plural_noun: str
-    client_noun: str
-    """The word for somebody who waits for a counted operation."""
-    latency_label_prefix: str
-    """The first word of a latency's label: the noun, or the only operation's name."""
-    not_audited_text: str
-    """What reports show instead of a number of losses if nothing was read back."""
-
-    @property
-    def rate_unit(self) -> str:
-        """The unit of throughput, such as "orders/s"."""
-        return f"{self.plural_noun}/s"
-
-    def count(self, number: int, adjective: str = "") -> str:
-        """Format a count, as in "1 order" or "1,000 acknowledged orders"."""
-        noun = self.singular_noun if number == 1 else self.plural_noun
-        return " ".join(filter(None, (f"{number:,}", adjective, noun)))
+from chandlery.bench.workload.shop import SHOP_WORDING as SHOP_WORDING
+from chandlery.bench.workload.wording import WorkloadWording as WorkloadWording
+from chandlery.bench.workload.wording import capitalized as capitalized
+from chandlery.bench.workload.wording import derive_wording
+from chandlery.bench.workload.wording import (
+    replace_control_characters as replace_control_characters,
+)
 
 
 def workload_wording(workload: WorkloadProfile) -> WorkloadWording:
     """Return the words that reports use for a workload."""
-    noun = replace_control_characters(workload.noun)
-    plural = replace_control_characters(workload.plural)
-    if workload.is_builtin:
-        return WorkloadWording(
-            noun, plural, "buyer", capitalized(noun), "not read back"
-        )
-    subject = workload.counted[0] if len(workload.counted) == 1 else capitalized(noun)
-    return WorkloadWording(
-        noun, plural, "client", replace_control_characters(subject), "not audited"
-    )
+    return SHOP_WORDING if workload.is_builtin else derive_wording(workload)
 
 
 def operation_label(workload: WorkloadProfile, operation: str) -> str:
     """Return an operation's name as reports show it."""
-    return (
-        operation.replace("_", " ")
-        if workload.is_builtin
-        else replace_control_characters(operation)
-    )
+    labels = workload_wording(workload).operation_labels
+    return labels.get(operation, replace_control_characters(operation))
 
 
 def any_counts_toward_throughput(
@@ -94,16 +63,3 @@ def unaudited_write_names(workload: WorkloadProfile) -> list[str]:
         for name in workload.write_operation_names
         if name in unaudited
     ]
-
-
-def capitalized(text: str) -> str:
-    """Capitalize the first letter, and leave the others as they are."""
-    return text[:1].upper() + text[1:]
-
-
-def replace_control_characters(text: str) -> str:
-    """Replace control characters, which could steer a terminal, with spaces."""
-    return "".join(char if char.isprintable() else " " for char in text)
-
-
-SHOP_WORDING = workload_wording(SHOP_WORKLOAD)

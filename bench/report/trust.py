@@ -131,6 +131,25 @@ def _crash_tolerance_text(descriptor: TargetDescriptor) -> str:
     )
 
 
+def trust_note(result: RunResult) -> str:
+    """Return the paragraph that introduces `trust_table`."""
+    sentences = []
+    if any(t.descriptor and t.descriptor.world != "central" for t in result.targets):
+        has_writes = bool(result.workload.write_operation_names)
+        stored = result.wording.plural_noun if has_writes else "data"
+        sentences.append(
+            "A chain is needed only if no single operator may be able to change, forge "
+            f"or drop {stored}, and it gives that only if its validators have "
+            "independent operators."
+        )
+    sentences.append(
+        "This table describes the servers. An application's own code may promise less: "
+        "a contract can have a privileged owner, and a service can respond before it "
+        "commits."
+    )
+    return " ".join(sentences)
+
+
 def trust_table(result: RunResult) -> ReportTable:
     """Return a table of the trust assumptions of every benchmarked deployment."""
     trust_by_target = [

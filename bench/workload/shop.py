@@ -11,6 +11,7 @@ from chandlery.bench.workload.profile import (
     OperationProfile,
     WorkloadProfile,
 )
+from chandlery.bench.workload.wording import OperationMetricName, WorkloadWording
 
 ADDRESS_CHANGE_OPERATION = "change_address"
 SHOP_WORKLOAD = WorkloadProfile(
@@ -31,6 +32,27 @@ SHOP_WORKLOAD = WorkloadProfile(
 )
 SHOP_OPERATION_NAMES = SHOP_WORKLOAD.operation_names
 SHOP_WRITE_OPERATION_NAMES = SHOP_WORKLOAD.write_operation_names
+SHOP_WORDING = WorkloadWording(
+    singular_noun=SHOP_WORKLOAD.noun,
+    plural_noun=SHOP_WORKLOAD.plural,
+    client_noun="buyer",
+    latency_label_prefix="Order",
+    not_audited_text="not read back",
+    title=SHOP_WORKLOAD.name,
+    affected_noun="buyer",
+    affected_plural="buyers",
+    clients_label="Shoppers",
+    read_noun="catalogue read",
+    session_label="a buyer's whole session",
+    ongoing_stall_text="Nobody can buy",
+    past_stall_text="Nobody could buy",
+    operation_labels={name: name.replace("_", " ") for name in SHOP_OPERATION_NAMES},
+    operation_metrics=(
+        OperationMetricName(
+            "browse", "browse_latency_ms_p50", "Catalogue read latency p50"
+        ),
+    ),
+)
 
 # Size of an encrypted delivery address: an ephemeral P-256 point, a nonce, an
 # authentication tag and a short address.
