@@ -12,14 +12,33 @@ used for all three formats. The renderers escape the values that come from a run
 """
 
 import re
+import sys
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from html import escape
-from typing import TypeAlias
+from functools import cache
+from pathlib import Path
+from typing import TYPE_CHECKING, Protocol, TypeAlias
 
+from chandlery.bench.results.terminal_text import numeric_table_lines
 from chandlery.common.commands import format_table_lines
 
+if TYPE_CHECKING:
+    from jinja2 import Environment
+
 NUMBER_WITH_UNIT_PATTERN = re.compile(r"[\d.,]*\d (?:m?s\b|%)")
+UNBREAKABLE_PATTERN = re.compile(rf"({NUMBER_WITH_UNIT_PATTERN.pattern}|\[[\d., ]+\]$)")
+LEADING_FIGURE_PATTERN = re.compile(
+    r"(?:at least |after |at |below |[<>] |[\[$])?(-?\d[\d,]*(?:\.\d+)?)\b ?(\w*)"
+)
+SCALE_BY_UNIT = {
+    "ms": 1e-3,
+    "min": 60.0,
+    "h": 3600.0,
+    "kB": 1e3,
+    "MB": 1e6,
+    "GB": 1e9,
+    "million": 1e6,
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +50,23 @@ class ReportCell:
     text: str
     sort_value: float | None = None
     highlight_style: str = ""
+
+    @property
+    def sort_key(self) -> float | None:
+        """The finite number by which the cell sorts, or None if it has no figure.
+        Without a `sort_value`, it is the figure with which the text begins.
+        """
+        if self.text in (NOT_AVAILABLE, NOT_MEASURED):
+            return None
+        if self.sort_value is not None:
+            return min(self.sort_value, sys.float_info.max)
+        if self.text.startswith(("no recovery", "still slow")):
+            return sys.float_info.max
+        if self.text == "none":
+            return 0.0
+        if match := LEADING_FIGURE_PATTERN.match(self.text):
+            return float(match[1].replace(",", "")) * SCALE_BY_UNIT.get(match[2], 1.0)
+        return None
 
 
 ReportRow: TypeAlias = Sequence[ReportCell | str]
@@ -80,6 +116,27 @@ class ReportTable:
     labelled: bool = False
     has_numeric_columns: bool = False
 
+    @property
+    def right_aligned_columns(self) -> list[bool]:
+        """For each column, whether it holds numbers."""
+        if self.has_numeric_columns:
+            return [column > 0 for column in range(len(self.header))]
+        rows = [row for row in self.rows if not isinstance(row, GroupHeading)]
+        return [
+            any(_as_cell(cell).sort_value is not None for cell in column)
+            for column in zip(self.header, *rows, strict=True)
+        ]
+
+
+class SvgDrawing(Protocol):
+    """A picture that is drawn on demand. It escapes all text that it contains."""
+
+    def inline_svgs(self) -> list[str]:
+        """Return one `svg` element per panel, for an HTML page."""
+
+    def standalone_svg(self) -> str:
+        """Return the whole picture as an SVG file."""
+
 
 @dataclass(frozen=True, slots=True)
 class Chart:
@@ -91,10 +148,19 @@ class Chart:
 
     title: str
     caption: str
-    html: str
+    drawing: SvgDrawing
     data_table: ReportTable
     svg_file_name: str = ""
-    svg: str = ""
+
+    @property
+    def html(self) -> str:
+        """The chart's panels, for an HTML page."""
+        return "".join(self.drawing.inline_svgs())
+
+    @property
+    def svg(self) -> str:
+        """The chart as an SVG file."""
+        return self.drawing.standalone_svg()
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,87 +200,50 @@ class Section:
     appears_in_markdown: bool = False
 
 
+def is_shown(block: ReportBlock) -> bool:
+    """Return whether a block has any content."""
+    match block:
+        case Paragraph(text):
+            return bool(text)
+        case BulletList(lines):
+            return bool(lines)
+        case ReportTable(rows=rows):
+            return bool(rows)
+        case CollapsedDetails(blocks=blocks):
+            return any(map(is_shown, blocks))
+    return True
+
+
 def as_html(blocks: Iterable[ReportBlock]) -> str:
     """Render blocks as HTML."""
-    return "".join(map(_block_as_html, blocks))
+    return render_template("results/templates/fragment.html", blocks=blocks).strip()
 
 
-def _block_as_html(block: ReportBlock) -> str:
-    match block:
-        case Heading(text):
-            return f"<h3>{escape(text)}</h3>"
-        case Paragraph(text, style):
-            return (
-                f"<p{_html_class_attribute(style)}>{escape(text)}</p>" if text else ""
-            )
-        case BulletList(lines):
-            items = "".join(f"<li>{escape(line)}</li>" for line in lines)
-            return f"<ul>{items}</ul>" if lines else ""
-        case CodeBlock(text):
-            return f"<pre>{escape(text)}</pre>"
-        case CollapsedDetails(summary, blocks):
-            inner = as_html(blocks)
-            head = f"<details><summary>{escape(summary)}</summary>"
-            return f"{head}{inner}</details>" if inner else ""
-        case Chart(title, caption, chart_html, data_table):
-            details = CollapsedDetails("Chart data", [data_table])
-            return (
-                f"<figure><h3>{escape(title)}</h3>{chart_html}"
-                f"<figcaption>{escape(caption)}</figcaption>{_block_as_html(details)}</figure>"
-            )
-        case ReportTable():
-            return _html_table(block) if block.rows else ""
+def render_template(name: str, **values: object) -> str:
+    """Render a Jinja2 template, named by its path in `chandlery.bench`. Values are
+    escaped, and an undefined one is an error.
+    """
+    return _template_environment().get_template(name).render(values)
 
 
-def _html_table(table: ReportTable) -> str:
-    """Render a table, right-aligning the columns whose first cell is a number."""
-    first_row = next(row for row in table.rows if not isinstance(row, GroupHeading))
-    numeric = [
-        isinstance(c, ReportCell) and c.sort_value is not None for c in first_row
-    ]
-    if table.has_numeric_columns:
-        numeric = [column > 0 for column in range(len(table.header))]
-    head = "".join(
-        f'<th scope="col"{_html_class_attribute("number" if is_number else "")}>'
-        f"{escape(name)}</th>"
-        for name, is_number in zip(table.header, numeric, strict=True)
+@cache
+def _template_environment() -> "Environment":
+    # Load generators import this module too, and never render a page.
+    from jinja2 import Environment, FileSystemLoader, StrictUndefined
+
+    environment = Environment(
+        loader=FileSystemLoader(Path(__file__).parents[1]),
+        autoescape=True,
+        undefined=StrictUndefined,
+        trim_blocks=True,
+        lstrip_blocks=True,
+        keep_trailing_newline=True,
     )
-    body = ""
-    for row in table.rows:
-        if isinstance(row, GroupHeading):
-            cells = f'<th colspan="{len(numeric)}">{escape(row[0])}</th>'
-        else:
-            cells = "".join(_html_cell(*c) for c in zip(row, numeric, strict=True))
-            if table.has_numeric_columns:  # Its cells may wrap, but not before a unit.
-                cells = re.sub(
-                    NUMBER_WITH_UNIT_PATTERN, r'<span class="unit">\g<0></span>', cells
-                )
-        body += f"<tr>{cells}</tr>"
-    css_classes = " ".join(
-        (["sortable"] if table.is_sortable else [])
-        + (["numeric"] if table.has_numeric_columns else [])
-    )
-    return (
-        f'<div class="wide"><table{_html_class_attribute(css_classes)}>'
-        f"<thead><tr>{head}</tr></thead>"
-        f"<tbody>{body}</tbody></table></div>"
-    )
-
-
-def _html_cell(cell: ReportCell | str, is_number: bool) -> str:
-    cell = ReportCell(cell) if isinstance(cell, str) else cell
-    css_classes = " ".join(
-        name for name in ("number" if is_number else "", cell.highlight_style) if name
-    )
-    sort_attr = "" if cell.sort_value is None else f' data-sort="{cell.sort_value!r}"'
-    # Wrap a trailing confidence interval in <small>, so that a line break cannot split
-    # it.
-    text = re.sub(r" (\[[\d., ]+\])$", r" <small>\1</small>", escape(cell.text))
-    return f"<td{_html_class_attribute(css_classes)}{sort_attr}>{text}</td>"
-
-
-def _html_class_attribute(names: str) -> str:
-    return f' class="{names}"' if names else ""
+    environment.tests["shown"] = is_shown
+    environment.tests["kind"] = lambda value, name: type(value).__name__ == name
+    environment.filters["as_cell"] = _as_cell
+    environment.filters["split_at_figures"] = UNBREAKABLE_PATTERN.split
+    return environment
 
 
 def as_markdown(sections: Iterable[Section]) -> str:
@@ -270,33 +299,19 @@ def as_terminal_lines(blocks: Iterable[ReportBlock]) -> list[str]:
                 lines.append(text)
             case BulletList(items):
                 lines += items
-            case ReportTable(rows=rows, has_numeric_columns=True) if rows:
-                lines += _numeric_table_lines(block)
+            case ReportTable(header, rows, has_numeric_columns=True) if rows:
+                lines += numeric_table_lines([header, *map(_cell_texts, rows)])
             case ReportTable(header, rows) if rows:
                 lines += format_table_lines([header, *map(_cell_texts, rows)])
     return lines
 
 
-def _numeric_table_lines(table: ReportTable) -> list[str]:
-    rows = [table.header, *table.rows]
-    cells = [_cell_texts(row) for row in rows if not isinstance(row, GroupHeading)]
-    label_width, *widths = (
-        max(map(len, column)) for column in zip(*cells, strict=True)
-    )
-
-    def format_row(label: str, *values: str) -> str:
-        return "  ".join(
-            ["", label.ljust(label_width), *map(str.rjust, values, widths)]
-        )
-
-    return [
-        row[0] if isinstance(row, GroupHeading) else format_row(*_cell_texts(row))
-        for row in rows
-    ]
+def _as_cell(cell: ReportCell | str) -> ReportCell:
+    return ReportCell(cell) if isinstance(cell, str) else cell
 
 
 def _cell_texts(row: ReportRow) -> list[str]:
-    return [cell.text if isinstance(cell, ReportCell) else cell for cell in row]
+    return [_as_cell(cell).text for cell in row]
 
 
 NOT_AVAILABLE = "n/a"

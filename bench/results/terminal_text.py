@@ -1,0 +1,66 @@
+"""Fits a report's text and its tables of figures into the width of a terminal."""
+
+from collections.abc import Sequence
+from itertools import zip_longest
+from textwrap import wrap
+
+TERMINAL_WIDTH = 100
+COLUMN_GAP = "  "
+COLUMN_WIDTH_MAX = 46
+WRAPPED_COLUMN_WIDTH_MIN = 12
+
+
+def wrap_line(text: str, indent: str = "") -> list[str]:
+    """Wrap text, and indent its further lines. Paths and names stay whole. Control
+    characters, which could steer the terminal, become spaces.
+    """
+    return wrap(
+        "".join(char if char.isprintable() else " " for char in text),
+        TERMINAL_WIDTH,
+        subsequent_indent=indent,
+        break_long_words=False,
+        break_on_hyphens=False,
+    )
+
+
+def numeric_table_lines(rows: Sequence[Sequence[str]]) -> list[str]:
+    """Format rows that consist of a label and figures, or of only a heading.
+
+    Long cells are wrapped. Columns that still do not fit continue in another table.
+    """
+    columns = list(zip(*(row for row in rows if len(row) > 1), strict=True))
+    widths = [min(max(1, *map(len, column)), COLUMN_WIDTH_MAX) for column in columns]
+    narrowest = [
+        min(width, max([WRAPPED_COLUMN_WIDTH_MIN, *map(len, " ".join(column).split())]))
+        for width, column in zip(widths, columns, strict=True)
+    ]
+    narrowest[:1] = widths[:1]
+    count = len(columns)
+    while _line_width(narrowest[:count]) > TERMINAL_WIDTH:
+        count -= 1
+    del widths[count:]
+    while _line_width(widths) > TERMINAL_WIDTH:
+        reducible = [i for i in range(count) if widths[i] > narrowest[i]]
+        widths[max(reducible, key=lambda i: widths[i])] -= 1
+    lines = [line for row in rows for line in _row_lines(row, widths)]
+    if count < len(columns):
+        lines += ["", *numeric_table_lines([[row[0], *row[count:]] for row in rows])]
+    return lines
+
+
+def _line_width(widths: Sequence[int]) -> int:
+    return sum(len(COLUMN_GAP) + width for width in widths)
+
+
+def _row_lines(row: Sequence[str], widths: Sequence[int]) -> list[str]:
+    if len(row) == 1:
+        return wrap_line(row[0])
+    cells = [
+        wrap(text, width, break_on_hyphens=False)
+        for text, width in zip(row, widths, strict=False)
+    ]
+    lines = []
+    for label, *values in zip_longest(*cells, fillvalue=""):
+        figures = map(str.rjust, values, widths[1:])
+        lines.append(COLUMN_GAP.join(["", label.ljust(widths[0]), *figures]))
+    return lines
