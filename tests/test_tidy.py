@@ -140,6 +140,8 @@ KNOW_THE_SHOP = (
     # These deploy the shop on a user's chain, and take its escrow back.
     *("bench/targets/remote.py", "bench/targets/funds.py"),
 )
+CHOOSES_THE_VOCABULARY = "bench/analysis/terms.py"
+PRESENTATION = ("bench.results.document", "html", "jinja2", "matplotlib", "textwrap")
 SHOP_FACTORY_IMPORT = "bench/load/factory.py", "bench.shop.factory"
 SHOP_WORDS = re.compile(
     r"candle|\b(place_order|read_profile|change_address)\b|^(browse|track)$", re.I
@@ -290,6 +292,24 @@ def only_the_shops_workload_knows_the_shop(source: Source) -> Iterator[str]:
             yield f"line {item.lineno} names the shop's {word[0]}"
 
 
+def wording_comes_from_the_workload(source: Source) -> Iterator[str]:
+    if source.package != "bench" or source.name == CHOOSES_THE_VOCABULARY:
+        return
+    for item in ast.walk(source.tree):
+        if isinstance(item, ast.Attribute) and item.attr == "is_builtin":
+            yield f"line {item.lineno} branches on the shop; use the workload's wording"
+
+
+def analysis_leaves_tables_and_formatting_to_the_report(
+    source: Source,
+) -> Iterator[str]:
+    """It still words what a run stores as text, such as the reason for a verdict."""
+    if source.name.startswith("bench/analysis/"):
+        for module in source.imports:
+            if module.startswith(PRESENTATION):
+                yield f"analysis imports {module}; return figures instead"
+
+
 RULES: tuple[Callable[[Source], Iterator[str]], ...] = (
     nothing_is_imported_by_a_former_name,
     imports_point_one_way,
@@ -300,6 +320,8 @@ RULES: tuple[Callable[[Source], Iterator[str]], ...] = (
     simulation_never_touches_a_socket_library,
     both_backends_serve_http_with_aiohttp_alone,
     only_the_shops_workload_knows_the_shop,
+    wording_comes_from_the_workload,
+    analysis_leaves_tables_and_formatting_to_the_report,
 )
 
 
@@ -451,6 +473,12 @@ def test_cycle_detector_finds_cycles_and_accepts_acyclic_graphs() -> None:
         ("node/transport/frames.py", "from os import path", "imports os"),
         ("node/txpool/a.py", "[x for x in {1, 2}]", "iterates a set: {1, 2}"),
         ("node/txpool/a.py", "for x in set(y): ...", "iterates a set: set(y)"),
+        ("bench/report/a.py", "x = workload.is_builtin", "branches on the shop"),
+        (
+            "bench/analysis/a.py",
+            "import chandlery.bench.results.document",
+            "return figures",
+        ),
         ("node/rpc/a.py", "import httptools", "parses HTTP itself"),
         ("node/simulation/a.py", "import aiohttp", "simulation imports aiohttp"),
     ],

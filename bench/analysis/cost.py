@@ -22,6 +22,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, Any
 
+from chandlery.bench.analysis.moved import forward_moved_names
 from chandlery.bench.errors import (
     BenchError,
     BenchFieldReader,
@@ -29,20 +30,6 @@ from chandlery.bench.errors import (
     suggest_closest_name,
 )
 from chandlery.bench.results.descriptor import COMPONENT_ROLES
-from chandlery.bench.results.document import (
-    BulletList,
-    CodeBlock,
-    CollapsedDetails,
-    Heading,
-    Paragraph,
-    ReportBlock,
-    ReportRow,
-    ReportTable,
-    as_terminal_lines,
-    format_number,
-    join_with_and,
-    number_cell,
-)
 from chandlery.bench.results.folder import read_typed_json, to_json_data, write_json
 from chandlery.bench.results.json_keys import JsonKey, as_json_dict
 from chandlery.common.documents import parse_toml, read_text
@@ -332,159 +319,6 @@ def load_costs(path: Path) -> tuple[list[CostResult], str]:
     return cost_file.targets, cost_file.price_list_toml
 
 
-COST_TABLE_HEADER = (
-    "component",
-    "CPU ms/order",
-    "of it added",
-    "at rest, of a core",
-    "bytes sent/order",
-    "fsyncs/order",
-    "disk bytes/order",
-)
-METHODOLOGY_NOTE = (
-    "Counted under a steady load and charged to the orders in it, browsing included. "
-    "CPU and disk are told by the supervisor, bytes sent (with headers) and fsyncs are "
-    "counted by the kernel. Added is what an order takes beyond what the component "
-    "uses at rest; n/a was not measured."
-)
-PRICE_SOURCE_NOTE = (
-    "By an example price list, unless one was given. The price by the hour assumes one "
-    "machine for each component."
-)
-CAPACITY_PROJECTION_HINT = (
-    "To measure capacity, run: chandlery compare --scenario scaling"
-)
-
-
-def format_costs(result: CostResult, prices: Prices) -> list[str]:
-    """Format one target's costs as lines for a terminal."""
-    body_lines = as_terminal_lines(_target_cost_report_blocks(result, prices))
-    return [result.target, *(f"  {line}" for line in body_lines)]
-
-
-def cost_report_blocks(run_folder: Path) -> list[ReportBlock]:
-    """Return the report blocks for a run's costs, or none if they were not measured."""
-    results, prices = _load_run_costs(run_folder)
-    if prices is None:
-        return []
-    blocks: list[ReportBlock] = []
-    for result in results:
-        blocks += [Heading(result.target), *_target_cost_report_blocks(result, prices)]
-    return [
-        Paragraph(METHODOLOGY_NOTE, "soft"),
-        *blocks,
-        Paragraph(CAPACITY_PROJECTION_HINT, "soft"),
-        CollapsedDetails(
-            "The price list (an example unless you gave one)",
-            [CodeBlock(prices.toml_text)],
-        ),
-    ]
-
-
-def price_report_blocks(run_folder: Path) -> list[ReportBlock]:
-    """Return a report table with each target's cost of 1,000 orders, both by resources
-    consumed and by machine hours. Return [] if costs were not measured.
-    """
-    results, prices = _load_run_costs(run_folder)
-    if prices is None:
-        return []
-    currency = prices.currency
-    rows = []
-    for result in results:
-        if result.resource_demand is None:
-            continue
-        price = compute_order_cost(result.resource_demand, prices)
-        caveat = (
-            f" without {join_with_and(list(price.unmeasured_resources))}"
-            if price.unmeasured_resources
-            else ""
-        )
-        by_day = price.cost_by_daily_order_count.values()
-        rows.append(
-            [
-                result.target,
-                format_number(price.hourly_machine_cost),
-                format_number(price.resource_usage_cost * 1000) + caveat,
-                *(format_number(cost * 1000) for cost in by_day),
-            ]
-        )
-    header = (
-        "target",
-        f"machines, {currency} an hour",
-        f"1,000 orders by use, {currency}",
-        *(f"by the hour at {n:,} a day, {currency}" for n in DAILY_ORDER_VOLUMES),
-    )
-    return (
-        [ReportTable(header, rows), Paragraph(PRICE_SOURCE_NOTE, "soft")]
-        if rows
-        else []
-    )
-
-
-def _load_run_costs(run_folder: Path) -> tuple[list[CostResult], Prices | None]:
-    path = run_folder / COST_FILE
-    if not path.is_file():
-        return [], None
-    results, price_list = load_costs(path)
-    return results, parse_prices(price_list, "the run's price list")
-
-
-def _target_cost_report_blocks(result: CostResult, prices: Prices) -> list[ReportBlock]:
-    if result.resource_demand is None:
-        reason = result.failure_reason or "no order became final while it was measured"
-        return [Paragraph(f"not measured: {reason}")]
-    table = ReportTable(COST_TABLE_HEADER, _component_rows(result.resource_demand))
-    return [table, BulletList(price_sentences(result, prices))]
-
-
-def price_sentences(result: CostResult, prices: Prices) -> list[str]:
-    """Describe a target's prices, with their caveats."""
-    demand = result.resource_demand
-    assert demand is not None
-    price = compute_order_cost(demand, prices)
-    currency = prices.currency
-    result_lines = [
-        f"Measured: {demand.order_count} orders in "
-        f"{format_number(demand.duration_s)} s "
-        f"({format_number(demand.orders_per_s)} a second); "
-        + join_with_and(
-            [
-                f"{count} {name}"
-                for name, count in result.success_counts_by_operation.items()
-            ]
-        )
-        + f"; {result.unsuccessful_operation_count} not served."
-    ]
-    caveat = (
-        f" (without {join_with_and(list(price.unmeasured_resources))})"
-        if price.unmeasured_resources
-        else ""
-    )
-    result_lines.append(
-        f"By use: {format_number(price.resource_usage_cost * 1000)} {currency} for "
-        f"1,000 orders{caveat}. "
-        f"Machines: {format_number(price.hourly_machine_cost)} {currency} an hour, so "
-        f"{format_number(price.cost_at_measured_rate * 1000)} {currency} for 1,000 "
-        "orders at the measured rate."
-    )
-    result_lines += [
-        _daily_cost_sentence(orders, cost, currency)
-        for orders, cost in price.cost_by_daily_order_count.items()
-    ]
-    result_lines += [
-        f"Not measured: {counter} ({reason})."
-        for counter, reason in result.read_errors_by_counter.items()
-    ]
-    return result_lines
-
-
-def _daily_cost_sentence(orders: int, order_cost: float, currency: str) -> str:
-    return (
-        f"At {orders:,} orders a day: {format_number(order_cost * 1000)} {currency} of "
-        "machine hours for 1,000 orders."
-    )
-
-
 def cost_as_json(result: CostResult, prices: Prices) -> dict[str, Any]:
     """Return a target's demand and prices as JSON data. The keys of the former
     projection are kept for the programs that read them, but have no values.
@@ -509,27 +343,17 @@ def cost_as_json(result: CostResult, prices: Prices) -> dict[str, Any]:
     }
 
 
-def _component_rows(demand: TargetResourceDemand) -> list[ReportRow]:
-    """Return one table row per component, followed by the total."""
-    rows: list[ReportRow] = []
-    for c in demand.components:
-        figures = [
-            c.cpu_s_per_order * 1000,
-            c.marginal_cpu_s_per_order * 1000,
-            c.idle_cpu_cores,
-            c.sent_bytes_per_order,
-            c.fsyncs_per_order,
-            c.written_bytes_per_order,
-        ]
-        rows.append([c.name, *map(number_cell, figures)])
-    cpu = demand.sum_over_components("cpu_s_per_order")
-    added = demand.sum_over_components("marginal_cpu_s_per_order")
-    totals = [
-        None if cpu is None else cpu * 1000,
-        None if added is None else added * 1000,
-        demand.sum_over_components("idle_cpu_cores"),
-        demand.sum_over_components("sent_bytes_per_order"),
-        demand.sum_over_components("fsyncs_per_order"),
-        demand.sum_over_components("written_bytes_per_order"),
-    ]
-    return [*rows, ["all", *map(number_cell, totals)]]
+forward_moved_names(
+    __name__,
+    "chandlery.bench.report.costs",
+    (
+        "CAPACITY_PROJECTION_HINT",
+        "COST_TABLE_HEADER",
+        "METHODOLOGY_NOTE",
+        "PRICE_SOURCE_NOTE",
+        "cost_report_blocks",
+        "format_costs",
+        "price_report_blocks",
+        "price_sentences",
+    ),
+)

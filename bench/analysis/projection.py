@@ -38,10 +38,13 @@ from chandlery.bench.analysis.sweep import SATURATED_CPU_FRACTION
 from chandlery.bench.results.folder import CPU_MS_PER_READ_KEY
 from chandlery.bench.results.json_keys import JsonKey
 from chandlery.bench.workload.scenario import Scenario
+from chandlery.bench.workload.shop import SHOP_WORKLOAD
 
 PROJECTION_ERROR_MAX = 0.3
 """The largest relative error with which an architecture is still projected."""
 PROJECTED_DAILY_VISITS = (100_000, 1_000_000, 10_000_000)
+WORKLOADS_WITH_DAILY_CURVE = (SHOP_WORKLOAD,)
+"""The workloads for which `DAILY_VISITS_TO_PEAK_RATE_FACTOR` holds."""
 VALIDATOR_ROLE = "validator"
 FOLLOWER_ROLE = "follower"
 LOAD_SHARING_ROLES = ("web", "balancer", "edge", "dns")
@@ -181,10 +184,10 @@ def _catalogue_read_cpu_s(scenario: Scenario, target: TargetResult) -> float:
 
 
 def fit_capacity_models(result: RunResult) -> list[CapacityModel]:
-    """Return the models of all targets and mixes, in the run's order. Only the shop has
-    models, because they need its holiday curve and the CPU time of its reads.
+    """Return the models of all targets and mixes, in the run's order. They are
+    projected to visits per day, so only a workload with a daily curve has them.
     """
-    if not result.workload.is_builtin:
+    if result.workload not in WORKLOADS_WITH_DAILY_CURVE:
         return []
     models = (
         fit_capacity_model(result, target, mix)

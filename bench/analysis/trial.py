@@ -64,10 +64,10 @@ from chandlery.bench.workload.scenario import (
     PhaseDurations,
     Scenario,
 )
-from chandlery.bench.workload.shop import SHOP_WORKLOAD
+from chandlery.bench.workload.shop import SHOP_WORDING, SHOP_WORKLOAD
+from chandlery.bench.workload.wording import SESSION_LABEL as SESSION_LABEL
 
-BUYER_SESSION_LABEL = "a buyer's whole session"
-SESSION_LABEL = "whole session"
+BUYER_SESSION_LABEL = SHOP_WORDING.session_label
 
 
 @dataclass(frozen=True, slots=True)
@@ -384,7 +384,7 @@ def _summarize_buyer_sessions(
     buyers = [totals for totals in sessions.values() if totals.is_buyer]
     successful = [buyer for buyer in buyers if not buyer.has_failed]
     return _build_operation_result(
-        BUYER_SESSION_LABEL if workload.is_builtin else SESSION_LABEL,
+        workload_wording(workload).session_label,
         [buyer.outcome for buyer in buyers],
         sum(buyer.is_retried for buyer in buyers),
         LatencyHistogram.from_latencies(buyer.latency_ns for buyer in successful),

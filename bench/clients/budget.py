@@ -41,6 +41,8 @@ class OnChainWorkloadCosts:
     deploy_gas: int
     cost_per_user: WriteCost
     cost_by_write: Mapping[str, WriteCost]
+    includes_payments: bool = False
+    """Whether the costs cover the ether that the writes send, as well as their gas."""
 
 
 def assumed_workload_costs(scenario: Scenario | None) -> OnChainWorkloadCosts:

@@ -15,13 +15,11 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from chandlery.bench.analysis.cost import (
-    CAPACITY_PROJECTION_HINT,
     COST_FILE,
     CostResult,
     ResourceUsage,
     compute_resource_demand,
     cost_as_json,
-    format_costs,
     load_prices,
     save_costs,
     usage_between,
@@ -35,6 +33,7 @@ from chandlery.bench.faults.cgroups import (
     why_no_fsync_counter,
 )
 from chandlery.bench.progress import Terminal
+from chandlery.bench.report.costs import CAPACITY_PROJECTION_HINT, format_costs
 from chandlery.bench.results.folder import open_or_create_results_folder
 from chandlery.bench.results.samples import NS_PER_S
 from chandlery.bench.running.session import (

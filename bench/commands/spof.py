@@ -35,7 +35,6 @@ from chandlery.bench.analysis.spof import (
     save_spof_matrices,
     spof_matrix_as_json,
 )
-from chandlery.bench.analysis.spof import format_spof_matrix as table_of
 from chandlery.bench.errors import (
     BenchError,
     ExitCode,
@@ -44,6 +43,7 @@ from chandlery.bench.errors import (
 )
 from chandlery.bench.faults.injector import KINDS, FaultUnavailable
 from chandlery.bench.progress import Terminal
+from chandlery.bench.report.spof_matrix import format_spof_matrix
 from chandlery.bench.results.descriptor import PRIMARY
 from chandlery.bench.results.folder import open_or_create_results_folder
 from chandlery.bench.results.samples import BrowserAction, OperationRecord
@@ -126,7 +126,7 @@ def run(arguments: argparse.Namespace) -> int:
         print()
     else:
         for matrix in matrices:
-            print("\n".join(["", *table_of(matrix)]))
+            print("\n".join(["", *format_spof_matrix(matrix)]))
         print(f"\nwritten to {(folder / SPOF_FILE).resolve()}")
     if any(
         result.has_lost_or_duplicated_orders

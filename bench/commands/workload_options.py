@@ -145,7 +145,7 @@ def load_stored_workload(
     """Execute the workload of the stored run in the folder `run`, if it is unchanged.
     `options` may say where the file is now.
     """
-    if profile.is_builtin:
+    if not profile.file:
         if options != NO_WORKLOAD_OPTIONS:
             raise BenchError(
                 f"{run} measured the {profile.name}: leave out --workload and --service"

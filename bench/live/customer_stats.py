@@ -30,6 +30,7 @@ from chandlery.bench.analysis.outage import (
     buyer_request_timing,
     measure_outage,
 )
+from chandlery.bench.analysis.terms import workload_wording
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.folder import HISTORY_FILE, LIVE_STATE_FILE, read_json
 from chandlery.bench.results.samples import INTERRUPTED_ERROR_TEXT, NS_PER_S
@@ -267,16 +268,11 @@ class LiveCustomerStats:
         )
         longest_s = outage.longest_stall_s
         ongoing_s = outage.ongoing_stall_s
-        present_text = "Nobody can buy"
-        past_text = "Nobody could buy"
-        if not self._workload.is_builtin:
-            noun = self._workload.noun
-            present_text = f"No {noun} succeeds"
-            past_text = f"No {noun} succeeded"
+        words = workload_wording(self._workload).live
         if ongoing_s >= OUTAGE_THRESHOLD_S:
-            return f"{present_text}: {ongoing_s:.0f} s so far, and {gave_up}."
+            return f"{words.ongoing_stall}: {ongoing_s:.0f} s so far, and {gave_up}."
         if longest_s >= OUTAGE_THRESHOLD_S and broken_s is not None:
-            return f"{past_text} for {longest_s:.0f} s, and {gave_up}."
+            return f"{words.past_stall} for {longest_s:.0f} s, and {gave_up}."
         if gave_up_count:
             return f"{gave_up.capitalize()}."
         if self._waiting_session_count:

@@ -16,7 +16,7 @@ import sys
 import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from importlib.resources import files
 from pathlib import Path
 from typing import Any, ClassVar
@@ -24,6 +24,7 @@ from typing import Any, ClassVar
 import orjson
 from aiohttp import web
 
+from chandlery.bench.analysis.terms import workload_wording
 from chandlery.bench.errors import BenchError, read_errors_as_bench_errors
 from chandlery.bench.live.background_errors import (
     BackgroundErrors,
@@ -185,12 +186,11 @@ class WatchedTarget:
         else:
             diagram = {"parts": [], "links": []}
         diagram["title"] = describe_target(descriptor, self.name)
-        diagram["shoppers"] = stats.customer_counts_for_diagram(self._last_fault_at_s)
-        if not self._workload.is_builtin:
-            diagram["shoppers"] = {
-                **diagram["shoppers"],
-                "plural": self._workload.plural,
-            }
+        words = workload_wording(self._workload).live
+        diagram["shoppers"] = {
+            **stats.customer_counts_for_diagram(self._last_fault_at_s),
+            "plural": words.diagram_plural,
+        }
         impact_text = stats.describe_impact(self._last_fault_at_s)
         diagram["said"] = STATUS_TEXT_WHEN_NOT_RUNNING.get(self.phase, impact_text)
         diagram["alarm"] = stats.is_stalled
@@ -209,6 +209,7 @@ class WatchedTarget:
             ],
             "wait_ms": None if latency_s is None else 1_000 * latency_s,
             "sold": stats.order_count,
+            "words": asdict(words),
             "unserved_all": stats.abandoned_session_count,
             "outage": self._outage_since_last_fault(),
             "changes": [c for c in self._state_changes if c["second"] in seconds],
@@ -231,6 +232,7 @@ class WatchedTarget:
             return None
         outage = self._customer_stats.measure_outage_since(fault_s)
         return {
+            "downtime_s": outage.downtime_s,
             "outage_s": outage.outside_slo_s,
             "last_affected_s": outage.last_affected_s,
             "longest_stall_s": outage.longest_stall_s,

@@ -525,7 +525,7 @@ class LoadGenerator:
     ) -> OperationRecord:
         """Attempt an operation until it succeeds or the customer gives up."""
         deadline_ns = intended_ns + int(self._scenario.patience_ms * NS_PER_MS)
-        if not self._scenario.workload.is_builtin:
+        if self._scenario.workload.file:  # A file's methods retry their own requests.
             return await self._run_workload_method(operation, intended_ns, deadline_ns)
         attempts: list[RequestAttempt] = []
         sent_ns = intended_ns

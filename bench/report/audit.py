@@ -14,6 +14,7 @@ from chandlery.bench.report.summary import audit_summary
 from chandlery.bench.results.document import (
     CollapsedDetails,
     Paragraph,
+    ReportBlock,
     ReportCell,
     ReportRow,
     ReportTable,
@@ -39,14 +40,35 @@ def anomaly_count_cell(
 
 
 def audit_section(result: RunResult) -> Section:
-    is_shop = result.workload.is_builtin
-    rows = list[ReportRow]()
-    title = "Order audit" if is_shop else "Audit"
-    if not is_shop and not any(
-        t.order_verdict for target in result.measured_targets for t in target.trials
-    ):
-        return Section(title, [Paragraph(audit_summary(result))])
-    kinds = [kind for kind in ANOMALY_CATEGORIES if is_shop or kind != "altered"]
+    """Return the audit's section, which is empty if the workload has no writes."""
+    if not result.workload.write_operation_names or not result.measured_targets:
+        return Section("Audit", [])
+    loads = [load for t in result.measured_targets for load in t.audited_loads]
+    blocks: list[ReportBlock] = [Paragraph(audit_summary(result))]
+    if any(load.order_verdict for load in loads):
+        note = (
+            "A lost write was acknowledged but not stored. If the client got no "
+            "response, the write counts as recovered if it was stored, and as unknown "
+            "if it was not."
+        )
+        blocks += [_audit_table(result), Paragraph(note, "soft")]
+    blocks += _finding_paragraphs(result)
+    blocks += _anomaly_lists(result)
+    if any(c.passed is not None for load in loads for c in load.correctness_checks):
+        blocks.append(
+            CollapsedDetails("Every check", [_correctness_check_table(result)])
+        )
+    return Section("Audit", blocks)
+
+
+def _audit_table(result: RunResult) -> ReportTable:
+    # A read-back of keys alone cannot show that a write was altered.
+    kinds = [
+        kind
+        for kind in ANOMALY_CATEGORIES
+        if kind != "altered" or result.workload.compares_values
+    ]
+    rows: list[ReportRow] = []
     for target in result.measured_targets:
         verdicts = [load.order_verdict for load in target.audited_loads]
         audits = [v for v in verdicts if v is not None]
@@ -57,23 +79,14 @@ def audit_section(result: RunResult) -> Section:
             number_cell(sum(len(v.in_doubt_but_stored) for v in audits)),
             number_cell(sum(len(v.in_doubt_and_not_stored) for v in audits)),
         ]
-        if not (audits or is_shop):
-            cells = [ReportCell(result.wording.not_audited_text, -1.0, "note")] * len(
-                cells
-            )
+        if not audits:
+            is_expected = all(trial.unaudited_reason for trial in target.trials)
+            tone = "note" if is_expected else "bad"
+            missing = ReportCell(result.wording.not_audited_text, -1.0, tone)
+            cells = [missing] * len(cells)
         rows.append([target.name, *cells])
     header = ("target", "acknowledged", "stored", *kinds, "recovered", "unknown")
-    note = Paragraph(
-        "Lost: acknowledged but not stored. Recovered: stored although the client got "
-        "no response. Unknown: no response, and not stored.",
-        "soft",
-    )
-    checks = CollapsedDetails("Every check", [_correctness_check_table(result)])
-    findings = _finding_paragraphs(result)
-    anomalies = _anomaly_lists(result)
-    return Section(
-        title, [ReportTable(header, rows), note, *findings, *anomalies, checks]
-    )
+    return ReportTable(header, rows)
 
 
 def _finding_paragraphs(result: RunResult) -> list[Paragraph]:

@@ -2,7 +2,7 @@
 the report, and the rest further down.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 from chandlery.bench.analysis.advice import (
     has_unknown_validators,
@@ -20,7 +20,6 @@ from chandlery.bench.analysis.statistics import (
     corrected_confidence_bound_ranks,
     disjoint_intervals_probability,
 )
-from chandlery.bench.analysis.terms import replace_control_characters
 from chandlery.bench.analysis.trial import TrialResult
 from chandlery.bench.analysis.validity import MachineLoad
 from chandlery.bench.report.hosts import cluster_caveats, cluster_manifest_entry
@@ -36,6 +35,7 @@ from chandlery.bench.report.trust import describe_operator_risk
 from chandlery.bench.results.descriptor import (
     DETECTION_TIMEOUTS_KEY,
     HEALTH_CHECK_PERIOD_S,
+    TargetDescriptor,
 )
 from chandlery.bench.results.document import (
     format_count,
@@ -109,11 +109,11 @@ def _serious_caveats(result: RunResult) -> Iterator[str]:
             experiment.worst_outage(name) for name in experiment.outages_by_target
         )
         if len({o.detection for o in worst_outages if o and o.detection}) > 1:
-            yield "Outages mostly reflect the detection timeouts, which differ."
+            yield "Downtime depends on the failure detection timeouts, which differ."
     if any(e.kind == "kill" and not _is_command_fault(e) for e in experiments):
         yield (
             "Killed processes refuse connections immediately. A lost machine is "
-            "silent, and can cause a longer outage."
+            "silent, and can cause more downtime."
         )
     chains = [
         t
@@ -126,7 +126,7 @@ def _serious_caveats(result: RunResult) -> Iterator[str]:
         risk = describe_operator_risk(chain.descriptor, verified, result.workload)
         yield f"On {chain.name}, {risk}."
     if unmeasured := _list_omitted_measurements(result):
-        yield f"Not measured: {join_with_and(unmeasured)}."
+        yield f"This run did not measure {' or '.join(unmeasured)}."
 
 
 def _external_target_caveats(result: RunResult) -> Iterator[str]:
@@ -213,18 +213,17 @@ def measurement_precision_caveat(result: RunResult) -> str:
         (len(target.valid_trials_at(load)) for target in result.measured_targets),
         default=0,
     )
-    parts = []
+    sentences = []
     if min_trials < CONFIDENCE_INTERVAL_TRIALS_MIN:
-        parts.append(
-            f"{format_count(min_trials, 'valid trial')}, so no confidence intervals"
-        )
+        trials = format_count(min_trials, "valid trial")
+        sentences.append(f"With {trials}, there are no confidence intervals.")
     sweep = result.scenario.knee
     if sweep and sweep.orders and any(target.probes for target in result.targets):
-        parts.append(f"sweep steps of {sweep.orders:,}+ {result.wording.plural_noun}")
+        count = result.wording.count(sweep.orders)
+        sentences.append(f"A step of the load sweep may rest on only {count}.")
     if (drift := machine_drift(result)) is not None:
-        parts.append(f"the machine's speed drifted by {drift * 100:.0f} %")
-    text = "; ".join(parts)
-    return text and f"Precision: {text}."
+        sentences.append(f"The machine's speed drifted by {drift * 100:.0f} %.")
+    return " ".join(sentences)
 
 
 def _is_command_fault(experiment: FaultExperiment) -> bool:
@@ -249,7 +248,7 @@ def _list_omitted_measurements(result: RunResult) -> list[str]:
     elif "balancer" not in faulted_roles and any(
         d.find_component_by_role(("balancer",)) for d in descriptors
     ):
-        unmeasured.append("failure of a load balancer")
+        unmeasured.append("the failure of a load balancer")
     return unmeasured
 
 
@@ -275,7 +274,7 @@ def _skipped_trial_caveats(result: RunResult) -> Iterator[str]:
         by_reason.setdefault(trial.reason, []).append(label)
     for reason, labels in by_reason.items():
         yield (
-            f"{format_count(len(labels), 'trial')} not run ({reason}): "
+            f"The run skipped {format_count(len(labels), 'trial')} ({reason}): "
             f"{join_with_and(labels)}."
         )
 
@@ -293,13 +292,13 @@ def cpu_caveats(result: RunResult) -> list[str]:
             trial.machine_load for trial in target.trials if _was_machine_busy(trial)
         ]:
             lines.append(
-                f"{target.name}: the machine was busy in {len(busy)} of "
+                f"On {target.name}, the machine was busy in {len(busy)} of "
                 f"{format_count(len(target.trials), 'trial')} "
                 f"({_describe_machine_overload(busy[0])})."
             )
         lines += [
-            f"{target.name}, trial {trial.number}: the load generator was at its CPU "
-            f"limit for {saturated_s} s after the fault, which may have caused "
+            f"In trial {trial.number} of {target.name}, the load generator was at its "
+            f"CPU limit for {saturated_s} s after the fault, which may have caused "
             "timeouts."
             for trial in target.trials
             if (saturated_s := trial.machine_load.load_generator_saturated_s)
@@ -314,21 +313,16 @@ def cpu_caveats(result: RunResult) -> list[str]:
                 blocks.response_verification_cpu_s * 1000 / blocks.transaction_count
             )
             lines.append(
-                f"{target.name}: clients verify responses through a gateway, which "
+                f"On {target.name}, clients verify responses through a gateway, which "
                 f"takes {cost} ms of their CPU per transaction, including reads."
             )
         if read_ms := target.representative_trial.typed_metadata.provisioning.get(
             CPU_MS_PER_READ_KEY
         ):
-            reads.append(f"{target.name} {format_number(read_ms)} ms")
+            reads.append(f"{format_number(read_ms)} ms on {target.name}")
     if reads:
-        workload = result.workload
-        read = (
-            "catalogue"
-            if workload.is_builtin
-            else replace_control_characters(workload.main_read)
-        )
-        lines.append(f"CPU per {read} read: {join_with_and(reads)}.")
+        read = result.wording.read_noun
+        lines.append(f"The CPU time per {read} was {join_with_and(reads)}.")
     return lines
 
 
@@ -355,9 +349,10 @@ def _target_caveats(result: RunResult) -> list[str]:
     for target in result.measured_targets:
         shown_trial = target.representative_trial
         texts = [
-            f"not checked: {check.name} ({check.detail})"
+            f"the check '{check.name}' was skipped ({check.detail})"
             for check in shown_trial.correctness_checks
-            if check.passed is None
+            # The audit's summary already says why a target has no audit at all.
+            if check.passed is None and not shown_trial.unaudited_reason
         ]
         texts += [
             f"the {fault.kind} was not injected: {fault.not_injected_reason}"
@@ -374,7 +369,7 @@ def _target_caveats(result: RunResult) -> list[str]:
             and fault.injected_at_s
         ]:
             texts.append(
-                "an outage counts from the start of the inject command, which took up "
+                "downtime counts from the start of the inject command, which took up "
                 f"to {format_milliseconds(1000 * max(durations_s))}"
             )
         if (
@@ -384,7 +379,9 @@ def _target_caveats(result: RunResult) -> list[str]:
             texts.append("CPU and disk were not measured")
         for text in texts:
             names.setdefault(text, {})[target.name] = None
-    return [f"{join_with_and([*targets])}: {text}." for text, targets in names.items()]
+    return [
+        f"On {join_with_and([*targets])}, {text}." for text, targets in names.items()
+    ]
 
 
 def _chain_caveats(result: RunResult) -> Iterator[str]:
@@ -394,28 +391,20 @@ def _chain_caveats(result: RunResult) -> Iterator[str]:
     chains = {name: d for name, d in descriptors.items() if d.world == "chain"}
     if not chains:
         return
-    executors = [
-        (join_with_and(executor_names(target)), target.name)
-        for target in result.measured_targets
-    ]
-    if phrases := [f"{executor} on {name}" for executor, name in executors if executor]:
-        yield f"Block executors: {'; '.join(phrases)}."
+    names_by_executor: dict[str, list[str]] = {}
+    for target in result.measured_targets:
+        if executor := join_with_and(executor_names(target)):
+            names_by_executor.setdefault(executor, []).append(target.name)
+    for executor, names in names_by_executor.items():
+        article = "the " if executor.startswith(EXECUTOR_LABELS["native"]) else ""
+        yield f"Blocks were executed by {article}{executor} on {join_with_and(names)}."
     if builds := {d.software["node"] for d in chains.values() if "node" in d.software}:
         yield (
             "Consensus was compiled from Python."
             if builds == {"compiled"}
-            else "The nodes were interpreted; `chandlery compile` reduces their CPU."
+            else "The nodes were interpreted; 'chandlery compile' saves CPU time."
         )
-    secure = [
-        name
-        for name, d in descriptors.items()
-        if all(endpoint.url.startswith("https://") for endpoint in d.endpoints)
-    ]
-    yield (
-        f"Clients used TLS to {join_with_and(secure) or 'no target'}. Validators use "
-        "TLS "
-        "with each other, except on -plain targets; database replication does not."
-    )
+    yield _tls_caveat(result, descriptors)
     if group_fault_experiments(result) and any(
         len(c.endpoints) > 1 for c in chains.values()
     ):
@@ -425,15 +414,41 @@ def _chain_caveats(result: RunResult) -> Iterator[str]:
         )
 
 
+def _tls_caveat(result: RunResult, descriptors: Mapping[str, TargetDescriptor]) -> str:
+    """Say which connections paid for encryption. Those within an external target are
+    unknown.
+    """
+    secure = [
+        name
+        for name, d in descriptors.items()
+        if all(endpoint.url.startswith("https://") for endpoint in d.endpoints)
+    ]
+    sentences = [
+        f"Clients used TLS to {join_with_and(secure)}."
+        if secure
+        else "Clients did not use TLS."
+    ]
+    external = result.typed_manifest.external_targets
+    local = {name: d for name, d in descriptors.items() if name not in external}
+    networks = [name for name, d in local.items() if validator_count(d) > 1]
+    plain = [name for name in networks if "-plain" in name]
+    if len(plain) < len(networks):
+        exception = f", except on {join_with_and(plain)}" if plain else ""
+        sentences.append(f"Validators used TLS with each other{exception}.")
+    if any(sum(c.role == "database" for c in d.components) > 1 for d in local.values()):
+        sentences.append("Database replication was not encrypted.")
+    return " ".join(sentences)
+
+
 def _failure_detection_caveats(result: RunResult) -> Iterator[str]:
     timers = [
-        f"{target.name}: {target.descriptor.software[DETECTION_TIMEOUTS_KEY]}"
+        f"{target.descriptor.software[DETECTION_TIMEOUTS_KEY]} on {target.name}"
         for target in result.measured_targets
         if target.fault_trials and target.descriptor
         if DETECTION_TIMEOUTS_KEY in target.descriptor.software
     ]
     if timers:
-        yield f"Failure detection timeouts were {'; '.join(timers)}."
+        yield f"The failure detection timeouts were {'; '.join(timers)}."
 
 
 def _significance_caveats(result: RunResult) -> Iterator[str]:
@@ -462,7 +477,7 @@ def describe_generator_scheduling(result: RunResult) -> str:
     """
     trials = [trial for target in result.measured_targets for trial in target.trials]
     names = {t.typed_metadata.generator_scheduling for t in trials}
-    text = f"Scheduling policy of the load generator: {join_with_and(sorted(names))}."
+    text = f"The load generator's scheduling policy was {join_with_and(sorted(names))}."
     if (pool := result.typed_manifest.load_generator_pool) is None:
         return text
     generators = [

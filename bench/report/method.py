@@ -24,6 +24,7 @@ from chandlery.bench.results.document import (
     ReportTable,
     Section,
     format_number,
+    join_with_and,
     number_cell,
 )
 from chandlery.bench.results.folder import CPU_MS_PER_READ_KEY
@@ -59,16 +60,22 @@ def rejected_trials_table(result: RunResult) -> ReportTable:
 
 
 def method_section(result: RunResult) -> Section:
-    primary = ", ".join(_primary_metric_names(result))
+    """Return the section on how the run was made."""
+    sentences = []
+    if primary := _primary_metric_names(result):
+        sentences.append(
+            "The scenario declared its primary metrics before the run: "
+            f"{join_with_and(primary)}."
+        )
+    if result.typed_manifest.http_client_calibration is not None:
+        sentences.append(describe_generator_calibration(result))
+    if result.measured_targets:
+        sentences.append(describe_generator_scheduling(result))
     machine = "Coordinating machine" if cluster_manifest_entry(result) else "Machine"
     return Section(
         "Method",
         [
-            Paragraph(f"Primary metrics, declared before the run: {primary}."),
-            Paragraph(
-                f"{describe_generator_calibration(result)} "
-                f"{describe_generator_scheduling(result)}"
-            ),
+            *map(Paragraph, sentences),
             CollapsedDetails("Trials", [_trial_table(result)]),
             CollapsedDetails("Validity gates", [_validity_table(result)]),
             CollapsedDetails(f"{machine} and versions", [_machine_table(result)]),
@@ -83,19 +90,17 @@ def _primary_metric_names(result: RunResult) -> list[str]:
     """Name the scenario's primary metrics that apply to the workload."""
     workload = result.workload
     wording = result.wording
-    names = METRIC_LABELS
-    if not workload.is_builtin:
-        names = names | {
-            "place_order_latency_ms": f"{wording.singular_noun} latency",
-            "browse_latency_ms": "read latency"
-            if throughput_excludes_reads(workload)
-            else "",
-            "cpu_ms_per_order": f"CPU per {wording.singular_noun}",
-            "orders_lost": f"{wording.plural_noun} lost"
-            if workload.write_operation_names
-            else "",
-        }
-    return [names[name] for name in result.scenario.primary if names[name]]
+    labels = METRIC_LABELS | {
+        "place_order_latency_ms": f"{wording.singular_noun} latency",
+        "browse_latency_ms": f"{wording.read_noun} latency",
+        "cpu_ms_per_order": f"CPU per {wording.singular_noun}",
+        "orders_lost": f"{wording.plural_noun} lost",
+    }
+    if not throughput_excludes_reads(workload):
+        del labels["browse_latency_ms"]
+    if not workload.write_operation_names:
+        del labels["orders_lost"]
+    return [labels[name] for name in result.scenario.primary if name in labels]
 
 
 def _trial_table(result: RunResult) -> ReportTable:
@@ -142,10 +147,10 @@ def _validity_table(result: RunResult) -> ReportTable:
     rows: list[ReportRow] = [
         [
             target.name,
-            str(trial.number),
+            number_cell(trial.number),
             gate.name,
             *(
-                f"{format_number(value)} {gate.unit}"
+                ReportCell(f"{format_number(value)} {gate.unit}", value)
                 for value in (gate.measured_value, gate.max_allowed_value)
             ),
             ReportCell("holds", None, "good")
@@ -185,9 +190,9 @@ def _machine_table(result: RunResult) -> ReportTable:
 
 def _provisioning_table(result: RunResult) -> ReportTable:
     """Return a table of each target's startup time and provisioning statistics."""
-    labels = {} if result.workload.is_builtin else {CPU_MS_PER_READ_KEY: "read_cpu_ms"}
+    labels = {CPU_MS_PER_READ_KEY: "read_cpu_ms"}
     rows: list[ReportRow] = [
-        [target.name, labels.get(name, name), format_number(value)]
+        [target.name, labels.get(name, name), number_cell(value)]
         for target in result.measured_targets
         for name, value in {
             "start_s": target.startup_duration_s,

@@ -38,7 +38,10 @@ def shop_workload_costs(quantity_max: int) -> OnChainWorkloadCosts:
     )
     writes = {"place_order": order_cost, "change_address": WriteCost(SET_PROFILE_GAS)}
     return OnChainWorkloadCosts(
-        DEPLOY_GAS, WriteCost(SET_PROFILE_GAS, 0, WITHDRAW_GAS), writes
+        DEPLOY_GAS,
+        WriteCost(SET_PROFILE_GAS, 0, WITHDRAW_GAS),
+        writes,
+        includes_payments=True,
     )
 
 

@@ -120,7 +120,7 @@ class ExternalChainFunds:
                 addresses = [self._lender_address]
                 balances = await read_balances(nodes, addresses)
             self._check_sufficient_funds(addresses, balances, deploy_wei, load_wei)
-            if scenario and not scenario.workload.is_builtin and load_wei:
+            if load_wei and not self._workload_costs.includes_payments:
                 self._terminal.print_line(UNREFUNDED_PAYMENTS_WARNING)
             head = await nodes.call(0, "eth_getBlockByNumber", "latest", False)
             self._funds_record = FundsRecord(

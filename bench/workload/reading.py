@@ -110,7 +110,7 @@ def load_scenario(
         if "site" in file_tables:
             raise BenchError(f"--sites: {path.name} has a [[site]] of its own")
         text = f"{text.rstrip()}\n{site_toml_for_cities(cities)}"
-    if not workload.is_builtin:
+    if workload != SHOP_WORKLOAD:  # The defaults name the shop's operations.
         import tomlkit
 
         tables = parse_toml(text, path.name)

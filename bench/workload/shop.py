@@ -11,7 +11,11 @@ from chandlery.bench.workload.profile import (
     OperationProfile,
     WorkloadProfile,
 )
-from chandlery.bench.workload.wording import OperationMetricName, WorkloadWording
+from chandlery.bench.workload.wording import (
+    LiveWording,
+    OperationMetricName,
+    WorkloadWording,
+)
 
 ADDRESS_CHANGE_OPERATION = "change_address"
 SHOP_WORKLOAD = WorkloadProfile(
@@ -44,8 +48,14 @@ SHOP_WORDING = WorkloadWording(
     clients_label="Shoppers",
     read_noun="catalogue read",
     session_label="a buyer's whole session",
-    ongoing_stall_text="Nobody can buy",
-    past_stall_text="Nobody could buy",
+    live=LiveWording(
+        heading="The same candles, sold on servers and on a chain",
+        completed_singular="candle sold",
+        completed_plural="candles sold",
+        diagram_plural="bought",
+        ongoing_stall="Nobody can buy",
+        past_stall="Nobody could buy",
+    ),
     operation_labels={name: name.replace("_", " ") for name in SHOP_OPERATION_NAMES},
     operation_metrics=(
         OperationMetricName(

@@ -6,8 +6,11 @@ from the names in its profile, which are never reworded. A run stores no vocabul
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import Self
 
 from chandlery.bench.workload.profile import WorkloadProfile
+
+SESSION_LABEL = "whole session"
 
 
 @dataclass(frozen=True, slots=True)
@@ -17,6 +20,35 @@ class OperationMetricName:
     operation: str
     key: str
     label: str
+
+
+@dataclass(frozen=True, slots=True)
+class LiveWording:
+    """The words of the live page, which also addresses lay people."""
+
+    heading: str
+    completed_singular: str
+    completed_plural: str
+    """The words after the number of completed operations."""
+    diagram_plural: str
+    """The same below the clients in the diagram."""
+    ongoing_stall: str
+    past_stall: str
+
+    @classmethod
+    def from_nouns(cls, singular: str, plural: str) -> Self:
+        """Return the words for a workload that names only what it counts."""
+        return cls(
+            heading=f"Live benchmark of {plural}",
+            completed_singular=singular,
+            completed_plural=plural,
+            diagram_plural=plural,
+            ongoing_stall=f"No {singular} succeeds",
+            past_stall=f"No {singular} succeeded",
+        )
+
+
+GENERIC_LIVE_WORDING = LiveWording.from_nouns("operation", "operations")
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,10 +72,9 @@ class WorkloadWording:
     """The label of the load's source in a diagram."""
     read_noun: str = "read"
     """The word for one main read."""
-    session_label: str = "whole session"
+    session_label: str = SESSION_LABEL
     """The label of the total latency of a session that has a counted operation."""
-    ongoing_stall_text: str = "Nothing succeeds"
-    past_stall_text: str = "Nothing succeeded"
+    live: LiveWording = GENERIC_LIVE_WORDING
     operation_labels: Mapping[str, str] = field(default_factory=dict, hash=False)
     """The labels of the operations that are not shown under their own names."""
     operation_metrics: tuple[OperationMetricName, ...] = ()
@@ -75,8 +106,7 @@ def derive_wording(workload: WorkloadProfile) -> WorkloadWording:
         affected_noun=noun,
         affected_plural=plural,
         read_noun=f"{replace_control_characters(workload.main_read)} read".lstrip(),
-        ongoing_stall_text=f"No {noun} succeeds",
-        past_stall_text=f"No {noun} succeeded",
+        live=LiveWording.from_nouns(noun, plural),
         operation_metrics=tuple(
             OperationMetricName(
                 name,

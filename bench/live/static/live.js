@@ -90,10 +90,10 @@ function drawSeconds(chart, { orders, unserved, changes, second }, top) {
   );
 }
 
-function outageText({ outage_s, last_affected_s, longest_stall_s }, plural) {
-  const last = last_affected_s ? `, last affected ${plural ? "user" : "buyer"} after ${time(1_000 * last_affected_s)}` : "";
-  const total = outage_s ? time(1_000 * outage_s) : "no time";
-  return `Since the last fault: ${total} outside the SLO${last}, longest stall ${time(1_000 * longest_stall_s)}.`;
+function outageText({ downtime_s, outage_s }) {
+  const downtime = downtime_s ? `${time(1_000 * downtime_s)} of downtime` : "no downtime";
+  const outside = outage_s ? time(1_000 * outage_s) : "no time";
+  return `Since the last fault: ${downtime}, and ${outside} outside the SLO.`;
 }
 
 function show(target, top) {
@@ -103,14 +103,14 @@ function show(target, top) {
   picture.show(target.picture);
   showPlaces(sections.get(target.name), target);
   drawSeconds(chart, target, top);
-  // Only a user's own workload has a name for what it counts.
-  const plural = target.picture.shoppers?.plural;
-  if (plural) write(document.querySelector("h1"), (document.title = `Live benchmark of ${plural}`));
+  const { heading, completed_singular, completed_plural } = target.words;
+  document.title = heading;
+  write(document.querySelector("h1"), heading);
   const wait = target.wait_ms === null ? "" : `, each after ${time(target.wait_ms)}`;
-  const candles = target.sold === 1 ? "candle sold" : "candles sold";
-  write(words[0], `${target.sold.toLocaleString("en")} ${plural ?? candles}${wait}`);
+  const completed = target.sold === 1 ? completed_singular : completed_plural;
+  write(words[0], `${target.sold.toLocaleString("en")} ${completed}${wait}`);
   write(words[1], target.missing ?? `the last minute, up to ${top} per second`);
-  write(outage, target.outage ? outageText(target.outage, plural) : "");
+  write(outage, target.outage ? outageText(target.outage) : "");
   write(hand, target.by_hand.length && !isArena ? SPOILED : "");
 }
 

@@ -14,8 +14,6 @@ from chandlery.bench.analysis.cost import (
     compute_order_cost,
     compute_resource_demand,
     cost_as_json,
-    cost_report_blocks,
-    format_costs,
     load_costs,
     load_prices,
     parse_prices,
@@ -23,6 +21,7 @@ from chandlery.bench.analysis.cost import (
     usage_between,
 )
 from chandlery.bench.errors import BenchError
+from chandlery.bench.report.costs import cost_report_blocks, format_costs
 from chandlery.bench.results.document import as_html
 from tests.common.wording import mentions
 

@@ -20,16 +20,15 @@ from chandlery.bench.analysis.spof import (
     baseline_p99s_ms,
     browser_impact,
     count_duplicated_and_lost_orders,
-    format_spof_matrix,
     load_spof_matrices,
     mark_data_loss_in_verdicts,
     operation_verdict,
     recovery_time_s,
     save_spof_matrices,
-    spof_report_blocks,
 )
 from chandlery.bench.commands.spof import add_operation_verdicts
 from chandlery.bench.errors import BenchError
+from chandlery.bench.report.spof_matrix import format_spof_matrix, spof_report_blocks
 from chandlery.bench.results.document import as_html
 from chandlery.bench.results.samples import (
     BrowserAction,

@@ -74,7 +74,7 @@ def test_report_states_whether_nodes_were_compiled(form: str, run: RunFolder) ->
     executed_by(run, "chandlery/v0.1.0/native", node=form)
     said = " ".join(all_caveats(analyse_run(run)))
     assert ("was compiled" in said) == (form == "compiled")
-    assert ("`chandlery compile`" in said) == (form != "compiled")
+    assert ("chandlery compile" in said) == (form != "compiled")
 
 
 def test_idle_machine_produces_no_cpu_caveat(run: RunFolder) -> None:
@@ -147,7 +147,7 @@ def test_caveat_gives_catalogue_read_cpu_time_for_each_backend(run: RunFolder) -
         facts = read_json(path)
         facts["provisioning"]["shelf_cpu_ms"] = milliseconds
         write_json(path, facts)
-    assert mentions(told(run), "CPU", "single 0.18 ms", "validators-4 2.5 ms")
+    assert mentions(told(run), "CPU", "0.18 ms on single", "2.5 ms on validators-4")
 
 
 def test_client_verification_cpu_is_reported_separately(run: RunFolder) -> None:

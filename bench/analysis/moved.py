@@ -1,0 +1,20 @@
+"""Re-exports released names that are now defined in `bench.report`.
+
+The report imports the analysis, so an import statement would form a cycle. The names
+are therefore imported when a program first asks for them.
+"""
+
+import sys
+from collections.abc import Collection
+from importlib import import_module
+
+
+def forward_moved_names(module: str, new_module: str, names: Collection[str]) -> None:
+    """Let programs import `names` from `module`, although `new_module` defines them."""
+
+    def find(name: str) -> object:
+        if name not in names:
+            raise AttributeError(f"module {module!r} has no attribute {name!r}")
+        return getattr(import_module(new_module), name)
+
+    vars(sys.modules[module])["__getattr__"] = find

@@ -1,0 +1,197 @@
+"""Words the resource use and the price of an order, for a terminal and the report."""
+
+from pathlib import Path
+
+from chandlery.bench.analysis.cost import (
+    COST_FILE,
+    DAILY_ORDER_VOLUMES,
+    CostResult,
+    OrderCost,
+    Prices,
+    TargetResourceDemand,
+    compute_order_cost,
+    load_costs,
+    parse_prices,
+)
+from chandlery.bench.results.document import (
+    BulletList,
+    CodeBlock,
+    CollapsedDetails,
+    Heading,
+    Paragraph,
+    ReportBlock,
+    ReportCell,
+    ReportRow,
+    ReportTable,
+    as_terminal_lines,
+    format_count,
+    format_number,
+    join_with_and,
+    number_cell,
+)
+
+COST_TABLE_HEADER = (
+    "component",
+    "CPU ms/order",
+    "of which marginal",
+    "idle cores",
+    "bytes sent/order",
+    "fsyncs/order",
+    "disk bytes/order",
+)
+METHODOLOGY_NOTE = (
+    "Resources were counted under a steady load and charged to its orders, including "
+    "what browsing used. The supervisor reports CPU time and disk writes, and the "
+    "kernel counts fsyncs and bytes sent, with headers. Marginal CPU time excludes "
+    "what the component uses when idle. A figure marked n/a was not measured."
+)
+PRICE_SOURCE_NOTE = (
+    "Prices come from an example price list, unless one was given. The price by the "
+    "hour assumes one machine for each component."
+)
+CAPACITY_PROJECTION_HINT = (
+    "To measure capacity, run: chandlery compare --scenario scaling"
+)
+
+
+def format_costs(result: CostResult, prices: Prices) -> list[str]:
+    """Format one target's costs as lines for a terminal."""
+    body_lines = as_terminal_lines(_target_cost_report_blocks(result, prices))
+    return [result.target, *(f"  {line}" for line in body_lines)]
+
+
+def cost_report_blocks(run_folder: Path) -> list[ReportBlock]:
+    """Return the report blocks for a run's costs, or none if they were not measured."""
+    results, prices = _load_run_costs(run_folder)
+    if prices is None:
+        return []
+    blocks: list[ReportBlock] = []
+    for result in results:
+        blocks += [Heading(result.target), *_target_cost_report_blocks(result, prices)]
+    return [
+        Paragraph(METHODOLOGY_NOTE, "soft"),
+        *blocks,
+        Paragraph(CAPACITY_PROJECTION_HINT, "soft"),
+        CollapsedDetails(
+            "The price list (an example unless you gave one)",
+            [CodeBlock(prices.toml_text)],
+        ),
+    ]
+
+
+def price_report_blocks(run_folder: Path) -> list[ReportBlock]:
+    """Return a report table with each target's cost of 1,000 orders, both by resources
+    consumed and by machine hours. Return [] if costs were not measured.
+    """
+    results, prices = _load_run_costs(run_folder)
+    if prices is None:
+        return []
+    currency = prices.currency
+    rows: list[ReportRow] = []
+    for result in results:
+        if result.resource_demand is None:
+            continue
+        price = compute_order_cost(result.resource_demand, prices)
+        by_use = price.resource_usage_cost * 1000
+        by_day = price.cost_by_daily_order_count.values()
+        rows.append(
+            [
+                result.target,
+                number_cell(price.hourly_machine_cost),
+                ReportCell(format_number(by_use) + _unmeasured_text(price), by_use),
+                *(number_cell(cost * 1000) for cost in by_day),
+            ]
+        )
+    header = (
+        "target",
+        f"machines, {currency} an hour",
+        f"1,000 orders by use, {currency}",
+        *(f"by the hour at {n:,} a day, {currency}" for n in DAILY_ORDER_VOLUMES),
+    )
+    return (
+        [ReportTable(header, rows), Paragraph(PRICE_SOURCE_NOTE, "soft")]
+        if rows
+        else []
+    )
+
+
+def _load_run_costs(run_folder: Path) -> tuple[list[CostResult], Prices | None]:
+    path = run_folder / COST_FILE
+    if not path.is_file():
+        return [], None
+    results, price_list = load_costs(path)
+    return results, parse_prices(price_list, "the run's price list")
+
+
+def _target_cost_report_blocks(result: CostResult, prices: Prices) -> list[ReportBlock]:
+    if result.resource_demand is None:
+        reason = result.failure_reason or "no order became final while it was measured"
+        return [Paragraph(f"not measured: {reason}")]
+    table = ReportTable(COST_TABLE_HEADER, _component_rows(result.resource_demand))
+    return [table, BulletList(price_sentences(result, prices))]
+
+
+def price_sentences(result: CostResult, prices: Prices) -> list[str]:
+    """Describe a target's prices, with their caveats."""
+    demand = result.resource_demand
+    assert demand is not None
+    price = compute_order_cost(demand, prices)
+
+    def per_thousand(cost: float) -> str:
+        return f"{format_number(cost * 1000)} {prices.currency}"
+
+    served = [f"{n:,} {name}" for name, n in result.success_counts_by_operation.items()]
+    by_volume = [f"{per_thousand(price.cost_at_measured_rate)} at the measured rate"]
+    by_volume += [
+        f"{per_thousand(cost)} at {orders:,} orders a day"
+        for orders, cost in price.cost_by_daily_order_count.items()
+    ]
+    sentences = [
+        f"Billed by use, 1,000 orders cost {per_thousand(price.resource_usage_cost)}"
+        f"{_unmeasured_text(price)}.",
+        f"The machines cost {format_number(price.hourly_machine_cost)} "
+        f"{prices.currency} an hour. Billed by the hour, 1,000 orders cost "
+        f"{join_with_and(by_volume)}.",
+        f"The measurement covers {format_number(demand.duration_s)} s at "
+        f"{format_number(demand.orders_per_s)} orders/s, with "
+        f"{join_with_and(served)} operations.",
+    ]
+    if failed := result.unsuccessful_operation_count:
+        sentences.append(f"Another {format_count(failed, 'operation')} failed.")
+    sentences += [
+        f"The number of {counter} was not measured ({reason})."
+        for counter, reason in result.read_errors_by_counter.items()
+    ]
+    return sentences
+
+
+def _unmeasured_text(price: OrderCost) -> str:
+    if not price.unmeasured_resources:
+        return ""
+    return f" (without {join_with_and(list(price.unmeasured_resources))})"
+
+
+def _component_rows(demand: TargetResourceDemand) -> list[ReportRow]:
+    """Return one table row per component, followed by the total."""
+    rows: list[ReportRow] = []
+    for c in demand.components:
+        figures = [
+            c.cpu_s_per_order * 1000,
+            c.marginal_cpu_s_per_order * 1000,
+            c.idle_cpu_cores,
+            c.sent_bytes_per_order,
+            c.fsyncs_per_order,
+            c.written_bytes_per_order,
+        ]
+        rows.append([c.name, *map(number_cell, figures)])
+    cpu = demand.sum_over_components("cpu_s_per_order")
+    added = demand.sum_over_components("marginal_cpu_s_per_order")
+    totals = [
+        None if cpu is None else cpu * 1000,
+        None if added is None else added * 1000,
+        demand.sum_over_components("idle_cpu_cores"),
+        demand.sum_over_components("sent_bytes_per_order"),
+        demand.sum_over_components("fsyncs_per_order"),
+        demand.sum_over_components("written_bytes_per_order"),
+    ]
+    return [*rows, ["all", *map(number_cell, totals)]]
