@@ -213,6 +213,7 @@ def _print_urls(directory: Path) -> None:
     print(f"  look around     {endpoints[0]}/shop/")
     print(f"  as a customer   {endpoints[0]}/shop/#key={accounts[1]['private_key']}")
     print(f"  as the owner    {endpoints[-1]}/shop/#key={accounts[0]['private_key']}")
+    print(f"  block explorer  {endpoints[0]}/explorer/")
     print(
         "\nThis link is for sharing. It also identifies the chain and the contract:\n"
     )

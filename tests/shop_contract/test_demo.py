@@ -35,6 +35,10 @@ def test_ctrl_c_stops_the_demo_network_and_removes_its_directory() -> None:
         assert found is not None
         with urllib.request.urlopen(found[1], timeout=10) as page:
             assert b"The candle shop" in page.read()
+        explorer = re.search(r"block explorer +(http\S+)", said)
+        assert explorer is not None
+        with urllib.request.urlopen(explorer[1], timeout=10) as page:
+            assert re.search(rb"<title>[^<]*explorer", page.read(), re.IGNORECASE)
         pem = re.search(r"addresses with (\S+)\.$", said, re.MULTILINE)
         assert pem is not None
         directory = Path(pem[1]).parent
