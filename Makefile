@@ -28,7 +28,7 @@ REST = not (long or lint) and (system or slow)
 LINT_FILES = $(shell grep -rl --include='test_*.py' pytest.mark.lint tests)
 
 .DEFAULT_GOAL := help
-.PHONY: help compare install native programs picture reference results republish test test-all test-rest test-rust test-long check fresh bench-engine bench-parts network simulate chaos flood overload soak lock clean .provided .compiled
+.PHONY: help compare install native programs picture report-picture transcripts reference results republish test test-all test-rest test-rust test-long check fresh bench-engine bench-parts network simulate chaos flood overload soak lock clean .provided .compiled
 
 help: ## show this list
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
@@ -92,11 +92,18 @@ simulate: $(VENV)/.installed ## simulate a network with the faults that SEED gen
 picture: $(VENV)/.tools .provided ## regenerate the README's picture and the recorded story; needs Chromium and ten minutes
 	$(BIN)/python -m tools.story_picture
 
+report-picture: $(VENV)/.tools ## regenerate the manual's picture of the sample report; needs Chromium
+	$(BIN)/python -m tools.report_picture
+
+transcripts: $(VENV)/.tools .provided ## run the manual's console examples and store their output
+	$(BIN)/python -m tools.transcripts
+
 reference: $(VENV)/.tools ## regenerate the pages in docs/reference from the code
 	$(BIN)/python -m tools.reference
 
 results: $(VENV)/.tools .provided ## measure and publish all results; takes over two hours on an idle machine, and can be resumed
 	@$(BIN)/python -m tools.results
+	@$(BIN)/python -m tools.report_picture
 
 republish: $(VENV)/.installed ## regenerate every published figure from the data in docs/results
 	$(BIN)/python -m tools.republish
