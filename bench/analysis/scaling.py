@@ -73,11 +73,7 @@ class ScalingStep:
         before = self.base.peak if self.base else None
         if self.peak is None or before is None:
             return False
-        low, high = sorted([before, self.peak], key=lambda peak: peak.sessions_per_s)
-        return (
-            high.sessions_per_s >= CLEAR_CHANGE_RATIO_MIN * low.sessions_per_s
-            and high.spread("sessions_per_s")[0] > low.spread("sessions_per_s")[1]
-        )
+        return differ_clearly(before, self.peak)
 
     @property
     def adds_availability(self) -> bool:
@@ -105,6 +101,15 @@ class ScalingStep:
             and all(other.server_counts[role] <= counts[role] for role in counts)
             and (not self.is_chain or other.server_counts <= counts)
         )
+
+
+def differ_clearly(one: Peak, other: Peak) -> bool:
+    """Return whether two peaks differ by more than their rounds do."""
+    low, high = sorted([one, other], key=lambda peak: peak.sessions_per_s)
+    return (
+        high.sessions_per_s >= CLEAR_CHANGE_RATIO_MIN * low.sessions_per_s
+        and high.spread("sessions_per_s")[0] > low.spread("sessions_per_s")[1]
+    )
 
 
 def scaling_steps(result: RunResult, mix: str | None = None) -> list[ScalingStep]:

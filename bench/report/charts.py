@@ -1,10 +1,17 @@
-"""Builds the charts of a benchmark report, each with a table of its data. A deployment
-has the same colour in every chart.
+"""Builds the charts of a benchmark report, each with a table of its data. Colours stand
+for backends, and every line or bar carries its target's name.
 """
 
 import math
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from statistics import median
+
+from chandlery.bench.report.fault_cells import (
+    downtime_cell,
+    downtime_label,
+    fault_experiment_title,
+)
 
 from chandlery.bench.analysis.failover import (
     FaultExperiment,
@@ -13,6 +20,7 @@ from chandlery.bench.analysis.failover import (
     outages_in_trial,
 )
 from chandlery.bench.analysis.metrics import pooled_latency
+from chandlery.bench.analysis.resources import ComponentResourceUsage
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.statistics import QUANTILES
 from chandlery.bench.analysis.sweep import (
@@ -24,16 +32,21 @@ from chandlery.bench.analysis.terms import (
     throughput_excludes_reads,
 )
 from chandlery.bench.analysis.trial import TrialResult
-from chandlery.bench.report.headline import fault_experiment_title, outage_cell
+from chandlery.bench.report.bars import Bar, bar_canvas
+from chandlery.bench.report.colours import FAULT_COLOUR as FAULT_COLOUR
+from chandlery.bench.report.colours import target_colours as target_colours
 from chandlery.bench.report.plot import (
     GREY,
+    INK,
+    SVG_WIDTH_PX,
     Axis,
+    Drawing,
+    Label,
     Plot,
-    legend_html,
+    Shape,
     linear_axis,
     logarithmic_axis,
-    stacked_plots_html,
-    stacked_plots_svg,
+    rectangle,
 )
 from chandlery.bench.report.throughput import latency_limits_ms
 from chandlery.bench.results.document import (
@@ -46,14 +59,11 @@ from chandlery.bench.results.document import (
     quantile_name,
 )
 
-# These colours are distinguishable for colour-blind readers, on both white and
-# near-black backgrounds. They are adapted from the Okabe-Ito palette.
-PALETTE = ("#2E86C9", "#E69F00", "#009E73", "#CC79A7", "#56B4E9", "#D55E00")
-FAULT_COLOUR = "#D55E00"
-OUTCOME_COLOURS = {"failed": FAULT_COLOUR, "unknown": "#CC79A7"}
+OUTCOME_COLOURS = {"failed": FAULT_COLOUR, "unknown": GREY}
 QUANTILE_TICKS = (0.5, 0.9, 0.99, 0.999, 0.9999)
 SECONDS_SHOWN_BEFORE_FAULT = 5
 """A failure timeline starts this many seconds before the fault."""
+DOWNTIME_OPACITY = 0.2
 THROUGHPUT_SVG = "throughput.svg"
 FAILURE_SVG = "failure.svg"
 LATENCY_SVG = "latency.svg"
@@ -62,27 +72,11 @@ SCALING_SVG = "scaling.svg"
 PUBLISHED_SVGS = (THROUGHPUT_SVG, FAILURE_SVG, LATENCY_SVG, DAILY_LOAD_SVG, SCALING_SVG)
 
 
-def target_colours(result: RunResult) -> dict[str, str]:
-    """Return the chart colour of each deployment that has results."""
-    return {
-        target.name: PALETTE[position % len(PALETTE)]
-        for position, target in enumerate(result.targets)
-        if target.trials or target.probes
-    }
-
-
-def build_publishable_chart(
-    file: str,
-    title: str,
-    caption: str,
-    plots: Sequence[Plot],
-    colours: Mapping[str, str],
-    data: ReportTable,
+def _chart(
+    title: str, caption: str, plots: Sequence[Plot], data: ReportTable, file: str = ""
 ) -> Chart:
-    """Return a chart of stacked plots that is also published as the image `file`."""
-    html = stacked_plots_html(plots, colours)
-    svg = stacked_plots_svg(title, plots, colours)
-    return Chart(title, caption, html, data, file, svg)
+    """Return a chart of stacked plots. With a `file`, it is published as that image."""
+    return Chart(title, caption, Drawing(title, [plots]), data, file)
 
 
 def load_sweep_chart(result: RunResult) -> Chart | None:
@@ -119,27 +113,26 @@ def load_sweep_chart(result: RunResult) -> Chart | None:
     for limit in limits:
         label = ("SLO " if limit == limits[-1] else "") + format_milliseconds(limit)
         plot.draw_horizontal_line(limit, label)
-    colours = {name: target_colours(result)[name] for name in curves}
+    colours = target_colours(result)
     for name, curve in curves.items():
-        _draw_load_sweep_curve(plot, curve, colours[name])
+        _draw_load_sweep_curve(plot, curve, colours[name], name)
     tail_name = quantile_name(result.scenario.slo_for_load_sweep.order_quantile)
     rows: list[ReportRow] = [
         [name, *map(format_number, (x, p50, tail)), "yes" if ok else "no"]
         for name, curve in curves.items()
         for x, p50, tail, ok in curve
     ]
-    return build_publishable_chart(
-        THROUGHPUT_SVG,
+    return _chart(
         "Latency against throughput",
         f"Solid: {tail_name}. Dashed: p50. A cross marks a rate that was not "
         f"sustained: {slo_operation_names(result, 'or')} missed the SLO, or the "
         "backlog grew.",
         [plot],
-        colours,
         ReportTable(
             ("target", wording.rate_unit, "p50, ms", f"{tail_name}, ms", "sustained"),
             rows,
         ),
+        THROUGHPUT_SVG,
     )
 
 
@@ -157,16 +150,29 @@ def _draw_load_sweep_curve(
     plot: Plot,
     curve: Sequence[tuple[float, float | None, float | None, bool]],
     colour: str,
+    name: str,
 ) -> None:
     """Draw one target's curve. Each point holds the throughput, the p50 latency, the
     tail latency, and whether the rate was sustained.
     """
-    plot.draw_line([(x, p50) for x, p50, _, _ in curve if p50], colour, dashed=True)
-    plot.draw_line([(x, tail) for x, _, tail, _ in curve if tail], colour)
+    _draw_median_and_tail(plot, [point[:3] for point in curve], colour, name)
     plot.draw_dots([(x, tail) for x, _, tail, ok in curve if tail and ok], colour, 8)
     for x, p50, tail, is_sustained in curve:
         if not is_sustained and (ms := tail or p50):
             plot.draw_cross((x, ms), colour)
+
+
+def _draw_median_and_tail(
+    plot: Plot,
+    curve: Sequence[tuple[float, float | None, float | None]],
+    colour: str,
+    name: str,
+) -> None:
+    """Draw a dashed line for the p50 latency and a solid one for the tail latency."""
+    medians = [(x, p50) for x, p50, _ in curve if p50]
+    tails = [(x, tail) for x, _, tail in curve if tail]
+    plot.draw_line(medians, colour, dashed=True, name="" if tails else name)
+    plot.draw_line(tails, colour, name=name)
 
 
 def _median_throughput_and_latencies(
@@ -206,12 +212,12 @@ def latency_chart(result: RunResult) -> Chart | None:
                 )
     if all(len(curve) < 2 for curve in curves.values()):
         return None
-    colours = {name: target_colours(result)[name] for name in curves}
+    colours = target_colours(result)
     plot, data = _percentile_plot(curves, colours, 170)
     latency = f"{result.wording.latency_label_prefix} latency"
     caption = f"{latency} without faults, as the median over the valid trials."
     title = f"{latency} by percentile"
-    return build_publishable_chart(LATENCY_SVG, title, caption, [plot], colours, data)
+    return _chart(title, caption, [plot], data, LATENCY_SVG)
 
 
 def daily_load_chart(result: RunResult) -> Chart | None:
@@ -238,35 +244,28 @@ def daily_load_chart(result: RunResult) -> Chart | None:
     rate_plot = Plot(
         x, linear_axis(wording.rate_unit, (p.orders_per_s for _, p in points)), 80
     )
-    colours = {name: target_colours(result)[name] for name in periods}
+    colours = target_colours(result)
     for name, target_periods in periods.items():
         colour = colours[name]
-        latency_plot.draw_line(
-            [(p.midpoint_s, p.p50_ms) for p in target_periods if p.p50_ms],
-            colour,
-            dashed=True,
-        )
-        latency_plot.draw_line(
-            [(p.midpoint_s, p.p95_ms) for p in target_periods if p.p95_ms], colour
-        )
+        curve = [(p.midpoint_s, p.p50_ms, p.p95_ms) for p in target_periods]
+        _draw_median_and_tail(latency_plot, curve, colour, name)
         rate_plot.draw_line(
-            [(p.midpoint_s, p.orders_per_s) for p in target_periods], colour
+            [(p.midpoint_s, p.orders_per_s) for p in target_periods], colour, name=name
         )
     rows: list[ReportRow] = [
         [name, *map(format_number, (p.midpoint_s, p.orders_per_s, p.p50_ms, p.p95_ms))]
         for name, p in points
     ]
-    return build_publishable_chart(
-        DAILY_LOAD_SVG,
+    return _chart(
         "Latency and throughput over time",
         "Solid: p95. Dashed: p50. A line leaves out the periods with too few "
         f"{wording.plural_noun}. The throughput lines coincide while all targets keep "
         "up with the load.",
         [latency_plot, rate_plot],
-        colours,
         ReportTable(
             ("target", "second", wording.rate_unit, "p50, ms", "p95, ms"), rows
         ),
+        DAILY_LOAD_SVG,
     )
 
 
@@ -293,60 +292,83 @@ def fault_chart(
     # recovery is clipped, because it would dwarf the other bars.
     offered_rate = max(1, round(max(o.trial.offered_orders_per_s for o in outages)))
     has_series = any(o.trial.completed_orders_by_second for o in outages)
-    ticks = (
-        [(0.0, "0"), (offered_rate, f"{offered_rate:,}")]
-        if has_series
-        else [(0.0, " ")]
-    )
+    ticks = [(0.0, "0"), (offered_rate, f"{offered_rate:,}")] if has_series else []
+    colours = target_colours(result)
     plots = []
-    rows = []
+    rows: list[ReportRow] = []
     for outage in outages:
         name = outage.target.name
-        title = outage_cell(outage).text
-        if outage.time_outside_slo_s is not None:
-            title = f"outage {title}"
-        y = Axis(f"{name}: {title}", 0, 2 * offered_rate, ticks)
-        plots.append(plot := Plot(x, y, 44 if has_series else 16))
-        _shade_outage(plot, outage, 0.0)
-        if (observed_s := outage.observation_duration_s) < end_s - 1:
-            plot.draw_text_label((observed_s + 0.5, 0), "not observed", dy=-3)
-        for second, count in outage.trial.completed_orders_by_second:
-            at_s = second - outage.impact.fault_injected_at_s
-            if -SECONDS_SHOWN_BEFORE_FAULT <= at_s <= observed_s - 0.9:
-                corners = (at_s + 0.08, 0), (at_s + 0.92, min(count, plot.y_max))
-                colour = target_colours(result)[name]
-                plot.draw_box(*corners, colour, words=f"{count} {wording.plural_noun}")
-                rows.append([name, f"{at_s:.0f}", str(count)])
-    bars = (
-        f"Bars: {wording.plural_noun} completed per second, cut off at "
-        f"{2 * offered_rate:,}. "
-    )
-    return build_publishable_chart(
-        FAILURE_SVG,
+        y = Axis(f"{name}: {_downtime_text(outage)}", 0, 2 * offered_rate, ticks)
+        plot = Plot(x, y, 44 if has_series else 16)
+        plots.append(plot)
+        _shade_downtime(plot, outage, 0.0)
+        observed_s = outage.observation_duration_s
+        if observed_s < 0.75 * end_s:  # A shorter gap has no space for the label.
+            plot.labels.append(Label((observed_s + 0.5, 0), "not observed", rise_px=3))
+        counts = [
+            (at_s, count)
+            for second, count in outage.trial.completed_orders_by_second
+            if x.low <= (at_s := second - outage.impact.fault_injected_at_s)
+            and at_s <= observed_s - 0.9
+        ]
+        _draw_counts_per_second(plot, counts, colours[name])
+        rows += [[name, f"{at_s:.0f}", str(count)] for at_s, count in counts]
+    caption = _fault_marks_text(outages)
+    if has_series:
+        caption = (
+            f"Bars: {wording.plural_noun} completed per second, cut off at "
+            f"{2 * offered_rate:,}. {caption}"
+        )
+    return _chart(
         fault_experiment_title(result, experiment),
-        f"{bars if has_series else ''}Shaded: the outage, in which "
-        f"{wording.client_noun}s "
-        "failed or missed the SLO.",
+        caption,
         plots,
-        {},
         ReportTable(
             ("target", "seconds since the fault", f"{wording.plural_noun} completed"),
             rows,
         ),
+        FAILURE_SVG,
     )
 
 
-def _shade_outage(plot: Plot, outage: Outage, at_s: float) -> None:
-    """Draw a vertical line for a fault at time `at_s`, and shade the outage that
-    followed.
-    """
-    label = f"{outage.fault.kind} {outage.fault.component}"
-    for from_s, to_s in outage.periods_outside_slo_s:
-        left, right = (
-            at_s + min(s, outage.observation_duration_s) for s in (from_s, to_s)
-        )
-        plot.draw_box((left, plot.y_min), (right, plot.y_max), FAULT_COLOUR, 0.2, label)
-    plot.draw_vertical_line(at_s, plot.y_min, plot.y_max, FAULT_COLOUR)
+def _downtime_text(outage: Outage) -> str:
+    text = downtime_cell(outage).text
+    if outage.downtime_s is None or math.isinf(outage.downtime_s):
+        return text
+    label = downtime_label([outage]).lower()
+    return f"{label} {text}" if outage.downtime_s else "no downtime"
+
+
+def _fault_marks_text(outages: Sequence[Outage]) -> str:
+    """Explain what `_shade_downtime` draws."""
+    if not outages:
+        return ""
+    if any(outage.has_only_longest_stall for outage in outages):
+        return "Red line: the fault. Shaded: downtime that did not end."
+    return "Red line: the fault. Shaded: downtime."
+
+
+def _shade_downtime(plot: Plot, outage: Outage, at_s: float) -> None:
+    """Mark a fault at the time `at_s`, and shade the downtime that followed."""
+    end_s = min(at_s + outage.observation_duration_s, plot.x.high)
+    boxes = [
+        rectangle(at_s + from_s, min(at_s + to_s, end_s), plot.y.low, plot.y.high)
+        for from_s, to_s in outage.downtime_periods_s
+        if at_s + from_s < end_s
+    ]
+    plot.shapes.append(Shape(boxes, FAULT_COLOUR, opacity=DOWNTIME_OPACITY))
+    plot.draw_vertical_line(at_s, plot.y.low, plot.y.high, FAULT_COLOUR)
+
+
+def _draw_counts_per_second(
+    plot: Plot, counts: Sequence[tuple[float, int]], colour: str
+) -> None:
+    boxes = [
+        rectangle(at_s + 0.08, at_s + 0.92, 0, min(count, plot.y.high))
+        for at_s, count in counts
+        if count and at_s < plot.x.high
+    ]
+    plot.shapes.append(Shape(boxes, colour))
 
 
 def percentile_chart(result: RunResult, operation: str, load: str, title: str) -> Chart:
@@ -361,12 +383,12 @@ def percentile_chart(result: RunResult, operation: str, load: str, title: str) -
         for target in result.measured_targets
     }
     colours = target_colours(result)
-    plot, data = _percentile_plot(curves, colours, 330)
-    return Chart(
+    plot, data = _percentile_plot(curves, colours, 200)
+    return _chart(
         title,
         "From the intended start to the acknowledgement, over the baselines of all "
         "trials. A line ends where fewer than ten samples lie beyond it.",
-        legend_html(colours) + plot.html(),
+        [plot],
         data,
     )
 
@@ -401,7 +423,8 @@ def _percentile_plot(
         plot.draw_line(
             [(_count_nines_in_quantile(q), ms) for q, ms in curve],
             colours[name],
-            dots=6,
+            dots=5,
+            name=name,
         )
     rows = [[name, f"{q * 100:g} %", format_number(ms)] for name, q, ms in points]
     return plot, ReportTable(("target", "percentile", "latency, ms"), rows)
@@ -429,42 +452,48 @@ def cost_chart(result: RunResult) -> Chart:
         for name, cost in costs.items()
         if cost or name in unmetered
     }
-    sums = [
-        sum(p.cpu_ms_per_order or 0.0 for p in usages) for usages in components.values()
-    ]
-    plot = Plot(
-        linear_axis(f"CPU ms per {wording.singular_noun}", sums),
-        Axis("", 0, max(1, len(components)), ()),
-        56 * max(1, len(components)),
-    )
-    roles: dict[str, str] = {}
+    colours = target_colours(result)
+    bars = []
     rows = []
-    for index, (name, usages) in enumerate(components.items()):
-        top = len(components) - index
-        total_ms = 0.0
+    for name, usages in components.items():
+        bars.append(_cost_bar(name, usages, unmetered.get(name, ""), colours[name]))
         for usage in usages:
-            colour = roles.setdefault(usage.role, PALETTE[len(roles) % len(PALETTE)])
-            value = usage.cpu_ms_per_order or 0.0
-            corners = (total_ms, top - 0.45), (total_ms + value, top - 0.95)
-            plot.draw_box(
-                *corners, colour, words=f"{usage.name}: {format_number(value)} ms"
-            )
-            total_ms += value
             values = usage.cpu_s, usage.cpu_ms_per_order, usage.written_bytes_per_order
             texts = [*map(format_number, values), format_number(usage.rss_bytes / 1e6)]
             rows.append([name, usage.name, usage.role, *texts])
-        label = name
         if name in unmetered:
             rows.append([name, unmetered[name], "", *[NOT_MEASURED] * 4])
-            label += f" ({NOT_MEASURED}: {unmetered[name]})"
-        plot.draw_text_label((0, top - 0.45), label, dy=-5)
+    title = f"CPU per {wording.singular_noun}, by component"
     return Chart(
-        f"CPU per {wording.singular_noun}, by component",
+        title,
         "CPU time in the baseline of the first trial, including idle CPU"
         f"{' and reads' if throughput_excludes_reads(result.workload) else ''}, "
         f"divided by the {wording.plural_noun} completed in it.",
-        legend_html(roles) + plot.html(),
+        Drawing(title, [[bar_canvas(bars, width_px=SVG_WIDTH_PX)]]),
         ReportTable(_cost_column_names(wording.singular_noun), rows),
+    )
+
+
+def _cost_bar(
+    name: str, usages: Sequence[ComponentResourceUsage], unmetered: str, colour: str
+) -> Bar:
+    ms_by_role = defaultdict[str, float](float)
+    for usage in usages:
+        if usage.cpu_ms_per_order is not None:
+            ms_by_role[usage.role] += usage.cpu_ms_per_order
+    label = f"{name} ({NOT_MEASURED}: {unmetered})" if unmetered else name
+    if not ms_by_role:
+        return Bar(label, None, "" if unmetered else NOT_MEASURED, colour)
+    total_ms = sum(ms_by_role.values())
+    text = format_milliseconds(total_ms)
+    shares = [f"{role} {format_number(ms)}" for role, ms in ms_by_role.items()]
+    return Bar(
+        label,
+        total_ms,
+        f"at least {text}" if unmetered else text,
+        colour,
+        is_lower_bound=bool(unmetered),
+        note=" + ".join(shares) if len(shares) > 1 else "",
     )
 
 
@@ -479,13 +508,10 @@ def timeline_chart(
     """Return a chart of order latency and throughput over time, with faults marked."""
     colour = target_colours(result)[target.name]
     wording = result.wording
-    time_axis = Axis("", 0, trial.load_duration_s, ())
     counts = [count for _, count in trial.completed_orders_by_second]
-    x = linear_axis(
-        "seconds since the start of the load", [trial.load_duration_s / 1.05]
-    )
+    x = Axis("seconds since the start of the load", 0, trial.load_duration_s or 1)
     latency_plot = Plot(
-        time_axis,
+        x,
         logarithmic_axis(
             f"{wording.singular_noun} latency, ms (log)",
             (ms for _, ms, _ in trial.order_latency_samples),
@@ -493,31 +519,34 @@ def timeline_chart(
         150,
     )
     rate_plot = Plot(x, linear_axis(wording.rate_unit, counts), 70)
-    for outage in outages_in_trial(target, trial):
-        _shade_outage(latency_plot, outage, outage.impact.fault_injected_at_s)
-    legend_colours = {}
+    outages = list(outages_in_trial(target, trial))
+    for outage in outages:
+        _shade_downtime(latency_plot, outage, outage.impact.fault_injected_at_s)
     for outcome, dot_colour in {"ok": colour, **OUTCOME_COLOURS}.items():
         points = [
-            (t, ms)
+            (t, max(ms, latency_plot.y.low))
             for t, ms, status in trial.order_latency_samples
-            if status == outcome
+            if status == outcome and t <= x.high
         ]
-        if points:
-            legend_colours["acknowledged" if outcome == "ok" else outcome] = dot_colour
-            size = 4 if outcome == "ok" else 7
-            latency_plot.draw_dots(points, dot_colour, size, 0.7)
-    for second, count in trial.completed_orders_by_second:
-        rate_plot.draw_box((second + 0.05, 0), (second + 0.95, count), colour, 0.55)
+        latency_plot.draw_dots(points, dot_colour, 3 if outcome == "ok" else 5, 0.7)
+    _draw_counts_per_second(rate_plot, trial.completed_orders_by_second, colour)
+    caption = (
+        f"Each point is one {wording.singular_noun} at its intended start; large ones "
+        "failed (red) or have an unknown outcome (grey). Bars: "
+        f"{wording.plural_noun} completed per second."
+    )
     if trial.block_statistics is not None:
-        legend_colours["final blocks"] = GREY
-        high = max(counts, default=1) * 0.08
-        for at_s in trial.block_statistics.block_arrival_times_s:
-            rate_plot.draw_vertical_line(at_s, 0, high, GREY)
-    return Chart(
+        caption += " Marks at their foot: final blocks."
+        marks = [
+            [(at_s, 0.0), (at_s, rate_plot.y.high * 0.08)]
+            for at_s in trial.block_statistics.block_arrival_times_s
+            if 0 <= at_s <= x.high
+        ]
+        rate_plot.shapes.append(Shape(marks, INK, 0.5))
+    return _chart(
         f"{target.name}, trial {trial.number}",
-        f"Each point is one {wording.singular_noun} at its intended start. Bars: "
-        f"{wording.plural_noun} completed per second. Shaded: the outage.",
-        legend_html(legend_colours) + latency_plot.html(has_x=False) + rate_plot.html(),
+        f"{caption} {_fault_marks_text(outages)}".strip(),
+        [latency_plot, rate_plot],
         ReportTable(
             (
                 "second",

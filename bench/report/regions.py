@@ -1,17 +1,16 @@
 """Builds a report's section on latency by region, with its maps."""
 
-import json
 from collections.abc import Iterator
-from html import escape
+from dataclasses import dataclass
 from importlib.resources import files
 from statistics import median
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.terms import (
     throughput_excludes_reads,
 )
-from chandlery.bench.report.summary import plain_target_description
+from chandlery.bench.report.setups import setup_names
 from chandlery.bench.results.descriptor import TargetDescriptor, site_diagram_entries
 from chandlery.bench.results.document import (
     NOT_AVAILABLE,
@@ -24,6 +23,7 @@ from chandlery.bench.results.document import (
     ReportTable,
     Section,
     format_milliseconds,
+    render_template,
 )
 from chandlery.bench.results.folder import (
     LINKS_DELAYED_BY_RELAY,
@@ -49,10 +49,6 @@ LINK_DELAY_EXPLANATIONS = {
         "loss recovery, bandwidth limits and DNS latency are not modelled."
     ),
 }
-DRAW_MAPS_SCRIPT = """
-for (const place of document.querySelectorAll("[data-map]"))
-  modules["map.js"].drawMap(place).show(JSON.parse(place.dataset.map), []);
-"""
 
 
 def regions_section(result: RunResult) -> Section:
@@ -174,14 +170,31 @@ def _served_sessions_cell(target: TargetResult, site: int) -> ReportCell:
     )
 
 
+@dataclass(frozen=True, slots=True)
+class _RegionMaps:
+    """One map per setup, which the browser draws with the live page's script."""
+
+    sites_by_setup: dict[str, list[dict[str, Any]]]
+
+    def inline_svgs(self) -> list[str]:
+        """Return the maps' elements and their script."""
+        from chandlery.common.pages import bundle_modules
+
+        script = bundle_modules(files("chandlery.bench.live") / "static", "map.js")
+        maps = self.sites_by_setup
+        return [render_template("report/region_maps.html", maps=maps, script=script)]
+
+    def standalone_svg(self) -> str:
+        """Return "", because the maps are not published as an image."""
+        return ""
+
+
 def _region_maps(result: RunResult, table: ReportTable) -> Chart:
     """Return a map for each deployment that shows its regions and their order
     latency.
     """
-    from chandlery.common.pages import bundle_modules
-
-    script = bundle_modules(files("chandlery.bench.live") / "static", "map.js")
-    maps = ""
+    names = setup_names(result)
+    maps = {}
     for target, descriptor, plan in _target_placements(result):
         sites = site_diagram_entries(
             descriptor.as_json(), result.scenario.sites, plan.site_by_component
@@ -190,15 +203,12 @@ def _region_maps(result: RunResult, table: ReportTable) -> Chart:
             site_entry["said"] = format_milliseconds(
                 _median_latency_ms(result, target, site)
             )
-        map_json = escape(json.dumps(sites))
-        name = escape(plain_target_description(target))
-        maps += f'<div><h4>{name}</h4><div data-map="{map_json}"></div></div>'
+        maps[names[target.name]] = sites
     return Chart(
         f"{result.wording.latency_label_prefix} latency by region",
         f"Median {result.wording.singular_noun} latency, and the components in each "
         "region.",
-        f'<div class="pictures">{maps}</div>'
-        f'<script type="module">{script}{DRAW_MAPS_SCRIPT}</script>',
+        _RegionMaps(maps),
         table,
     )
 

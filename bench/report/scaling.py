@@ -3,40 +3,41 @@ chart of the scaling steps, each server's utilization, and the CPU curve.
 """
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import replace
 from statistics import median
 from typing import Any
 
 from chandlery.bench.analysis.metrics import METRICS_BY_NAME, metric_values
+from chandlery.bench.analysis.peak import Peak
 from chandlery.bench.analysis.run import RunResult, TargetResult, target_capacity
 from chandlery.bench.analysis.scaling import (
     BUSIEST_HOUR_TO_MEAN_RATIO,
     CLEAR_CHANGE_RATIO_MIN,
     ScalingStep,
+    differ_clearly,
     scaling_steps,
 )
-from chandlery.bench.analysis.sweep import probes_by_rate
-from chandlery.bench.report.charts import (
-    PALETTE,
-    SCALING_SVG,
-    build_publishable_chart,
-    target_colours,
-)
-from chandlery.bench.report.plot import Axis, Plot, Point, legend_html, linear_axis
+from chandlery.bench.analysis.sweep import SATURATED_CPU_FRACTION, probes_by_rate
+from chandlery.bench.report.bars import Bar, bar_canvas
+from chandlery.bench.report.charts import SCALING_SVG
+from chandlery.bench.report.colours import BACKEND_COLOURS, backend_of, target_colours
+from chandlery.bench.report.plot import SVG_WIDTH_PX, Drawing, Plot, Point, linear_axis
 from chandlery.bench.report.projection import (
     capacity_projection_as_json as capacity_projection_as_json,
 )
 from chandlery.bench.report.projection import (
     capacity_projection_section as capacity_projection_section,
 )
+from chandlery.bench.report.setups import NOUN_BY_ROLE, setup_names
 from chandlery.bench.report.throughput import (
     bottleneck_cell,
+    format_core_count,
     peak_cell,
-    server_count_and_size_cell,
     throughput_cell,
 )
 from chandlery.bench.results.document import (
     NOT_AVAILABLE,
+    NOT_MEASURED,
     Chart,
     GroupHeading,
     Paragraph,
@@ -47,11 +48,12 @@ from chandlery.bench.results.document import (
     format_number,
 )
 from chandlery.bench.workload.scenario import get_load_levels
+from chandlery.bench.workload.wording import capitalized
 
 SIDE_BY_SIDE_TARGETS_MAX = 4
 """A report with more targets than this opens with the scaling chart."""
-BACKEND_COLOURS = {"centralized": PALETTE[0], "chain": PALETTE[1]}
-BAR_ROW_HEIGHT_PX = 32
+BACKEND_HEADINGS = {"centralized": "Centralized", "chain": "Blockchain"}
+BACKEND_PHRASES = {"centralized": "the centralized backend", "chain": "the blockchain"}
 VISITS_PER_DAY_NOTE = (
     "Visits per day are those of a holiday whose busiest hour, at "
     f"{BUSIEST_HOUR_TO_MEAN_RATIO:.1f} times the day's mean, just reaches the peak."
@@ -70,10 +72,10 @@ def scaling_table(result: RunResult) -> ReportTable:
     def cells(step: ScalingStep, mix: str) -> list[str | None]:
         target = step.target
         return [
-            server_count_and_size_cell(target),
+            str(len(step.servers)) if step.servers else None,
             peak_cell(result, target, mix) or throughput_cell(result, target),
             _visits_per_day_cell(step),
-            bottleneck_cell(result, target, mix),
+            _saturated_role(step.peak) or bottleneck_cell(result, target, mix),
             _gain_cell(step),
         ]
 
@@ -97,6 +99,14 @@ def _table_of_steps(
     return ReportTable(
         ("step", *header), rows, is_sortable=False, has_numeric_columns=True
     )
+
+
+def _saturated_role(peak: Peak | None) -> str:
+    """Return the role of the server whose CPU limited a peak, or ""."""
+    if peak is None or peak.lower_bound_reason or peak.bottleneck is None:
+        return ""
+    server = peak.bottleneck
+    return server.role if (server.utilization or 0) >= SATURATED_CPU_FRACTION else ""
 
 
 def _visits_per_day_cell(step: ScalingStep) -> str | None:
@@ -175,85 +185,127 @@ def scaling_steps_as_json(result: RunResult) -> list[dict[str, Any]]:
     ]
 
 
-@dataclass(frozen=True, slots=True)
-class _Bar:
-    """One step in the scaling chart. Its figures are in sessions per second."""
+def scaling_sentence(result: RunResult) -> str:
+    """Say how each backend's peak grew under the first mix. Return "" without peaks."""
+    steps = scaling_steps(result)
+    sentences = []
+    for backend, subject in BACKEND_PHRASES.items():
+        peaks = [
+            (step, step.peak)
+            for step in steps
+            if step.peak and step.servers and backend_of(step.target) == backend
+        ]
+        if peaks:
+            sentences.append(f"{subject} {_growth_text(result, peaks)}.")
+    if sentences and len(mixes := result.scenario.mix_names) > 1:
+        sentences[0] = f'in the mix "{mixes[0]}", {sentences[0]}'
+    return " ".join(map(capitalized, sentences))
 
-    label: str
-    backend: str
-    length: float
-    spread: tuple[float, float]
+
+def _growth_text(result: RunResult, peaks: Sequence[tuple[ScalingStep, Peak]]) -> str:
+    """Describe the first step, the earliest that ties with the highest peak, and a step
+    with still more servers, if there is one.
+    """
+
+    def figure(step: ScalingStep, peak: Peak, unit: str = "") -> str:
+        bound = "at least " if peak.lower_bound_reason else ""
+        text = f"{bound}{format_number(peak.orders_per_s)}{unit}"
+        text += f" on {format_count(len(step.servers), 'server')}"
+        size = round(step.cores / (result.cpu_allowance.cores_per_server or 1), 2)
+        return text if size == 1 else f"{text} with {size:g} times the CPU"
+
+    highest = max((peak for _, peak in peaks), key=lambda peak: peak.sessions_per_s)
+    best, best_peak = next(p for p in peaks if not differ_clearly(p[1], highest))
+    first, first_peak = peaks[0]
+    text = figure(first, first_peak, f" {result.wording.rate_unit}")
+    if best is first:
+        text = f"carried {text}"
+    elif first_peak.lower_bound_reason or not differ_clearly(first_peak, best_peak):
+        text = f"carried {text} and {figure(best, best_peak)}"
+    else:
+        text = f"grew from {text} to {figure(best, best_peak)}"
+    largest, peak = max(peaks, key=lambda pair: len(pair[0].servers))
+    if largest is first or len(largest.servers) <= len(best.servers):
+        return text
+    gain = largest.gain
+    if peak.lower_bound_reason or not gain or (largest.is_clear_change and gain > 1):
+        return f"{text}; it reached {figure(largest, peak)}"
+    return f"{text}; more servers brought no clear gain ({figure(largest, peak)})"
 
 
 def scaling_chart(result: RunResult) -> Chart | None:
     """Return a chart with one named bar per step and mix, grouped by backend. Return
     None unless several targets had an equal allowance.
     """
-    bars_by_mix = {
-        mix: [bar for step in scaling_steps(result, mix) if (bar := _bar(result, step))]
-        for mix in result.scenario.mix_names
-    }
-    if all(len(bars) < 2 for bars in bars_by_mix.values()):
-        return None
+    names = setup_names(result)
+    bars_by_mix = {}
+    for mix in result.scenario.mix_names:
+        steps = sorted(scaling_steps(result, mix), key=lambda s: backend_of(s.target))
+        bars_by_mix[mix] = [_bar(result, s, names[s.target.name]) for s in steps]
     all_bars = [bar for bars in bars_by_mix.values() for bar in bars]
-    axis = linear_axis("visits per second", (bar.spread[1] for bar in all_bars))
-    plots = [
-        _plot_bars(mix if len(bars_by_mix) > 1 else "", axis, bars)
-        for mix, bars in bars_by_mix.items()
-        if bars
-    ]
+    if len({bar.label for bar in all_bars if bar.value is not None}) < 2:
+        return None
+    panels = []
+    for mix, bars in bars_by_mix.items():
+        heading = "Visits per second" + (f": {mix}" if len(bars_by_mix) > 1 else "")
+        panels.append([bar_canvas(bars, heading, SVG_WIDTH_PX, scaled_with=all_bars)])
     if any(target.peak_rounds for target in result.targets):
-        caption = (
-            "Bars: the median peak, labelled with the servers and the bottleneck. "
-            f"Lines span the rounds. {VISITS_PER_DAY_NOTE}"
-        )
+        caption = "Bars: the median peak. Lines span the rounds."
     else:
         caption = "Bars: the highest sustained rate. Lines reach the first missed rate."
-    return build_publishable_chart(
-        SCALING_SVG,
-        "Throughput of each setup",
-        caption,
-        plots,
-        {bar.backend: BACKEND_COLOURS[bar.backend] for bar in all_bars},
+    size = format_core_count(result.cpu_allowance.cores_per_server)
+    title = "Throughput of each setup"
+    return Chart(
+        title,
+        f"{caption} A standard server has {size}. The limit is the server that ran out "
+        "of CPU.",
+        Drawing(title, panels),
         scaling_table(result),
+        SCALING_SVG,
     )
 
 
-def _bar(result: RunResult, step: ScalingStep) -> _Bar | None:
-    if not step.servers:
-        return None
+def _bar(result: RunResult, step: ScalingStep, name: str) -> Bar:
+    """Return a step's bar in sessions per second, which are comparable across mixes."""
     target = step.target
+    backend = backend_of(target)
+    reason = target.no_throughput_reason or NOT_MEASURED
+    colour = BACKEND_COLOURS[backend]
+    empty = Bar(name, None, reason, colour, group=BACKEND_HEADINGS[backend])
+    if not step.servers:
+        return empty
     if step.peak is not None:
-        length = step.peak.sessions_per_s
+        sessions_per_s = step.peak.sessions_per_s
+        orders_per_s = step.peak.orders_per_s
         spread = step.peak.spread("sessions_per_s")
-        limit = bottleneck_cell(result, target, step.peak.mix)
-        if step.peak.lower_bound_reason:
-            limit = "only a lower bound"  # The chart is also shown without its table.
+        is_lower_bound = bool(step.peak.lower_bound_reason)
+        busiest = step.peak.bottleneck
     elif not target.peak_rounds and (capacity := target_capacity(result, target)):
-        length = capacity.sessions_per_s
-        spread = (length, capacity.unsustained_sessions_per_s or length)
-        limit = bottleneck_cell(result, target)
+        sessions_per_s = capacity.sessions_per_s
+        orders_per_s = capacity.orders_per_s
+        spread = (sessions_per_s, capacity.unsustained_sessions_per_s or sessions_per_s)
+        is_lower_bound = capacity.unsustained_sessions_per_s is None
+        busiest = capacity.bottleneck
     else:
-        return None
-    parts = (target.name, format_count(len(step.servers), "server"), limit)
-    backend = "chain" if step.is_chain else "centralized"
-    return _Bar(" · ".join(filter(None, parts)), backend, length, spread)
-
-
-def _plot_bars(title: str, axis: Axis, bars: Sequence[_Bar]) -> Plot:
-    """Draw horizontal bars, each below its label, so that they fit a narrow page."""
-    plot = Plot(axis, Axis(title, 0, len(bars), []), BAR_ROW_HEIGHT_PX * len(bars))
-    for row, bar in enumerate(sorted(bars, key=lambda bar: bar.backend)):
-        middle = len(bars) - row - 0.68
-        plot.draw_text_label((0, middle), bar.label, dy=-10)
-        plot.draw_box(
-            (0, middle - 0.18),
-            (bar.length, middle + 0.18),
-            BACKEND_COLOURS[bar.backend],
-            words=f"{format_number(bar.length)} {axis.title}",
-        )
-        plot.draw_line([(end, middle) for end in bar.spread], "currentColor")
-    return plot
+        return empty
+    orders = f"{format_number(orders_per_s)} {result.wording.rate_unit}"
+    text = f"{format_number(sessions_per_s)} ({orders})"
+    note = format_count(len(step.servers), "server")
+    if is_lower_bound:
+        text = f"at least {text}"
+        note += " · only a lower bound"
+    elif busiest is not None:
+        is_saturated = (busiest.utilization or 0) >= SATURATED_CPU_FRACTION
+        noun = NOUN_BY_ROLE.get(busiest.role, busiest.role)
+        note += f" · {'limit' if is_saturated else 'busiest'}: {noun}"
+    return replace(
+        empty,
+        value=sessions_per_s,
+        text=text,
+        spread=spread,
+        is_lower_bound=is_lower_bound,
+        note=note,
+    )
 
 
 def cpu_versus_load_chart(result: RunResult) -> Chart | None:
@@ -279,16 +331,18 @@ def cpu_versus_load_chart(result: RunResult) -> Chart | None:
         linear_axis("CPU of all servers, cores", (point[1] for *_, point in rows)),
         210,
     )
-    colours = {name: target_colours(result)[name] for name in curves}
+    colours = target_colours(result)
     for name, (trials, probes) in curves.items():
-        plot.draw_line(trials, colours[name], dots=7)
-        plot.draw_line(probes, colours[name], dots=5, dashed=True)
+        colour = colours[name]
+        plot.draw_line(trials, colour, dots=7, name="" if probes else name)
+        plot.draw_line(probes, colour, dots=5, dashed=True, name=name)
+    title = "CPU against load"
     return Chart(
-        "CPU against load",
+        title,
         "Solid: idle, and the trials. Dashed: the sustained rates of the load sweep. A "
         "chain that is short of CPU makes fewer blocks, and so needs less per "
         f"{result.wording.singular_noun}.",
-        legend_html(colours) + plot.html(),
+        Drawing(title, [[plot]]),
         ReportTable(
             ("target", "measured in", result.wording.rate_unit, "cores"),
             [

@@ -119,11 +119,13 @@ def _title(target: TargetResult) -> str:
     if descriptor.world == "chain":
         if not counts["validator"]:
             return "External blockchain"
-        title = f"Blockchain with {_list_components(counts)}"
+        title = f"{counts['validator']}-validator blockchain"
+        if counts["follower"]:
+            title += f" with {format_count(counts['follower'], 'follower')}"
     elif not _is_known_topology(descriptor):
         return "External HTTP service"
     elif counts["server"]:
-        title = "PostgreSQL on one server"
+        title = "Single PostgreSQL server"
     else:
         is_replicated = counts["database"] > 1
         title = "Replicated PostgreSQL" if is_replicated else "PostgreSQL"
@@ -141,8 +143,7 @@ def _count_text(role: str, count: int) -> str:
 
 
 def _list_components(counts: Counter[str]) -> str:
-    roles = sorted(counts, key=lambda role: role != "validator")
-    return join_with_and([_count_text(role, counts[role]) for role in roles])
+    return join_with_and([_count_text(role, n) for role, n in counts.items()])
 
 
 def _description(descriptor: TargetDescriptor) -> str:
