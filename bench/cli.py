@@ -204,6 +204,13 @@ def _add_stored_run_commands(commands: "argparse._SubParsersAction[Any]") -> Non
         action="store_true",
         help="pass although the workload has no read-back, so losses are unknown",
     )
+    gate.add_argument(
+        "--max-downtime",
+        type=float,
+        metavar="SECONDS",
+        help="also fail if the faults of any trial cause more downtime than this in "
+        "total, or if a target does not recover",
+    )
     gate.add_argument("--json", action="store_true", help="print one JSON document")
     gate.set_defaults(run=_lazy_command("commands.runs", "gate"))
     publish = commands.add_parser(

@@ -1,14 +1,20 @@
 """Computes the outage that each fault caused, and matches faults across targets.
 
-The outage (recovery time, RTO) is the total time outside the SLO, as the `outage`
-module defines it. This module also decides whether the target recovered at all.
+The modules `downtime` and `outage` define downtime and the time outside the SLO. This
+module also decides whether the target recovered at all.
 """
 
+import math
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Annotated
 
+from chandlery.bench.analysis.downtime import (
+    STALL_THRESHOLD_S_MIN,
+    STALLED_BUYERS_MIN,
+    total_s,
+)
 from chandlery.bench.analysis.faults import (
     CustomerImpact,
     FaultTimeline,
@@ -50,9 +56,57 @@ class Outage:
     impact: CustomerImpact
     observation_duration_s: Annotated[float, JsonKey("observed_s")]
     time_outside_slo_s: float | None
-    """None if the target did not recover within `observation_duration_s`."""
+    """None if the target still missed the SLO after `observation_duration_s`."""
     start_after_fault_s: float
-    """Seconds from the injection to the start of the outage."""
+    """Seconds from the injection to the first period outside the SLO."""
+    has_recovered: bool = True
+    """Whether orders completed at the end of the observation, however slowly."""
+
+    @property
+    def has_only_longest_stall(self) -> bool:
+        """Whether an earlier release published this result. It kept no samples from
+        which to compute downtime, so the longest stall takes its place.
+        """
+        return self.impact.downtime_periods_s is None
+
+    @property
+    def downtime_s(self) -> float | None:
+        """The downtime, which is infinite if the target did not recover. It is None if
+        no buyer arrived, or if no stall was stored.
+        """
+        if not self.has_recovered:
+            return math.inf
+        if not (self.impact.buyer_count or self.downtime_periods_s):
+            return None
+        if self.has_only_longest_stall:
+            return self.longest_stall_s
+        return total_s(self.downtime_periods_s)
+
+    @property
+    def downtime_periods_s(self) -> Sequence[TimeInterval]:
+        """The known periods of downtime, in seconds since the injection."""
+        periods = self.impact.downtime_periods_s
+        if periods is None:
+            return [] if self.has_recovered else self.periods_outside_slo_s[-1:]
+        at_s = self.impact.fault_injected_at_s
+        return [(start_s - at_s, end_s - at_s) for start_s, end_s in periods]
+
+    @property
+    def downtime_resolution_s(self) -> float:
+        """The length of a stall that may go unnoticed at this trial's load."""
+        arrival_gap_s = self.observation_duration_s / max(1, self.impact.buyer_count)
+        threshold_s = self.impact.stall_threshold_s or STALL_THRESHOLD_S_MIN
+        return max(threshold_s, STALLED_BUYERS_MIN * arrival_gap_s)
+
+    @property
+    def failed_buyer_count(self) -> int:
+        """Number of buyers who got no order."""
+        return self.impact.unserved_buyer_count
+
+    @property
+    def slow_buyer_count(self) -> int:
+        """Number of buyers who got their order, but not within the SLO."""
+        return self.impact.failed_or_late_buyer_count - self.failed_buyer_count
 
     @property
     def periods_outside_slo_s(self) -> Sequence[TimeInterval]:
@@ -166,8 +220,67 @@ def outages_in_trial(target: TargetResult, trial: TrialResult) -> list[Outage]:
             seconds,
             from_s - impact.fault_injected_at_s,
         )
-        outages.append(Outage(target, trial, fault, impact, *times))
+        if impact.downtime_periods_s is None:
+            is_stalled = is_down and impact.unserved_buyer_count > 0
+        else:
+            is_stalled = _is_stalled_at_end(impact, end_s)
+        has_recovered = not (still_fails or is_stalled)
+        outages.append(Outage(target, trial, fault, impact, *times, has_recovered))
     return outages
+
+
+def _is_stalled_at_end(impact: CustomerImpact, end_s: float) -> bool:
+    """Return whether an observation ends in downtime. A short stall that happens to
+    fall on the end does not show that the target failed to recover.
+    """
+    if not impact.downtime_periods_s:
+        # There may have been too few buyers for a stall.
+        return impact.buyer_count > 0 and not impact.served_buyer_count
+    from_s, to_s = impact.downtime_periods_s[-1]
+    lasting_s = min(OUTAGE_MERGE_GAP_S, (end_s - impact.fault_injected_at_s) / 2)
+    return to_s >= end_s and to_s - from_s >= lasting_s
+
+
+def worst_trial_downtime_s(target: TargetResult) -> float | None:
+    """Return the most downtime that all faults of a valid trial caused together.
+
+    The result is infinite if a trial ended without recovery. Otherwise it is None if
+    the target has no valid trial with a fault, or if a fault's downtime is unknown.
+    """
+    totals_s = []
+    is_known = True
+    for trial in target.fault_trials:
+        if not trial.is_valid:
+            continue
+        outages = outages_in_trial(target, trial)
+        if outages and not outages[-1].has_recovered:
+            return math.inf
+        if len(outages) < len(trial.faults) or any(
+            outage.has_only_longest_stall or outage.downtime_s is None
+            for outage in outages
+        ):
+            is_known = False
+        # Faults that begin together have the same periods.
+        periods = {p for o in outages for p in o.impact.downtime_periods_s or ()}
+        totals_s.append(total_s(periods))
+    return max(totals_s, default=None) if is_known else None
+
+
+@dataclass(frozen=True, slots=True)
+class WorstFigures:
+    """The worst value of each figure over a target's valid trials of one fault."""
+
+    outage: Outage
+    """The outage with the most downtime."""
+    failed_buyer_count: int
+    slow_buyer_count: int
+    orders_lost: int | None
+    """None if no loss was found, but a trial was not audited."""
+
+
+def loss_severity(outage: Outage) -> float:
+    """Rank an unknown loss between no loss and one lost order."""
+    return 0.5 if outage.orders_lost is None else outage.orders_lost
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,20 +297,41 @@ class FaultExperiment:
     outages_by_target: dict[str, list[Outage]]
     """The outages by target, one per trial, including invalid trials."""
 
+    def valid_outages(self, target: str) -> list[Outage]:
+        """Return the target's outage in each valid trial."""
+        outages = self.outages_by_target.get(target, ())
+        return [outage for outage in outages if outage.trial.is_valid]
+
+    def downtimes_s(self, target: str) -> list[float]:
+        """Return the target's downtime in each valid trial in which it is known."""
+        values = (outage.downtime_s for outage in self.valid_outages(target))
+        return [value for value in values if value is not None]
+
+    def worst_figures(self, target: str) -> WorstFigures | None:
+        """Return the worst of each figure, or None without a valid trial."""
+        longest = self.worst_outage(target)
+        if longest is None:
+            return None
+        outages = self.valid_outages(target)
+        return WorstFigures(
+            longest,
+            max(outage.failed_buyer_count for outage in outages),
+            max(outage.slow_buyer_count for outage in outages),
+            max(outages, key=loss_severity).orders_lost,
+        )
+
     def worst_outage(
         self, target: str, figure: Callable[[Outage], float] = lambda _: 0.0
     ) -> Outage | None:
         """Return the target's outage with the highest `figure` in a valid trial, and
-        otherwise the longest one.
+        otherwise the one with the most downtime. Its other figures need not be the
+        worst.
         """
         return max(
-            (
-                outage
-                for outage in self.outages_by_target.get(target, ())
-                if outage.trial.is_valid
-            ),
+            self.valid_outages(target),
             key=lambda outage: (
                 figure(outage),
+                -1.0 if outage.downtime_s is None else outage.downtime_s,
                 outage.time_outside_slo_s is None,
                 outage.time_outside_slo_s,
                 outage.impact.failed_or_late_buyer_count,

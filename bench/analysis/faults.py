@@ -18,12 +18,17 @@ import dataclasses
 import math
 from bisect import bisect_left, bisect_right
 from collections import Counter
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from heapq import nlargest
 from statistics import median
 from typing import Annotated, Any
 
+from chandlery.bench.analysis.downtime import (
+    clip_periods,
+    downtime_periods,
+    stall_threshold_s,
+)
 from chandlery.bench.analysis.outage import OUTAGE_MERGE_GAP_S as OUTAGE_MERGE_GAP_S
 from chandlery.bench.analysis.outage import (
     OutageFigures,
@@ -89,6 +94,12 @@ class CustomerImpact:
     """The longest time in which buyers waited and no order was completed; None in
     results of earlier releases.
     """
+    downtime_periods_s: tuple[TimeInterval, ...] | None = None
+    """The periods that the module `downtime` defines; None in results of earlier
+    releases.
+    """
+    stall_threshold_s: float | None = None
+    """The length up to which a stall was not counted as downtime."""
 
     @property
     def served_buyer_count(self) -> int:
@@ -115,19 +126,62 @@ def customer_impacts(
     """Return the effect of each fault on buyers, in chronological order. `deaths_s`
     holds the injection times of the faults.
     """
+    if not deaths_s:
+        return []
     faults_ns = sorted(int(at_s * NS_PER_S) for at_s in deaths_s)
     limit_ns = int(scenario.objective.order_latency_ms * NS_PER_MS)
     fault_buyers: list[list[_BuyerWait]] = [[] for _ in faults_ns]
     for buyer in _buyer_waits(records, scenario):
-        if faults_ns and buyer.ended_at_ns >= faults_ns[0]:
+        if buyer.ended_at_ns >= faults_ns[0]:
             decided_ns = min(buyer.ended_at_ns, buyer.began_at_ns + limit_ns)
             fault_index = bisect_right(faults_ns, decided_ns) - 1
             fault_buyers[max(0, fault_index)].append(buyer)
     outages = _measure_outages(records, scenario, [ns / NS_PER_S for ns in faults_ns])
-    return [
+    impacts = [
         _customer_impact(at_ns, buyers, outage, scenario.objective)
         for at_ns, buyers, outage in zip(faults_ns, fault_buyers, outages, strict=True)
     ]
+    return _add_downtime(impacts, records, scenario)
+
+
+def _add_downtime(
+    impacts: Sequence[CustomerImpact],
+    records: Sequence[OperationRecord],
+    scenario: Scenario,
+) -> list[CustomerImpact]:
+    """Measure the trial's downtime, and divide it among the faults by time."""
+    faults_s = [impact.fault_injected_at_s for impact in impacts]
+    orders = _buyer_timings(records, scenario, math.inf)
+    threshold_s = stall_threshold_s(orders, faults_s[0])
+    waits = list(_buyer_timings(records, scenario, threshold_s))
+    periods = downtime_periods(waits, threshold_s)
+    ends_s = [*faults_s[1:], scenario.phases.load_duration_s]
+    return [
+        dataclasses.replace(
+            impact,
+            downtime_periods_s=clip_periods(periods, impact.fault_injected_at_s, end_s),
+            stall_threshold_s=threshold_s,
+        )
+        for impact, end_s in zip(impacts, ends_s, strict=True)
+    ]
+
+
+def _buyer_timings(
+    records: Sequence[OperationRecord], scenario: Scenario, limit_s: float
+) -> Iterator[RequestTiming]:
+    """Yield every order, and each earlier step that failed or exceeded `limit_s`."""
+    steps = {kind.name: kind.steps for kind in scenario.sessions}
+    counted = scenario.workload.counted
+    for record in records:
+        wait = buyer_request_timing(
+            request_timing_from_record(record),
+            record.operation,
+            steps.get(record.visit, ())[record.step :],
+            limit_s,
+            counted,
+        )
+        if wait is not None and not record.is_interrupted:
+            yield wait
 
 
 def _measure_outages(
@@ -135,21 +189,10 @@ def _measure_outages(
 ) -> list[OutageFigures]:
     """Return the outage of each fault. `faults_s` holds their sorted times."""
     limit_s = scenario.objective.order_latency_ms / 1000
-    steps = {kind.name: kind.steps for kind in scenario.sessions}
-    counted = scenario.workload.counted
     waits: list[list[RequestTiming]] = [[] for _ in faults_s]
-    for record in records if faults_s else ():
-        steps_left = steps.get(record.visit, ())[record.step :]
-        wait = buyer_request_timing(
-            request_timing_from_record(record),
-            record.operation,
-            steps_left,
-            limit_s,
-            counted,
-        )
-        if wait is not None and not record.is_interrupted:
-            decided_s = min(wait.end_s, wait.start_s + limit_s)
-            waits[max(0, bisect_right(faults_s, decided_s) - 1)].append(wait)
+    for wait in _buyer_timings(records, scenario, limit_s):
+        decided_s = min(wait.end_s, wait.start_s + limit_s)
+        waits[max(0, bisect_right(faults_s, decided_s) - 1)].append(wait)
     return [
         measure_outage(fault_waits, fault_s, limit_s)
         for fault_s, fault_waits in zip(faults_s, waits, strict=True)

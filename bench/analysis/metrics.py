@@ -21,7 +21,6 @@ from chandlery.bench.analysis.statistics import (
     summarize_latency,
 )
 from chandlery.bench.analysis.terms import (
-    replace_control_characters,
     workload_wording,
 )
 from chandlery.bench.analysis.trial import TrialResult
@@ -155,23 +154,16 @@ def workload_metrics(workload: WorkloadProfile) -> tuple[Metric, ...]:
 
 def _operation_metrics(workload: WorkloadProfile) -> list[Metric]:
     """Return the median latency of each operation that has no other metric."""
-    if workload.is_builtin:
-        read = workload.main_read
-        labels = {read: (f"{read}_latency_ms_p50", "Catalogue read latency p50")}
-    else:
-        labels = {
-            name: (
-                f"{name}.latency_ms_p50",
-                f"{replace_control_characters(name)} latency p50",
-            )
-            for name in workload.operation_names
-            if (name,) != workload.counted
-        }
     return [
         Metric(
-            key, label, "ms", False, _latency_extractor(0.5, name), operation_name=name
+            metric.key,
+            metric.label,
+            "ms",
+            False,
+            _latency_extractor(0.5, metric.operation),
+            operation_name=metric.operation,
         )
-        for name, (key, label) in labels.items()
+        for metric in workload_wording(workload).operation_metrics
     ]
 
 

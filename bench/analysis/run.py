@@ -139,6 +139,12 @@ class TargetResult:
         return [*self.trials, *self.sweep_audits]
 
     @property
+    def unidentified_write_count(self) -> int:
+        """Number of acknowledged writes that no audit could look up by an id."""
+        verdicts = filter(None, (load.order_verdict for load in self.audited_loads))
+        return sum(verdict.unidentified_count for verdict in verdicts)
+
+    @property
     def has_sweep(self) -> bool:
         """Whether any load of a sweep was completed."""
         return bool(self.probes or self.peak_rounds or self.sweep_audits)
@@ -306,6 +312,12 @@ class RunResult:
         ]
 
     @property
+    def client_timeout_s(self) -> float:
+        """Seconds for which a client waits for the response to one request."""
+        scenario = self.scenario
+        return min(scenario.retry.attempt_timeout_ms, scenario.patience_ms) / 1000
+
+    @property
     def cpu_allowance(self) -> CpuAllowance:
         """The CPU that each server had during the load sweep."""
         return self.typed_manifest.cpu_allowance
@@ -331,16 +343,25 @@ class RunResult:
 
     @property
     def is_valid(self) -> bool:
-        """Whether every target was fully measured: it has a valid trial for every load
-        and fault, and a load sweep if the scenario has one.
+        """Whether every target was fully measured."""
+        return all(map(self.is_fully_measured, self.targets))
+
+    def is_fully_measured(self, target: TargetResult) -> bool:
+        """Return whether a target has a valid trial for every load and fault, and a
+        load sweep if the scenario has one.
         """
-        return all(
+        return (
             target.failure_reason is None
-            and all(target.valid_trials_at(name) for name in self.load_level_names)
-            and all(target.valid_trials_at(trial.load_name) for trial in target.trials)
+            and not self.loads_without_valid_trial(target)
             and (self.scenario.knee is None or target.has_valid_sweep)
-            for target in self.targets
         )
+
+    def loads_without_valid_trial(self, target: TargetResult) -> list[str]:
+        """Return the names of the loads and fault trials that a target still lacks."""
+        names = [*self.load_level_names, *(trial.load_name for trial in target.trials)]
+        return [
+            name for name in dict.fromkeys(names) if not target.valid_trials_at(name)
+        ]
 
     @property
     def is_complete(self) -> bool:

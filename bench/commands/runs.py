@@ -3,16 +3,21 @@
 import argparse
 import dataclasses
 import json
+import math
 import sys
 from pathlib import Path
 from typing import Any
 
-from chandlery.bench.analysis.advice import Disqualification, disqualification_of
 from chandlery.bench.analysis.published import is_published, read_run
 from chandlery.bench.analysis.run import RunResult, analyse_run
+from chandlery.bench.analysis.verdict import judge_run
 from chandlery.bench.errors import BenchError, ExitCode, StorageError
-from chandlery.bench.report.difference import manifest_differences, metric_differences
-from chandlery.bench.report.figures import run_as_json
+from chandlery.bench.report.difference import (
+    fault_differences,
+    manifest_differences,
+    metric_differences,
+)
+from chandlery.bench.report.figures import run_as_json, worst_figures_as_json
 from chandlery.bench.report.gate import evaluate_gate_conditions, gate_exit_code
 from chandlery.bench.report.page import publish_report as publish_page
 from chandlery.bench.report.page import summary_lines, write_html_report
@@ -35,7 +40,7 @@ def write_report(path: Path, as_json: bool) -> int:
     result = analyse_run(RunFolder.open(path))
     figures = run_as_json(result)
     page = path / "report.html"
-    code = _exit_code_for_run(result)
+    code = judge_run(result).exit_code
     report_line = f"report: {page.resolve()}"
     try:
         write_json(path / "figures.json", figures)
@@ -56,21 +61,13 @@ def write_report(path: Path, as_json: bool) -> int:
     return int(code)
 
 
-def _exit_code_for_run(result: RunResult) -> ExitCode:
-    disqualifications = {
-        disqualification_of(result, target) for target in result.targets
-    }
-    if not result.passes_all_checks or Disqualification.MISSED_SLO in disqualifications:
-        return ExitCode.CHECK_FAILED
-    return ExitCode.OK if result.is_valid else ExitCode.INVALID_MEASUREMENT
-
-
 def diff(arguments: argparse.Namespace) -> int:
     """Print the differences between two runs; the exit code is always 0."""
     a = read_run_result(arguments.a)
     b = read_run_result(arguments.b)
     run_changes = manifest_differences(a.manifest, b.manifest)
     metric_changes = metric_differences(a, b)
+    fault_changes = fault_differences(a, b)
     unshared = sorted({t.name for t in a.targets} ^ {t.name for t in b.targets})
     runs = {"first": a, "second": b}
     unaudited = [name for name, run in runs.items() if not run.workload.audited]
@@ -92,6 +89,15 @@ def diff(arguments: argparse.Namespace) -> int:
             "conditions": run_changes,
             "only_in_one": unshared,
             "figures": lines,
+            "worst_outages": [
+                {
+                    "target": change.target,
+                    "fault": change.title,
+                    "first": worst_figures_as_json(change.first),
+                    "second": worst_figures_as_json(change.second),
+                }
+                for change in fault_changes
+            ],
         }
         notes = {"not_audited": unaudited} if unaudited else {}
         print(json.dumps(document | notes, indent=2))
@@ -112,6 +118,9 @@ def diff(arguments: argparse.Namespace) -> int:
             "nothing in both",
         )
     )
+    if sentences := [change.summary_sentence for change in fault_changes]:
+        heading = "Faults in the first run, then the second (worst of each figure)"
+        print(format_list_with_heading(heading, sentences, ""))
     return ExitCode.OK
 
 
@@ -119,10 +128,13 @@ def gate(arguments: argparse.Namespace) -> int:
     """Run `chandlery bench gate`: print each pass/fail condition of a run, and return
     exit code 0 only if all conditions hold.
     """
+    max_downtime_s = getattr(arguments, "max_downtime", None)
+    if max_downtime_s is not None and not 0 <= max_downtime_s < math.inf:
+        raise BenchError("--max-downtime must be a number of seconds, 0 or more")
     result = read_run_result(arguments.folder)
     baseline = None if arguments.against is None else read_run_result(arguments.against)
     gate_conditions = evaluate_gate_conditions(
-        result, baseline, getattr(arguments, "allow_unaudited", False)
+        result, baseline, getattr(arguments, "allow_unaudited", False), max_downtime_s
     )
     code = gate_exit_code(gate_conditions)
     if arguments.json:

@@ -9,12 +9,18 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from chandlery.bench.analysis.failover import WorstFigures, group_fault_experiments
 from chandlery.bench.analysis.metrics import Metric, metric_values
 from chandlery.bench.analysis.run import RunResult
 from chandlery.bench.analysis.statistics import (
     ComparisonOutcome,
     MedianComparison,
     compare_medians,
+)
+from chandlery.bench.report.fault_cells import (
+    downtime_cell,
+    downtime_label,
+    fault_experiment_title,
 )
 from chandlery.bench.report.ratios import COMPARISON_OUTCOME_LABELS
 from chandlery.bench.results.allowance import CPU_ALLOWANCE_KEY
@@ -98,7 +104,7 @@ def metric_differences(a: RunResult, b: RunResult) -> list[MetricDifference]:
                 if before and after:
                     verdict = compare_medians(after, before, margin)
                     trials = min(len(before), len(after))
-                    label = "" if a.workload.is_builtin else metric.label
+                    label = metric_label(a.workload, metric)
                     results.append(
                         MetricDifference(
                             target.name, load, metric, verdict, trials, label
@@ -107,8 +113,62 @@ def metric_differences(a: RunResult, b: RunResult) -> list[MetricDifference]:
     return results
 
 
+def metric_label(workload: WorkloadProfile, metric: Metric) -> str:
+    """Return a metric's label, or "" if its name is already in the workload's words."""
+    return metric.label if workload.file else ""
+
+
+@dataclass(frozen=True, slots=True)
+class FaultDifference:
+    """One fault on one target in two runs. A few trials allow no test of significance,
+    so the worst figures of both runs stand side by side.
+    """
+
+    target: str
+    title: str
+    first: WorstFigures
+    second: WorstFigures
+
+    @property
+    def summary_sentence(self) -> str:
+        """A one-line description of the comparison."""
+        return (
+            f"{self.target}, {self.title}: {_describe_worst(self.first)}; then "
+            f"{_describe_worst(self.second)}"
+        )
+
+
+def _describe_worst(worst: WorstFigures) -> str:
+    downtime = downtime_cell(worst.outage).text
+    if worst.outage.has_recovered:
+        downtime = f"{downtime_label([worst.outage]).lower()} {downtime}"
+    lost = "not audited" if worst.orders_lost is None else f"{worst.orders_lost:,} lost"
+    return (
+        f"{downtime}, {worst.failed_buyer_count:,} not served, "
+        f"{worst.slow_buyer_count:,} delayed, {lost}"
+    )
+
+
+def fault_differences(a: RunResult, b: RunResult) -> list[FaultDifference]:
+    """Pair the faults that both runs injected into the same target in valid trials."""
+    if _workload_comparison_key(a.workload) != _workload_comparison_key(b.workload):
+        return []
+    later = {fault_experiment_title(b, e): e for e in group_fault_experiments(b)}
+    differences = []
+    for experiment in group_fault_experiments(a):
+        title = fault_experiment_title(a, experiment)
+        if title not in later:
+            continue
+        for target in experiment.outages_by_target:
+            first = experiment.worst_figures(target)
+            second = later[title].worst_figures(target)
+            if first and second:
+                differences.append(FaultDifference(target, title, first, second))
+    return differences
+
+
 def _workload_comparison_key(workload: WorkloadProfile) -> tuple[bool, set[str]]:
-    return workload.is_builtin, {*workload.counted}
+    return bool(workload.file), {*workload.counted}
 
 
 def manifest_differences(a: Mapping[str, Any], b: Mapping[str, Any]) -> list[str]:
@@ -144,7 +204,7 @@ def _workload_identity(stored: Mapping[str, Any] | None) -> dict[str, str]:
     workload: WorkloadProfile = (
         from_json_data(WorkloadProfile, stored) if stored else SHOP_WORKLOAD
     )
-    if workload.is_builtin:
+    if not workload.file:
         return {"name": workload.name}
     return {
         "name": workload.name,

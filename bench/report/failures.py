@@ -1,18 +1,34 @@
-"""Builds a report's sections on injected faults and on failed operations."""
+"""Builds the failure rows of a report's summary, and its sections on injected faults
+and on failed operations.
+"""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from chandlery.bench.analysis.failover import Outage, group_fault_experiments
+from chandlery.bench.analysis.downtime import STALLED_BUYERS_MIN
+from chandlery.bench.analysis.failover import (
+    FaultExperiment,
+    Outage,
+    group_fault_experiments,
+    loss_severity,
+)
 from chandlery.bench.analysis.faults import FaultTimeline
 from chandlery.bench.analysis.objective import FailureCount, merge_failure_counts
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.terms import (
+    capitalized,
     operation_label,
 )
 from chandlery.bench.report import charts
 from chandlery.bench.report.cells import milliseconds_cell, percent_cell
-from chandlery.bench.report.headline import (
+from chandlery.bench.report.fault_cells import (
+    INVALID_TRIAL_CELL,
+    all_outages,
+    describe_fault_conditions,
+    describe_trial_count,
+    downtime_cell,
+    downtime_label,
+    downtime_note,
     fault_experiment_title,
     faulted_component_label,
     format_time_to_last_affected_client,
@@ -22,6 +38,7 @@ from chandlery.bench.report.headline import (
 )
 from chandlery.bench.results.document import (
     NOT_AVAILABLE,
+    NOT_MEASURED,
     CollapsedDetails,
     GroupHeading,
     Paragraph,
@@ -31,6 +48,7 @@ from chandlery.bench.results.document import (
     ReportTable,
     Section,
     format_milliseconds,
+    format_number,
     format_seconds,
     number_cell,
 )
@@ -88,30 +106,139 @@ def _failure_reason_text(failure: FailureCount) -> str:
     return failure.reason
 
 
-def failures_section(result: RunResult) -> Section:
+def failure_summary_rows(result: RunResult) -> list[ReportRow]:
+    """Return the summary's rows on faults, with one column per target. Each cell shows
+    the worst value of its own figure over the valid trials.
+    """
     experiments = group_fault_experiments(result)
-    rows = list[ReportRow]()
-    has_writes = bool(result.workload.write_operation_names)
-    for experiment in experiments:
-        rows.append(GroupHeading(fault_experiment_title(result, experiment)))
-        rows += [
-            [
-                name if outage.trial.is_valid else f"{name} (INVALID)",
-                faulted_component_label(outage),
-                f"{outage.observation_duration_s:.0f} s",
-                outage_cell(outage),
-                format_time_to_last_affected_client(outage) or NOT_AVAILABLE,
-                longest_stall_cell(outage) or NOT_AVAILABLE,
-                outage.detection or NOT_AVAILABLE,
-                *([lost_orders_cell(outage)] if has_writes else []),
-                f"{outage.impact.buyer_count:,}",
-                f"{outage.impact.unserved_buyer_count:,}",
-                f"{_count_late_buyers(outage):,}",
-                format_milliseconds(outage.impact.max_order_latency_ms),
-            ]
-            for name, outages in experiment.outages_by_target.items()
-            for outage in outages
-        ]
+    if not experiments:
+        return []
+    rows = _main_fault_rows(result, experiments[0])
+    if others := experiments[1:]:
+        rows.append(GroupHeading(_other_faults_title(result, others)))
+        for experiment in others:
+            title = fault_experiment_title(result, experiment)
+            rows.append([title, *_other_fault_cells(result, experiment)])
+    return rows
+
+
+def _worst_cells(
+    result: RunResult,
+    experiment: FaultExperiment,
+    make_cell: Callable[[Outage], ReportCell | str],
+    figure: Callable[[Outage], float] = lambda _: 0.0,
+) -> list[ReportCell | str]:
+    """Return each target's cell for the trial with the highest `figure`, which is by
+    default the downtime.
+    """
+    cells: list[ReportCell | str] = []
+    for target in result.targets:
+        faults = (fault for trial in target.trials for fault in trial.faults)
+        if outage := experiment.worst_outage(target.name, figure):
+            cells.append(make_cell(outage))
+        elif target.name in experiment.outages_by_target:
+            cells.append(INVALID_TRIAL_CELL)
+        elif any(f.not_injected_reason and f.kind == experiment.kind for f in faults):
+            cells.append(NOT_MEASURED)
+        else:
+            cells.append(NOT_AVAILABLE)
+    return cells
+
+
+def _main_fault_rows(result: RunResult, experiment: FaultExperiment) -> list[ReportRow]:
+    wording = result.wording
+    outages = all_outages([experiment])
+    rows: list[ReportRow] = []
+
+    def add_row(
+        label: str,
+        make_cell: Callable[[Outage], ReportCell | str],
+        figure: Callable[[Outage], float] = lambda _: 0.0,
+    ) -> None:
+        rows.append([label, *_worst_cells(result, experiment, make_cell, figure)])
+
+    def add_count_row(label: str, count: Callable[[Outage], int]) -> None:
+        add_row(
+            f"{capitalized(wording.affected_plural)} {label}",
+            lambda outage: f"{count(outage):,} of {outage.impact.buyer_count:,}",
+            count,
+        )
+
+    slo = format_milliseconds(result.scenario.objective.order_latency_ms)
+    add_row(downtime_label(outages), downtime_cell)
+    add_count_row("not served", lambda outage: outage.failed_buyer_count)
+    add_count_row(f"delayed over {slo}", lambda outage: outage.slow_buyer_count)
+    if result.workload.write_operation_names:
+        label = f"Acknowledged {wording.plural_noun} lost (RPO)"
+        add_row(label, lost_orders_cell, loss_severity)
+    add_row("Component", faulted_component_label)
+    if any(outage.detection for outage in outages):
+        add_row("Detection timeout", lambda outage: outage.detection or NOT_AVAILABLE)
+    add_row("Client timeout", lambda _: format_seconds(result.client_timeout_s))
+
+    title = fault_experiment_title(result, experiment)
+    worst = filter(None, map(experiment.worst_outage, experiment.outages_by_target))
+    windows_s = {round(outage.observation_duration_s) for outage in worst}
+    if len(windows_s) == 1:
+        title += f", observed for {min(windows_s)} s"
+    elif windows_s:
+        add_row("Observed for", _observation_text)
+    if _has_same_load_on_all_targets(result, experiment):
+        title += f", {describe_fault_conditions([experiment])}"
+    else:
+        title += f", {describe_trial_count([*experiment.outages_by_target.values()])}"
+        add_row(
+            f"Offered {wording.rate_unit}",
+            lambda outage: format_number(outage.trial.offered_orders_per_s),
+        )
+    return [GroupHeading(title), *rows]
+
+
+def _observation_text(outage: Outage) -> str:
+    return f"{outage.observation_duration_s:.0f} s"
+
+
+def _has_same_load_on_all_targets(
+    result: RunResult, experiment: FaultExperiment
+) -> bool:
+    return experiment.load_name in (
+        *result.equal_rate_load_names,
+        *result.scenario.fault_trial_names,
+    )
+
+
+def _other_faults_title(
+    result: RunResult, experiments: Sequence[FaultExperiment]
+) -> str:
+    title = f"{downtime_label(all_outages(experiments))} after other failures"
+    loads = {experiment.load_name for experiment in experiments}
+    is_one_rate = len(loads) == 1 or loads <= {*result.scenario.fault_trial_names}
+    if is_one_rate and _has_same_load_on_all_targets(result, experiments[0]):
+        title += f", {describe_fault_conditions(experiments)}"
+    return title
+
+
+def _other_fault_cells(
+    result: RunResult, experiment: FaultExperiment
+) -> list[ReportCell | str]:
+    """Return each target's downtime, with any failures and losses."""
+
+    def make_cell(worst: Outage) -> ReportCell:
+        cell = downtime_cell(worst)
+        outages = experiment.valid_outages(worst.target.name)
+        failed_count = max(outage.failed_buyer_count for outage in outages)
+        if failed_count and worst.has_recovered:
+            cell = replace(cell, text=f"{cell.text}, {failed_count:,} not served")
+        if lost_count := max(outage.orders_lost or 0 for outage in outages):
+            cell = ReportCell(f"{cell.text}, {lost_count:,} lost", None, "bad")
+        return cell
+
+    return _worst_cells(result, experiment, make_cell)
+
+
+def failures_section(result: RunResult) -> Section:
+    """Return the section with the figures and timelines of every fault trial."""
+    experiments = group_fault_experiments(result)
     other_charts = (charts.fault_chart(result, e) for e in experiments[1:])
     timelines = [
         charts.timeline_chart(result, target, trial)
@@ -119,8 +246,8 @@ def failures_section(result: RunResult) -> Section:
         for trial in target.fault_trials or [target.representative_trial]
     ]
     blocks: list[ReportBlock] = [
-        ReportTable(_outage_table_header(result), rows, is_sortable=False),
-        Paragraph(_outage_table_note(result) if rows else "", "soft"),
+        *_downtime_blocks(result, experiments),
+        CollapsedDetails("Time outside the SLO", _slo_blocks(result, experiments)),
         *(
             replace(chart, svg_file_name="")
             for chart in other_charts
@@ -131,52 +258,92 @@ def failures_section(result: RunResult) -> Section:
         CollapsedDetails("Blocks", [_block_statistics_table(result)]),
     ]
     return Section(
-        "Failures" if rows else "Timelines", blocks, appears_in_markdown=True
+        "Failures" if experiments else "Timelines", blocks, appears_in_markdown=True
     )
 
 
-def _count_late_buyers(outage: Outage) -> int:
-    """Count the buyers who were served, but not within the SLO."""
-    return outage.impact.failed_or_late_buyer_count - outage.impact.unserved_buyer_count
+def _table_of_trials(
+    result: RunResult,
+    experiments: Sequence[FaultExperiment],
+    columns: dict[str, Callable[[Outage], ReportCell | str | None]],
+) -> ReportTable:
+    """Return a table with one row per trial, grouped by fault."""
+    rows: list[ReportRow] = []
+    for experiment in experiments:
+        rows.append(GroupHeading(fault_experiment_title(result, experiment)))
+        for outage in all_outages([experiment]):
+            name = outage.target.name
+            cells = [
+                make_cell(outage) or NOT_AVAILABLE for make_cell in columns.values()
+            ]
+            rows.append(
+                [name if outage.trial.is_valid else f"{name} (INVALID)", *cells]
+            )
+    return ReportTable(["target", *columns], rows, is_sortable=False)
 
 
-def _outage_table_header(result: RunResult) -> Sequence[str]:
+def _downtime_blocks(
+    result: RunResult, experiments: Sequence[FaultExperiment]
+) -> list[ReportBlock]:
+    if not experiments:
+        return []
     wording = result.wording
-    counts = (result.wording.plural_noun, "not served")
-    if result.workload.is_builtin:
-        counts = "buyers", "without an order"
-    return (
-        "target",
-        "component",
-        "observed for",
-        "outage (RTO)",
-        f"last affected {wording.client_noun}",
-        "longest stall",
-        "detection timeout",
-        *(
-            [f"{wording.plural_noun} lost (RPO)"]
-            if result.workload.write_operation_names
-            else []
+    outages = all_outages(experiments)
+    columns: dict[str, Callable[[Outage], ReportCell | str | None]] = {
+        "component": faulted_component_label,
+        downtime_label(outages).lower(): downtime_cell,
+        f"all {wording.affected_plural}": lambda outage: (
+            f"{outage.impact.buyer_count:,}"
         ),
-        *counts,
-        "delayed",
-        f"slowest {wording.singular_noun}",
+        "not served": lambda outage: f"{outage.failed_buyer_count:,}",
+        "delayed": lambda outage: f"{outage.slow_buyer_count:,}",
+    }
+    if result.workload.write_operation_names:
+        columns[f"{wording.plural_noun} lost (RPO)"] = lost_orders_cell
+    columns["detection timeout"] = lambda outage: outage.detection
+    columns["observed for"] = _observation_text
+    sentences = [downtime_note(result)]
+    if thresholds_s := [*filter(None, (o.impact.stall_threshold_s for o in outages))]:
+        ends = map(format_seconds, (min(thresholds_s), max(thresholds_s)))
+        sentences.append(
+            f"A stall counts if it holds up at least {STALLED_BUYERS_MIN} "
+            f"{wording.client_noun}s and exceeds the target's normal pauses, here "
+            f"{' to '.join(dict.fromkeys(ends))}."
+        )
+    sentences.append(
+        "A fault is observed until the next one or the end of the load. A lost machine "
+        "is silent, whereas a killed process refuses connections, which clients notice "
+        "sooner. Both stay down unless the scenario restarts them; a crashed process "
+        "restarts."
     )
+    return [
+        _table_of_trials(result, experiments, columns),
+        Paragraph(" ".join(sentences), "soft"),
+    ]
 
 
-def _outage_table_note(result: RunResult) -> str:
-    slo = format_milliseconds(result.scenario.objective.order_latency_ms)
+def _slo_blocks(
+    result: RunResult, experiments: Sequence[FaultExperiment]
+) -> list[ReportBlock]:
+    if not experiments:
+        return []
     wording = result.wording
-    missed = f"{wording.plural_noun} failed or took over {slo}"
-    if result.workload.is_builtin:
-        missed = f"buyers got no order or waited over {slo}"
-    return (
-        "A fault is observed until the next one or the end of the load. The outage "
-        f"is the total time in which {missed}. In a stall, {wording.client_noun}s wait "
-        f"and no {wording.singular_noun} completes. A lost machine is silent, whereas "
-        "a killed process refuses connections, which clients notice sooner. Both stay "
-        "down unless the scenario restarts them; a crashed process restarts."
+    columns: dict[str, Callable[[Outage], ReportCell | str | None]] = {
+        "outside the SLO": outage_cell,
+        f"last affected {wording.client_noun}": format_time_to_last_affected_client,
+        "longest stall": longest_stall_cell,
+        f"slowest {wording.singular_noun}": lambda outage: format_milliseconds(
+            outage.impact.max_order_latency_ms
+        ),
+    }
+    slo = format_milliseconds(result.scenario.objective.order_latency_ms)
+    note = (
+        f"This is the total time in which at least one {wording.client_noun} failed or "
+        f"was in a wait of over {slo}, even if all others were served. It depends on "
+        f"the client timeout of {format_seconds(result.client_timeout_s)}, because a "
+        "request to a silent server waits that long before it is retried."
     )
+    return [_table_of_trials(result, experiments, columns), Paragraph(note, "soft")]
 
 
 def _availability_table(result: RunResult) -> ReportTable:

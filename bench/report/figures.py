@@ -1,4 +1,7 @@
-"""Converts a benchmark run's results to the machine-readable `figures.json`."""
+"""Converts a benchmark run's results to the machine-readable `figures.json`.
+
+`tools/reference/figures.toml` describes every key. Released keys keep their meaning.
+"""
 
 from statistics import median
 from typing import Any
@@ -7,7 +10,12 @@ from chandlery.bench.analysis.advice import (
     byzantine_faults_tolerated,
     has_unknown_validators,
 )
-from chandlery.bench.analysis.failover import Outage, outages_in_trial
+from chandlery.bench.analysis.failover import (
+    Outage,
+    WorstFigures,
+    group_fault_experiments,
+    outages_in_trial,
+)
 from chandlery.bench.analysis.faults import FaultTimeline
 from chandlery.bench.analysis.metrics import (
     RESOURCE_TOTAL_METRIC_NAMES,
@@ -19,8 +27,8 @@ from chandlery.bench.analysis.resources import ComponentResourceUsage
 from chandlery.bench.analysis.run import RunResult, TargetResult, target_capacity
 from chandlery.bench.analysis.statistics import LatencySummary
 from chandlery.bench.analysis.sweep import ProbeResult
-from chandlery.bench.analysis.terms import workload_wording
 from chandlery.bench.analysis.trial import OperationResult, TrialResult
+from chandlery.bench.analysis.verdict import judge_run
 from chandlery.bench.report.caveats import executor_names
 from chandlery.bench.report.peak import machine_speed_as_json, peak_as_json
 from chandlery.bench.report.projection import capacity_projection_as_json
@@ -43,9 +51,11 @@ def run_as_json(result: RunResult) -> dict[str, Any]:
         **_workload_json(result),
         "size": result.scenario.size,
         "seed": result.typed_manifest.seed,
+        "exit_code": int(judge_run(result).exit_code),
         "valid": result.is_valid,
         "checks_pass": result.passes_all_checks,
         "complete": result.is_complete,
+        "client_timeout_s": result.client_timeout_s,
         "left_out": [
             as_json_dict(trial) for trial in result.typed_manifest.skipped_trials
         ],
@@ -67,12 +77,10 @@ def run_as_json(result: RunResult) -> dict[str, Any]:
 
 
 def _workload_json(result: RunResult) -> dict[str, Any]:
-    """Describe a user's workload. `counted` lists the operations that the keys named
+    """Describe the workload. `counted` lists the operations that the keys named
     after orders count.
     """
     workload = result.workload
-    if workload.is_builtin:
-        return {}
     return {
         "workload": {
             **_pick_attributes(workload, "name noun counted audited"),
@@ -134,6 +142,17 @@ def _target_json(result: RunResult, target: TargetResult) -> dict[str, Any]:
             _throughput_json(result, target, latency_ms)
             for latency_ms in (latency_limits_ms(result) if target.has_sweep else ())
         ],
+        "worst_outages": [
+            {
+                "load": experiment.load_name,
+                "fault": experiment.kind,
+                "occurrence": experiment.occurrence_number,
+                "trials": len(experiment.valid_outages(target.name)),
+                **worst_figures_as_json(worst),
+            }
+            for experiment in group_fault_experiments(result)
+            if (worst := experiment.worst_figures(target.name))
+        ],
         "outages": [
             _outage_json(outage)
             for trial in target.trials
@@ -189,6 +208,24 @@ def _throughput_json(
     }
 
 
+def worst_figures_as_json(worst: WorstFigures) -> dict[str, Any]:
+    """Return the worst of each figure, with the keys that a single outage has."""
+    return {
+        **_downtime_json(worst.outage),
+        "left": worst.failed_buyer_count,
+        "slow": worst.slow_buyer_count,
+        "orders_lost": worst.orders_lost,
+    }
+
+
+def _downtime_json(outage: Outage) -> dict[str, Any]:
+    is_known = outage.has_recovered and not outage.has_only_longest_stall
+    return {
+        "downtime_s": outage.downtime_s if is_known else None,
+        "recovered": outage.has_recovered,
+    }
+
+
 def _outage_json(outage: Outage) -> dict[str, Any]:
     timeout = (
         outage.detection_timeout
@@ -200,6 +237,8 @@ def _outage_json(outage: Outage) -> dict[str, Any]:
         "valid": outage.trial.is_valid,
         "fault": outage.fault.kind,
         **_pick_attributes(outage.fault, "component role"),
+        **_downtime_json(outage),
+        "slow": outage.slow_buyer_count,
         "outage_s": outage.time_outside_slo_s,
         **_pick_attributes(outage, "last_affected_s longest_stall_s"),
         **_pick_attributes(outage, "observed_s orders_lost detection"),
@@ -291,13 +330,13 @@ def _audit_json(trial: TrialResult) -> dict[str, Any]:
     counts = (
         None if trial.order_verdict is None else trial.order_verdict.counts_by_category
     )
-    if trial.workload.is_builtin:
-        return {"orders": counts}
     if counts is None:
         return {
             "orders": None,
-            "audit": workload_wording(trial.workload).not_audited_text,
+            "audit": "not audited",
         }
+    if trial.workload.compares_values:
+        return {"orders": counts, "audit": "audited"}
     # The read-back has only keys, so it cannot show that a write was altered.
     return {"orders": {**counts, "altered": None}, "audit": "audited"}
 

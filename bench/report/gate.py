@@ -1,25 +1,16 @@
-"""Evaluates the conditions of a run for CI.
+"""Words a run's verdict as the conditions of `chandlery bench gate`, a check for CI.
 
-`chandlery bench gate` is a pass/fail check for CI. It prints these conditions and
-returns one exit code:
-
-- Every target has a valid trial at every load, and every check passed.
-- The workload's writes were audited, unless `--allow-unaudited` is given.
-- The SLO was met before any fault. Loads defined as a fraction of the maximum
-  throughput are exempt, because they saturate the target on purpose.
-- Each operation stayed within the scenario's thresholds, in the same trials.
-- Compared with an earlier run, no metric is significantly worse, and the scenario's
-  primary metrics are shown to be no worse.
-
-If the data cannot decide a condition, the exit code is 5, and the output states how
-many trials are needed.
+`analysis/verdict.py` decides the conditions on the run itself. Against an earlier run,
+no metric may be significantly worse, and the scenario's primary metrics must be shown
+to be no worse. If the data cannot decide a condition, the exit code is 5, and the
+output states what is missing.
 """
 
 import dataclasses
-from collections.abc import Iterator
+import math
 from dataclasses import dataclass
 
-from chandlery.bench.analysis.advice import fixed_rate_trials
+from chandlery.bench.analysis.failover import worst_trial_downtime_s
 from chandlery.bench.analysis.objective import SuccessAndLatencyStats
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.statistics import (
@@ -31,13 +22,24 @@ from chandlery.bench.analysis.terms import (
     unaudited_write_names,
     why_not_audited,
 )
-from chandlery.bench.analysis.trial import OperationResult, TrialResult
+from chandlery.bench.analysis.trial import TrialResult
+from chandlery.bench.analysis.verdict import (
+    Criterion,
+    Finding,
+    judge_run,
+    most_severe_code,
+)
 from chandlery.bench.errors import BenchError, ExitCode
-from chandlery.bench.report.difference import MetricDifference, metric_differences
+from chandlery.bench.report.difference import (
+    MetricDifference,
+    metric_differences,
+    metric_label,
+)
 from chandlery.bench.results.document import (
     format_count,
     format_milliseconds,
     format_percent,
+    format_seconds,
     join_with_and,
 )
 from chandlery.bench.workload.profile import WorkloadProfile
@@ -75,106 +77,118 @@ class PassFailCondition:
 
 
 def evaluate_gate_conditions(
-    result: RunResult, earlier: RunResult | None, allow_unaudited: bool = False
+    result: RunResult,
+    earlier: RunResult | None,
+    allow_unaudited: bool = False,
+    max_downtime_s: float | None = None,
 ) -> list[PassFailCondition]:
     """Evaluate the pass/fail conditions of `chandlery bench gate` for a run."""
     conditions = []
-    for target in result.targets:
-        conditions.append(_fully_measured_condition(result, target))
-        unaudited = _condition_for_unaudited_target(result, target, allow_unaudited)
-        if result.workload.audited:
-            conditions.append(_correctness_condition(target))
-        conditions += filter(None, [unaudited])
-        conditions += [
-            _slo_condition(result, target.name, trial)
-            for trial in fixed_rate_trials(result, target)
-        ]
-        for threshold in result.scenario.thresholds:
-            conditions += _threshold_conditions(result, target, threshold)
+    for finding in judge_run(result, allow_unaudited, max_downtime_s).findings:
+        subject, detail = _describe_finding(result, finding, max_downtime_s)
+        if finding.holds and not detail:
+            continue
+        name = f"{finding.target.name} {subject}"
+        if finding.trial is not None:
+            name += f", trial {finding.trial.number}"
+        code = finding.criterion.failure_code
+        conditions.append(PassFailCondition(name, finding.holds, detail, code))
     if earlier is not None:
         conditions += _regression_conditions(result, earlier)
     return conditions
 
 
 def gate_exit_code(conditions: list[PassFailCondition]) -> ExitCode:
-    """Return the exit code of `chandlery bench gate`. A failed check takes precedence
-    over invalid measurements and undecided conditions.
+    """Return the exit code of `chandlery bench gate`, for which an undecided condition
+    is an invalid measurement.
     """
-    failures = {c.failure for c in conditions if c.holds is False}
-    if ExitCode.CHECK_FAILED in failures:
-        return ExitCode.CHECK_FAILED
-    if all(condition.holds for condition in conditions):
-        return ExitCode.OK
-    return ExitCode.INVALID_MEASUREMENT
-
-
-def _fully_measured_condition(
-    result: RunResult, target: TargetResult
-) -> PassFailCondition:
-    names = dict.fromkeys(
-        [*result.load_level_names, *(t.load_name for t in target.trials)]
+    return most_severe_code(
+        ExitCode.INVALID_MEASUREMENT if condition.holds is None else condition.failure
+        for condition in conditions
+        if not condition.holds
     )
-    missing_loads = [name for name in names if not target.valid_trials_at(name)]
-    has_invalid_sweep = bool(target.peak_rounds) and not target.has_valid_sweep
-    detail = "a valid trial at every load"
+
+
+def missed_threshold_lines(result: RunResult) -> list[str]:
+    """Return a sentence for each threshold of the scenario that a trial missed."""
+    lines = []
+    for finding in judge_run(result).findings:
+        if finding.threshold and finding.trial and finding.holds is False:
+            subject, detail = _describe_finding(result, finding)
+            lines.append(
+                f"{finding.target.name}, trial {finding.trial.number} missed the "
+                f"{subject}: {detail}."
+            )
+    return lines
+
+
+def _describe_finding(
+    result: RunResult, finding: Finding, max_downtime_s: float | None = None
+) -> tuple[str, str]:
+    """Return a finding's subject and its figures."""
+    target = finding.target
+    match finding.criterion:
+        case Criterion.MEASURED:
+            return "measured", _measurement_detail(result, finding)
+        case Criterion.FINISHED:
+            return "finished", "the run was interrupted; continue it with --resume"
+        case Criterion.CHECKS:
+            return "checks", _checks_detail(target)
+        case Criterion.AUDITED:
+            return "audit", _audit_detail(result, finding)
+        case Criterion.SLO:
+            assert finding.trial is not None
+            return "objective", _slo_detail(result, finding.trial)
+        case Criterion.SUCCESS_THRESHOLD | Criterion.LATENCY_THRESHOLD:
+            assert finding.threshold is not None
+            subject = f"threshold of {finding.threshold.operation}"
+            return subject, _threshold_detail(finding, finding.threshold)
+        case Criterion.DOWNTIME:
+            limit = format_seconds(max_downtime_s)
+            return "downtime", f"{_downtime_detail(target)}; the limit is {limit}"
+
+
+def _measurement_detail(result: RunResult, finding: Finding) -> str:
+    target = finding.target
+    if finding.holds:
+        return "a valid trial at every load"
     if target.failure_reason is not None:
-        detail = target.failure_reason
-    elif missing_loads:
-        detail = f"no valid trial at: {', '.join(missing_loads)}"
-    elif target.is_sweep_aborted:
-        detail = "the load sweep was aborted"
-    elif has_invalid_sweep:
-        detail = "the load sweep has no valid round"
-    name = f"{target.name} measured"
-    holds = not (missing_loads or target.is_sweep_aborted or has_invalid_sweep)
-    return PassFailCondition(name, holds, detail, ExitCode.INVALID_MEASUREMENT)
+        return target.failure_reason
+    if missing_loads := result.loads_without_valid_trial(target):
+        return f"no valid trial at: {', '.join(missing_loads)}"
+    if target.is_sweep_aborted:
+        return "the load sweep was aborted"
+    if not target.has_sweep:
+        return "the load sweep was not run"
+    return "the load sweep has no valid round"
 
 
-def _correctness_condition(target: TargetResult) -> PassFailCondition:
+def _checks_detail(target: TargetResult) -> str:
     failed = [
         f"{check.name} ({check.detail})"
         for load in target.audited_loads
         for check in load.correctness_checks
         if check.passed is False
     ]
-    detail = "; ".join(failed) or f"every check of {len(target.trials)} trial(s) passed"
-    return PassFailCondition(
-        f"{target.name} checks", not failed, detail, ExitCode.CHECK_FAILED
-    )
+    return "; ".join(failed) or f"every check of {len(target.trials)} trial(s) passed"
 
 
-def _condition_for_unaudited_target(
-    result: RunResult, target: TargetResult, is_allowed: bool
-) -> PassFailCondition | None:
-    """Return the condition for a target that was not audited, or None if it was. It is
-    undecided, unless that is allowed or there are no writes to lose.
-    """
+def _audit_detail(result: RunResult, finding: Finding) -> str:
+    """Say which writes were not audited, or return "" if all were."""
     reasons = [why_not_audited(result.workload)]
-    reasons += [trial.unaudited_reason for trial in target.trials]
+    reasons += [trial.unaudited_reason for trial in finding.target.trials]
+    reasons.append(join_with_and(unaudited_write_names(result.workload)))
     reason = next(filter(None, reasons), "")
     advice = "add a read-back"
-    verdicts = filter(None, (load.order_verdict for load in target.audited_loads))
-    if count := sum(verdict.unidentified_count for verdict in verdicts):
+    if count := finding.target.unidentified_write_count:
         reason = f"{format_count(count, 'acknowledged write')} without an id"
         advice = "call user.record_id()"
-    if names := not reason and unaudited_write_names(result.workload):
-        # The workload excludes these writes from its audit on purpose.
-        reason = join_with_and(names)
-        is_allowed = True
-    if not reason:
-        return None
-    holds = is_allowed or not result.workload.write_operation_names or None
-    detail = f"not audited: {reason}"
-    if holds is None:
-        detail += f"; {advice}, or pass --allow-unaudited"
-    return PassFailCondition(
-        f"{target.name} audit", holds, detail, ExitCode.INVALID_MEASUREMENT
-    )
+    if finding.holds is None:
+        reason += f"; {advice}, or pass --allow-unaudited"
+    return f"not audited: {reason}" if reason else ""
 
 
-def _slo_condition(
-    result: RunResult, name: str, trial: TrialResult
-) -> PassFailCondition:
+def _slo_detail(result: RunResult, trial: TrialResult) -> str:
     slo = result.scenario.objective
     slo_result = trial.slo_verdict
     quantile = f"p{slo.order_quantile * 100:g}"
@@ -188,52 +202,39 @@ def _slo_condition(
     )
     if slo_result.is_met is None:
         detail = "; ".join(slo_result.reasons_not_met)
-    name = f"{name} objective, trial {trial.number}"
-    return PassFailCondition(name, slo_result.is_met, detail, ExitCode.CHECK_FAILED)
+    return detail
 
 
-def _threshold_conditions(
-    result: RunResult, target: TargetResult, threshold: OperationThreshold
-) -> list[PassFailCondition]:
-    name = f"{target.name} threshold of {threshold.operation}"
-    conditions = [
-        PassFailCondition(
-            f"{name}, trial {trial.number}", holds, detail, ExitCode.CHECK_FAILED
-        )
-        for trial in fixed_rate_trials(result, target)
-        if (operation := trial.operations.get(threshold.operation)) and operation.count
-        for holds, detail in _judge_threshold(threshold, operation)
-    ]
-    detail = "no valid trial at a fixed rate measured this operation"
-    return conditions or [PassFailCondition(name, None, detail, ExitCode.CHECK_FAILED)]
-
-
-def _judge_threshold(
-    threshold: OperationThreshold, operation: OperationResult
-) -> Iterator[tuple[bool | None, str]]:
-    """Yield whether each of a threshold's limits holds, with its figures."""
-    if threshold.success_share is not None:
-        share = operation.success_count / operation.count
-        detail = (
+def _threshold_detail(finding: Finding, threshold: OperationThreshold) -> str:
+    if finding.trial is None:
+        return "no valid trial at a fixed rate measured this operation"
+    operation = finding.trial.operations[threshold.operation]
+    if finding.criterion is Criterion.SUCCESS_THRESHOLD:
+        return (
             f"{operation.success_count:,} of {operation.count:,} served; at least "
             f"{format_percent(threshold.success_share)} must be"
         )
-        yield share >= threshold.success_share, detail
-    if threshold.latency_ms is None:
-        return
     label = f"p{threshold.quantile * 100:g}"
     histogram = operation.latency_histogram
     if (latency_ms := histogram.quantile_ms(threshold.quantile)) is None:
         needed = samples_needed_for_quantile(threshold.quantile)
-        detail = (
+        return (
             f"{label} needs {needed:,} samples, not {histogram.count:,}; lengthen the "
             "baseline or lower the quantile"
         )
-        yield None, detail
-    else:
-        limit = format_milliseconds(threshold.latency_ms)
-        detail = f"{label} {format_milliseconds(latency_ms)}; the limit is {limit}"
-        yield latency_ms <= threshold.latency_ms, detail
+    limit = format_milliseconds(threshold.latency_ms)
+    return f"{label} {format_milliseconds(latency_ms)}; the limit is {limit}"
+
+
+def _downtime_detail(target: TargetResult) -> str:
+    downtime_s = worst_trial_downtime_s(target)
+    if downtime_s is None:
+        if not target.fault_trials:
+            return "not measured, because no trial had a [[fault]]"
+        return "not measured for every fault"
+    if math.isinf(downtime_s):
+        return "no recovery by the end of a trial"
+    return f"{format_seconds(downtime_s)} in the worst trial"
 
 
 def _describe_success_and_latency(
@@ -252,8 +253,6 @@ def _settings_that_must_match(result: RunResult) -> object:
     """Return what must be equal in two runs for `gate` to compare them. The code of a
     user's workload may differ, because its changes are what the gate tests.
     """
-    if result.workload.is_builtin:
-        return result.scenario.source
     return dataclasses.replace(
         result.scenario, source="", thresholds=(), workload=SHOP_WORKLOAD
     )
@@ -293,7 +292,7 @@ def _regression_conditions(
     for target in result.targets:
         if target.unmetered_components_text and "cpu_ms_per_order" in declared:
             cpu = result.metrics["cpu_ms_per_order"]
-            label = cpu.name if result.workload.is_builtin else cpu.label
+            label = metric_label(result.workload, cpu) or cpu.name
             name = f"{target.name} no worse: {label}"
             detail = "not measured"
             conditions.append(
@@ -312,8 +311,8 @@ def _regression_conditions(
 
 
 def _operation_mix(workload: WorkloadProfile) -> tuple[object, ...]:
-    if workload.is_builtin:
-        return ()
+    if not workload.file:
+        return ()  # Only a workload file can change between runs.
     return tuple(sorted(workload.operations, key=lambda op: op.name))
 
 

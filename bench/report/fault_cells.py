@@ -1,0 +1,182 @@
+"""Words faults and their effects, for the tables, charts and sentences of a report."""
+
+import math
+from collections.abc import Iterable, Sequence
+from statistics import median
+
+from chandlery.bench.analysis.failover import (
+    FaultExperiment,
+    Outage,
+    group_fault_experiments,
+)
+from chandlery.bench.analysis.run import RunResult
+from chandlery.bench.analysis.terms import workload_wording
+from chandlery.bench.results.descriptor import ROLE_FOR_WHOLE_SITE
+from chandlery.bench.results.document import (
+    NOT_MEASURED,
+    ReportCell,
+    format_milliseconds,
+    format_number,
+    format_seconds,
+)
+from chandlery.bench.workload.fault_kinds import KIND_BY_NAME, MACHINE_LOSS_FAULT
+
+FAULT_LABEL_BY_KIND = {name: kind.label for name, kind in KIND_BY_NAME.items()}
+REGION_FAULT_LABEL_BY_KIND = {
+    MACHINE_LOSS_FAULT: "region outage",
+    "kill": "region outage by process kill",
+    "partition": "region outage by partition",
+}
+INVALID_TRIAL_CELL = ReportCell("invalid trial", None, "bad")
+
+
+def fault_experiment_title(result: RunResult, experiment: FaultExperiment) -> str:
+    """Return a title for a fault experiment, such as "Node failure". The title names
+    the load level if the run has several.
+    """
+    name = FAULT_LABEL_BY_KIND[experiment.kind]
+    outages = [o for group in experiment.outages_by_target.values() for o in group]
+    if all(o.fault.role == ROLE_FOR_WHOLE_SITE for o in outages):
+        name = REGION_FAULT_LABEL_BY_KIND.get(experiment.kind, name)
+    durations = {
+        f.duration_s for f in result.scenario.faults if f.kind == experiment.kind
+    }
+    if len(durations) == 1 and (duration_s := durations.pop()):
+        name += f" of {duration_s:g} s"
+    if experiment.load_name in result.scenario.fault_trial_names:
+        is_only_fault = all(len(o.trial.faults) == 1 for o in outages)
+        # A trial's name is free text, and may suggest that a kill was a silent failure.
+        kind = f" ({name})" if experiment.kind == "kill" else ""
+        name = experiment.load_name + (kind if is_only_fault else f": {name}")
+    elif len(result.load_level_names) > 1:
+        name += f" at the {experiment.load_name} load"
+    name += (
+        f" (no. {experiment.occurrence_number})"
+        if experiment.occurrence_number > 1
+        else ""
+    )
+    return name[0].upper() + name[1:]
+
+
+def downtime_label(outages: Iterable[Outage]) -> str:
+    """Return the name of the figure that `downtime_cell` shows for these outages."""
+    if any(outage.has_only_longest_stall for outage in outages):
+        return "Longest stall"
+    return "Downtime"
+
+
+def format_downtime(seconds: float) -> str:
+    """Format downtime to a tenth of a second, which is about its accuracy."""
+    return format_seconds(round(seconds, 1) or round(seconds, 2))
+
+
+def downtime_cell(outage: Outage) -> ReportCell:
+    """Return a table cell with the downtime, or with the reason why there is none."""
+    downtime_s = outage.downtime_s
+    if downtime_s is None:
+        if outage.impact.buyer_count:
+            return ReportCell(NOT_MEASURED)
+        client = workload_wording(outage.trial.workload).client_noun
+        return ReportCell(f"no {client} arrived")
+    if math.isinf(downtime_s):
+        observed = format_number(outage.observation_duration_s, 2)
+        return ReportCell(f"no recovery within {observed} s", None, "bad")
+    return ReportCell(format_downtime(downtime_s))
+
+
+def all_outages(experiments: Iterable[FaultExperiment]) -> list[Outage]:
+    """Return the outages of all targets and trials, including invalid trials."""
+    return [
+        outage
+        for experiment in experiments
+        for outages in experiment.outages_by_target.values()
+        for outage in outages
+    ]
+
+
+def downtime_note(result: RunResult) -> str:
+    """Return the sentences that define the figure which `downtime_cell` shows."""
+    wording = result.wording
+    stall = (
+        f"time in which {wording.client_noun}s waited or were refused and no "
+        f"{wording.singular_noun} completed"
+    )
+    outages = all_outages(group_fault_experiments(result))
+    if any(outage.has_only_longest_stall for outage in outages):
+        return (
+            f"A stall is a {stall}. This run's data holds at most the longest stall, "
+            "so the total downtime may be higher."
+        )
+    return f"Downtime is the total {stall}."
+
+
+def outage_cell(outage: Outage) -> ReportCell:
+    """Return a table cell with the time outside the SLO."""
+    if not (outage.impact.buyer_count and outage.has_recovered):
+        return downtime_cell(outage)
+    if outage.time_outside_slo_s is not None:
+        return ReportCell(format_seconds(outage.time_outside_slo_s))
+    state = "slow" if outage.is_still_slow_but_not_failing else "degraded"
+    observed = format_number(outage.observation_duration_s, 2)
+    return ReportCell(f"still {state} after {observed} s", None, "note")
+
+
+def longest_stall_cell(outage: Outage) -> str | None:
+    """Format the longest time without a completed order, if it is known."""
+    stall_s = outage.longest_stall_s
+    return None if stall_s is None else format_milliseconds(1000 * stall_s)
+
+
+def format_time_to_last_affected_client(outage: Outage) -> str | None:
+    """Format the time until the last affected buyer, if the target recovered."""
+    if outage.last_affected_s is None:
+        return None
+    return (
+        f"after {format_seconds(outage.last_affected_s)}"
+        if outage.impact.failed_or_late_buyer_count
+        else "none"
+    )
+
+
+def describe_fault_conditions(experiments: Sequence[FaultExperiment]) -> str:
+    """Describe the load and the number of trials, such as "at 16 orders/s, 1 trial"."""
+    by_target = [group for e in experiments for group in e.outages_by_target.values()]
+    rates = [
+        o.impact.buyer_count / max(1.0, o.observation_duration_s)
+        for group in by_target
+        for o in group
+    ]
+    unit = workload_wording(by_target[0][0].trial.workload).rate_unit
+    rate = format_number(median(rates), 2)
+    return f"at {rate} {unit}, {describe_trial_count(by_target)}"
+
+
+def describe_trial_count(by_target: Sequence[Sequence[Outage]]) -> str:
+    """Say of how many valid trials per target the worst figures are shown."""
+    counts = {sum(o.trial.is_valid for o in group) for group in by_target} - {0}
+    if max(counts, default=1) == 1:
+        return "1 trial"
+    fewest = f"{min(counts)} to " if len(counts) > 1 else ""
+    return f"worst of {fewest}{max(counts)} trials"
+
+
+def lost_orders_cell(outage: Outage) -> ReportCell:
+    """Return a table cell with the number of acknowledged orders that were lost in a
+    fault.
+    """
+    lost = outage.orders_lost
+    if lost is None:
+        tone = "note" if outage.trial.unaudited_reason else "bad"
+        return ReportCell(
+            workload_wording(outage.trial.workload).not_audited_text, None, tone
+        )
+    return ReportCell(f"{lost:,}", None, "bad" if lost else "")
+
+
+def faulted_component_label(outage: Outage) -> str:
+    """Return the name and role of the component into which the fault was injected."""
+    fault = outage.fault
+    is_plain = fault.role in ("", ROLE_FOR_WHOLE_SITE) or fault.component.startswith(
+        fault.role
+    )
+    return fault.component if is_plain else f"{fault.role} {fault.component}"
