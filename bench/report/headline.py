@@ -1,17 +1,34 @@
-"""Builds the table that opens every benchmark report: throughput, latency and fault
+"""Builds a report's table of key figures: throughput, latency and fault
 tolerance, with one column per deployment. The HTML, Markdown and terminal reports all
 show this table.
 """
 
-import math
 from collections.abc import Callable, Sequence
 from statistics import median
 
-from chandlery.bench.analysis.failover import (
-    FaultExperiment,
-    Outage,
-    group_fault_experiments,
+from chandlery.bench.report.fault_cells import (
+    FAULT_LABEL_BY_KIND as FAULT_LABEL_BY_KIND,
 )
+from chandlery.bench.report.fault_cells import INVALID_TRIAL_CELL as INVALID_TRIAL_CELL
+from chandlery.bench.report.fault_cells import (
+    REGION_FAULT_LABEL_BY_KIND as REGION_FAULT_LABEL_BY_KIND,
+)
+from chandlery.bench.report.fault_cells import (
+    describe_fault_conditions as describe_fault_conditions,
+)
+from chandlery.bench.report.fault_cells import (
+    fault_experiment_title as fault_experiment_title,
+)
+from chandlery.bench.report.fault_cells import (
+    faulted_component_label as faulted_component_label,
+)
+from chandlery.bench.report.fault_cells import (
+    format_time_to_last_affected_client as format_time_to_last_affected_client,
+)
+from chandlery.bench.report.fault_cells import longest_stall_cell as longest_stall_cell
+from chandlery.bench.report.fault_cells import lost_orders_cell as lost_orders_cell
+from chandlery.bench.report.fault_cells import outage_cell as outage_cell
+
 from chandlery.bench.analysis.metrics import (
     METRICS_BY_NAME,
     RESOURCE_TOTAL_METRIC_NAMES,
@@ -27,10 +44,10 @@ from chandlery.bench.analysis.run import (
 )
 from chandlery.bench.analysis.sweep import probes_by_rate
 from chandlery.bench.analysis.terms import (
-    capitalized,
     workload_wording,
 )
 from chandlery.bench.analysis.trial import TrialResult
+from chandlery.bench.report.failures import failure_summary_rows
 from chandlery.bench.report.ratios import format_confidence_interval
 from chandlery.bench.report.throughput import (
     bottleneck_cell,
@@ -41,7 +58,6 @@ from chandlery.bench.report.throughput import (
     throughput_cell,
 )
 from chandlery.bench.report.trust import trust_assumptions
-from chandlery.bench.results.descriptor import ROLE_FOR_WHOLE_SITE
 from chandlery.bench.results.document import (
     NOT_AVAILABLE,
     NOT_MEASURED,
@@ -51,20 +67,8 @@ from chandlery.bench.results.document import (
     ReportTable,
     format_milliseconds,
     format_number,
-    format_seconds,
     quantile_name,
 )
-from chandlery.bench.workload.fault_kinds import KIND_BY_NAME, MACHINE_LOSS_FAULT
-
-FAULT_LABEL_BY_KIND = {name: kind.label for name, kind in KIND_BY_NAME.items()}
-REGION_FAULT_LABEL_BY_KIND = {
-    MACHINE_LOSS_FAULT: "region outage",
-    "kill": "region outage by process kill",
-    "partition": "region outage by partition",
-}
-SHORT_OUTAGE_THRESHOLD_S = 1.0
-"""A shorter outage is shown with the longest stall, which the SLO may have hidden."""
-INVALID_TRIAL_CELL = ReportCell("invalid trial", None, "bad")
 
 
 def headline_table(result: RunResult) -> ReportTable:
@@ -75,10 +79,8 @@ def headline_table(result: RunResult) -> ReportTable:
         *_throughput_rows(result),
         *_latency_rows_from_load_sweep(result),
         *_steady_state_rows(result),
+        *failure_summary_rows(result),
     ]
-    if experiments := group_fault_experiments(result):
-        rows += _failure_rows(result, experiments[0])
-        rows += _outage_rows_for_other_faults(result, experiments[1:])
     rows += _rows_under_heading(
         "By design, not measured",
         _build_row_with_cell_per_target(
@@ -256,7 +258,7 @@ def _steady_state_rows(result: RunResult) -> list[ReportRow]:
         return ReportCell("0" if target.trials else "not measured", None, "bad")
 
     counts = {len(target.valid_trials_at(load)) for target in result.targets}
-    title = _offered_load_title(result, trials)
+    title = offered_load_title(result, load)
     if len(counts) == 1:
         title += f", median of {min(counts)} trials" if min(counts) > 1 else ", 1 trial"
     all_kept_up = result.equal_rate_load_names and all(
@@ -271,8 +273,6 @@ def _steady_state_rows(result: RunResult) -> list[ReportRow]:
 
     median_row = row("order_latency_ms_p50")
     op_metrics = [metric for metric in result.metrics.values() if metric.operation_name]
-    if result.workload.is_builtin and median_row:
-        op_metrics = []
     return _rows_under_heading(
         title,
         _build_row_with_cell_per_target(result, "Valid trials", count_cell)
@@ -301,7 +301,7 @@ def _row_for_rare_operation(
         [metric.operation_name] if metric.operation_name else result.workload.counted
     )
     counts = (t.operations[n].count for t in trials for n in names if n in t.operations)
-    if result.workload.is_builtin or not any(counts):
+    if not any(counts):
         return None
     label = f"{metric.label}, {metric.unit}"
     return _build_row_with_cell_per_target(
@@ -309,10 +309,12 @@ def _row_for_rare_operation(
     )
 
 
-def _offered_load_title(result: RunResult, trials: Sequence[TrialResult]) -> str:
+def offered_load_title(result: RunResult, load: str) -> str:
+    """Name a load that has valid trials, as in "At 10 orders/s"."""
+    trials = [t for target in result.targets for t in target.valid_trials_at(load)]
     if not median_offered_orders_per_s(trials):
         return f"Without {result.wording.plural_noun}"
-    if not result.equal_rate_load_names:
+    if load not in result.equal_rate_load_names:
         return "At a share of each target's own maximum"
     varies = not result.scenario.loads and len(result.scenario.arrivals) > 1
     rate = (
@@ -337,258 +339,6 @@ def target_kept_up_with_load(trial: TrialResult) -> bool:
     )
 
 
-# Table rows on failures
-
-
-def fault_experiment_title(result: RunResult, experiment: FaultExperiment) -> str:
-    """Return a title for a fault experiment, such as "Node failure". The title names
-    the load level if the run has several.
-    """
-    name = FAULT_LABEL_BY_KIND[experiment.kind]
-    outages = [o for group in experiment.outages_by_target.values() for o in group]
-    if all(o.fault.role == ROLE_FOR_WHOLE_SITE for o in outages):
-        name = REGION_FAULT_LABEL_BY_KIND.get(experiment.kind, name)
-    durations = {
-        f.duration_s for f in result.scenario.faults if f.kind == experiment.kind
-    }
-    if len(durations) == 1 and (duration_s := durations.pop()):
-        name += f" of {duration_s:g} s"
-    if experiment.load_name in result.scenario.fault_trial_names:
-        is_only_fault = all(len(o.trial.faults) == 1 for o in outages)
-        # A trial's name is free text, and may suggest that a kill was a silent failure.
-        kind = f" ({name})" if experiment.kind == "kill" else ""
-        name = experiment.load_name + (kind if is_only_fault else f": {name}")
-    elif len(result.load_level_names) > 1:
-        name += f" at the {experiment.load_name} load"
-    name += (
-        f" (no. {experiment.occurrence_number})"
-        if experiment.occurrence_number > 1
-        else ""
-    )
-    return name[0].upper() + name[1:]
-
-
-def outage_cell(outage: Outage) -> ReportCell:
-    """Return a table cell with the duration of an outage, or with a note that the
-    target did not recover.
-    """
-    if not outage.impact.buyer_count:
-        return ReportCell(
-            f"no {workload_wording(outage.trial.workload).client_noun} arrived"
-        )
-    observed = f"{format_number(outage.observation_duration_s, 2)} s"
-    if outage.is_still_slow_but_not_failing:
-        return ReportCell(f"still slow after {observed}", None, "note")
-    if outage.time_outside_slo_s is None:
-        return ReportCell(f"no recovery within {observed}", None, "bad")
-    if outage.time_outside_slo_s >= SHORT_OUTAGE_THRESHOLD_S:
-        return ReportCell(format_seconds(outage.time_outside_slo_s))
-    return ReportCell(
-        f"{format_seconds(outage.time_outside_slo_s)} ({longest_stall_text(outage)})"
-    )
-
-
-def longest_stall_text(outage: Outage) -> str:
-    """Describe the longest stall, or the slowest order if no stall was stored."""
-    if outage.longest_stall_s is None:
-        noun = workload_wording(outage.trial.workload).singular_noun
-        return (
-            f"slowest {noun} {format_milliseconds(outage.impact.max_order_latency_ms)}"
-        )
-    return f"longest stall {longest_stall_cell(outage)}"
-
-
-def longest_stall_cell(outage: Outage) -> str | None:
-    """Format the longest time without a completed order, if it is known."""
-    stall_s = outage.longest_stall_s
-    return None if stall_s is None else format_milliseconds(1000 * stall_s)
-
-
-def format_time_to_last_affected_client(outage: Outage) -> str | None:
-    """Format the time until the last affected buyer, if the target recovered."""
-    if outage.last_affected_s is None:
-        return None
-    return (
-        f"after {format_seconds(outage.last_affected_s)}"
-        if outage.impact.failed_or_late_buyer_count
-        else "none"
-    )
-
-
-def describe_fault_conditions(experiments: Sequence[FaultExperiment]) -> str:
-    """Describe the load and the number of trials, such as "at 16 orders/s, 1 trial"."""
-    by_target = [group for e in experiments for group in e.outages_by_target.values()]
-    rates = [
-        o.impact.buyer_count / max(1.0, o.observation_duration_s)
-        for group in by_target
-        for o in group
-    ]
-    unit = workload_wording(by_target[0][0].trial.workload).rate_unit
-    return (
-        f"at {format_number(median(rates), 2)} {unit}, {_trial_count_text(by_target)}"
-    )
-
-
-def _trial_count_text(by_target: Sequence[Sequence[Outage]]) -> str:
-    counts = {sum(o.trial.is_valid for o in group) for group in by_target} - {0}
-    if max(counts, default=1) == 1:
-        return "1 trial"
-    fewest = f"{min(counts)} to " if len(counts) > 1 else ""
-    return f"worst of {fewest}{max(counts)} trials"
-
-
-def lost_orders_cell(outage: Outage) -> ReportCell:
-    """Return a table cell with the number of acknowledged orders that were lost in a
-    fault.
-    """
-    lost = outage.orders_lost
-    if lost is None:
-        tone = "note" if outage.trial.unaudited_reason else "bad"
-        return ReportCell(
-            workload_wording(outage.trial.workload).not_audited_text, None, tone
-        )
-    return ReportCell(f"{lost:,}", None, "bad" if lost else "")
-
-
-def faulted_component_label(outage: Outage) -> str:
-    """Return the name and role of the component into which the fault was injected."""
-    fault = outage.fault
-    is_plain = fault.role in ("", ROLE_FOR_WHOLE_SITE) or fault.component.startswith(
-        fault.role
-    )
-    return fault.component if is_plain else f"{fault.role} {fault.component}"
-
-
-SEVERITY_KEY_BY_CELL_FORMATTER: dict[
-    Callable[[Outage], ReportCell | str | None], Callable[[Outage], float]
-] = {
-    format_time_to_last_affected_client: lambda o: (
-        math.inf if (s := o.last_affected_s) is None else s
-    ),
-    longest_stall_cell: lambda o: o.longest_stall_s or 0.0,
-    # An unknown loss ranks between no loss and one lost order.
-    lost_orders_cell: lambda o: 0.5 if o.orders_lost is None else o.orders_lost,
-}
-"""The cells that show their own worst trial, which need not have the longest outage."""
-
-
-def _outage_row(
-    result: RunResult,
-    experiment: FaultExperiment,
-    label: str,
-    make_cell: Callable[[Outage], ReportCell | str | None],
-) -> ReportRow | None:
-    sort_key = SEVERITY_KEY_BY_CELL_FORMATTER.get(make_cell, lambda _: 0.0)
-
-    def target_cell(target: TargetResult) -> ReportCell | str | None:
-        if (outage := experiment.worst_outage(target.name, sort_key)) is not None:
-            return make_cell(outage)
-        if target.name in experiment.outages_by_target:
-            return INVALID_TRIAL_CELL
-        faults = (fault for trial in target.trials for fault in trial.faults)
-        is_left_out = any(
-            f.not_injected_reason and f.kind == experiment.kind for f in faults
-        )
-        return NOT_MEASURED if is_left_out and make_cell is outage_cell else None
-
-    return _build_row_with_cell_per_target(result, label, target_cell)
-
-
-def _failure_rows(result: RunResult, experiment: FaultExperiment) -> list[ReportRow]:
-    def row(
-        label: str, make_cell: Callable[[Outage], ReportCell | str | None]
-    ) -> ReportRow | None:
-        return _outage_row(result, experiment, label, make_cell)
-
-    worst_outages = [
-        worst
-        for name in experiment.outages_by_target
-        if (worst := experiment.worst_outage(name))
-    ]
-    windows = {round(o.observation_duration_s) for o in worst_outages}
-    title = fault_experiment_title(result, experiment)
-    if len(windows) == 1:
-        title += f", observed for {min(windows)} s"
-    slo = format_milliseconds(result.scenario.objective.order_latency_ms)
-    wording = result.wording
-    unserved = "Buyers without an order"
-    delayed = "Buyers"
-    if not result.workload.is_builtin:
-        delayed = capitalized(wording.plural_noun)
-        unserved = f"{delayed} not served"
-    if is_same_rate := _has_same_load_on_all_targets(result, experiment):
-        title += f", {describe_fault_conditions([experiment])}"
-    else:
-        title += f", {_trial_count_text([*experiment.outages_by_target.values()])}"
-    return _rows_under_heading(
-        title,
-        row("Component", faulted_component_label),
-        None
-        if is_same_rate
-        else row(
-            f"Offered {wording.rate_unit}",
-            lambda o: format_number(median_offered_orders_per_s([o.trial])),
-        ),
-        None
-        if len(windows) < 2
-        else row("Observed for", lambda o: f"{o.observation_duration_s:.0f} s"),
-        row("Outage (RTO)", outage_cell),
-        row(
-            f"Last affected {wording.client_noun}", format_time_to_last_affected_client
-        ),
-        row("Longest stall", longest_stall_cell),
-        row("Detection timeout", lambda o: o.detection),
-        row(f"Acknowledged {wording.plural_noun} lost (RPO)", lost_orders_cell)
-        if result.workload.write_operation_names
-        else None,
-        row(unserved, lambda o: _buyer_count_text(o, o.impact.unserved_buyer_count)),
-        row(
-            f"{delayed} delayed over {slo}",
-            lambda o: _buyer_count_text(
-                o, o.impact.failed_or_late_buyer_count - o.impact.unserved_buyer_count
-            ),
-        ),
-        row(
-            f"Slowest completed {wording.singular_noun}",
-            lambda o: format_milliseconds(o.impact.max_order_latency_ms),
-        ),
-    )
-
-
-def _has_same_load_on_all_targets(
-    result: RunResult, experiment: FaultExperiment
-) -> bool:
-    return experiment.load_name in (
-        *result.equal_rate_load_names,
-        *result.scenario.fault_trial_names,
-    )
-
-
-def _buyer_count_text(outage: Outage, count: int) -> str:
-    return f"{count:,} of {outage.impact.buyer_count:,}"
-
-
-def _outage_rows_for_other_faults(
-    result: RunResult, experiments: Sequence[FaultExperiment]
-) -> list[ReportRow]:
-    title = "Outage after other failures"
-    loads = {e.load_name for e in experiments}
-    is_one_rate = len(loads) == 1 or loads <= {*result.scenario.fault_trial_names}
-    if (
-        experiments
-        and is_one_rate
-        and _has_same_load_on_all_targets(result, experiments[0])
-    ):
-        title += f", {describe_fault_conditions(experiments)}"
-    return _rows_under_heading(
-        title,
-        *(
-            _outage_row(result, e, fault_experiment_title(result, e), outage_cell)
-            for e in experiments
-        ),
-    )
-
-
 def trial_progress_line(trial: TrialResult) -> str:
     """Return the progress line for a valid trial that has just ended."""
     workload = trial.workload
@@ -599,9 +349,6 @@ def trial_progress_line(trial: TrialResult) -> str:
             for m in workload_metrics(workload)
             if m.operation_name in trial.operations
         )
-        if workload.is_builtin:
-            read_ms = next((metric.extract_value(trial) for metric in metrics), None)
-            return f"catalogue read p50 {format_milliseconds(read_ms)}"
         return ", ".join(
             f"{m.label} {format_milliseconds(m.extract_value(trial))}" for m in metrics
         )

@@ -1,39 +1,49 @@
 // Makes tables sortable, and unfolds the details for printing.
-"use strict";
 
-function value(cell) {
-  return cell.dataset.sort !== undefined ? Number(cell.dataset.sort) : cell.textContent;
+/** Compare two cells. Those without a figure come last in either direction. */
+function compareCells(left, right, direction) {
+  const leftHasFigure = "sort" in left.dataset;
+  const rightHasFigure = "sort" in right.dataset;
+  if (leftHasFigure !== rightHasFigure) {
+    return leftHasFigure ? -1 : 1;
+  }
+  if (leftHasFigure) {
+    return direction * (Number(left.dataset.sort) - Number(right.dataset.sort));
+  }
+  const options = { numeric: true };
+  return direction * left.textContent.localeCompare(right.textContent, "en", options);
 }
 
-function sort(table, head, column) {
-  const rising = head.getAttribute("aria-sort") !== "ascending";
-  table.querySelectorAll("th").forEach((other) => other.removeAttribute("aria-sort"));
-  head.setAttribute("aria-sort", rising ? "ascending" : "descending");
-  const body = table.tBodies[0];
-  const rows = [...body.rows].sort((a, b) => {
-    const [x, y] = [value(a.cells[column]), value(b.cells[column])];
-    const order = typeof x === "number" && typeof y === "number"
-      ? x - y : String(x).localeCompare(String(y), undefined, { numeric: true });
-    return rising ? order : -order;
-  });
-  body.append(...rows);
+/** Sort each group of rows by the column of a header cell. */
+function sortBy(header) {
+  const table = header.closest("table");
+  const column = header.cellIndex;
+  const direction = header.getAttribute("aria-sort") === "ascending" ? -1 : 1;
+  table.querySelector("[aria-sort]")?.removeAttribute("aria-sort");
+  header.setAttribute("aria-sort", direction > 0 ? "ascending" : "descending");
+  for (const group of table.tBodies) {
+    const rows = [...group.rows].filter((row) => row.querySelector("td"));
+    rows.sort((a, b) => compareCells(a.cells[column], b.cells[column], direction));
+    group.append(...rows);
+  }
 }
 
-for (const table of document.querySelectorAll("table.sortable")) {
-  table.querySelectorAll("th").forEach((head, column) => {
-    head.tabIndex = 0;
-    head.addEventListener("click", () => sort(table, head, column));
-    head.addEventListener("keydown", (event) => {
-      if (event.key !== "Enter" && event.key !== " ") return;
-      event.preventDefault();
-      sort(table, head, column);
-    });
-  });
+for (const header of document.querySelectorAll("table.sortable thead th")) {
+  const button = document.createElement("button");
+  button.append(...header.childNodes);
+  header.append(button);
+  header.addEventListener("click", () => sortBy(header));
 }
 
 let unfolded = [];
 addEventListener("beforeprint", () => {
   unfolded = [...document.querySelectorAll("details")].filter((part) => !part.open);
-  unfolded.forEach((part) => (part.open = true));
+  for (const part of unfolded) {
+    part.open = true;
+  }
 });
-addEventListener("afterprint", () => unfolded.forEach((part) => (part.open = false)));
+addEventListener("afterprint", () => {
+  for (const part of unfolded) {
+    part.open = false;
+  }
+});

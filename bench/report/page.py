@@ -4,7 +4,7 @@
     publish_report(result, Path("results"))
     print("\\n".join(summary_lines(result)))
 
-All three formats open with the same sentence, table and caveats. The HTML page loads
+All three formats open with the same overview, table and caveats. The HTML page loads
 no external resources. The Markdown page is generated only from the results, scenario
 and manifest files published with it. Raw samples are not published, because they are
 too large for a repository.
@@ -14,11 +14,10 @@ import json
 import shutil
 import time
 from collections.abc import Collection, Mapping
-from html import escape
-from importlib.resources import files
 from pathlib import Path
-from textwrap import wrap
 from typing import Any
+
+from chandlery.bench.report.bars import bar_drawing
 
 from chandlery.bench.analysis.cost import COST_FILE
 from chandlery.bench.analysis.published import (
@@ -30,6 +29,7 @@ from chandlery.bench.analysis.published import (
 )
 from chandlery.bench.analysis.run import RunResult
 from chandlery.bench.report.caveats import main_caveats
+from chandlery.bench.report.chapters import Chapter
 from chandlery.bench.report.charts import (
     PUBLISHED_SVGS,
     daily_load_chart,
@@ -40,30 +40,35 @@ from chandlery.bench.report.charts import (
 from chandlery.bench.report.figures import medians_as_json
 from chandlery.bench.report.headline import headline_table
 from chandlery.bench.report.hosts import cluster_manifest_entry, hardware_summary
-from chandlery.bench.report.machine import describe_cores, memory_filesystems
+from chandlery.bench.report.machine import describe_cores
 from chandlery.bench.report.markdown import escape_markdown, transform_report_text
+from chandlery.bench.report.overview import SMOKE_RUN_LABEL as SMOKE_RUN_LABEL
+from chandlery.bench.report.overview import Overview, build_overview
+from chandlery.bench.report.overview import report_title as report_title
 from chandlery.bench.report.regions import region_lines
-from chandlery.bench.report.scaling import is_scaling_run, scaling_chart, scaling_table
-from chandlery.bench.report.sections import detail_sections
+from chandlery.bench.report.scaling import (
+    SIDE_BY_SIDE_TARGETS_MAX,
+    is_scaling_run,
+    scaling_chart,
+    scaling_table,
+)
+from chandlery.bench.report.sections import detail_chapters, detail_sections
 from chandlery.bench.report.summary import (
-    describe_run_problems,
     is_smoke_run,
-    opening_summary,
+    latency_and_cpu_ratio_sentence,
     recommend_targets,
 )
-from chandlery.bench.results.descriptor import topology_diagram
 from chandlery.bench.results.document import (
     BulletList,
     Chart,
-    Heading,
+    CollapsedDetails,
     Paragraph,
     ReportBlock,
     ReportTable,
     Section,
-    as_html,
     as_markdown,
     as_terminal_lines,
-    join_with_and,
+    render_template,
 )
 from chandlery.bench.results.folder import (
     MANIFEST_FILE,
@@ -72,13 +77,9 @@ from chandlery.bench.results.folder import (
     write_json,
 )
 from chandlery.bench.results.records import MachineInfo
+from chandlery.bench.results.terminal_text import TERMINAL_WIDTH as TERMINAL_WIDTH
+from chandlery.bench.results.terminal_text import wrap_line
 
-SMOKE_RUN_LABEL = "Smoke run: one trial per target"
-TOPOLOGIES_TITLE = "Topologies"
-DRAW_TOPOLOGIES_SCRIPT = """
-for (const place of document.querySelectorAll("[data-picture]"))
-  drawPicture(place, { isStill: true }).show(JSON.parse(place.dataset.picture));
-"""
 CONFIDENCE_INTERVAL_NOTE = (
     "Brackets are confidence intervals: at least 95 % for medians, 90 % for ratios."
 )
@@ -88,24 +89,11 @@ SHARED_CAVEATS_NOTE = (
     "[trust assumptions](../README.md#trust) also apply."
 )
 TERMINAL_CAVEATS_MAX = 3
-TERMINAL_WIDTH = 88
-
-
-def report_title(result: RunResult) -> str:
-    """Return the report's title."""
-    if is_scaling_run(result):
-        return f"Scaling: {len(result.targets)} setups on equal servers"
-    if result.measured_targets and is_smoke_run(result):
-        return SMOKE_RUN_LABEL
-    names = [target.name for target in result.targets]
-    return (
-        "Benchmark: "
-        f"{join_with_and(names) if len(names) < 5 else f'{len(names)} targets'}"
-    )
+UNFOLDED_PROBLEMS_MAX = 3
 
 
 def headline_charts(result: RunResult) -> list[Chart]:
-    """Return the charts at the top of the report. Each is also available as a
+    """Return the charts of the published page. Each is also available as a
     standalone image, through its `svg` and `svg_file_name` attributes.
     """
     first = scaling_chart(result) if is_scaling_run(result) else None
@@ -114,7 +102,7 @@ def headline_charts(result: RunResult) -> list[Chart]:
 
 
 def summary_table(result: RunResult) -> ReportTable:
-    """Return the table at the top of the report."""
+    """Return the table of key figures."""
     return scaling_table(result) if is_scaling_run(result) else headline_table(result)
 
 
@@ -132,133 +120,80 @@ def machine_label(manifest: Mapping[str, Any]) -> str:
 
 
 def _run_conditions_text(result: RunResult) -> str:
-    manifest = result.manifest
     cluster = cluster_manifest_entry(result)
-    workload = result.workload
-    name = workload.digests[0].path if workload.digests else workload.name
-    local = machine_label(manifest), result.typed_manifest.machine.kernel
-    return " · ".join(
-        [
-            *([f"Workload {name}"] if not workload.is_builtin else []),
-            f"Scenario {result.scenario.name}",
-            release_label(manifest),
-            *([hardware_summary(cluster)] if cluster else local),
-            time.strftime("%Y-%m-%d", time.gmtime(result.typed_manifest.started_at)),
-            f"seed {result.typed_manifest.seed}",
-        ]
-    )
+    machine = hardware_summary(cluster) if cluster else machine_label(result.manifest)
+    date = time.strftime("%Y-%m-%d", time.gmtime(result.typed_manifest.started_at))
+    return f"Scenario {result.scenario.name} · {machine} · {date}"
 
 
-def _table_with_confidence_note(table: ReportTable) -> list[ReportBlock]:
+def _provenance_text(result: RunResult) -> str:
+    manifest = result.typed_manifest
+    kernel = "" if cluster_manifest_entry(result) else f" on {manifest.machine.kernel}"
+    return f"Measured by {release_label(result.manifest)}{kernel}, seed {manifest.seed}"
+
+
+def _status_text(overview: Overview) -> str:
+    return " · ".join([overview.size, *(badge.text for badge in overview.badges)])
+
+
+def _findings_lead(overview: Overview) -> bool:
+    """Return whether so many setups would push the findings off the first screen."""
+    return len(overview.setups) > SIDE_BY_SIDE_TARGETS_MAX
+
+
+def _key_figures_section(result: RunResult) -> Section:
+    table = summary_table(result)
     has_intervals = any("[" in str(cell) for row in table.rows for cell in row[1:])
-    return [table, Paragraph(CONFIDENCE_INTERVAL_NOTE if has_intervals else "", "soft")]
+    blocks: list[ReportBlock] = [
+        table,
+        Paragraph(latency_and_cpu_ratio_sentence(result)),
+        Paragraph(CONFIDENCE_INTERVAL_NOTE if has_intervals else "", "soft"),
+    ]
+    return Section("Key figures", blocks)
 
 
-def _caveat_blocks(
-    result: RunResult, shared: Collection[str] = ()
-) -> list[ReportBlock]:
-    lines = [line for line in main_caveats(result) if line not in shared]
-    lines += [SHARED_CAVEATS_NOTE] if shared else []
-    return [Heading("Limits"), BulletList(lines)] if lines else []
+def html_report(result: RunResult) -> str:
+    """Return the report as one HTML page that works offline."""
+    overview = build_overview(result)
+    key_figures = _key_figures_section(result)
+    chapters = [Chapter(key_figures.title, key_figures), *detail_chapters(result)]
+    more_problems = overview.problems[UNFOLDED_PROBLEMS_MAX:]
+    return render_template(
+        "report/templates/page.html",
+        overview=overview,
+        recommendation=_recommendation_attributes(result),
+        conditions=_run_conditions_text(result),
+        problem_blocks=[
+            BulletList(overview.problems[:UNFOLDED_PROBLEMS_MAX]),
+            CollapsedDetails(f"{len(more_problems)} more", [BulletList(more_problems)]),
+        ],
+        findings_lead=_findings_lead(overview),
+        scaling_chart=scaling_chart(result) if is_scaling_run(result) else None,
+        bar_drawing=bar_drawing,
+        chapters=[chapter for chapter in chapters if chapter.blocks],
+        provenance=_provenance_text(result),
+        reproduce_command=REPRODUCE_COMMAND,
+    )
 
 
 def write_html_report(result: RunResult, path: Path) -> Path:
     """Write the report for a browser and return its path."""
-    title = escape(report_title(result))
-    (headline, reason) = opening_summary(result)
-    problems = as_html([BulletList(describe_run_problems(result))])
-    sections = "\n".join(
-        f"<section><h2>{escape(section.title)}</h2>{content}</section>"
-        for section in detail_sections(result)
-        if (content := as_html(section.blocks))
-    )
-    package_files = files("chandlery.bench.report")
-    style, script = (
-        (package_files / name).read_text(encoding="utf-8")
-        for name in ("page.css", "page.js")
-    )
-    page = (
-        '<!doctype html>\n<html lang="en"><head><meta charset="utf-8">'
-        '<meta name="viewport" content="width=device-width, initial-scale=1">'
-        f"<title>{title}</title><style>{style}</style></head><body><main>\n"
-        f"<h1{_recommendation_html_attributes(result)}>{title}</h1>"
-        f'<p class="soft">{escape(_run_conditions_text(result))} '
-        f"{_status_badges(result)}</p>"
-        f'<p class="lead"><b>{escape(headline)}</b> {escape(reason)}</p>'
-        + (problems and f'<div class="box bad">{problems}</div>')
-        + '<div class="first"><div>'
-        + f"{as_html(_table_with_confidence_note(summary_table(result)))}</div>"
-        f"<div>{as_html(headline_charts(result))}</div></div>{as_html(_caveat_blocks(result))}"
-        f'<p class="soft">Reproduce: <code>{REPRODUCE_COMMAND}</code></p>\n'
-        f"{sections}{_topology_section(result)}</main><script>{script}</script></body></html>\n"
-    )
-    path.write_text(page, encoding="utf-8")
+    path.write_text(html_report(result), encoding="utf-8")
     return path
 
 
-def _recommendation_html_attributes(result: RunResult) -> str:
+def _recommendation_attributes(result: RunResult) -> dict[str, str]:
     """Return the recommendation as HTML `data-` attributes, so that programs can read
     it without parsing the report's text.
     """
     if result.has_only_medians or is_smoke_run(result):
-        return ""
+        return {}
     advice = recommend_targets(result)
-    fields = {
-        "case": advice.kind.name.lower(),
-        "trusting": " ".join(advice.best_if_operator_trusted.winner_names),
-        "shared": " ".join(advice.best_if_operator_untrusted.winner_names),
+    return {
+        "data-case": advice.kind.name.lower(),
+        "data-trusting": " ".join(advice.best_if_operator_trusted.winner_names),
+        "data-shared": " ".join(advice.best_if_operator_untrusted.winner_names),
     }
-    return "".join(f' data-{name}="{escape(value)}"' for name, value in fields.items())
-
-
-def _topology_section(result: RunResult) -> str:
-    """Return a section with each target's topology, drawn as on the live page."""
-    descriptors = [
-        target.descriptor for target in result.measured_targets if target.descriptor
-    ]
-    diagrams = [topology_diagram(d.as_json()) for d in descriptors if d.components]
-    for diagram in () if result.workload.is_builtin else diagrams:
-        diagram["parts"][0]["label"] = "Clients"
-    if not diagrams:
-        return ""
-    script = files("chandlery.bench.live") / "static" / "picture.js"
-    boxes = [
-        f'<div data-picture="{escape(json.dumps(diagram))}"></div>'
-        for diagram in diagrams
-    ]
-    return (
-        f"<section><h2>{TOPOLOGIES_TITLE}</h2>"
-        f'<div class="pictures">{"".join(boxes)}</div></section>\n'
-        f'<script type="module">{script.read_text(encoding="utf-8")}'
-        f"{DRAW_TOPOLOGIES_SCRIPT}</script>\n"
-    )
-
-
-def _status_badges(result: RunResult) -> str:
-    """Return the badges that show the run's validity and the result of its checks."""
-    badges = {}
-    if not result.is_valid:
-        badges["invalid"] = ("measurement INVALID or incomplete", "bad")
-    elif not result.is_complete:
-        badges["incomplete"] = ("fewer valid trials than planned", "note")
-    else:
-        badges["valid"] = ("measurement valid", "good")
-    if not result.passes_all_checks:
-        badges["failed"] = ("a check FAILED", "bad")
-    elif result.workload.is_builtin or result.is_audited:
-        badges["passed"] = ("all checks pass", "good")
-    else:
-        is_partly = any(
-            t.order_verdict for target in result.measured_targets for t in target.trials
-        )
-        badges["unaudited"] = (f"{'in part ' if is_partly else ''}not audited", "note")
-    if memory_filesystems(result):
-        badges["memory"] = ("data in memory, not on a disk", "bad")
-    spans = (
-        f'<span class="badge {tone}" data-badge="{name}">{escape(text)}</span>'
-        for name, (text, tone) in badges.items()
-    )
-    return " ".join(spans)
 
 
 def publish_report(result: RunResult, folder: Path) -> Path:
@@ -324,48 +259,74 @@ def markdown_report(result: RunResult, shared: Collection[str] = ()) -> str:
     page lists. The report then links to that page for these caveats and for the trust
     assumptions.
     """
-    headline, reason = opening_summary(result)
-    names = [MANIFEST_FILE, "scenario.toml", FIGURES_FILE] + (
-        [RESULTS_FILE] if not result.has_only_medians else []
+    overview = build_overview(result)
+    names = [MANIFEST_FILE, "scenario.toml", FIGURES_FILE]
+    if not result.has_only_medians:
+        names.append(RESULTS_FILE)
+    if (result.folder / COST_FILE).is_file():
+        names.append(COST_FILE)
+    status = Paragraph(f"{_status_text(overview)} · {_run_conditions_text(result)}")
+    setups = Section("Setups", [BulletList([one.text for one in overview.setups])])
+    opening = [_escaped(setups), _markdown_findings(result, overview)]
+    if _findings_lead(overview):
+        opening.reverse()
+    limits = [escape_markdown(x) for x in main_caveats(result) if x not in shared]
+    if shared:
+        limits.append(SHARED_CAVEATS_NOTE)
+    data = Paragraph(
+        f"{escape_markdown(_provenance_text(result))}. "
+        f"Reproduce: `{REPRODUCE_COMMAND}`. "
+        f"Data: {', '.join(f'[{name}]({name})' for name in names)}."
     )
-    names += [COST_FILE] if (result.folder / COST_FILE).is_file() else []
-    # The shop's text holds no names that a user chose, and may contain Markdown.
-    escape_text = str if result.workload.is_builtin else escape_markdown
-    intro: list[ReportBlock] = [
-        BulletList(describe_run_problems(result)),
-        *_table_with_confidence_note(summary_table(result)),
-        *headline_charts(result),
-        *_caveat_blocks(result, shared),
+    details = detail_sections(result, shared)
+    sections = [
+        _escaped(Section("", [status, BulletList(overview.problems)])),
+        *opening,
+        _escaped(_key_figures_section(result)),
+        Section("Limits", [BulletList(limits)]),
+        *(_escaped(section) for section in details if section.appears_in_markdown),
+        Section("", [data]),
     ]
-    intro = [
-        Paragraph(escape_text(_run_conditions_text(result))),
-        Paragraph(f"**{escape_text(headline)}** {escape_text(reason)}".strip()),
-        *transform_report_text(intro, escape_text),
-        Paragraph(
-            f"Reproduce: `{REPRODUCE_COMMAND}`. "
-            f"Data: {', '.join(f'[{name}]({name})' for name in names)}."
-        ),
+    return f"# {escape_markdown(overview.title)}\n\n{as_markdown(sections)}"
+
+
+def _escaped(section: Section) -> Section:
+    blocks = transform_report_text(section.blocks, escape_markdown)
+    return Section(escape_markdown(section.title), blocks)
+
+
+def _markdown_findings(result: RunResult, overview: Overview) -> Section:
+    lines = [
+        f"**{one.title}.** {escape_markdown(f'{one.sentence} {one.note}')}".strip()
+        for one in overview.findings
     ]
-    published = [
-        Section(section.title, transform_report_text(section.blocks, escape_text))
-        for section in detail_sections(result, shared)
-        if section.appears_in_markdown
-    ]
-    return (
-        f"# {report_title(result)}\n\n{as_markdown([Section('', intro), *published])}"
+    conclusion = Paragraph(f"{overview.conclusion} {overview.audit}".strip())
+    rest = transform_report_text(
+        [conclusion, *headline_charts(result)], escape_markdown
     )
+    return Section("Findings", [BulletList(lines), *rest])
 
 
 def summary_lines(result: RunResult) -> list[str]:
     """Return the lines that a terminal shows at the end of a run."""
-    sentence = wrap(
-        " ".join(opening_summary(result)), TERMINAL_WIDTH, break_on_hyphens=False
-    )
+    overview = build_overview(result)
+    findings = [f"{one.title}: {one.sentence} {one.note}" for one in overview.findings]
+    opening = [
+        _wrapped([f"- {setup.text}" for setup in overview.setups]),
+        _wrapped([*findings, overview.conclusion, overview.audit]),
+    ]
+    if _findings_lead(overview):
+        opening.reverse()
     paragraphs = [
-        [report_title(result), *sentence],
-        describe_run_problems(result),
-        region_lines(result),
+        _wrapped([overview.title, _status_text(overview)]),
+        _wrapped(overview.problems),
+        *opening,
         as_terminal_lines([summary_table(result)]),
-        [f"- {line}" for line in main_caveats(result)[:TERMINAL_CAVEATS_MAX]],
+        _wrapped(region_lines(result)),
+        _wrapped([f"- {x}" for x in main_caveats(result)[:TERMINAL_CAVEATS_MAX]]),
     ]
     return [line for lines in paragraphs if lines for line in ("", *lines)][1:]
+
+
+def _wrapped(texts: list[str]) -> list[str]:
+    return [line for text in texts for line in wrap_line(text, indent="  ")]

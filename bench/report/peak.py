@@ -57,7 +57,7 @@ def peak_section(result: RunResult) -> Section:
         "speed is that of a fixed task before the round, relative to the run's median. "
         "No figure is rescaled by it."
     )
-    table = ReportTable(header, rows, is_sortable=not result.scenario.mixes)
+    table = ReportTable(header, rows)
     return Section(
         "Peak throughput",
         [table, Paragraph(explanation, "soft")],

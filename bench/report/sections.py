@@ -24,6 +24,7 @@ from chandlery.bench.report.cells import (
     milliseconds_cell,
     percent_cell,
 )
+from chandlery.bench.report.chapters import Chapter
 from chandlery.bench.report.failures import failed_operations_section, failures_section
 from chandlery.bench.report.headline import (
     metric_cell,
@@ -40,7 +41,7 @@ from chandlery.bench.report.scaling import (
     scaling_chart,
     utilization_section,
 )
-from chandlery.bench.report.trust import trust_table
+from chandlery.bench.report.trust import trust_note, trust_table
 from chandlery.bench.results.document import (
     NOT_AVAILABLE,
     NOT_MEASURED,
@@ -62,15 +63,6 @@ from chandlery.bench.results.document import (
 )
 from chandlery.bench.workload.scenario import get_load_levels
 
-TRUST_NOTE_FOR_SHOP = (
-    "A chain is needed only if no single operator may be able to change, forge or drop "
-    "an order, and it gives that only if its validators have independent operators."
-)
-TRUST_NOTE_FOR_CUSTOM_WORKLOAD = (
-    "This table describes the servers and validators. The workload's own code may "
-    "promise less: a contract can have a privileged owner, and a service can respond "
-    "before it commits."
-)
 # A key of the dictionary `TargetDescriptor.software`. Its value is the number of CPU
 # cores that a deployment may use.
 AVAILABLE_CPU_CORES_KEY = "cores"
@@ -87,45 +79,91 @@ def detail_sections(result: RunResult, shared: Collection[str] = ()) -> list[Sec
     """Return the report's detail sections, in reading order. `page.markdown_report`
     explains `shared`.
     """
+    return [
+        section
+        for chapter in detail_chapters(result, shared)
+        for section in (chapter.lead, *chapter.sections)
+        if section is not None
+    ]
+
+
+def detail_chapters(result: RunResult, shared: Collection[str] = ()) -> list[Chapter]:
+    """Return the detail sections, grouped by topic."""
     if result.has_only_medians:
         return [
-            _sweep_section(result),
-            _build_all_metrics_section(result),
-            _cost_section(result),
+            Chapter("Throughput", _sweep_section(result)),
+            Chapter("Latency", _build_all_metrics_section(result)),
+            Chapter("Resources", _cost_section(result)),
         ]
-    extra_caveats = all_caveats(result)[len(main_caveats(result)) :]
-    extra_caveats = [line for line in extra_caveats if line not in shared]
-    trust_note = (
-        TRUST_NOTE_FOR_SHOP
-        if result.workload.is_builtin
-        else TRUST_NOTE_FOR_CUSTOM_WORKLOAD
+    method = Chapter(
+        "Method",
+        method_section(result),
+        [
+            hosts_section(result),
+            Section(
+                "Rejected trials",
+                [rejected_trials_table(result)],
+                appears_in_markdown=True,
+            ),
+        ],
+    )
+    limits = _limits_chapter(result, shared)
+    if not any(target.trials or target.has_sweep for target in result.targets):
+        return [limits, method]
+    trust = Section(
+        "Trust",
+        [Paragraph(trust_note(result)), trust_table(result)],
+        appears_in_markdown=not shared,
     )
     return [
-        regions_section(result),
-        hosts_section(result),
-        utilization_section(result),
-        capacity_projection_section(result),
+        limits,
+        _throughput_chapter(result),
+        *_latency_and_failure_chapters(result),
+        Chapter("Resources", sections=[_cost_section(result)]),
+        Chapter("Audit", audit_section(result)),
+        Chapter("Trust", trust),
+        method,
+    ]
+
+
+def _limits_chapter(result: RunResult, shared: Collection[str]) -> Chapter:
+    main = main_caveats(result)
+    further = [line for line in all_caveats(result)[len(main) :] if line not in shared]
+    return Chapter(
+        "Limits",
+        Section("Limits", [BulletList(main)]),
+        [Section("Further limits", [BulletList(further)], appears_in_markdown=True)],
+    )
+
+
+def _throughput_chapter(result: RunResult) -> Chapter:
+    sections = [
         peak_section(result),
         _sweep_section(result),
-        _build_all_metrics_section(result),
-        failures_section(result),
+        utilization_section(result),
+        capacity_projection_section(result),
+    ]
+    return Chapter(
+        "Throughput",
+        sections=sections,
+        charts=[charts.daily_load_chart(result), charts.load_sweep_chart(result)],
+    )
+
+
+def _latency_and_failure_chapters(result: RunResult) -> list[Chapter]:
+    latency = [_latency_section(result), _build_all_metrics_section(result)]
+    failures = [
         Section("Single points of failure", spof.spof_report_blocks(result.folder)),
-        _latency_section(result),
-        _cost_section(result),
         failed_operations_section(result),
-        audit_section(result),
-        Section(
-            "Trust",
-            [Paragraph(trust_note), trust_table(result)],
-            appears_in_markdown=not shared,
-        ),
-        Section(
-            "Further limits", [BulletList(extra_caveats)], appears_in_markdown=True
-        ),
-        Section(
-            "Rejected trials", [rejected_trials_table(result)], appears_in_markdown=True
-        ),
-        method_section(result),
+    ]
+    if any(target.fault_trials for target in result.targets):
+        failures.insert(0, failures_section(result))
+    else:
+        latency.append(failures_section(result))  # It then holds only the timelines.
+    return [
+        Chapter("Latency", sections=latency),
+        Chapter("Regions", regions_section(result)),
+        Chapter("Failures", sections=failures, charts=[charts.fault_chart(result)]),
     ]
 
 
@@ -313,7 +351,7 @@ def _build_all_metrics_section(result: RunResult) -> Section:
 
 def _latency_section(result: RunResult) -> Section:
     workload = result.workload
-    has_steps = workload.is_builtin or result.scenario.requests_per_session > 1
+    has_steps = result.scenario.requests_per_session > 1
     rows: list[ReportRow] = [
         _latency_row(
             target.name, operation_label(workload, operation.operation), operation
@@ -350,7 +388,7 @@ def _latency_section(result: RunResult) -> Section:
         "soft",
     )
     return Section(
-        "Latency",
+        "Latency by operation",
         [
             ReportTable(header, rows),
             explanation,
@@ -424,4 +462,4 @@ def _cost_section(result: RunResult) -> Section:
         *price_blocks,
     ]
     blocks += cost.cost_report_blocks(result.folder)
-    return Section("Resources", blocks, appears_in_markdown=True)
+    return Section("CPU use and cost", blocks, appears_in_markdown=True)

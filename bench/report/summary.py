@@ -1,4 +1,4 @@
-"""Writes the sentence that opens a benchmark report and recommends a deployment.
+"""Words a run's recommendation, the result of its audit, and its problems.
 
 `analysis/advice.py` decides what to recommend; this module only words the decision. A
 run with one trial per deployment describes its observations and recommends nothing. A
@@ -8,6 +8,8 @@ that interval excludes 1.
 
 import re
 from collections.abc import Sequence
+
+from chandlery.bench.report.setups import describe_setups
 
 from chandlery.bench.analysis.advice import (
     Advice,
@@ -26,9 +28,9 @@ from chandlery.bench.analysis.terms import (
     unaudited_write_names,
     why_not_audited,
 )
+from chandlery.bench.report.findings import failure_finding, throughput_finding
+from chandlery.bench.report.gate import missed_threshold_lines
 from chandlery.bench.report.headline import (
-    fault_experiment_title,
-    longest_stall_text,
     median_offered_orders_per_s,
 )
 from chandlery.bench.report.ratios import (
@@ -36,7 +38,6 @@ from chandlery.bench.report.ratios import (
     compare_targets,
     format_confidence_interval,
 )
-from chandlery.bench.report.throughput import highest_throughput_sentence
 from chandlery.bench.results.descriptor import describe_target
 from chandlery.bench.results.document import format_count, format_number, join_with_and
 
@@ -45,7 +46,6 @@ PHRASE_TEMPLATE_BY_METRIC = {
     "cpu_ms_per_order": "the CPU per {}",
 }
 ANOMALY_PHRASES = {"duplicated": "applied more than once", "unexpected": "unexpected"}
-TARGETS_LISTED_BY_NAME_MAX = 4
 MEDIANS_ONLY_NOTE = "Only the medians of this run were kept, so it recommends nothing."
 
 
@@ -67,61 +67,49 @@ def recommend_targets(result: RunResult) -> Advice:
     return advise(summaries, result.scenario.trials.equivalence_ratio)
 
 
-def opening_summary(result: RunResult) -> tuple[str, str]:
-    """Return the report's first sentence, and the figures that support it."""
+def conclusion_sentence(result: RunResult) -> str:
+    """Return the recommendation. A smoke run only says which targets met the SLO."""
     if not result.measured_targets:
-        return "Nothing was measured: no trial was completed.", ""
+        return "Nothing was measured: no trial was completed."
     if result.has_only_medians:
-        return MEDIANS_ONLY_NOTE, ""
+        return MEDIANS_ONLY_NOTE
     advice = recommend_targets(result)
     if is_smoke_run(result) and advice.kind is not AdviceKind.UNTOLD:
-        support = [highest_throughput_sentence(result), audit_summary(result)]
-        return _smoke_run_summary(result), " ".join(filter(None, support))
+        return _slo_sentence(result)
+    return _recommendation_sentence(result, advice)
+
+
+def opening_summary(result: RunResult) -> tuple[str, str]:
+    """Return the run's result in one sentence, and the figures that support it."""
+    headline = conclusion_sentence(result)
+    if result.has_only_medians or not result.measured_targets:
+        return headline, ""
+    is_decided = recommend_targets(result).kind is not AdviceKind.UNTOLD
+    if is_smoke_run(result) and is_decided and (failure := failure_finding(result)):
+        headline = failure.sentence
+    throughput = throughput_finding(result)
     support = [
-        _latency_and_cpu_ratio_sentence(result, advice),
-        highest_throughput_sentence(result),
+        latency_and_cpu_ratio_sentence(result),
+        throughput.sentence if throughput else "",
         audit_summary(result),
     ]
-    return _recommendation_sentence(result, advice), " ".join(filter(None, support))
+    return headline, " ".join(filter(None, support))
 
 
-def _smoke_run_summary(result: RunResult) -> str:
-    experiments = group_fault_experiments(result)
-    outcomes: dict[str, list[str]] = {}
-    for target in result.measured_targets if experiments else ():
-        outage = experiments[0].worst_outage(target.name)
-        if outage is None or not outage.impact.buyer_count:
-            continue
-        observed_seconds = format_number(outage.observation_duration_s, 2)
-        outcome = f"did not recover within {observed_seconds} s"
-        if outage.is_still_slow_but_not_failing:
-            outcome = (
-                f"served every {result.wording.client_noun} but kept missing the SLO"
-            )
-        elif outage.time_outside_slo_s is not None:
-            outcome = f"had an outage of {format_number(outage.time_outside_slo_s)} s"
-            if not outage.time_outside_slo_s:
-                outcome = f"kept serving within the SLO ({longest_stall_text(outage)})"
-        outcomes.setdefault(outcome, []).append(target.name)
-    if outcomes:
-        name = fault_experiment_title(result, experiments[0]).lower()
-        parts = [
-            f"{join_with_and(names)} {outcome}" for outcome, names in outcomes.items()
-        ]
-        return f"In this run's {name}, {'; '.join(parts)}."
+def _slo_sentence(result: RunResult) -> str:
     met_slo = sorted(
         t.name
         for t in result.measured_targets
         if disqualification_of(result, t) is None
     )
-    if len(met_slo) == len(result.targets) > TARGETS_LISTED_BY_NAME_MAX:
+    if len(met_slo) == len(result.targets) > 1:
         met_slo = ["every target"]
     if not result.passes_all_checks and not met_slo:
         return "In this run, no target both met the SLO and passed the audit."
-    return (
-        f"In this run, {join_with_and(met_slo) or 'no target'} met the SLO in a valid "
-        "trial."
-    )
+    when = "Before any fault" if group_fault_experiments(result) else "In this run"
+    if not met_slo:
+        return f"{when}, no target met the SLO in a valid trial."
+    return f"{when}, {join_with_and(met_slo)} met the SLO."
 
 
 def _recommendation_sentence(result: RunResult, advice: Advice) -> str:
@@ -160,19 +148,20 @@ def _recommendation_sentence(result: RunResult, advice: Advice) -> str:
 
 
 def _format_recommended_targets(result: RunResult, selection: RankingResult) -> str:
-    descriptions = {
-        target.name: plain_target_description(target) for target in result.targets
-    }
+    titles = {setup.name: setup.title for setup in describe_setups(result)}
     return " or ".join(
-        name if descriptions[name] == name else f"{descriptions[name]} ({name})"
+        titles[name] if name in titles[name] else f"{titles[name]} ({name})"
         for name in selection.winner_names
     )
 
 
-def _latency_and_cpu_ratio_sentence(result: RunResult, advice: Advice) -> str:
+def latency_and_cpu_ratio_sentence(result: RunResult) -> str:
     """Return a sentence that compares the latency and CPU use of the two recommended
     deployments. Only statistically significant ratios are mentioned.
     """
+    if result.has_only_medians or is_smoke_run(result):
+        return ""
+    advice = recommend_targets(result)
     if advice.kind is not AdviceKind.BY_TRUST or not result.equal_rate_load_names:
         return ""
     load = result.equal_rate_load_names[0]
@@ -220,25 +209,18 @@ def audit_summary(result: RunResult) -> str:
     trials = [trial for target in result.measured_targets for trial in target.trials]
     loads = [load for target in result.targets for load in target.audited_loads]
     audits = [load.order_verdict for load in loads if load.order_verdict is not None]
-    sentences = (
-        [_data_loss_sentence(audits, result)]
-        if audits or result.workload.is_builtin
-        else []
-    )
+    sentences = [_data_loss_sentence(audits, result)] if audits else []
     invalid_count = sum(t.order_verdict is not None and not t.is_valid for t in trials)
-    if invalid_count and not result.workload.is_builtin:
+    if invalid_count:
         sentences.append(
             f"This includes {format_count(invalid_count, 'invalid trial')}."
         )
     if unread_count := sum(
         t.order_verdict is None and not t.unaudited_reason for t in trials
     ):
-        text = (
-            f"The {wording.plural_noun} of {format_count(unread_count, 'trial')} could "
-            "not be read back"
-        )
         sentences.append(
-            text + ("." if result.workload.is_builtin else ": not audited.")
+            f"The {wording.plural_noun} of {format_count(unread_count, 'trial')} could "
+            "not be read back: not audited."
         )
     if reason := why_not_audited(result.workload):
         sentences.append(f"The run was not audited: {reason}.")
@@ -273,11 +255,9 @@ def _data_loss_sentence(audits: Sequence[OrderVerdict], result: RunResult) -> st
         for t in result.measured_targets
         if any(x.order_verdict for x in t.audited_loads)
     ]
-    if not result.workload.is_builtin and len(audited_targets) < len(
-        result.measured_targets
-    ):
+    if len(audited_targets) < len(result.measured_targets):
         text += f" on {join_with_and(audited_targets)}"
-    for kind, phrase in () if result.workload.is_builtin else ANOMALY_PHRASES.items():
+    for kind, phrase in ANOMALY_PHRASES.items():
         if count := sum(len(getattr(audit, kind)) for audit in audits):
             text += f"; {count:,} {'was' if count == 1 else 'were'} {phrase}"
     return f"{text}."
@@ -330,7 +310,7 @@ def describe_run_problems(result: RunResult) -> list[str]:
                     if not criterion.passes
                 )
                 lines.append(f"{trial_label} is INVALID: {reason}.")
-    return lines
+    return lines + missed_threshold_lines(result)
 
 
 def _slo_miss_text(result: RunResult, target: TargetResult) -> str:

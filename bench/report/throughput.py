@@ -19,7 +19,7 @@ from chandlery.bench.analysis.terms import (
     workload_wording,
 )
 from chandlery.bench.results.allowance import CPU_LIMITED_BY_QUOTA, CpuAllowance
-from chandlery.bench.results.document import NOT_MEASURED, format_count, format_number
+from chandlery.bench.results.document import NOT_MEASURED, format_number
 from chandlery.bench.workload.scenario import Scenario
 
 CPU_QUOTA_CAVEAT = (
@@ -220,40 +220,3 @@ def per_server_throughput_cell(result: RunResult, target: TargetResult) -> str |
         return _median_peak_text(peak, servers)
     capacity = target_capacity(result, target)
     return throughput_range_text(capacity, servers) if capacity and servers else None
-
-
-def highest_throughput_sentence(result: RunResult) -> str:
-    """Name the target with the highest throughput. Return "" unless the servers had an
-    equal allowance, and that target's range lies above those of all others.
-    """
-    ranges = [
-        (bounds, target)
-        for target in result.targets
-        if (bounds := _throughput_bounds(result, target))
-    ]
-    is_complete = len(ranges) >= max(2, len(result.targets))
-    if not result.cpu_allowance.limit_method or not is_complete:
-        return ""
-    (lowest, _), best = max(ranges, key=lambda pair: pair[0])
-    if any(high > lowest for (_, high), other in ranges if other is not best):
-        return ""
-    peak = best.peak()
-    figure = _median_peak_text(peak) if peak else throughput_cell(result, best)
-    rate = f"{figure} {result.wording.rate_unit}"
-    sentence = f"{best.name} had the highest throughput: {rate}"
-    if servers := cpu_limited_servers(best):
-        size = format_core_count(servers[0].allowed_cores or 0.0)
-        sentence += f", on {format_count(len(servers), 'server')} of {size}"
-    return f"In the load sweep, {sentence}."
-
-
-def _throughput_bounds(
-    result: RunResult, target: TargetResult
-) -> tuple[float, float] | None:
-    """Return the spread of a target's peak, or the range of a sweep without one."""
-    if (peak := target.peak()) is not None:
-        lowest, highest = peak.spread()
-        return lowest, math.inf if peak.lower_bound_reason else highest
-    if (capacity := target_capacity(result, target)) is None:
-        return None
-    return capacity.orders_per_s, capacity.unsustained_orders_per_s or math.inf

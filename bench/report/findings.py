@@ -1,0 +1,354 @@
+"""States how a run's setups compare on throughput, latency and failure tolerance.
+
+    for finding in findings(result):
+        print(finding.sentence)
+
+Throughput is ranked only if the servers had equal CPU allowances, and latency only at
+an equal load on a machine that was at most half busy. A setup that lost writes is never
+ranked.
+"""
+
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from statistics import median
+
+from chandlery.bench.report.bars import Bar
+from chandlery.bench.report.fault_cells import (
+    describe_fault_conditions,
+    downtime_cell,
+    downtime_label,
+    fault_experiment_title,
+)
+from chandlery.bench.report.setups import Setup, describe_setups
+
+from chandlery.bench.analysis.failover import FaultExperiment, group_fault_experiments
+from chandlery.bench.analysis.metrics import Metric, metric_values
+from chandlery.bench.analysis.ranking import Estimate
+from chandlery.bench.analysis.run import RunResult, TargetResult, target_capacity
+from chandlery.bench.analysis.terms import capitalized
+from chandlery.bench.analysis.trial import TrialResult
+from chandlery.bench.report.headline import offered_load_title
+from chandlery.bench.report.scaling import is_scaling_run, scaling_sentence
+from chandlery.bench.report.standings import Entry, Standings
+from chandlery.bench.report.throughput import format_core_count, throughput_cell
+from chandlery.bench.results.document import (
+    NOT_MEASURED,
+    format_count,
+    format_milliseconds,
+    format_number,
+    join_with_and,
+)
+
+UNEQUAL_LOADS = "the setups had different loads"
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """The answer to one question, as a sentence and as bars."""
+
+    key: str
+    title: str
+    main_clause: str
+    further_clauses: str = ""
+    measure: str = ""
+    """What the bars show, and which direction is better."""
+    bars: Sequence[Bar] = ()
+    note: str = ""
+    """The conditions under which the figures hold."""
+    spread_note: str = ""
+    """What the lines on the bars mean."""
+
+    @property
+    def sentence(self) -> str:
+        """The whole sentence."""
+        return self.main_clause + self.further_clauses
+
+
+def findings(result: RunResult) -> list[Finding]:
+    """Return the findings on throughput, latency and failure, as far as measured."""
+    found = [throughput_finding(result)]
+    if not is_scaling_run(result):  # Its short trials only check that a setup works.
+        found += [latency_finding(result), failure_finding(result)]
+    return [finding for finding in found if finding is not None]
+
+
+def _setups(result: RunResult) -> Iterator[tuple[TargetResult, Setup]]:
+    setups = {setup.name: setup for setup in describe_setups(result)}
+    return ((target, setups[target.name]) for target in result.targets)
+
+
+def _entry(target: TargetResult, setup: Setup, estimate: Estimate, text: str) -> Entry:
+    spread = (estimate.low, estimate.high) if estimate.low < estimate.high else None
+    bar = Bar(
+        setup.title,
+        estimate.value,
+        f"at least {text}" if estimate.is_lower_bound else text,
+        setup.colour,
+        spread,
+        is_lower_bound=estimate.is_lower_bound,
+    )
+    entry = Entry(setup.title, bar, estimate)
+    verdicts = [load.order_verdict for load in target.audited_loads]
+    if any(verdict is not None and verdict.lost for verdict in verdicts):
+        return _unranked(entry, "lost acknowledged writes")
+    return entry
+
+
+def _unranked(entry: Entry, reason: str) -> Entry:
+    bar = replace(entry.bar, label=f"Not ranked: {entry.title}")
+    return Entry(entry.title, bar, remark=f"{reason} and cannot be ranked")
+
+
+def _entry_without_figure(setup: Setup, reason: str) -> Entry:
+    bar = Bar(setup.title, None, reason, setup.colour)
+    return Entry(setup.title, bar, remark=f"got no figure ({reason})")
+
+
+def _spread_note(entries: Sequence[Entry], note: str) -> str:
+    return note if any(entry.bar.spread for entry in entries) else ""
+
+
+# Throughput
+
+
+def throughput_finding(result: RunResult) -> Finding | None:
+    """Compare the peaks, or the sustained rates of a stored sweep that has no peak."""
+    if not any(target.has_sweep for target in result.targets):
+        return None
+    if is_scaling_run(result) and (sentence := scaling_sentence(result)):
+        return Finding("throughput", "Throughput", "", sentence)
+    has_peaks = any(t.peak_rounds or t.sweep_audits for t in result.targets)
+    make_entry = _peak_entry if has_peaks else _sustained_rate_entry
+    entries = [make_entry(result, target, setup) for target, setup in _setups(result)]
+    allowance = result.cpu_allowance
+    obstacle = ""
+    notes = []
+    if allowance.limit_method:
+        cores = format_core_count(allowance.cores_per_server)
+        notes.append(f"Every standard server had the same CPU allowance, {cores}.")
+    else:
+        obstacle = "the servers had no equal CPU allowance"
+    if result.scenario.mixes:
+        notes.append(f"The mix of sessions was '{result.scenario.mix_names[0]}'.")
+    quantity = "peak throughput" if has_peaks else "sustained throughput"
+    standings = Standings(entries, quantity, more_is_better=True, obstacle=obstacle)
+    main, rest = standings.clauses()
+    lines = "span the rounds" if has_peaks else "reach the first rate that was missed"
+    return Finding(
+        key="throughput",
+        title="Throughput",
+        main_clause=capitalized(main) if main.startswith(quantity) else main,
+        further_clauses=rest,
+        measure=f"{capitalized(quantity)}; higher is better",
+        bars=standings.bars(),
+        note=" ".join(notes),
+        spread_note=_spread_note(entries, f"Lines {lines}."),
+    )
+
+
+def _peak_entry(result: RunResult, target: TargetResult, setup: Setup) -> Entry:
+    if (peak := target.peak()) is None:
+        return _entry_without_figure(setup, target.no_throughput_reason or NOT_MEASURED)
+    low, high = peak.spread()
+    estimate = Estimate(
+        target.name,
+        peak.orders_per_s,
+        low,
+        high,
+        sample_count=len(peak.rounds),
+        is_lower_bound=bool(peak.lower_bound_reason),
+    )
+    text = f"{format_number(estimate.value)} {result.wording.rate_unit}"
+    return _entry(target, setup, estimate, text)
+
+
+def _sustained_rate_entry(
+    result: RunResult, target: TargetResult, setup: Setup
+) -> Entry:
+    if (capacity := target_capacity(result, target)) is None:
+        reason = throughput_cell(result, target) or NOT_MEASURED
+        return _entry_without_figure(setup, reason)
+    sustained = capacity.orders_per_s
+    missed = capacity.unsustained_orders_per_s
+    estimate = Estimate(
+        target.name,
+        sustained,
+        sustained,
+        missed or sustained,
+        sample_count=len(target.probes),
+        is_lower_bound=missed is None,
+    )
+    text = f"{format_number(sustained)} {result.wording.rate_unit}"
+    return _entry(target, setup, estimate, text)
+
+
+# Latency
+
+
+def latency_finding(result: RunResult) -> Finding | None:
+    """Compare the median latency of the counted operations at the first load that has
+    one. If no load has, compare that of another operation.
+    """
+    metrics = [m for m in result.metrics.values() if m.name.endswith("latency_ms_p50")]
+    for metric in metrics:
+        for load in [*result.equal_rate_load_names, *result.load_level_names]:
+            if any(
+                metric_values(target.valid_trials_at(load), metric)
+                for target in result.targets
+            ):
+                return _latency_finding_at(result, load, metric)
+    return None
+
+
+def _latency_finding_at(result: RunResult, load: str, metric: Metric) -> Finding:
+    entries = [
+        _latency_entry(result, target, setup, load, metric)
+        for target, setup in _setups(result)
+    ]
+    obstacle = ""
+    if load not in result.equal_rate_load_names:
+        obstacle = UNEQUAL_LOADS
+    elif result.is_machine_busy(load):
+        obstacle = "the machine was more than half busy"
+    standings = Standings(
+        entries, "median latency", more_is_better=False, obstacle=obstacle
+    )
+    main, rest = standings.clauses()
+    count = max(len(target.valid_trials_at(load)) for target in result.targets)
+    notes = [f"Measured without faults, in {format_count(count, 'trial')}."]
+    if sites := result.scenario.sites:
+        notes.append(f"The clients were in {format_count(len(sites), 'region')}.")
+    return Finding(
+        key="latency",
+        title="Latency",
+        main_clause=f"{offered_load_title(result, load)}, {main}",
+        further_clauses=rest,
+        measure=f"{metric.label}; lower is better",
+        bars=standings.bars(),
+        note=" ".join(notes),
+        spread_note=_spread_note(entries, "Lines span the trials."),
+    )
+
+
+def _latency_entry(
+    result: RunResult, target: TargetResult, setup: Setup, load: str, metric: Metric
+) -> Entry:
+    trials = target.valid_trials_at(load)
+    values = metric_values(trials, metric)
+    if not trials:
+        reason = "no valid trial" if target.trials else NOT_MEASURED
+        return _entry_without_figure(setup, reason)
+    if len(values) < len(trials):
+        return _entry_without_figure(setup, "too few samples")
+    estimate = Estimate(
+        target.name, median(values), min(values), max(values), len(values)
+    )
+    entry = _entry(target, setup, estimate, format_milliseconds(estimate.value))
+    # Refusing a request is faster than serving it.
+    if _success_share(trials) < result.scenario.objective.success_share:
+        return _unranked(entry, "failed too many requests")
+    return entry
+
+
+def _success_share(trials: Sequence[TrialResult]) -> float:
+    operations = [one for trial in trials for one in trial.operations.values()]
+    total = sum(one.count for one in operations)
+    failed = sum(one.failure_count + one.unknown_outcome_count for one in operations)
+    return (total - failed) / total if total else 1.0
+
+
+# Failure tolerance
+
+
+def failure_finding(result: RunResult) -> Finding | None:
+    """Compare the downtime after the scenario's main fault."""
+    if not (experiments := group_fault_experiments(result)):
+        return None
+    experiment = experiments[0]
+    entries = [
+        _downtime_entry(result, target, setup, experiment)
+        for target, setup in _setups(result)
+    ]
+    outages = [o for group in experiment.outages_by_target.values() for o in group]
+    standings = Standings(entries, "downtime", more_is_better=False)
+    main, rest = standings.clauses()
+    title = fault_experiment_title(result, experiment)
+    article = "an" if title[0] in "AEIOU" else "a"
+    if title[1:2].islower():
+        title = title[0].lower() + title[1:]
+    return Finding(
+        key="failure",
+        title="Failure tolerance",
+        main_clause=f"After {article} {title}, {main}",
+        further_clauses=rest,
+        measure=f"{downtime_label(outages)}; lower is better",
+        bars=standings.bars(),
+        note=_failure_note(result, experiment),
+        spread_note=_spread_note(entries, "Lines span the trials."),
+    )
+
+
+def _downtime_entry(
+    result: RunResult, target: TargetResult, setup: Setup, experiment: FaultExperiment
+) -> Entry:
+    outages = experiment.valid_outages(target.name)
+    worst = experiment.worst_outage(target.name)
+    if worst is None:
+        was_hit = target.name in experiment.outages_by_target
+        reason = "no valid trial" if was_hit else NOT_MEASURED
+        return _entry_without_figure(setup, reason)
+    text = downtime_cell(worst).text
+    if not (downtimes := experiment.downtimes_s(target.name)):
+        return _entry_without_figure(setup, text)
+    if math.inf in downtimes:
+        observed_s = worst.observation_duration_s
+        remark = f"did not recover within {format_number(observed_s, 2)} s"
+        if min(downtimes) < math.inf:
+            remark += f" in {downtimes.count(math.inf)} of {len(downtimes)} trials"
+        # Another setup may have been observed for longer, and recovered later.
+        is_last = not any(
+            observed_s < seconds < math.inf
+            for name in experiment.outages_by_target
+            for seconds in experiment.downtimes_s(name)
+        )
+        bar = Bar(setup.title, observed_s, text, setup.colour, is_endless=True)
+        entry = Entry(setup.title, bar, remark=remark, comes_last=is_last)
+    else:
+        estimate = Estimate(
+            target.name,
+            max(downtimes),
+            min(downtimes),
+            max(downtimes),
+            sample_count=len(downtimes),
+            resolution=max(outage.downtime_resolution_s for outage in outages),
+        )
+        entry = _entry(target, setup, estimate, text)
+    failed = max(outage.failed_buyer_count for outage in outages)
+    wording = result.wording
+    noun = wording.affected_noun if failed == 1 else wording.affected_plural
+    label = f"{entry.bar.label} · {failed:,} {noun} failed"
+    return replace(entry, bar=replace(entry.bar, label=label))
+
+
+def _failure_note(result: RunResult, experiment: FaultExperiment) -> str:
+    conditions = describe_fault_conditions([experiment])
+    equal_loads = [*result.equal_rate_load_names, *result.scenario.fault_trial_names]
+    if experiment.load_name not in equal_loads:
+        conditions = UNEQUAL_LOADS
+    note = (
+        f"Downtime is the time without completed {result.wording.plural_noun} "
+        f"({conditions})."
+    )
+    timeouts = dict.fromkeys(
+        outage.detection
+        for name in experiment.outages_by_target
+        for outage in experiment.valid_outages(name)
+        if outage.detection
+    )
+    if len(timeouts) > 1:
+        note += (
+            " It mostly reflects the failure detection timeouts: "
+            f"{join_with_and([*timeouts])}."
+        )
+    return note

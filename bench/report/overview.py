@@ -1,0 +1,147 @@
+"""Collects what opens a report in every format: what was compared, at what price, and
+with which findings.
+"""
+
+from dataclasses import dataclass
+from statistics import median
+
+from chandlery.bench.report.badges import Badge, status_badges
+from chandlery.bench.report.setups import Setup, describe_setups
+
+from chandlery.bench.analysis.advice import (
+    byzantine_faults_tolerated,
+    has_unknown_validators,
+    validator_count,
+)
+from chandlery.bench.analysis.metrics import metric_values
+from chandlery.bench.analysis.run import RunResult, TargetResult
+from chandlery.bench.report.findings import Finding, findings
+from chandlery.bench.report.scaling import is_scaling_run
+from chandlery.bench.report.summary import (
+    audit_summary,
+    conclusion_sentence,
+    describe_run_problems,
+    is_smoke_run,
+)
+from chandlery.bench.results.descriptor import TargetDescriptor
+from chandlery.bench.results.document import format_count, format_milliseconds
+
+SMOKE_RUN_LABEL = "Smoke run: one trial per target"
+
+
+@dataclass(frozen=True, slots=True)
+class PricedSetup:
+    """A setup, with the resources and the trust that it needs, as far as known."""
+
+    setup: Setup
+    prices: list[str]
+
+    @property
+    def text(self) -> str:
+        """The setup in words, for the formats that have no diagram."""
+        setup = self.setup
+        name = "" if setup.name in setup.title else f" ({setup.name})"
+        price = f" Price: {'; '.join(self.prices)}." if self.prices else ""
+        return f"{setup.title}{name}: {setup.description}{price}"
+
+
+@dataclass(frozen=True, slots=True)
+class Overview:
+    """The opening of a report, in reading order."""
+
+    title: str
+    size: str
+    badges: list[Badge]
+    problems: list[str]
+    setups: list[PricedSetup]
+    findings: list[Finding]
+    conclusion: str
+    audit: str
+
+
+def build_overview(result: RunResult) -> Overview:
+    """Return the opening of a run's report."""
+    targets = {target.name: target for target in result.targets}
+    has_checks = not result.has_only_medians
+    return Overview(
+        title=report_title(result),
+        size=_size_label(result),
+        badges=status_badges(result) if has_checks else [],
+        problems=describe_run_problems(result),
+        setups=[
+            PricedSetup(setup, _prices(result, targets[setup.name]))
+            for setup in describe_setups(result)
+        ],
+        findings=findings(result),
+        conclusion=conclusion_sentence(result),
+        audit=audit_summary(result) if has_checks and result.measured_targets else "",
+    )
+
+
+def report_title(result: RunResult) -> str:
+    """Return a title that names the backends that were compared, and the workload."""
+    setups = describe_setups(result)
+    backends = list(dict.fromkeys(_backend_name(setup) for setup in setups))
+    subject = " vs. ".join(backends)
+    workload = f"the {result.wording.title} workload"
+    if len(setups) == 1:
+        return f"{setups[0].title} under {workload}"
+    if is_scaling_run(result):
+        return f"{subject}: how {workload} scales on {len(setups)} setups"
+    title = f"{subject}: {workload} on {len(setups)} setups"
+    if sites := result.scenario.sites:
+        title += f" in {format_count(len(sites), 'region')}"
+    return title
+
+
+def _backend_name(setup: Setup) -> str:
+    for name in ("PostgreSQL", "Blockchain"):
+        if name.lower() in setup.title.lower():
+            return name
+    return setup.title
+
+
+def _size_label(result: RunResult) -> str:
+    if is_scaling_run(result):
+        peaks = [peak for target in result.targets if (peak := target.peak())]
+        if rounds := max((len(peak.rounds) for peak in peaks), default=0):
+            return f"{format_count(rounds, 'round')} per target"
+    if not result.measured_targets:
+        return "No trials"
+    if is_smoke_run(result):
+        return SMOKE_RUN_LABEL
+    counts = {
+        max(len(target.valid_trials_at(load)) for load in result.load_level_names)
+        for target in result.measured_targets
+    }
+    fewest = f"{min(counts)} to " if len(counts) > 1 else ""
+    return f"{fewest}{max(counts)} trials per target"
+
+
+def _prices(result: RunResult, target: TargetResult) -> list[str]:
+    prices = []
+    descriptor = target.descriptor
+    if descriptor is not None and descriptor.components:
+        servers = format_count(len(descriptor.components), "server")
+        if descriptor.has_external_database:
+            servers += " and the external database"
+        prices.append(servers)
+    load = (result.equal_rate_load_names or result.load_level_names)[0]
+    cpu_ms = metric_values(
+        target.valid_trials_at(load), result.metrics["cpu_ms_per_order"]
+    )
+    if cpu_ms and not is_scaling_run(result):
+        noun = result.wording.singular_noun
+        prices.append(f"{format_milliseconds(median(cpu_ms))} of CPU per {noun}")
+    if descriptor is not None:
+        prices.append(_trust_text(descriptor))
+    return prices
+
+
+def _trust_text(descriptor: TargetDescriptor) -> str:
+    if has_unknown_validators(descriptor):
+        return "operators unknown"
+    count = validator_count(descriptor)
+    if tolerated := byzantine_faults_tolerated(descriptor):
+        return f"trust in any {count - tolerated} of {count} operators"
+    return f"trust in all {count} operators" if count > 1 else "trust in the operator"
