@@ -4,8 +4,8 @@
         print(finding.sentence)
 
 Throughput is ranked only if the servers had equal CPU allowances, and latency only at
-an equal load on a machine that was at most half busy. A setup that lost writes is never
-ranked.
+an equal load on a machine that was at most half busy. A setup that lost writes gets no
+credit for its figures.
 """
 
 import math
@@ -13,23 +13,23 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from statistics import median
 
-from chandlery.bench.report.bars import Bar
-from chandlery.bench.report.fault_cells import (
-    describe_fault_conditions,
-    downtime_cell,
-    downtime_label,
-    fault_experiment_title,
-)
-from chandlery.bench.report.setups import Setup, describe_setups
-
 from chandlery.bench.analysis.failover import FaultExperiment, group_fault_experiments
 from chandlery.bench.analysis.metrics import Metric, metric_values
 from chandlery.bench.analysis.ranking import Estimate
 from chandlery.bench.analysis.run import RunResult, TargetResult, target_capacity
 from chandlery.bench.analysis.terms import capitalized
 from chandlery.bench.analysis.trial import TrialResult
+from chandlery.bench.report.bars import Bar
+from chandlery.bench.report.fault_cells import (
+    all_outages,
+    describe_fault_conditions,
+    downtime_cell,
+    downtime_label,
+    fault_experiment_title,
+)
 from chandlery.bench.report.headline import offered_load_title
 from chandlery.bench.report.scaling import is_scaling_run, scaling_sentence
+from chandlery.bench.report.setups import Setup, describe_setups
 from chandlery.bench.report.standings import Entry, Standings
 from chandlery.bench.report.throughput import format_core_count, throughput_cell
 from chandlery.bench.results.document import (
@@ -270,8 +270,9 @@ def failure_finding(result: RunResult) -> Finding | None:
         _downtime_entry(result, target, setup, experiment)
         for target, setup in _setups(result)
     ]
-    outages = [o for group in experiment.outages_by_target.values() for o in group]
-    standings = Standings(entries, "downtime", more_is_better=False)
+    label = downtime_label(all_outages([experiment]))
+    quantity = "downtime" if label == "Downtime" else "continuous downtime"
+    standings = Standings(entries, quantity, more_is_better=False)
     main, rest = standings.clauses()
     title = fault_experiment_title(result, experiment)
     article = "an" if title[0] in "AEIOU" else "a"
@@ -282,7 +283,7 @@ def failure_finding(result: RunResult) -> Finding | None:
         title="Failure tolerance",
         main_clause=f"After {article} {title}, {main}",
         further_clauses=rest,
-        measure=f"{downtime_label(outages)}; lower is better",
+        measure=f"{label} (no completed {result.wording.plural_noun}); lower is better",
         bars=standings.bars(),
         note=_failure_note(result, experiment),
         spread_note=_spread_note(entries, "Lines span the trials."),
@@ -327,19 +328,19 @@ def _downtime_entry(
     failed = max(outage.failed_buyer_count for outage in outages)
     wording = result.wording
     noun = wording.affected_noun if failed == 1 else wording.affected_plural
-    label = f"{entry.bar.label} · {failed:,} {noun} failed"
-    return replace(entry, bar=replace(entry.bar, label=label))
+    failures = f"{failed:,} {noun} failed"
+    return replace(
+        entry,
+        bar=replace(entry.bar, note=failures),
+        side_effect=failures if failed else "",
+    )
 
 
 def _failure_note(result: RunResult, experiment: FaultExperiment) -> str:
-    conditions = describe_fault_conditions([experiment])
+    note = f"Measured {describe_fault_conditions([experiment])}."
     equal_loads = [*result.equal_rate_load_names, *result.scenario.fault_trial_names]
     if experiment.load_name not in equal_loads:
-        conditions = UNEQUAL_LOADS
-    note = (
-        f"Downtime is the time without completed {result.wording.plural_noun} "
-        f"({conditions})."
-    )
+        note = f"{capitalized(UNEQUAL_LOADS)}."
     timeouts = dict.fromkeys(
         outage.detection
         for name in experiment.outages_by_target
@@ -348,7 +349,7 @@ def _failure_note(result: RunResult, experiment: FaultExperiment) -> str:
     )
     if len(timeouts) > 1:
         note += (
-            " It mostly reflects the failure detection timeouts: "
+            " Downtime mostly reflects the detection timeouts: "
             f"{join_with_and([*timeouts])}."
         )
     return note

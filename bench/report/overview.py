@@ -5,9 +5,6 @@ with which findings.
 from dataclasses import dataclass
 from statistics import median
 
-from chandlery.bench.report.badges import Badge, status_badges
-from chandlery.bench.report.setups import Setup, describe_setups
-
 from chandlery.bench.analysis.advice import (
     byzantine_faults_tolerated,
     has_unknown_validators,
@@ -15,8 +12,11 @@ from chandlery.bench.analysis.advice import (
 )
 from chandlery.bench.analysis.metrics import metric_values
 from chandlery.bench.analysis.run import RunResult, TargetResult
+from chandlery.bench.analysis.terms import capitalized
+from chandlery.bench.report.badges import Badge, status_badges
 from chandlery.bench.report.findings import Finding, findings
 from chandlery.bench.report.scaling import is_scaling_run
+from chandlery.bench.report.setups import Setup, describe_setups
 from chandlery.bench.report.summary import (
     audit_summary,
     conclusion_sentence,
@@ -41,8 +41,10 @@ class PricedSetup:
         """The setup in words, for the formats that have no diagram."""
         setup = self.setup
         name = "" if setup.name in setup.title else f" ({setup.name})"
-        price = f" Price: {'; '.join(self.prices)}." if self.prices else ""
-        return f"{setup.title}{name}: {setup.description}{price}"
+        price = f"Price: {'; '.join(self.prices)}." if self.prices else ""
+        return " ".join(
+            filter(None, [f"{setup.title}{name}.", setup.description, price])
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,8 +83,9 @@ def build_overview(result: RunResult) -> Overview:
 def report_title(result: RunResult) -> str:
     """Return a title that names the backends that were compared, and the workload."""
     setups = describe_setups(result)
-    backends = list(dict.fromkeys(_backend_name(setup) for setup in setups))
-    subject = " vs. ".join(backends)
+    described = [setup for setup in setups if setup.description]
+    backends = dict.fromkeys(_backend_name(setup) for setup in described or setups)
+    subject = capitalized(" vs. ".join(backends))
     workload = f"the {result.wording.title} workload"
     if len(setups) == 1:
         return f"{setups[0].title} under {workload}"
@@ -95,7 +98,7 @@ def report_title(result: RunResult) -> str:
 
 
 def _backend_name(setup: Setup) -> str:
-    for name in ("PostgreSQL", "Blockchain"):
+    for name in ("PostgreSQL", "blockchain", "HTTP service"):
         if name.lower() in setup.title.lower():
             return name
     return setup.title

@@ -4,7 +4,6 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 from statistics import median
 
-from chandlery.bench.analysis import cost, spof
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.statistics import QUANTILES
 from chandlery.bench.analysis.sweep import ProbeResult, find_bottleneck
@@ -25,6 +24,7 @@ from chandlery.bench.report.cells import (
     percent_cell,
 )
 from chandlery.bench.report.chapters import Chapter
+from chandlery.bench.report.costs import cost_report_blocks, price_report_blocks
 from chandlery.bench.report.failures import failed_operations_section, failures_section
 from chandlery.bench.report.headline import (
     metric_cell,
@@ -41,6 +41,7 @@ from chandlery.bench.report.scaling import (
     scaling_chart,
     utilization_section,
 )
+from chandlery.bench.report.spof_matrix import spof_report_blocks
 from chandlery.bench.report.trust import trust_note, trust_table
 from chandlery.bench.results.document import (
     NOT_AVAILABLE,
@@ -153,7 +154,7 @@ def _throughput_chapter(result: RunResult) -> Chapter:
 def _latency_and_failure_chapters(result: RunResult) -> list[Chapter]:
     latency = [_latency_section(result), _build_all_metrics_section(result)]
     failures = [
-        Section("Single points of failure", spof.spof_report_blocks(result.folder)),
+        Section("Single points of failure", spof_report_blocks(result.folder)),
         failed_operations_section(result),
     ]
     if any(target.fault_trials for target in result.targets):
@@ -450,7 +451,7 @@ def _percentile_charts(result: RunResult) -> list[Chart]:
 
 
 def _cost_section(result: RunResult) -> Section:
-    price_blocks = cost.price_report_blocks(result.folder)
+    price_blocks = price_report_blocks(result.folder)
     cost_charts = (
         [cpu_versus_load_chart(result), charts.cost_chart(result)]
         if result.measured_targets
@@ -461,5 +462,5 @@ def _cost_section(result: RunResult) -> Section:
         *filter(None, cost_charts),
         *price_blocks,
     ]
-    blocks += cost.cost_report_blocks(result.folder)
+    blocks += cost_report_blocks(result.folder)
     return Section("CPU use and cost", blocks, appears_in_markdown=True)

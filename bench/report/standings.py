@@ -3,9 +3,8 @@
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from chandlery.bench.report.bars import Bar
-
 from chandlery.bench.analysis.ranking import Estimate, RankGroup, rank
+from chandlery.bench.report.bars import Bar
 from chandlery.bench.results.document import join_with_and
 
 PLACES_NAMED_MAX = 4
@@ -24,6 +23,15 @@ class Entry:
     remark: str = ""
     comes_last: bool = False
     """Whether the setup has no figure because it did worse than all that have one."""
+    side_effect: str = ""
+    """What a sentence must add to the figure, as in "40 buyers failed"."""
+
+    @property
+    def figure(self) -> str:
+        """The figure as a sentence quotes it."""
+        if self.side_effect:
+            return f"{self.bar.text}, and {self.side_effect}"
+        return self.bar.text
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,10 +55,10 @@ class Standings:
             main = remarks.pop(0)
         elif len(measured) == 1:
             only = measured[0]
-            main = f"{only.title} had a {self.quantity} of {only.bar.text}"
+            main = f"{only.title} had a {self.quantity} of {only.figure}"
         elif self.obstacle:
             main = f"{self.quantity} is not ranked"
-            figures = [f"{entry.bar.text} on {entry.title}" for entry in measured]
+            figures = [f"{entry.figure} on {entry.title}" for entry in measured]
             rest = f", because {self.obstacle}: it was {join_with_and(figures)}"
         else:
             main = self._first_place_clause(groups[0], is_only=len(groups) == 1)
@@ -79,13 +87,13 @@ class Standings:
 
     def _with_figures(self, group: RankGroup) -> str:
         members = self._members(group)
-        return join_with_and([f"{e.title} ({e.bar.text})" for e in members])
+        return join_with_and([f"{e.title} ({e.figure})" for e in members])
 
     def _first_place_clause(self, group: RankGroup, is_only: bool) -> str:
         best = f"the {'highest' if self.more_is_better else 'lowest'} {self.quantity}"
         first, *others = self._members(group)
         if not others:
-            return f"{first.title} had {best} ({first.bar.text})"
+            return f"{first.title} had {best} ({first.figure})"
         setups = self._with_figures(group)
         if group.is_tie and is_only:
             return f"{setups} tied on {self.quantity}"

@@ -60,7 +60,7 @@ class ReportCell:
             return None
         if self.sort_value is not None:
             return min(self.sort_value, sys.float_info.max)
-        if self.text.startswith(("no recovery", "still slow")):
+        if self.text.startswith(("no recovery", "still ")):
             return sys.float_info.max
         if self.text == "none":
             return 0.0
