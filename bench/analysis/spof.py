@@ -6,7 +6,7 @@ operation gets one verdict for the duration of the fault:
 - works: at least 99 % of its requests succeeded, and their p99 latency stayed within
   twice the normal p99 or below NOTICEABLE_DELAY_MS.
 - degraded: it did worse, but requests succeeded again before the fault ended, as after
-  a failover. `outage_s` is the operation's total time outside the SLO.
+  a failover.
 - stops: no request succeeded in the last third of the fault, and requests have failed
   since the last success.
 - loses data: an acknowledged order was missing or altered afterwards.
@@ -24,6 +24,12 @@ from pathlib import Path
 from statistics import median
 from typing import Annotated, Any
 
+from chandlery.bench.analysis.downtime import (
+    clip_periods,
+    downtime_periods,
+    stall_threshold_s,
+    total_s,
+)
 from chandlery.bench.analysis.moved import forward_moved_names
 from chandlery.bench.analysis.outage import (
     ORDER_OPERATION,
@@ -63,8 +69,9 @@ class OperationImpact(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class OperationVerdict:
-    """The verdict on one operation during a fault. The times are those of
-    `measure_outage`, and include the recovery after the fault.
+    """The verdict on one operation during a fault. The times are measured as in a
+    report, and include the recovery after the fault. `outage_s` is the time outside the
+    SLO.
     """
 
     impact: Annotated[OperationImpact, JsonKey("word")]
@@ -75,6 +82,12 @@ class OperationVerdict:
     last_affected_s: float | None = None
     longest_stall_s: float | None = None
     """None in results of earlier releases, whose `outage_s` is the longest stall."""
+    downtime_s: float | None = None
+    failed_count: Annotated[int | None, JsonKey("failed")] = None
+    slow_count: Annotated[int | None, JsonKey("slow")] = None
+    """The counts are of operations, with their retries. A slow one succeeded, but took
+    over SLO_MS. These three figures are None in results of earlier releases.
+    """
 
     def as_json(self) -> dict[str, Any]:
         """Return the verdict as JSON data."""
@@ -95,9 +108,11 @@ def operation_verdict(
     span: TimeSpan,
     usual_p99_ms: float | None,
     watched_to_s: float = 0.0,
+    first_fault_s: float | None = None,
 ) -> OperationVerdict:
     """Judge one operation by the requests that were sent during the fault. Its outage
     is measured until `watched_to_s`, or until the end of the fault if that is later.
+    If other faults came before this one, `first_fault_s` is when the first began.
     """
     requests = sorted(
         (a.sent_ns / NS_PER_S, a.ended_ns / NS_PER_S, a.outcome == "ok")
@@ -113,12 +128,11 @@ def operation_verdict(
     p99_ms = nearest_rank_quantile_ms(latencies, 0.99)
     matching = (r for r in records if r.operation == operation and not r.is_interrupted)
     until_s = max(span.ended_at_s, watched_to_s)
-    outage = measure_outage(
-        map(request_timing_from_record, matching),
-        span.began_at_s,
-        SLO_MS / 1000,
-        until_s,
-    )
+    waits = [request_timing_from_record(record) for record in matching]
+    outage = measure_outage(waits, span.began_at_s, SLO_MS / 1000, until_s)
+    threshold_s = stall_threshold_s(waits, first_fault_s or span.began_at_s)
+    periods = downtime_periods(waits, threshold_s)
+    observed = [w for w in waits if w.end_s >= span.began_at_s and w.start_s < until_s]
     # Ignore requests sent in the fault's last `limit_ms` milliseconds. Even a working
     # target might answer those requests only after the fault has ended.
     limit_ms = max(NOTICEABLE_DELAY_MS, RECOVERED_P99_RATIO_MAX * (usual_p99_ms or 0.0))
@@ -135,6 +149,11 @@ def operation_verdict(
         outage.outside_slo_s,
         outage.last_affected_s,
         outage.longest_stall_s,
+        downtime_s=total_s(clip_periods(periods, span.began_at_s, until_s)),
+        failed_count=sum(not wait.succeeded for wait in observed),
+        slow_count=sum(
+            w.succeeded and w.end_s - w.start_s > SLO_MS / 1000 for w in observed
+        ),
     )
 
 

@@ -426,15 +426,19 @@ def add_operation_verdicts(
     records: Sequence[OperationRecord],
     operations: Sequence[str],
     usual: dict[str, float | None],
+    first_fault_s: float | None = None,
 ) -> FaultResult:
     """Add the effect on each kind of operation to the result of one fault. `usual`
-    holds each operation's p99 latency without faults.
+    holds each operation's p99 latency without faults, and `first_fault_s` is the time
+    of the first fault in `records`.
     """
     if cell.not_injected_reason is not None:
         return cell
     span = TimeSpan(cell.began_at_s, cell.ended_at_s)
     verdicts = {
-        name: operation_verdict(records, name, span, usual[name], cell.observed_until_s)
+        name: operation_verdict(
+            records, name, span, usual[name], cell.observed_until_s, first_fault_s
+        )
         for name in operations
     }
     recovery_s = cell.recovery_time_s
@@ -453,9 +457,15 @@ def _evaluate_operations(
     baseline_p99s: dict[str, float | None],
 ) -> list[FaultResult]:
     """Return the instance's fault results with a verdict on each kind of operation."""
+    injected = (r for r in instance.fault_results if r.not_injected_reason is None)
+    first_fault_s = min((result.began_at_s for result in injected), default=None)
     return [
         add_operation_verdicts(
-            result, session.records, session.operation_names, baseline_p99s
+            result,
+            session.records,
+            session.operation_names,
+            baseline_p99s,
+            first_fault_s,
         )
         for result in instance.fault_results
     ]

@@ -24,6 +24,12 @@ from typing import Any
 
 import orjson
 
+from chandlery.bench.analysis.downtime import (
+    clip_periods,
+    downtime_periods,
+    stall_threshold_s,
+    total_s,
+)
 from chandlery.bench.analysis.outage import (
     OutageFigures,
     RequestTiming,
@@ -83,6 +89,7 @@ class LiveCustomerStats:
         self._oldest_buyer_request_at_ns: int | None = None
         self._operation_outcomes: list[OperationOutcome] = []
         self._buyer_request_timings: list[RequestTiming] = []
+        self._stall_threshold_s: float | None = None
         # The load generator publishes the SLO's limit and the steps of each session.
         self._latency_limit_s = NOTICEABLE_LATENCY_S
         self._steps_by_session_kind: dict[str, list[str]] = {}
@@ -310,6 +317,21 @@ class LiveCustomerStats:
         """Return the operations that ended since `since_s`, newest first."""
         newest = reversed(self._operation_outcomes)
         return list(takewhile(lambda op: op.ended_at_s >= since_s, newest))
+
+    def downtime_since(self, fault_s: float) -> float:
+        """Return the seconds of downtime from `fault_s` until now."""
+        timings = self._buyer_request_timings
+        if self._stall_threshold_s is None:  # Only the first fault has a baseline.
+            self._stall_threshold_s = stall_threshold_s(timings, fault_s)
+        from_s = fault_s - RECENT_WINDOW_S
+        waits = list(takewhile(lambda wait: wait.end_s >= from_s, reversed(timings)))
+        periods = downtime_periods(waits, self._stall_threshold_s)
+        # The history lacks the buyers who are still waiting, so their stall is added.
+        ongoing_s = self.measure_outage_since(fault_s).ongoing_stall_s
+        if ongoing_s < max(OUTAGE_THRESHOLD_S, self._stall_threshold_s):
+            ongoing_s = 0.0
+        past = clip_periods(periods, fault_s, self.now_s - ongoing_s)
+        return total_s(past) + ongoing_s
 
     def measure_outage_since(self, fault_s: float) -> OutageFigures:
         """Return the outage of buyers from `fault_s` until now."""

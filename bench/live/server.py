@@ -232,7 +232,7 @@ class WatchedTarget:
             return None
         outage = self._customer_stats.measure_outage_since(fault_s)
         return {
-            "downtime_s": outage.downtime_s,
+            "downtime_s": self._customer_stats.downtime_since(fault_s),
             "outage_s": outage.outside_slo_s,
             "last_affected_s": outage.last_affected_s,
             "longest_stall_s": outage.longest_stall_s,

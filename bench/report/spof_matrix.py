@@ -9,22 +9,29 @@ from chandlery.bench.analysis.spof import (
     SPOF_FILE,
     FaultResult,
     OperationImpact,
+    OperationVerdict,
     SpofMatrix,
     load_spof_matrices,
 )
+from chandlery.bench.analysis.terms import operation_label
+from chandlery.bench.report.cells import error_count_cell
+from chandlery.bench.report.fault_cells import format_downtime
 from chandlery.bench.results.document import (
     BulletList,
     Heading,
     Paragraph,
     ReportBlock,
     ReportCell,
+    ReportRow,
     ReportTable,
     as_terminal_lines,
     format_count,
     format_seconds,
     join_with_and,
+    number_cell,
 )
 from chandlery.bench.results.samples import BROWSER_ACTION_KINDS
+from chandlery.bench.workload.shop import SHOP_WORKLOAD
 
 CELL_STYLE_BY_IMPACT = {
     OperationImpact.WORKS: "good",
@@ -35,16 +42,17 @@ CELL_STYLE_BY_IMPACT = {
 }
 METHODOLOGY_NOTE = (
     "One component at a time fails under a light load: its machine is lost (it is "
-    "silent), or it is killed (it refuses connections), paused or partitioned. This "
-    "lasts until everything works again or for the time given. Works: at least 99 % "
-    "of the requests succeed, no slower than twice the usual p99 or than 250 ms. "
-    "Degraded: less, but served again before the fault ended; the time is the total in "
-    f"which requests failed or took over {SLO_MS / 1000:g} s. In a stall, requests "
-    "wait and none succeeds. Stops: never served in the last third of the fault, "
-    "although requests were sent. "
-    "Loses data: an acknowledged order is not there afterwards."
+    "silent), or it is killed (it refuses connections), paused or partitioned. The "
+    "fault is undone when everything works again, or after a time limit. Downtime is "
+    "the total time in which buyers waited or were refused and no order completed. A "
+    f"slow buyer waited over {SLO_MS / 1000:g} s. An operation works if at least 99 % "
+    "of its requests succeed, no slower than twice the usual p99 or than 250 ms. It is "
+    "degraded if it does worse but is served again before the fault ends, and it stops "
+    "if it is never served in the last third of the fault. It loses data if an "
+    "acknowledged order is missing afterwards."
 )
-ORDER_OUTAGE_COLUMNS = ("last affected buyer", "longest stall")
+FAULT_COLUMNS = ("component", "fault")
+ORDER_OUTAGE_COLUMNS = ("downtime", "buyers not served", "slow buyers")
 BROWSER_IMPACT_COLUMNS = (
     "purchase delay",
     "browsing delay",
@@ -62,10 +70,12 @@ VERDICT_NOTE = (
 
 def format_spof_matrix(matrix: SpofMatrix) -> list[str]:
     """Format one target's fault results as lines for a terminal."""
-    return [
-        matrix.target,
-        *(f"  {line}" for line in as_terminal_lines(_matrix_report_blocks(matrix))),
-    ]
+    lines = [matrix.target]
+    for block in _matrix_report_blocks(matrix):
+        if isinstance(block, ReportTable):
+            lines.append("")
+        lines += [f"  {line}" for line in as_terminal_lines([block])]
+    return lines
 
 
 def spof_report_blocks(run_folder: Path) -> list[ReportBlock]:
@@ -84,52 +94,91 @@ def spof_report_blocks(run_folder: Path) -> list[ReportBlock]:
 def _matrix_report_blocks(matrix: SpofMatrix) -> list[ReportBlock]:
     if matrix.failure_reason is not None and not matrix.fault_results:
         return [Paragraph(f"not measured: {matrix.failure_reason}")]
-    names = [operation.replace("_", " ") for operation in matrix.operations]
-    browser_columns = (
-        BROWSER_IMPACT_COLUMNS if matrix.baseline_s_by_browser_action else ()
-    )
+    summary = BulletList(_matrix_summary_sentences(matrix))
+    faults = [f for f in matrix.fault_results if f.not_injected_reason is None]
+    if not faults:
+        return [summary]
+    blocks: list[ReportBlock] = [
+        summary,
+        _downtime_table(faults),
+        _operation_table(faults, matrix.operations),
+    ]
+    if matrix.baseline_s_by_browser_action:
+        rows = [[*_fault_cells(f), *_browser_impact_cells(f)] for f in faults]
+        blocks.append(ReportTable([*FAULT_COLUMNS, *BROWSER_IMPACT_COLUMNS], rows))
+    return blocks
+
+
+def _downtime_table(faults: Sequence[FaultResult]) -> ReportTable:
+    """Return what each fault did to buyers. Results of earlier releases hold only the
+    longest stall.
+    """
+    verdicts = [fault.verdicts_by_operation.get(ORDER_OPERATION) for fault in faults]
+    has_downtime = any(v and v.downtime_s is not None for v in verdicts)
+    columns = ORDER_OUTAGE_COLUMNS if has_downtime else ("longest stall",)
+    rows: list[ReportRow] = []
+    for fault, verdict in zip(faults, verdicts, strict=True):
+        cells = [ReportCell("-")] * len(columns)
+        if verdict is not None:
+            cells = [_downtime_cell(verdict)]
+            if has_downtime:
+                cells += map(number_cell, (verdict.failed_count, verdict.slow_count))
+        rows.append(
+            [
+                *_fault_cells(fault),
+                *cells,
+                error_count_cell(len(fault.lost_orders)),
+                _seconds_cell(fault.ended_at_s - fault.began_at_s),
+                _recovery_cell(fault),
+            ]
+        )
     header = [
-        "component",
-        "fault",
-        "by",
-        "held",
-        *names,
-        "well again",
-        *ORDER_OUTAGE_COLUMNS,
-        *browser_columns,
+        *FAULT_COLUMNS,
+        *columns,
+        "orders lost",
+        "undone after",
+        "then healthy in",
     ]
-    rows = [
+    return ReportTable(header, rows)
+
+
+def _operation_table(
+    faults: Sequence[FaultResult], operations: Sequence[str]
+) -> ReportTable:
+    rows: list[ReportRow] = [
         [
-            _component_label(result),
-            result.fault_kind,
-            result.injection_method or "not run",
-            ReportCell(
-                _fault_duration_text(result), result.ended_at_s - result.began_at_s
-            ),
-            *[_verdict_cell(result, operation) for operation in matrix.operations],
-            ReportCell(
-                _recovery_time_text(result),
-                1e9 if result.recovery_time_s is None else result.recovery_time_s,
-            ),
-            *_order_outage_cells(result),
-            *_browser_impact_cells(result, len(browser_columns)),
+            *_fault_cells(fault),
+            *(_verdict_cell(fault, operation) for operation in operations),
+            fault.injection_method,
         ]
-        for result in matrix.fault_results
+        for fault in faults
     ]
-    return [ReportTable(header, rows), BulletList(_matrix_summary_sentences(matrix))]
+    labels = [operation_label(SHOP_WORKLOAD, operation) for operation in operations]
+    return ReportTable([*FAULT_COLUMNS, *labels, "injected by"], rows)
 
 
-def _order_outage_cells(result: FaultResult) -> list[str]:
-    """Return the table cells for the columns in ORDER_OUTAGE_COLUMNS."""
-    verdict = result.verdicts_by_operation.get(ORDER_OPERATION)
-    times_s = (verdict.last_affected_s, verdict.longest_stall_s) if verdict else ()
-    return [format_seconds(round(s, 1)) for s in times_s if s is not None] or ["-", "-"]
+def _downtime_or_longest_stall_s(verdict: OperationVerdict) -> float:
+    if verdict.downtime_s is not None:
+        return verdict.downtime_s
+    if verdict.longest_stall_s is not None:
+        return verdict.longest_stall_s
+    return verdict.outage_s
 
 
-def _browser_impact_cells(result: FaultResult, columns: int) -> list[str]:
+def _downtime_cell(verdict: OperationVerdict) -> ReportCell:
+    """Return the downtime. It is a lower bound if only undoing the fault ended it."""
+    if verdict.impact is OperationImpact.NO_REQUESTS:
+        return ReportCell("no buyer arrived")
+    seconds = _downtime_or_longest_stall_s(verdict)
+    if verdict.impact is OperationImpact.STOPS:
+        return ReportCell(f"at least {format_downtime(seconds)}", seconds, "bad")
+    return ReportCell(format_downtime(seconds), seconds)
+
+
+def _browser_impact_cells(result: FaultResult) -> list[str]:
     """Return the table cells for the browser results of one fault."""
     if result.browser_impact is None:
-        return ["-"] * columns
+        return ["-"] * len(BROWSER_IMPACT_COLUMNS)
     browser = result.browser_impact
     return [
         *(
@@ -141,46 +190,31 @@ def _browser_impact_cells(result: FaultResult, columns: int) -> list[str]:
     ]
 
 
-def _component_label(fault: FaultResult) -> str:
-    return (
-        f"{fault.component} ({fault.replication_role})"
-        if fault.replication_role
-        else fault.component
-    )
+def _fault_cells(fault: FaultResult) -> list[str]:
+    role = f" ({fault.replication_role})" if fault.replication_role else ""
+    return [fault.component + role, fault.fault_kind]
 
 
-def _fault_duration_text(fault: FaultResult) -> str:
-    return (
-        "-"
-        if fault.not_injected_reason is not None
-        else format_seconds(fault.ended_at_s - fault.began_at_s)
-    )
+def _seconds_cell(seconds: float) -> ReportCell:
+    return ReportCell(format_seconds(round(seconds, 1)), seconds)
 
 
-def _recovery_time_text(result: FaultResult) -> str:
-    if result.not_injected_reason is not None:
-        return "-"
-    if result.recovery_time_s is None:
-        return "not while watched"
-    return format_seconds(round(result.recovery_time_s, 1))
+def _recovery_cell(fault: FaultResult) -> ReportCell:
+    if fault.recovery_time_s is None:
+        return ReportCell("no recovery", 1e9, "bad")
+    return _seconds_cell(fault.recovery_time_s)
 
 
 def _verdict_cell(result: FaultResult, operation: str) -> ReportCell | str:
     verdict = result.verdicts_by_operation.get(operation)
     if verdict is None:
         return "-"
-    total_s = verdict.outage_s
-    stall_s = verdict.longest_stall_s
-    if stall_s is None:
-        total_s, stall_s = 0.0, total_s
-    outage = ""
-    if verdict.impact is OperationImpact.DEGRADED and max(total_s, stall_s) >= 0.1:
-        outage = (
-            f" ({total_s:.1f} s)" if total_s >= 0.1 else f" (stall {stall_s:.1f} s)"
-        )
-    return ReportCell(
-        f"{verdict.impact.value}{outage}", None, CELL_STYLE_BY_IMPACT[verdict.impact]
-    )
+    text = verdict.impact.value
+    seconds = _downtime_or_longest_stall_s(verdict)
+    if verdict.impact is OperationImpact.DEGRADED and seconds >= 0.1:
+        figure = "stall" if verdict.downtime_s is None else "down"
+        text += f" ({figure} {format_downtime(seconds)})"
+    return ReportCell(text, None, CELL_STYLE_BY_IMPACT[verdict.impact])
 
 
 def _matrix_summary_sentences(matrix: SpofMatrix) -> list[str]:
@@ -188,33 +222,28 @@ def _matrix_summary_sentences(matrix: SpofMatrix) -> list[str]:
     injected = [
         fault for fault in matrix.fault_results if fault.not_injected_reason is None
     ]
+    skipped = _skipped_fault_sentences(matrix.fault_results)
     sentences = []
     if matrix.failure_reason is not None:
-        sentences.append(f"not finished: {matrix.failure_reason}")
+        sentences.append(f"The test was not finished: {matrix.failure_reason}")
     if not injected:
-        return [*sentences, "no fault was run, so nothing is known"]
-    spofs = matrix.single_points_of_failure
-    components = list(dict.fromkeys(fault.component for fault in injected))
-    if spofs:
+        return [*sentences, "No fault was run, so nothing is known.", *skipped]
+    faults = format_count(len(injected), "fault")
+    components = format_count(len({f.component for f in injected}), "component")
+    found = "no single point of failure"
+    if spofs := matrix.single_points_of_failure:
         count = format_count(len(spofs), "single point")
-        sentences.append(
-            f"{count} of failure among {format_count(len(components), 'component')}: "
-            f"{join_with_and(spofs)}"
-        )
-    else:
-        sentences.append(
-            "no single point of failure among "
-            f"{format_count(len(components), 'component')} under these faults"
-        )
+        found = f"{count} of failure: {join_with_and(spofs)}"
     lost = sum(len(fault.lost_orders) for fault in injected)
     duplicates = sum(len(fault.duplicated_orders) for fault in injected)
-    sentences.append(
-        f"{format_count(len(injected), 'fault')}: "
-        f"{format_count(lost, 'acknowledged order')} lost, {duplicates} there twice"
-    )
-    sentences += _browser_impact_sentences(matrix, injected)
-    sentences += _skipped_fault_sentences(matrix.fault_results)
-    return sentences
+    return [
+        *sentences,
+        f"{faults} on {components} showed {found}.",
+        f"The audit found {format_count(lost, 'acknowledged order')} lost and "
+        f"{duplicates} stored twice.",
+        *_browser_impact_sentences(matrix, injected),
+        *skipped,
+    ]
 
 
 def _browser_impact_sentences(
@@ -229,9 +258,10 @@ def _browser_impact_sentences(
     lost = sum(impact.orders_lost for impact in browser_impacts)
     doubled = sum(impact.orders_duplicated for impact in browser_impacts)
     return [
-        f"at the shop's page, in a browser: {format_count(lost, 'named order')} lost, "
-        f"{doubled} there twice; undisturbed, buying takes {baseline_s['buy']:.1f} s "
-        f"and looking {baseline_s['look']:.1f} s, which the seconds without leave out"
+        f"Buyers in a browser had {format_count(lost, 'confirmed order')} lost and "
+        f"{doubled} stored twice. Their delays exclude the usual "
+        f"{baseline_s['buy']:.1f} s for buying and {baseline_s['look']:.1f} s for "
+        "browsing."
     ]
 
 
@@ -243,6 +273,6 @@ def _skipped_fault_sentences(results: Sequence[FaultResult]) -> list[str]:
                 f"{result.fault_kind} of {result.component}"
             )
     return [
-        f"not run: {join_with_and(faults)} ({reason})"
+        f"The test did not run the {join_with_and(faults)} ({reason})."
         for reason, faults in by_reason.items()
     ]

@@ -21,7 +21,7 @@ from chandlery.bench.running.trial import TrialPlan, run_trial
 from chandlery.bench.targets.launch import Launcher
 from chandlery.bench.workload.reading import parse_scenario
 
-KEYS = ("outage_s", "last_affected_s", "longest_stall_s")
+KEYS = ("downtime_s", "outage_s", "last_affected_s", "longest_stall_s")
 FIRST_STALL_S, LATER_STALLS_S, BETWEEN_S = 4, (6, 4), 2
 ARRIVAL_GAP_S = 0.5
 """No gap between two buyers of this seeded load is longer."""
@@ -87,7 +87,12 @@ def test_report_spof_matrix_and_live_page_show_the_same_outage_duration(
     (outage,) = outages_in_trial(
         TargetResult("synthetic", None, None, None, [trial]), trial
     )
-    report = outage.time_outside_slo_s, outage.last_affected_s, outage.longest_stall_s
+    report = (
+        outage.downtime_s,
+        outage.time_outside_slo_s,
+        outage.last_affected_s,
+        outage.longest_stall_s,
+    )
 
     cell = FaultResult(
         "server",

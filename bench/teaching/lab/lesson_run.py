@@ -74,7 +74,7 @@ RESULTS_TABLE_HEADER = [
     "of",
     "p99",
     "usual p99",
-    "outage",
+    "downtime",
     "stall",
 ]
 
@@ -237,7 +237,9 @@ def analyse_lesson(course: LessonRun) -> LessonResults:
     operations = course.operation_names
     baseline_p99s = baseline_p99s_ms(records, operations, [course.baseline_span])
     fault_results = tuple(
-        add_operation_verdicts(result, records, operations, baseline_p99s)
+        add_operation_verdicts(
+            result, records, operations, baseline_p99s, course.baseline_span.ended_at_s
+        )
         for result in course.fault_results
     )
     orders = check_orders(records, course.audit.orders)
@@ -260,7 +262,7 @@ def results_table(found: LessonResults) -> list[str]:
                     verdict.request_count,
                     format_milliseconds(verdict.p99_ms),
                     format_milliseconds(found.baseline_p99_ms[name]),
-                    format_seconds(round(verdict.outage_s, 1)),
+                    format_seconds(round(verdict.downtime_s or 0.0, 1)),
                     format_seconds(round(verdict.longest_stall_s or 0.0, 1)),
                 ]
             )

@@ -39,7 +39,7 @@ from tests.common.wording import mentions
 
 
 def verdict(word: OperationImpact, outage_s: float = 0.0) -> OperationVerdict:
-    return OperationVerdict(word, 100, 90, 12.5, outage_s, outage_s, outage_s)
+    return OperationVerdict(word, 100, 90, 12.5, 25.0, 26.0, 11.0, outage_s, 7, 3)
 
 
 def cell(
@@ -98,8 +98,32 @@ def test_spof_table_shows_the_outage_duration_of_a_degraded_operation() -> None:
             matrix(cell("db1", OperationImpact.WORKS, OperationImpact.DEGRADED))
         )
     )
-    assert "degraded (19.3 s)" in text
+    assert "degraded (down 19.3 s)" in text
     assert mentions(text, "no single point", "1 component")
+
+
+def printed(fault):
+    return " ".join(" ".join(format_spof_matrix(matrix(fault))).split())
+
+
+def test_spof_table_leads_with_downtime_then_failed_and_slow_buyers_and_losses():
+    text = printed(cell("db1", OperationImpact.WORKS, OperationImpact.DEGRADED))
+    assert "fault downtime buyers not served slow buyers orders lost" in text
+    assert "db1 kill 19.3 s 7 3 0" in text
+
+
+def test_downtime_that_ended_only_with_the_fault_is_a_lower_bound():
+    stopped = cell("db1", OperationImpact.WORKS, OperationImpact.STOPS)
+    assert "kill at least 19.3 s" in printed(stopped)
+
+
+@pytest.mark.parametrize("times_s", [(11.0,), (25.0, 26.0, 11.0)])
+def test_longest_stall_of_an_earlier_release_is_not_called_downtime(times_s):
+    old = OperationVerdict(OperationImpact.DEGRADED, 100, 90, 12.5, *times_s)
+    fault = cell("db1", OperationImpact.WORKS, OperationImpact.WORKS)
+    text = printed(replace(fault, verdicts_by_operation={"place_order": old}))
+    assert mentions(text, "longest stall", "kill 11 s")
+    assert "down" not in text
 
 
 def test_spof_table_shows_the_fault_impact_measured_in_a_browser(
@@ -114,7 +138,7 @@ def test_spof_table_shows_the_fault_impact_measured_in_a_browser(
     )
     save_spof_matrices(tmp_path / SPOF_FILE, [made])
     assert load_spof_matrices(tmp_path / SPOF_FILE) == [made]
-    title, row, *rest = format_spof_matrix(made)[1:]
+    *rest, title, row = filter(str.strip, format_spof_matrix(made))
     assert title.split("  ")[-4:] == [
         "purchase delay",
         "browsing delay",
@@ -122,7 +146,7 @@ def test_spof_table_shows_the_fault_impact_measured_in_a_browser(
         "duplicate orders",
     ]
     assert row.split()[-6:] == ["2.3", "s", "0", "s", "1", "0"]
-    assert mentions("\n".join(rest), "0 named orders lost", "twice")
+    assert mentions("\n".join(rest), "0 confirmed orders lost", "twice")
     assert "purchase delay" in as_html(spof_report_blocks(tmp_path))
     assert not killed.has_lost_or_duplicated_orders
     assert replace(
@@ -171,7 +195,7 @@ def test_report_shows_the_spof_table_stored_in_the_run_folder(tmp_path: Path) ->
     html = as_html(spof_report_blocks(tmp_path))
     assert "&lt;db&gt;" in html
     assert "<db>" not in html
-    assert "degraded (19.3 s)" in html
+    assert "degraded (down 19.3 s)" in html
 
 
 def test_loading_a_malformed_spof_results_file_raises_an_error(tmp_path: Path) -> None:
@@ -255,6 +279,26 @@ def test_operation_that_recovers_during_the_fault_is_rated_degraded() -> None:
     verdict = operation_verdict(records, "browse", SPAN, USUAL_MS)
     assert verdict.impact is OperationImpact.DEGRADED
     assert 18.9 < verdict.outage_s < 19.2
+    assert verdict.downtime_s == pytest.approx(19, abs=0.1)
+    assert (verdict.failed_count, verdict.slow_count) == (190, 0)
+
+
+@pytest.mark.parametrize("timeout_ms", [4000, 12000])
+def test_client_that_waits_for_its_timeout_is_slow_but_causes_no_downtime(timeout_ms):
+    records = [*every(0.1, 0, 60), request(10.05, timeout_ms)]
+    verdict = operation_verdict(records, "browse", SPAN, USUAL_MS)
+    assert (verdict.downtime_s, verdict.failed_count, verdict.slow_count) == (0, 0, 1)
+
+
+def test_long_stall_of_an_earlier_fault_does_not_hide_a_later_short_one():
+    def stalled(from_s, to_s):
+        times_s = [tenth / 10 for tenth in range(10 * from_s, 10 * to_s)]
+        return [request(at_s, (to_s - at_s) * 1000) for at_s in times_s]
+
+    records = every(0.1, 0, 2) + stalled(2, 9) + every(0.1, 9, 10)
+    records += stalled(10, 13) + every(0.1, 13, 40)
+    verdict = operation_verdict(records, "browse", SPAN, USUAL_MS, first_fault_s=2)
+    assert verdict.downtime_s == pytest.approx(3, abs=0.1)
 
 
 def test_operation_that_fails_until_the_fault_ends_is_rated_stopped() -> None:

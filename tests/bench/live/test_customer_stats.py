@@ -44,6 +44,7 @@ def test_outage_lasts_from_the_first_blocked_buyer_to_the_next_completed_order(
     lost = [bought(10 + at, 16 + at, "unknown") for at in range(8)]
     shoppers = written(tmp_path, *early, *lost, bought(20, 25), bought(26, 26.1))
     assert mentions(shoppers.describe_impact(9.5), "could buy", "15 s", "8 gave up")
+    assert round(shoppers.downtime_since(9.5), 1) == 14.9
     assert shoppers.session_counts() == {
         "came": 20,
         "served": 12,
