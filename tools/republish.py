@@ -2,50 +2,56 @@
 
     make republish
 
-This writes the pages in docs/results, and the generated blocks of README.md and
-docs/performance.md. Run it after changing the text of reports, and review the diff: the
-published pages are the golden test of the reports' wording. The measured data is never
-changed; `make results` replaces it.
+This writes the pages and charts in docs/results, a sample HTML report, and the
+generated blocks of README.md and the manual. Run it after changing the text of reports,
+and review the diff: the published pages are the golden test of the reports' wording.
+The measured data is never changed; `make results` replaces it.
 """
 
 import re
-from collections.abc import Mapping, Sequence
+import sys
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from chandlery.bench.analysis.failover import group_fault_experiments
+from chandlery.bench.analysis.failover import Outage, group_fault_experiments
 from chandlery.bench.analysis.metrics import METRICS_BY_NAME, metric_values
 from chandlery.bench.analysis.published import read_run
 from chandlery.bench.analysis.run import RunResult, TargetResult
+from chandlery.bench.errors import BenchError
 from chandlery.bench.report.audit import anomaly_count_cell
+from chandlery.bench.report.bars import bar_canvas
 from chandlery.bench.report.caveats import all_caveats
-from chandlery.bench.report.charts import SCALING_SVG
-from chandlery.bench.report.headline import (
+from chandlery.bench.report.fault_cells import (
     FAULT_LABEL_BY_KIND,
     describe_fault_conditions,
-    median_cell,
-    median_offered_orders_per_s,
-    outage_cell,
+    downtime_note,
 )
+from chandlery.bench.report.findings import findings
+from chandlery.bench.report.headline import median_cell, median_offered_orders_per_s
+from chandlery.bench.report.markdown import escape_markdown
 from chandlery.bench.report.method import find_rerun_of_trial
 from chandlery.bench.report.page import (
-    headline_charts,
+    html_report,
     machine_label,
     markdown_report,
     publish_report,
     release_label,
 )
-from chandlery.bench.report.sections import TRUST_NOTE_FOR_SHOP
-from chandlery.bench.report.summary import plain_target_description
+from chandlery.bench.report.plot import SVG_WIDTH_PX, Drawing
+from chandlery.bench.report.scaling import scaling_chart, scaling_sentence
+from chandlery.bench.report.setups import setup_names
 from chandlery.bench.report.throughput import (
     describe_cpu_allowance,
+    format_core_count,
     peak_cell,
     throughput_cell,
 )
-from chandlery.bench.report.trust import trust_table
+from chandlery.bench.report.trust import trust_note, trust_table
 from chandlery.bench.results.document import (
     NOT_AVAILABLE,
     BulletList,
+    Heading,
     Paragraph,
     ReportBlock,
     ReportRow,
@@ -59,6 +65,7 @@ from chandlery.bench.results.document import (
 )
 from chandlery.bench.results.folder import RunFolder, read_json
 from tools.contract_figures import comparison_blocks
+from tools.manual_examples import pages_with_output
 
 REPOSITORY_ROOT = Path(__file__).parents[1]
 RESULTS_DIR = REPOSITORY_ROOT / "docs" / "results"
@@ -72,6 +79,13 @@ GENERATED_BLOCK_PATTERN = re.compile(
     r"(<!-- results:[^\n]*\n).*(<!-- end of results -->)", re.DOTALL
 )
 """The generated block of a hand-written page, with its two marker lines."""
+FINDINGS_BLOCK_PATTERN = re.compile(
+    r"(<!-- findings:[^\n]*\n).*(<!-- end of findings -->)", re.DOTALL
+)
+"""The generated block with which the README opens."""
+FINDINGS_SVG = "findings.svg"
+FINDINGS_TITLE = "The same shop on PostgreSQL and on a blockchain"
+SAMPLE_REPORT_FILE = "report.html"
 NOT_MEASURED_TEXT = "not measured"
 RunsByScenario = Mapping[str, RunResult]
 
@@ -88,34 +102,47 @@ def published_runs() -> RunsByScenario:
 
 
 def render_pages(runs: RunsByScenario) -> dict[Path, str]:
-    """Return the text that each wholly or partly generated page should have."""
-    caveats = caveats_shared_by_runs(runs)
-    readme = REPOSITORY_ROOT / "README.md"
-    performance = REPOSITORY_ROOT / "docs" / "performance.md"
-    summary = readme_result_blocks(runs["standard"])
+    """Return the text that each wholly or partly generated file should have. Raises
+    BenchError if the README's table and chart would not be comparable.
+    """
+    standard = runs["standard"]
+    results = readme_result_blocks(standard)
     if "scaling" in runs:
-        summary += readme_scaling_blocks(runs["scaling"])
+        validate_comparable_throughput(standard, runs["scaling"])
+        results += readme_scaling_blocks(runs["scaling"])
+    readme = REPOSITORY_ROOT / "README.md"
+    readme_text = _replace_block(
+        readme.read_text(encoding="utf-8"),
+        readme_findings_blocks(standard),
+        FINDINGS_BLOCK_PATTERN,
+    )
+    performance = REPOSITORY_ROOT / "docs" / "performance.md"
+    caveats = caveats_shared_by_runs(runs)
     return {
         **{
             run.folder / "README.md": markdown_report(run, caveats)
             for run in runs.values()
         },
+        **pages_with_output(standard),
+        standard.folder / SAMPLE_REPORT_FILE: html_report(standard),
+        RESULTS_DIR / FINDINGS_SVG: findings_picture(standard),
         RESULTS_DIR / "README.md": render_index_page(runs),
-        readme: _replace_generated_block(readme, summary),
-        performance: _replace_generated_block(
-            performance,
+        readme: _replace_block(readme_text, results),
+        performance: _replace_block(
+            performance.read_text(encoding="utf-8"),
             component_table_blocks(COMPONENT_FIGURES_PATH)
             + contract_table_blocks(CONTRACT_FIGURES_PATH),
         ),
     }
 
 
-def _replace_generated_block(page: Path, blocks: Sequence[ReportBlock]) -> str:
+def _replace_block(
+    text: str,
+    blocks: Sequence[ReportBlock],
+    pattern: re.Pattern[str] = GENERATED_BLOCK_PATTERN,
+) -> str:
     block = as_markdown([Section("", blocks)])
-    text = page.read_text(encoding="utf-8")
-    return GENERATED_BLOCK_PATTERN.sub(
-        lambda match: f"{match[1]}\n{block}\n{match[2]}", text
-    )
+    return pattern.sub(lambda match: f"{match[1]}\n{block}\n{match[2]}", text)
 
 
 # The index of docs/results
@@ -163,7 +190,7 @@ def render_index_page(runs: RunsByScenario) -> str:
             Section(
                 "Trust",
                 [
-                    Paragraph(TRUST_NOTE_FOR_SHOP),
+                    Paragraph(trust_note(next(iter(runs.values())))),
                     replace(trust[0], rows=[*by_target.values()]),
                 ],
             ),
@@ -180,56 +207,84 @@ def _invalid_trial_count_text(run: RunResult) -> str:
     return f"{len(reruns)} of {len(trials)}" + (f"; {count} repeated" if reruns else "")
 
 
-# The README's table and charts
+# The README's findings, table and charts
+
+
+def readme_findings_blocks(run: RunResult) -> list[ReportBlock]:
+    """Return the sentences and the picture with which the README opens."""
+    lines = [f"**{f.title}:** {escape_markdown(f.sentence)}" for f in findings(run)]
+    picture = f"![{FINDINGS_TITLE}](docs/results/{FINDINGS_SVG})"
+    return [BulletList(lines), Paragraph(picture)]
+
+
+def findings_picture(run: RunResult) -> str:
+    """Return an SVG file with the bars of each finding."""
+    canvases = [
+        bar_canvas(finding.bars, finding.measure, SVG_WIDTH_PX)
+        for finding in findings(run)
+    ]
+    return Drawing(FINDINGS_TITLE, [canvases]).standalone_svg()
 
 
 def readme_result_blocks(run: RunResult) -> list[ReportBlock]:
-    """Return the README's table, the conditions of its figures, and its chart."""
+    """Return the README's table, which adds to the findings, and their conditions."""
     folder = "docs/results/standard"
-    experiments = group_fault_experiments(run)
-    fault = FAULT_LABEL_BY_KIND[experiments[0].kind] if experiments else "failure"
-    tail = _tail_latency_percentile_label(run)
     throughput_kind = "Peak" if _has_peaks(run) else "Maximum sustained"
+    slo = format_milliseconds(run.scenario.objective.order_latency_ms)
     header = (
         "Setup",
         f"{throughput_kind} throughput, orders/s",
-        "Order latency p50, ms",
-        f"{tail}, ms",
-        f"Outage after a {fault}",
+        f"Order latency {_tail_latency_percentile_label(run)}, ms",
+        "Buyers not served after the failure",
+        f"Buyers delayed over {slo}",
         "Detection timeout",
         "Orders lost",
     )
-    charts = headline_charts(run)[-1:]
+    rows = [_readme_results_row(run, target) for target in run.targets]
     return [
-        ReportTable(
-            header,
-            [_readme_results_row(run, target) for target in run.targets],
-            has_numeric_columns=True,
-        ),
+        ReportTable(header, rows, has_numeric_columns=True),
+        BulletList(_run_condition_lines(run)),
         Paragraph(
-            f"{_run_conditions_text(run)} See the [full report]({folder}/README.md)."
-        ),
-        *(
-            replace(chart, svg_file_name=f"{folder}/{chart.svg_file_name}")
-            for chart in charts
+            f"The run used {release_label(run.manifest)} on "
+            f"{machine_label(run.manifest)}. See the "
+            f"[full report]({folder}/README.md), or download it "
+            f"[as HTML]({folder}/{SAMPLE_REPORT_FILE})."
         ),
     ]
 
 
 def readme_scaling_blocks(run: RunResult) -> list[ReportBlock]:
-    """Return the README's scaling chart, with a link to its report."""
+    """Return the README's scaling chart, with its finding and a link to its report."""
     folder = "docs/results/scaling"
-    charts = [
-        chart for chart in headline_charts(run) if chart.svg_file_name == SCALING_SVG
-    ]
-    link = f"See the [scaling report]({folder}/README.md)."
-    return [
-        *(
-            replace(chart, svg_file_name=f"{folder}/{chart.svg_file_name}")
-            for chart in charts
-        ),
-        Paragraph(link),
-    ]
+    blocks: list[ReportBlock] = [Heading("Scaling"), Paragraph(scaling_sentence(run))]
+    if chart := scaling_chart(run):
+        blocks.append(replace(chart, svg_file_name=f"{folder}/{chart.svg_file_name}"))
+    origin = (
+        f"The chart comes from a [separate run]({folder}/README.md) with the table's "
+        "method and CPU allowance."
+    )
+    return [*blocks, Paragraph(origin)]
+
+
+def validate_comparable_throughput(standard: RunResult, scaling: RunResult) -> None:
+    """Raise BenchError unless both runs measured throughput in the same way."""
+    table = _throughput_method_text(standard)
+    chart = _throughput_method_text(scaling)
+    if table != chart:
+        raise BenchError(
+            f"the README's table and chart are not comparable: `standard` has {table}, "
+            f"but `scaling` has {chart}. Give both scenarios the same "
+            "`knee.server_cores`, and measure them again with `make results`"
+        )
+
+
+def _throughput_method_text(run: RunResult) -> str:
+    method = "peak" if _has_peaks(run) else "maximum sustained"
+    allowance = run.cpu_allowance
+    if not allowance.limit_method:
+        return f"the {method} throughput without a CPU allowance"
+    size = format_core_count(allowance.cores_per_server)
+    return f"the {method} throughput at {size} per server, by {allowance.limit_method}"
 
 
 def _has_peaks(run: RunResult) -> bool:
@@ -253,51 +308,63 @@ def _tail_latency_percentile_label(run: RunResult) -> str:
 def _readme_results_row(run: RunResult, target: TargetResult) -> ReportRow:
     trials = target.valid_trials_at(run.equal_rate_load_names[0])
     audits = [load.order_verdict for load in target.audited_loads]
-    outage = next(
-        (e.worst_outage(target.name) for e in group_fault_experiments(run)), None
-    )
+    experiment = next(iter(group_fault_experiments(run)), None)
+    outage = experiment.worst_outage(target.name) if experiment else None
+
+    def worst_count(count: Callable[[Outage], int]) -> str | None:
+        worst = experiment.worst_outage(target.name, count) if experiment else None
+        return f"{count(worst):,} of {worst.impact.buyer_count:,}" if worst else None
+
     cells = [
-        f"{plain_target_description(target)} (`{target.name}`)",
+        f"{setup_names(run)[target.name]} (`{target.name}`)",
         peak_cell(run, target) or throughput_cell(run, target),
-        median_cell(trials, "order_latency_ms_p50"),
         median_cell(trials, f"order_latency_ms_{_tail_latency_percentile_label(run)}"),
-        outage and outage_cell(outage),
+        worst_count(lambda outage: outage.failed_buyer_count),
+        worst_count(lambda outage: outage.slow_buyer_count),
         outage and (outage.detection or NOT_AVAILABLE),
         anomaly_count_cell(audits, "lost") if audits else None,
     ]
     return [cell or NOT_MEASURED_TEXT for cell in cells]
 
 
-def _run_conditions_text(run: RunResult) -> str:
+def _run_condition_lines(run: RunResult) -> list[str]:
+    allowance = describe_cpu_allowance(run.cpu_allowance)
+    lines = [f"{_throughput_definition(run)} {allowance}"]
     trials = [
         t
         for target in run.measured_targets
         for t in target.valid_trials_at(run.equal_rate_load_names[0])
     ]
+    if trials:
+        lines.append(
+            "Latencies are medians over trials at "
+            f"{format_number(median_offered_orders_per_s(trials))} orders/s, with "
+            "confidence intervals in brackets."
+        )
+    if experiments := group_fault_experiments(run)[:1]:
+        lines.append(
+            f"The failure is a {FAULT_LABEL_BY_KIND[experiments[0].kind]} "
+            f"({describe_fault_conditions(experiments)}). {downtime_note(run)} Lost "
+            "orders are counted over all trials."
+        )
+    return lines
+
+
+def _throughput_definition(run: RunResult) -> str:
+    if _has_peaks(run):
+        return (
+            "Peak throughput is the median of several rounds at saturation, followed "
+            "by the lowest and the highest round."
+        )
     slo = run.scenario.slo_for_load_sweep
-    release = release_label(run.manifest)
-    sentences = (
-        "Peak throughput is the median of several rounds at saturation, followed by "
-        "the lowest and the highest round."
-        if _has_peaks(run)
-        else "Throughput ranges from the highest tested rate at which orders and "
-        f"reads had a {quantile_name(slo.order_quantile)} latency within "
+    return (
+        "Throughput ranges from the highest tested rate at which orders and reads had "
+        f"a {quantile_name(slo.order_quantile)} latency within "
         f"{format_milliseconds(slo.order_latency_ms)} to the first rate that missed "
-        "it.",
-        describe_cpu_allowance(run.cpu_allowance),
-        "Latencies are medians over trials at "
-        f"{format_number(median_offered_orders_per_s(trials))} orders/s, with "
-        "confidence intervals in brackets."
-        if trials
-        else "",
-        "Outages are the total time outside the SLO "
-        f"({describe_fault_conditions(experiments)})."
-        if (experiments := group_fault_experiments(run)[:1])
-        else "",
-        "Lost orders are counted over all trials.",
-        f"The run used {release} on {machine_label(run.manifest)}.",
+        "it. It was measured on cold targets without an audit, and is not comparable "
+        "with the [peak throughput](docs/methodology.md#peak-throughput) that "
+        "`make compare` reports."
     )
-    return " ".join(filter(None, sentences))
 
 
 # The figures of docs/performance.md
@@ -334,12 +401,16 @@ def contract_table_blocks(path: Path) -> list[ReportBlock]:
 def main() -> None:
     """Regenerate the pages and their charts, and print the pages' paths."""
     runs = published_runs()
+    pages = render_pages(runs)  # A refusal then leaves all files as they were.
     for run in runs.values():
         publish_report(run, run.folder)
-    for path, text in render_pages(runs).items():
+    for path, text in pages.items():
         path.write_text(text, encoding="utf-8")
         print(path.relative_to(REPOSITORY_ROOT))
 
 
 if __name__ == "__main__":
-    main()
+    try:
+        main()
+    except BenchError as error:
+        sys.exit(f"republish: {error}")

@@ -87,7 +87,7 @@ SETTINGS: dict[Any, Any] = {
     **{k: v for k, v in matplotlib.rcParamsDefault.items() if k != "backend"},
     "svg.fonttype": "none",
     "text.parse_math": False,
-    "font.family": "DejaVu Sans",  # It comes with matplotlib, so layouts are repeatable.
+    "font.family": "DejaVu Sans",  # It comes with matplotlib, so it is always found.
     "font.size": FONT_SIZE_PX,
     "path.simplify": False,
     "axes.titley": 1,

@@ -3,7 +3,6 @@
 import dataclasses
 import json
 import re
-import shutil
 from statistics import mean
 
 import pytest
@@ -16,23 +15,27 @@ from chandlery.bench.analysis.projection import (
 )
 from chandlery.bench.analysis.run import analyse_run
 from chandlery.bench.analysis.sweep import ServerLoad
+from chandlery.bench.errors import BenchError
 from chandlery.bench.report.figures import run_as_json
 from chandlery.bench.report.page import publish_report, summary_lines
 from chandlery.bench.report.projection import capacity_projection_section
 from chandlery.bench.report.ratios import pairwise_comparisons
 from chandlery.bench.report.scaling import (
     scaling_chart,
+    scaling_sentence,
     scaling_table,
     utilization_section,
 )
+from chandlery.bench.report.setups import setup_names
 from chandlery.bench.report.summary import describe_run_problems, opening_summary
 from chandlery.bench.results.allowance import (
     CPU_ALLOWANCE_KEY,
     CPU_LIMITED_BY_QUOTA,
     CpuAllowance,
 )
-from chandlery.bench.results.document import as_markdown
+from chandlery.bench.results.document import as_markdown, as_terminal_lines
 from chandlery.bench.results.json_keys import as_json_dict
+from chandlery.bench.workload.reading import load_scenario
 from chandlery.bench.workload.scenario import (
     HOLIDAY_LOAD_CURVE,
     SessionKind,
@@ -167,12 +170,12 @@ def test_scaling_table_shows_servers_bottleneck_and_gain_of_each_step(result):
     rows = scaling_table(result).rows
     no_gain = "availability only"
     assert [(row[1], row[-2].split(",")[0], row[-1]) for row in rows] == [
-        ("3 of 0.2 core", "web", ""),
-        ("4 of 0.2 core", "web", "2.0 x step 1"),
-        ("6 of 0.2 core", "database", "1.2 x step 2"),
-        ("8 of 0.2 core", "database", f"1.0 x step 3: {no_gain}"),
-        ("4 of 0.2 core", "validator", ""),
-        ("7 of 0.2 core", "validator", f"0.8 x step 5: {no_gain}"),
+        ("3", "web", ""),
+        ("4", "web", "2.0 x step 1"),
+        ("6", "database", "1.2 x step 2"),
+        ("8", "database", f"1.0 x step 3: {no_gain}"),
+        ("4", "validator", ""),
+        ("7", "validator", f"0.8 x step 5: {no_gain}"),
     ]
 
 
@@ -197,10 +200,40 @@ def test_chart_has_one_named_bar_per_step_and_mix(result):
     chart = scaling_chart(
         dataclasses.replace(result, scenario=scenario, targets=targets)
     )
-    assert all(chart.svg.count(f">{name} ") == 2 for name in SETUPS)
-    lengths = [int(n) for n in re.findall(r"<title>(\d+) ", chart.svg)]
-    assert lengths[:6] == [100, 200, 250, 250, 200, 160]
-    assert lengths[6:] == [3 * length for length in lengths[:6]]
+    first, second = [panel[0] for panel in chart.drawing.panels]
+    for canvas in (first, second):
+        assert {label.text for label in canvas.labels} >= {
+            *setup_names(result).values(),
+            "Centralized",
+            "Blockchain",
+            "6 servers · limit: database",
+        }
+    visits = [100, 200, 250, 250, 200, 160]
+    visits += [3 * rate for rate in visits]
+    assert [int(n) for n in re.findall(r">(\d+) \(", chart.svg)] == visits
+    lengths = [
+        max(x for x, _ in shape.outlines[0])
+        for shape in first.shapes + second.shapes
+        if not shape.line_width
+    ]
+    assert [100 * length / lengths[0] for length in lengths] == pytest.approx(visits)
+
+
+def test_sentence_names_the_smallest_of_tied_steps_and_what_did_not_help(result):
+    central, chain = scaling_sentence(
+        changed(result, "replicated-web-4", speed=1.03)
+    ).split(". ")
+    assert "from 50 orders/s on 3 servers to 125 on 6 servers" in central
+    assert "no clear gain (129 on 8 servers)" in central
+    assert "no clear gain (80 on 7 servers)" in chain
+    limited = changed(result, "validators-7", lower_bound_reason="machine out of CPU")
+    assert scaling_sentence(limited).endswith("reached at least 80 on 7 servers.")
+
+
+def test_scaling_table_fits_a_terminal_in_one_piece(result):
+    lines = as_terminal_lines([scaling_table(result)])
+    assert max(map(len, lines)) <= 100
+    assert lines[0].endswith("gain")
 
 
 def test_stored_sweep_without_a_peak_has_a_chart_but_no_projection(result):
@@ -217,7 +250,9 @@ def test_stored_sweep_without_a_peak_has_a_chart_but_no_projection(result):
 def test_the_readme_shows_the_chart_of_a_stored_scaling_run(
     result, tmp_path, monkeypatch
 ):
-    shutil.copytree(republish.RESULTS_DIR / "standard", tmp_path / "standard")
+    publish_report(
+        dataclasses.replace(result, targets=result.targets[3:5]), tmp_path / "standard"
+    )
     monkeypatch.setattr(republish, "RESULTS_DIR", tmp_path)
     readme = republish.REPOSITORY_ROOT / "README.md"
     assert (
@@ -229,6 +264,24 @@ def test_the_readme_shows_the_chart_of_a_stored_scaling_run(
     assert "[scaling](scaling/README.md)" in pages[tmp_path / "README.md"]
 
 
+def test_readme_refuses_a_table_and_chart_of_different_method_or_allowance(result):
+    allowance = as_json_dict(CpuAllowance(CPU_LIMITED_BY_QUOTA, 0.15, 0.6, ""))
+    manifest = result.manifest | {CPU_ALLOWANCE_KEY: allowance}
+    swept = [dataclasses.replace(t, peak_rounds=[]) for t in result.targets]
+    for scaling, cause in [
+        (dataclasses.replace(result, manifest=manifest), "0.15 core"),
+        (dataclasses.replace(result, targets=swept), "maximum sustained"),
+    ]:
+        with pytest.raises(BenchError, match=cause):
+            republish.render_pages({"standard": result, "scaling": scaling})
+
+
+def test_published_scenarios_give_their_servers_the_same_allowance():
+    cores = load_scenario("scaling").knee.server_cores
+    assert cores
+    assert load_scenario("standard").knee.server_cores == cores
+
+
 def test_report_marks_projected_throughput_as_such_and_gives_prediction_errors(
     result, tmp_path
 ):
@@ -237,7 +290,7 @@ def test_report_marks_projected_throughput_as_such_and_gives_prediction_errors(
     assert "25 %" in text
     assert len(run_as_json(result)["projection"]["errors"]) == 8
     publish_report(result, tmp_path)
-    assert "validators-7" in (tmp_path / "scaling.svg").read_text()
+    assert setup_names(result)["validators-7"] in (tmp_path / "scaling.svg").read_text()
 
 
 def test_targets_are_ranked_by_throughput_only_under_equal_cpu_limits(result):

@@ -61,6 +61,7 @@ def test_docs_contain_no_measured_figures_outside_their_generated_section(
         "", (ROOT / page).read_text()
     )
     assert blocks == 1
+    typed = republish.FINDINGS_BLOCK_PATTERN.sub("", typed)
     assert re.findall(r"\d (?:[µm]?s|orders/s|Mi?B|%|times)(?!\w)", typed) == []
 
 
@@ -75,8 +76,8 @@ def test_each_caveat_of_a_published_run_appears_once(runs) -> None:
 def test_the_readme_says_which_figures_were_not_measured(tmp_path: Path) -> None:
     run = analyse_run(make_series(tmp_path, {"single": [10.0] * 6}))
     table = republish.readme_result_blocks(run)[0]
-    _, throughput, p50, _, *failure, lost = table.rows[0]
-    assert p50.startswith("10 [")
+    _, throughput, p95, *failure, lost = table.rows[0]
+    assert p95.startswith("10 [")
     assert {throughput, *failure} == {republish.NOT_MEASURED_TEXT}
     assert lost.text == "0"
 
@@ -205,7 +206,7 @@ def test_publishing_removes_stale_files_of_another_run(
     published = read_run(RunFolder.open(STANDARD))
     publish_report(published, page)
     names = {path.name for path in STANDARD.iterdir() if path.is_file()}
-    assert {path.name for path in page.iterdir()} == names
+    assert {path.name for path in page.iterdir()} == names - {"report.html"}
     assert (page / "README.md").read_text() == markdown_report(published)
 
 

@@ -1,0 +1,154 @@
+"""Tests of the report's bars, plots and setup diagrams, as data and as SVG."""
+
+import os
+import subprocess
+import sys
+from dataclasses import replace
+from itertools import pairwise
+from xml.etree import ElementTree
+
+import pytest
+
+from chandlery.bench.analysis.run import analyse_run
+from chandlery.bench.report.bars import Bar, bar_canvas, bar_drawing
+from chandlery.bench.report.charts import percentile_chart
+from chandlery.bench.report.colours import BACKEND_COLOURS
+from chandlery.bench.report.plot import Drawing, Plot, linear_axis, logarithmic_axis
+from chandlery.bench.report.setups import describe_setups
+from chandlery.bench.results.descriptor import COMPONENTS_BY_TOPOLOGY, Component
+from chandlery.bench.workload.chain_settings import ConsensusSettings
+from tests.bench.made_run import make_series
+
+BLUE = BACKEND_COLOURS["centralized"]
+PRINT_LATENCY_CHART = """
+import sys
+from pathlib import Path
+from chandlery.bench.analysis.run import analyse_run
+from chandlery.bench.report.charts import percentile_chart
+from chandlery.bench.report.page import markdown_report, summary_lines
+from chandlery.bench.results.folder import RunFolder
+
+result = analyse_run(RunFolder.open(Path(sys.argv[1])))
+summary_lines(result)
+markdown_report(result)
+assert "matplotlib" not in sys.modules
+print(percentile_chart(result, "place_order", "low", "Latency").svg, end="")
+assert "matplotlib.pyplot" not in sys.modules
+"""
+
+
+@pytest.fixture(scope="module")
+def result(tmp_path_factory):
+    return analyse_run(make_series(tmp_path_factory.mktemp("run"), {"single": [5.0]}))
+
+
+def parsed(drawing):
+    [svg] = drawing.inline_svgs()
+    return ElementTree.fromstring(svg)
+
+
+def lines_named(names):
+    plot = Plot(linear_axis("seconds", [1]), logarithmic_axis("ms", [1, 9]), 60)
+    for name in names:
+        plot.draw_line([(0, 9), (1, 1)], BLUE, dots=5, name=name)
+    return Drawing(names[0], [[plot]])
+
+
+def setups_of(result, *descriptor_changes):
+    [target] = result.targets
+    targets = [
+        replace(target, name=f"t{n}", descriptor=replace(target.descriptor, **changes))
+        for n, changes in enumerate(descriptor_changes)
+    ]
+    return describe_setups(replace(result, targets=targets))
+
+
+def test_bars_are_to_scale_and_open_figures_end_in_an_arrow():
+    canvas = bar_canvas(
+        [
+            Bar("a", 10, "10", BLUE, spread=(5, 40)),
+            Bar("b", 20, "at least 20", BLUE, is_lower_bound=True),
+            Bar("c", None, "not measured", BLUE),
+            Bar("d", float("inf"), "no recovery", BLUE, is_endless=True),
+        ]
+    )
+    plain, spread, bound, endless = (shape.outlines[0] for shape in canvas.shapes)
+    unit = plain[1][0] / 10
+    assert [x / unit for x, _ in (*spread, bound[1])] == pytest.approx([5, 40, 20])
+    assert [len(plain), len(bound), len(endless)] == [4, 5, 5]
+    assert max(spread) < max(endless)
+    assert {"not measured", "no recovery"} < {label.text for label in canvas.labels}
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize(
+    "name",
+    [r"$\frac$ \$5", "_a", '<b>&"', "a\x1b\x00\nb", "注文 🕯", "x" * 200, "#1b1e23"],
+)
+def test_users_text_stays_text(name):
+    expected = "".join(c for c in name if c.isprintable() and c != " ")
+    for drawing in (bar_drawing(name, [Bar(name, 1, "", BLUE)]), lines_named([name])):
+        svg = parsed(drawing)
+        assert expected in "".join(svg.itertext()).replace(" ", "")
+        assert {element.tag for element in svg} == {"path", "text"}
+
+
+def test_inline_svg_has_no_ids_references_or_style_sheet():
+    [svg] = lines_named(["a"]).inline_svgs()
+    assert not any(part in svg for part in (" id=", "url(", "href", "<style", "http"))
+
+
+def test_names_of_coinciding_lines_neither_overlap_nor_leave_the_chart():
+    svg = parsed(lines_named([f"target-{number}" for number in range(9)]))
+    ys = [float(t.get("y")) for t in svg.iter("text") if t.text.startswith("target")]
+    assert len(ys) == 9
+    height = float(svg.get("viewBox").split()[-1])
+    assert all(below - above >= 12 for above, below in pairwise([0, *ys, height]))
+
+
+@pytest.mark.slow
+def test_chart_ignores_the_users_matplotlib_settings_and_needs_no_home(
+    result, tmp_path
+):
+    settings = tmp_path / "matplotlibrc"
+    settings.write_text("text.usetex: True\nsavefig.bbox: tight\nfont.size: 30\nx: 1\n")
+    environment = {"HOME": str(settings), "MPLBACKEND": "none-such"}
+    ran = subprocess.run(
+        [sys.executable, "-c", PRINT_LATENCY_CHART, result.folder],
+        cwd=tmp_path,
+        env=os.environ | environment,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert (ran.returncode, ran.stderr) == (0, "")
+    assert ran.stdout == percentile_chart(result, "place_order", "low", "Latency").svg
+
+
+def test_each_topology_has_its_own_title_and_a_diagram_of_all_its_servers(result):
+    topologies = [
+        {
+            "rung": rung,
+            "components": [Component(*c) for c in roles.items() if c[0] != "primary"],
+        }
+        for rung, roles in COMPONENTS_BY_TOPOLOGY.items()
+    ]
+    setups = setups_of(result, *topologies)
+    assert len({setup.title for setup in setups}) == len(topologies)
+    for setup, topology in zip(setups, topologies, strict=True):
+        [[canvas]] = setup.diagram.panels
+        icons = sum(len(s.outlines) for s in canvas.shapes if s.colour == BLUE)
+        assert icons == len(topology["components"])
+        assert "PostgreSQL" in setup.title
+
+
+def test_target_given_by_url_is_described_only_by_what_is_known(result):
+    by_url = {"rung": "by URL", "components": ()}
+    chain = by_url | {"world": "chain"}
+    service, unknown, declared = setups_of(
+        result, by_url, chain, chain | {"consensus": ConsensusSettings(500)}
+    )
+    assert "PostgreSQL" not in service.title + service.description
+    assert "validator" not in unknown.title + unknown.description
+    assert "500 validators" in parsed(declared.diagram).itertext()
+    assert service.colour != unknown.colour == declared.colour
