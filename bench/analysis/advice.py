@@ -29,6 +29,7 @@ from dataclasses import dataclass
 from enum import Enum, IntEnum, StrEnum
 from statistics import median
 
+from chandlery.bench.analysis.failover import Outage, outages_in_trial
 from chandlery.bench.analysis.faults import FaultTimeline
 from chandlery.bench.analysis.metrics import METRICS_BY_NAME, metric_values
 from chandlery.bench.analysis.run import RunResult, TargetResult
@@ -456,21 +457,20 @@ def worst_failure_severity(
     """Return the worst effect of any fault on customers, or None without faults."""
     error_budget = 1 - result.scenario.objective.success_share
     severities = [
-        _fault_severity(
-            fault,
-            _hits_all_components_of_role(result, target.descriptor, fault),
+        _outage_severity(
+            outage,
+            _hits_all_components_of_role(result, target.descriptor, outage.fault),
             error_budget,
         )
         for trial in target.fault_trials
         if trial.is_valid
-        for fault in trial.faults
-        if fault.not_injected_reason is None
+        for outage in outages_in_trial(target, trial)
     ]
     return max(severities, default=None)
 
 
-def _fault_severity(
-    fault: FaultTimeline, has_no_backup: bool, error_budget: float
+def _outage_severity(
+    outage: Outage, has_no_backup: bool, error_budget: float
 ) -> FailureSeverity:
     """Classify the effect of one fault on customers.
 
@@ -479,17 +479,13 @@ def _fault_severity(
     component. A permanent failure would have kept such a shop closed. "crash" faults
     are exempt from this rule, because a crashed process restarts automatically.
     """
+    # The next fault may cut an observation short, so only the last one tells.
+    outages = outages_in_trial(outage.target, outage.trial)
+    if not max(outages, key=lambda o: o.impact.fault_injected_at_s).has_recovered:
+        return FailureSeverity.STAYS_DOWN
+    fault = outage.fault
     recovery = fault.recovery_times
     rto_s = None if recovery is None else recovery.availability_rto_s
-    windows = () if recovery is None else recovery.windows
-    if rto_s is None and windows and not windows[-1].success_count:
-        return FailureSeverity.STAYS_DOWN
-    if (
-        fault.accepts_orders_at_end is False
-        and fault.impact is not None
-        and fault.impact.unserved_buyer_count
-    ):
-        return FailureSeverity.STAYS_DOWN
     was_restarted = (
         has_no_backup and fault.running_again_at_s is not None and fault.kind != "crash"
     )

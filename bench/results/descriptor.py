@@ -64,7 +64,7 @@ TARGET_SUFFIX_DESCRIPTIONS = {
     r".*-size-(\d+)\b": r" at \1 times the standard size",
     r"validators-.*-pyevm\b": " on py-evm",
     r"validators-.*-plain\b": " without TLS",
-    r"validators-.*-proven\b": " whose customers verify it",
+    r"validators-.*-proven\b": " whose clients verify it",
     r".*-detect-(\d+)s\b": r" with a detection timer of \1 s",
 }
 """Maps each suffix of a target's name, such as "-detect-20s", to a phrase for the

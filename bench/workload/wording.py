@@ -120,7 +120,12 @@ def derive_wording(workload: WorkloadProfile) -> WorkloadWording:
 
 
 def capitalized(text: str) -> str:
-    """Capitalize the first letter, and leave the others as they are."""
+    """Capitalize the first letter, unless the text begins with a name whose spelling
+    matters, such as "eTicket" or "mint_token".
+    """
+    first_word = text.partition(" ")[0]
+    if "_" in first_word or not first_word.islower():
+        return text
     return text[:1].upper() + text[1:]
 
 

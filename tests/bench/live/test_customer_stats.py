@@ -117,6 +117,7 @@ def test_outage_duration_grows_while_the_shop_is_stalled(
     assert shoppers.median_latency_s() is None
     assert shoppers.is_stalled
     assert mentions(shoppers.describe_impact(20.5), "can buy", "15 s")
+    assert shoppers.downtime_since(20.5) == 15
     assert shoppers.session_counts() == {
         "came": 23,
         "served": 20,

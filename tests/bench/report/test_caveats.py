@@ -77,6 +77,13 @@ def test_report_states_whether_nodes_were_compiled(form: str, run: RunFolder) ->
     assert ("chandlery compile" in said) == (form != "compiled")
 
 
+def test_tls_caveat_names_only_connections_that_the_run_had(run):
+    (line,) = [line for line in all_caveats(analyse_run(run)) if "TLS" in line]
+    assert "Validators used TLS" in line
+    assert "replication" not in line
+    assert "plain" not in line
+
+
 def test_idle_machine_produces_no_cpu_caveat(run: RunFolder) -> None:
     assert told(run) == ""
     others_take(run, "targets/single/trial-1", 0.1)

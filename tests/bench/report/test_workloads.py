@@ -3,6 +3,7 @@
 import argparse
 import json
 import re
+import shutil
 import tomllib
 from collections.abc import Callable
 from dataclasses import asdict, replace
@@ -17,6 +18,7 @@ from chandlery.bench.analysis.published import read_run
 from chandlery.bench.analysis.run import RunResult, analyse_run
 from chandlery.bench.cli import configure
 from chandlery.bench.errors import BenchError, ExitCode
+from chandlery.bench.report.audit import audit_section
 from chandlery.bench.report.difference import manifest_differences, metric_differences
 from chandlery.bench.report.figures import run_as_json
 from chandlery.bench.report.gate import evaluate_gate_conditions, gate_exit_code
@@ -63,7 +65,7 @@ TOKENS = WorkloadProfile(
 UNAUDITED = replace(TOKENS, audited=())
 SHOP_WORDS = re.compile(
     r"\b(orders?|buyers?|shop|shoppers?|customers?|candles?|catalogue|browse|stock|"
-    r"money|place_order)\b",
+    r"money|place_order|bought|buying|browsing|purchases?|visits?|visitors?|holiday)\b",
     re.IGNORECASE,
 )
 Keys = Callable[[list[str]], list[str]]
@@ -83,11 +85,12 @@ def profile(kind: str, first: str, second: str) -> WorkloadProfile:
 
 
 def stored_run(
-    root: Path, workload: WorkloadProfile, read_back: Keys = list
+    root: Path, workload: WorkloadProfile, read_back: Keys = list, has_chain=False
 ) -> RunFolder:
     """Store a run of one server that is down for 6 s. Each of the workload's two
     operations runs ten times a second; the first takes 10 ms, and the second 30 ms.
-    `read_back` turns the acknowledged keys into the stored ones.
+    `read_back` turns the acknowledged keys into the stored ones. `has_chain` adds a
+    chain with the same history.
     """
     tables = tomllib.loads(made_run.SCENARIO.source) | {"summary": "A test."}
     text = tomlkit.dumps(
@@ -124,9 +127,19 @@ def stored_run(
         write_json(
             trial / "audit.json", audit_json(AuditSnapshot.from_idempotency_keys(keys))
         )
+    names = ["single"]
+    if has_chain:
+        names.append("validators-4-proven")
+        chain = made_run.descriptor("chain", names[1], ["validator"] * 4)
+        made_run.add_target(run, chain, 10, 6)
+        copy = run.trial_folder(names[1], 1)
+        for name in ("history.jsonl", "audit.json"):
+            (copy / name).unlink()
+            if (trial / name).exists():
+                shutil.copy(trial / name, copy)
     scenario = asdict(parse_scenario(text, "made.toml"))
     del scenario["source"]
-    manifest = made_run.manifest_of(run, ["single"], text) | {"scenario": scenario}
+    manifest = made_run.manifest_of(run, names, text) | {"scenario": scenario}
     write_json(run.path / MANIFEST_FILE, manifest)
     return run
 
@@ -166,7 +179,7 @@ def outputs_of(result: RunResult) -> dict[str, str]:
 def test_reports_of_a_custom_workload_contain_no_shop_terminology(
     tmp_path: Path, workload: WorkloadProfile
 ) -> None:
-    result = analyse_run(stored_run(tmp_path, workload))
+    result = analyse_run(stored_run(tmp_path, workload, has_chain=True))
     outputs = outputs_of(result)
     for name, text in outputs.items():
         assert SHOP_WORDS.findall(text) == [], name
@@ -179,6 +192,28 @@ def test_reports_of_a_custom_workload_contain_no_shop_terminology(
         assert all(
             operation in outputs[name] for operation in workload.operation_names
         ), name
+
+
+def test_names_that_a_user_chose_keep_their_spelling_even_if_the_shop_uses_them(
+    tmp_path,
+):
+    workload = replace(
+        profile("write", "place_order", "browse"),
+        name="candle shop",
+        noun="eTicket",
+        plural="eTickets",
+    )
+    outputs = outputs_of(analyse_run(stored_run(tmp_path, workload, has_chain=True)))
+    for name, text in outputs.items():
+        assert set(re.findall("(?i)eticket", text)) == {"eTicket"}, name
+        assert set(SHOP_WORDS.findall(text)) <= {"place_order", "browse"}, name
+    assert "place_order latency" in outputs["html"]
+    assert "browse latency" in outputs["html"]
+
+
+def test_workload_without_writes_has_no_audit_section(tmp_path):
+    result = analyse_run(stored_run(tmp_path, profile("read", "get", "find")))
+    assert audit_section(result).blocks == []
 
 
 @pytest.mark.parametrize("kind", ["write", "read"])
