@@ -22,6 +22,7 @@ from chandlery.bench.report.summary import (
     conclusion_sentence,
     describe_run_problems,
     is_smoke_run,
+    title_with_name,
 )
 from chandlery.bench.results.descriptor import TargetDescriptor
 from chandlery.bench.results.document import format_count, format_milliseconds
@@ -39,12 +40,9 @@ class PricedSetup:
     @property
     def text(self) -> str:
         """The setup in words, for the formats that have no diagram."""
-        setup = self.setup
-        name = "" if setup.name in setup.title else f" ({setup.name})"
         price = f"Price: {'; '.join(self.prices)}." if self.prices else ""
-        return " ".join(
-            filter(None, [f"{setup.title}{name}.", setup.description, price])
-        )
+        parts = [f"{title_with_name(self.setup)}.", self.setup.description, price]
+        return " ".join(filter(None, parts))
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,8 +9,6 @@ that interval excludes 1.
 import re
 from collections.abc import Sequence
 
-from chandlery.bench.report.setups import describe_setups
-
 from chandlery.bench.analysis.advice import (
     Advice,
     AdviceKind,
@@ -38,6 +36,7 @@ from chandlery.bench.report.ratios import (
     compare_targets,
     format_confidence_interval,
 )
+from chandlery.bench.report.setups import Setup, describe_setups
 from chandlery.bench.results.descriptor import describe_target
 from chandlery.bench.results.document import format_count, format_number, join_with_and
 
@@ -148,11 +147,15 @@ def _recommendation_sentence(result: RunResult, advice: Advice) -> str:
 
 
 def _format_recommended_targets(result: RunResult, selection: RankingResult) -> str:
-    titles = {setup.name: setup.title for setup in describe_setups(result)}
-    return " or ".join(
-        titles[name] if name in titles[name] else f"{titles[name]} ({name})"
-        for name in selection.winner_names
-    )
+    titles = {setup.name: title_with_name(setup) for setup in describe_setups(result)}
+    return " or ".join(titles[name] for name in selection.winner_names)
+
+
+def title_with_name(setup: Setup) -> str:
+    """Return a setup's title together with the name that tables and commands use."""
+    if setup.title == setup.name or setup.title.endswith(f"({setup.name})"):
+        return setup.title
+    return f"{setup.title} ({setup.name})"
 
 
 def latency_and_cpu_ratio_sentence(result: RunResult) -> str:

@@ -1,9 +1,10 @@
-"""Tests that a real browser draws every chart of the report."""
+"""Tests that a real browser draws the report and sorts its tables."""
 
 from pathlib import Path
 
 from chandlery.bench.analysis.run import analyse_run
 from chandlery.bench.report.page import write_html_report
+from chandlery.bench.results.document import GroupHeading, ReportTable, as_html
 from tests.bench.made_run import make_run
 from tests.browser import PHONE, Chromium, set_size
 from tests.shop_contract.storefront.conftest import (
@@ -13,7 +14,7 @@ from tests.shop_contract.storefront.conftest import (
 COUNTS = """
 document.querySelectorAll("details").forEach((part) => (part.open = true));
 return new Promise((done) => setTimeout(() => {
-  const charts = [...document.querySelectorAll(".chart")];
+  const charts = [...document.querySelectorAll("svg.plot")];
   const marks = (chart) => chart.querySelectorAll("path, circle, rect").length;
   const words = [...document.querySelectorAll("svg text")].map((t) => t.textContent);
   done([charts.length, charts.filter((c) => marks(c) > 0).length,
@@ -22,8 +23,13 @@ return new Promise((done) => setTimeout(() => {
     document.documentElement.scrollWidth - innerWidth]);
 }, 50));
 """
+SORT_FIRST_TABLE = """
+const table = document.querySelector("table");
+table.querySelector("th button").click();
+return [...table.querySelectorAll("tbody tr")].map((row) => row.textContent);
+"""
 UNIT_LINES = """
-return [...document.querySelectorAll(".first td .unit")].map(
+return [...document.querySelectorAll("#key-figures td .unit")].map(
   (unit) => unit.getClientRects().length);
 """
 
@@ -50,3 +56,21 @@ def test_html_report_renders_all_charts_without_overflow_on_a_phone_screen(
     assert overflow <= 0
     assert set(lines_per_figure) == {1}
     assert logged == []
+
+
+def test_click_on_a_column_sorts_each_group_of_rows_by_value(
+    chromium: Chromium,  # noqa: F811
+    tmp_path: Path,
+) -> None:
+    page = write_html_report(analyse_run(make_run(tmp_path)), tmp_path / "report.html")
+    rows = [["n/a"], ["1.2 s"], ["900 ms"], GroupHeading("More"), ["1,000"], ["20"]]
+    table = as_html([ReportTable(["figure"], rows)])
+    page.write_text(page.read_text().replace("<main>", f"<main>{table}"))
+    window = chromium.open_window()
+    driver = chromium.at(window)
+    driver.get(page.as_uri())
+    ascending = driver.execute_script(SORT_FIRST_TABLE)
+    descending = driver.execute_script(SORT_FIRST_TABLE)
+    chromium.close_window(window)
+    assert ascending == ["900 ms", "1.2 s", "n/a", "More", "20", "1,000"]
+    assert descending == ["1.2 s", "900 ms", "n/a", "More", "1,000", "20"]

@@ -21,7 +21,6 @@ from chandlery.bench.report.sections import detail_sections
 from chandlery.bench.report.summary import (
     audit_summary,
     describe_run_problems,
-    opening_summary,
 )
 from chandlery.bench.results.document import Chart, as_terminal_lines
 from chandlery.bench.results.folder import (
@@ -56,8 +55,8 @@ def words_of(page: str) -> str:
 
 
 def first_screen_of(page: str) -> str:
-    """Return the text above the first section."""
-    return unescape(words_of(page.partition("<section>")[0]))
+    """Return the text above the navigation bar."""
+    return unescape(words_of(page.partition("<nav")[0]))
 
 
 def advice_on(page: str) -> dict[str, str]:
@@ -207,7 +206,7 @@ class Loads(HTMLParser):
         if tag not in {"meta", "br", "link", "img"}:
             self.open.append(tag)
         for name, value in attrs:
-            if name in {"src", "href", "data"}:
+            if name in {"src", "href", "data", "xlink:href"} and value[0] != "#":
                 self.fetched.append(str(value))
             if name == "id":
                 self.ids.append(str(value))
@@ -239,7 +238,7 @@ def test_every_chart_in_the_html_report_has_a_data_table(run: RunFolder) -> None
         assert any(mentions(title, *words) for title in titles)
     assert all(f"<h3>{escape(title)}" in page for title in titles)
     assert charts_with_tables(page) > 4
-    assert "nan" not in " ".join(re.findall(r"<svg.*?</svg></div>", page, re.DOTALL))
+    assert "nan" not in " ".join(re.findall(r"<svg.*?</svg>", page, re.DOTALL))
 
 
 def test_a_run_in_which_nothing_could_start_still_has_a_report(run: RunFolder) -> None:
@@ -268,17 +267,14 @@ def test_report_says_an_external_target_ran_on_unknown_hardware(
     assert mentions(told(), "validators-4 ran on unknown", "3 remote generators")
 
 
-def test_report_opens_with_summary_table_charts_and_caveats_in_that_order(run) -> None:
-    result, first = analyse_run(run), first_screen_of(page_of(run))
-    limits = main_caveats(result)
-    parts = [
-        opening_summary(result)[0],
-        "Outage (RTO)",
-        "seconds since the fault",
-        *limits,
-    ]
-    positions = [first.index(part) for part in parts]
-    assert positions == sorted(positions)
+def test_navigation_links_to_each_section_that_applies(run) -> None:
+    page = page_of(run)
+    sections = re.findall(r'<section id="(.*?)"', page)
+    assert re.findall(r'<a href="#(.*?)"', page) == ["summary", *sections]
+    assert sections[:4] == ["key-figures", "limits", "latency", "failures"]
+    assert not {"throughput", "regions"} & set(sections)
+    limits = main_caveats(analyse_run(run))
+    assert all(line in unescape(page) for line in limits)
     assert 3 <= len(limits) <= 5
 
 
@@ -288,7 +284,8 @@ def test_terminal_summary_ends_with_the_results_table_and_three_caveats(
     result = analyse_run(run)
     limits = [f"- {line}" for line in main_caveats(result)[:3]]
     end = [*as_terminal_lines([headline_table(result)]), "", *limits]
-    assert summary_lines(result)[-len(end) :] == end
+    words = " ".join(end).split()
+    assert " ".join(summary_lines(result)).split()[-len(words) :] == words
 
 
 @pytest.mark.slow

@@ -453,15 +453,15 @@ def test_shop_that_serves_reads_but_no_orders_counts_as_down(tmp_path: Path) -> 
     }
     result = make(tmp_path, shops)
     assert best_of(result) == CHAIN_FOR_ALL
-    assert mentions(opening_summary(result)[0], "replicated did not recover")
+    assert mentions(opening_summary(result)[0], "PostgreSQL", "did not recover")
 
 
 @pytest.mark.parametrize(
     ("outage_s", "words"),
     [
-        (0.0, ("kept serving",)),
-        (10.0, ("had an outage of 9.91 s",)),
-        (FOR_GOOD_S - 2, ("had an outage of 33.9 s",)),
+        (0.0, ("downtime of 0 s",)),
+        (10.0, ("downtime of 10 s",)),
+        (FOR_GOOD_S - 2, ("downtime of 34 s",)),
     ],
 )
 def test_summary_describes_how_the_shop_survived_a_component_failure(
@@ -473,7 +473,7 @@ def test_summary_describes_how_the_shop_survived_a_component_failure(
     }
     result = make(tmp_path, shops)
     assert best_of(result) == no_chain("replicated")
-    assert mentions(opening_summary(result)[0], f"replicated {words[0]}")
+    assert mentions(opening_summary(result)[0], f"(replicated) had a {words[0]}")
 
 
 def test_report_command_prints_the_recommendation_and_exits_1_on_slo_miss(
@@ -484,8 +484,9 @@ def test_report_command_prints_the_recommendation_and_exits_1_on_slo_miss(
     ran = bench("report", str(result.folder))
     assert ran.returncode == 1
     assert best_of(result) == CHAIN_FOR_ALL
-    assert opening_summary(result)[0] in ran.stdout
-    assert mentions(ran.stdout, "0 of 300 orders", "0 of 300 sessions", "(paused)")
+    output = " ".join(ran.stdout.split())
+    assert opening_summary(result)[0] in output
+    assert mentions(output, "0 of 300 orders", "0 of 300 sessions", "(paused)")
 
 
 HEADLINE_WORDS = {

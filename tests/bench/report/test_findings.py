@@ -1,0 +1,145 @@
+"""Tests of the sentences and bars that open a report, on runs with known figures."""
+
+from dataclasses import replace
+
+import pytest
+
+from chandlery.bench.analysis.peak import PeakRound
+from chandlery.bench.analysis.run import RunResult, analyse_run
+from chandlery.bench.report.findings import (
+    failure_finding,
+    findings,
+    latency_finding,
+    throughput_finding,
+)
+from chandlery.bench.report.overview import build_overview
+from chandlery.bench.report.page import html_report, markdown_report, summary_lines
+from chandlery.bench.results.allowance import CPU_ALLOWANCE_KEY, CPU_LIMITED_BY_QUOTA
+from chandlery.bench.workload.scenario import LoadLevel
+from tests.bench.made_run import make_run, make_series
+from tests.bench.report.test_page import first_screen_of
+from tests.bench.report.test_recommendation import (
+    FOR_GOOD_S,
+    Shop,
+    loses_an_order,
+    make,
+    refuses,
+)
+from tests.common.wording import mentions
+
+SERVER = "Single PostgreSQL server"
+CHAIN = "4-validator blockchain"
+
+
+@pytest.fixture(scope="module")
+def result(tmp_path_factory):
+    return analyse_run(make_run(tmp_path_factory.mktemp("run")))
+
+
+def labels(finding):
+    return [bar.label for bar in finding.bars]
+
+
+def places(finding):
+    return [label.rpartition(": ")[0] for label in labels(finding)]
+
+
+def with_peaks(result, *rates, method=CPU_LIMITED_BY_QUOTA):
+    """Keep one target per rate, and give it two rounds around that rate."""
+    targets = []
+    for target, rate in zip(result.targets, rates, strict=False):
+        rounds = [
+            PeakRound(number, "default", number, 8, rate + offset, rate, rate)
+            for number, offset in enumerate((-2, 2), 1)
+        ]
+        targets.append(replace(target, peak_rounds=rounds))
+    manifest = result.manifest | {CPU_ALLOWANCE_KEY: {"method": method, "cores": 0.2}}
+    return replace(result, targets=targets, manifest=manifest)
+
+
+def test_each_finding_puts_the_best_setup_first(result):
+    throughput, latency, failure = findings(with_peaks(result, 100, 200))
+    assert labels(throughput) == labels(failure) == [f"1st: {CHAIN}", f"2nd: {SERVER}"]
+    assert labels(latency) == [f"1st: {SERVER}", f"2nd: {CHAIN}"]
+    assert throughput.bars[0].spread == (198, 202)
+    assert mentions(throughput.main_clause, CHAIN, "highest", "200 orders/s")
+    assert mentions(latency.main_clause, SERVER, "lowest", "10 ms")
+    assert mentions(failure.further_clauses, SERVER, "60 buyers failed")
+
+
+def test_all_formats_open_with_the_same_sentences_in_the_same_order(result):
+    result = with_peaks(result, 100, 200)
+    overview = build_overview(result)
+    assert mentions(overview.title, "PostgreSQL", "blockchain", "candle shop")
+    parts = [overview.title, "Smoke run", "40 ms of CPU", "3 of 4 operators"]
+    parts += [finding.main_clause for finding in overview.findings]
+    parts += [overview.conclusion, overview.audit]
+    terminal = summary_lines(result)
+    assert max(map(len, terminal)) <= 100
+    html = first_screen_of(html_report(result))
+    for text in (html, markdown_report(result), " ".join(terminal)):
+        positions = [" ".join(text.split()).index(part) for part in parts]
+        assert positions == sorted(positions)
+
+
+def test_close_peaks_of_two_rounds_tie(result):
+    finding = throughput_finding(with_peaks(result, 100, 115))
+    assert places(finding) == ["1st (tie)"] * 2
+    assert "tied" in finding.sentence
+
+
+def test_throughput_without_equal_allowances_is_stated_but_not_ranked(result):
+    finding = throughput_finding(with_peaks(result, 100, 200, method=""))
+    assert labels(finding) == [SERVER, CHAIN]
+    assert mentions(finding.sentence, "not ranked", "allowance", "100", "200")
+
+
+def test_latency_on_a_busy_machine_is_stated_but_not_ranked(result, monkeypatch):
+    monkeypatch.setattr(RunResult, "is_machine_busy", lambda *_: True)
+    finding = latency_finding(result)
+    assert not any(places(finding))
+    assert mentions(finding.sentence, "not ranked", "busy", "10 ms", "900 ms")
+
+
+def test_latency_at_different_loads_is_not_ranked(result):
+    load = LoadLevel(result.load_level_names[0], None, 0.5, with_fault=False)
+    unequal = replace(result, scenario=replace(result.scenario, loads=(load,)))
+    assert mentions(latency_finding(unequal).sentence, "not ranked", "different loads")
+
+
+def test_only_setup_gets_figures_but_no_place(result):
+    for finding in findings(with_peaks(result, 100)):
+        assert labels(finding) == [SERVER]
+        assert finding.bars[0].text in finding.sentence
+        assert "est " not in finding.sentence
+
+
+def test_missing_setup_is_named_and_missing_measurement_is_left_out(result):
+    assert [finding.key for finding in findings(result)] == ["latency", "failure"]
+    for finding in findings(result):
+        assert places(finding) == ["1st", "2nd", ""]
+        assert mentions(finding.sentence, "cdn", "not measured")
+
+
+def test_setups_of_which_only_neighbours_overlap_are_not_called_tied(tmp_path):
+    run = make_series(tmp_path, {"a": [10.0], "b": [14.0], "c": [19.0]})
+    [finding] = findings(analyse_run(run))
+    assert places(finding) == ["1st to 3rd"] * 3
+    assert not mentions(finding.sentence, "tie")
+
+
+@pytest.mark.parametrize("defect", [loses_an_order, refuses])
+def test_setup_that_loses_or_refuses_orders_is_not_the_fastest(tmp_path, defect):
+    shops = {"single": Shop(spoil=defect), "v": Shop((900.0,), validators=4)}
+    finding = latency_finding(make(tmp_path, shops))
+    assert SERVER not in finding.main_clause
+    assert SERVER in finding.further_clauses
+    assert not mentions(finding.sentence, "lowest")
+
+
+def test_setup_that_does_not_recover_comes_last(tmp_path):
+    shops = {"single": Shop(outage_s=FOR_GOOD_S), "v": Shop(outage_s=30, validators=4)}
+    finding = failure_finding(make(tmp_path, shops))
+    assert labels(finding) == [f"1st: {CHAIN}", f"2nd: {SERVER}"]
+    assert finding.bars[1].is_endless
+    assert f"{SERVER} did not recover" in finding.sentence
