@@ -47,6 +47,7 @@ SHOP_WORDING = WorkloadWording(
     affected_plural="buyers",
     clients_label="Shoppers",
     read_noun="catalogue read",
+    session_plural="visits",
     session_label="a buyer's whole session",
     live=LiveWording(
         heading="The same candles, sold on servers and on a chain",

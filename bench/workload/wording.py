@@ -72,6 +72,7 @@ class WorkloadWording:
     """The label of the load's source in a diagram."""
     read_noun: str = "read"
     """The word for one main read."""
+    session_plural: str = "sessions"
     session_label: str = SESSION_LABEL
     """The label of the total latency of a session that has a counted operation."""
     live: LiveWording = GENERIC_LIVE_WORDING
