@@ -38,7 +38,7 @@ from chandlery.bench.report.page import (
     publish_report,
     release_label,
 )
-from chandlery.bench.report.plot import SVG_WIDTH_PX, Drawing
+from chandlery.bench.report.plot import SOFT_TEXT_OPACITY, SVG_WIDTH_PX, Drawing
 from chandlery.bench.report.scaling import scaling_chart, scaling_sentence
 from chandlery.bench.report.setups import setup_names
 from chandlery.bench.report.throughput import (
@@ -219,10 +219,11 @@ def readme_findings_blocks(run: RunResult) -> list[ReportBlock]:
 
 def findings_picture(run: RunResult) -> str:
     """Return an SVG file with the bars of each finding."""
-    canvases = [
-        bar_canvas(finding.bars, finding.measure, SVG_WIDTH_PX)
-        for finding in findings(run)
-    ]
+    canvases = []
+    for finding in findings(run):
+        canvas = bar_canvas(finding.bars, finding.measure, SVG_WIDTH_PX)
+        canvas.append_text(finding.spread_note, opacity=SOFT_TEXT_OPACITY)
+        canvases.append(canvas)
     return Drawing(FINDINGS_TITLE, [canvases]).standalone_svg()
 
 
