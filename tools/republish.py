@@ -186,7 +186,7 @@ def render_index_page(runs: RunsByScenario) -> str:
     return "# Results\n\n" + as_markdown(
         [
             Section("", intro),
-            Section("Shared limits", [BulletList(caveats)]),
+            Section("Shared limits", [BulletList([*map(escape_markdown, caveats)])]),
             Section(
                 "Trust",
                 [

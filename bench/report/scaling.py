@@ -96,9 +96,7 @@ def _table_of_steps(
         for step in scaling_steps(result, mix):
             texts = (NOT_AVAILABLE if c is None else c for c in cells(step, mix))
             rows.append([f"{step.number}. {step.target.name}", *texts])
-    return ReportTable(
-        ("step", *header), rows, is_sortable=False, has_numeric_columns=True
-    )
+    return ReportTable(("step", *header), rows, has_numeric_columns=True)
 
 
 def _saturated_role(peak: Peak | None) -> str:

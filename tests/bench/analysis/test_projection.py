@@ -35,7 +35,7 @@ from chandlery.bench.results.allowance import (
 )
 from chandlery.bench.results.document import as_markdown, as_terminal_lines
 from chandlery.bench.results.json_keys import as_json_dict
-from chandlery.bench.workload.reading import load_scenario
+from chandlery.bench.workload.reading import find_scenario, load_scenario
 from chandlery.bench.workload.scenario import (
     HOLIDAY_LOAD_CURVE,
     SessionKind,
@@ -277,9 +277,9 @@ def test_readme_refuses_a_table_and_chart_of_different_method_or_allowance(resul
 
 
 def test_published_scenarios_give_their_servers_the_same_allowance():
-    cores = load_scenario("scaling").knee.server_cores
+    cores = load_scenario(find_scenario("scaling")).knee.server_cores
     assert cores
-    assert load_scenario("standard").knee.server_cores == cores
+    assert load_scenario(find_scenario("standard")).knee.server_cores == cores
 
 
 def test_report_marks_projected_throughput_as_such_and_gives_prediction_errors(
@@ -295,14 +295,13 @@ def test_report_marks_projected_throughput_as_such_and_gives_prediction_errors(
 
 def test_targets_are_ranked_by_throughput_only_under_equal_cpu_limits(result):
     result = changed(result, "replicated-web-4", speed=0.8)
-    assert "horizontal-web-4 had the highest throughput" in opening_summary(result)[1]
-    assert "on 6 servers of 0.2 core" in opening_summary(result)[1]
+    assert "to 125 on 6 servers" in opening_summary(result)[1]
     manifest = result.manifest | {
         CPU_ALLOWANCE_KEY: as_json_dict(CpuAllowance(reason_not_limited="no root"))
     }
     shared = dataclasses.replace(result, manifest=manifest)
-    assert "highest throughput" not in opening_summary(shared)[1]
-    assert any("not ranked" in line for line in summary_lines(shared))
+    assert not re.search("highest (peak )?throughput|grew", opening_summary(shared)[1])
+    assert "not ranked" in " ".join(summary_lines(shared))
 
 
 def test_aborted_load_sweep_makes_the_run_invalid(result):

@@ -13,6 +13,7 @@ from chandlery.bench.analysis.run import analyse_run
 from chandlery.bench.report.caveats import all_caveats
 from chandlery.bench.report.charts import daily_load_chart
 from chandlery.bench.report.figures import medians_as_json
+from chandlery.bench.report.markdown import escape_markdown
 from chandlery.bench.report.page import headline_charts, markdown_report, publish_report
 from chandlery.bench.report.summary import MEDIANS_ONLY_NOTE
 from chandlery.bench.results.document import Section, as_markdown
@@ -70,7 +71,8 @@ def test_each_caveat_of_a_published_run_appears_once(runs) -> None:
     index = pages[republish.RESULTS_DIR / "README.md"]
     for run in runs.values():
         both = index + pages[run.folder / "README.md"]
-        assert {both.count(f"\n- {line}") for line in all_caveats(run)} == {1}
+        lines = map(escape_markdown, all_caveats(run))
+        assert {both.count(f"\n- {line}") for line in lines} == {1}
 
 
 def test_the_readme_says_which_figures_were_not_measured(tmp_path: Path) -> None:
