@@ -117,9 +117,11 @@ def judge_run(
 
 def _measurement_findings(result: RunResult, target: TargetResult) -> Iterator[Finding]:
     yield Finding(Criterion.MEASURED, target, result.is_fully_measured(target))
-    for trial in target.trials:
-        if trial.interrupted_at_s is not None:
-            yield Finding(Criterion.FINISHED, target, None, trial)
+    # Earlier releases left no sign of an interruption but the unfinished trial.
+    if result.manifest.get("is_finished") is False or any(
+        trial.interrupted_at_s is not None for trial in target.trials
+    ):
+        yield Finding(Criterion.FINISHED, target, None)
 
 
 def _audit_findings(

@@ -77,10 +77,12 @@ def run_as_json(result: RunResult) -> dict[str, Any]:
 
 
 def _workload_json(result: RunResult) -> dict[str, Any]:
-    """Describe the workload. `counted` lists the operations that the keys named
+    """Describe a workload file. `counted` lists the operations that the keys named
     after orders count.
     """
     workload = result.workload
+    if not workload.file:
+        return {}
     return {
         "workload": {
             **_pick_attributes(workload, "name noun counted audited"),

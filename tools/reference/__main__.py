@@ -3,7 +3,15 @@
 import sys
 from collections.abc import Callable, Iterable
 
-from tools.reference import cli, configuration, http_api, json_rpc, python, scenario
+from tools.reference import (
+    cli,
+    configuration,
+    figures,
+    http_api,
+    json_rpc,
+    python,
+    scenario,
+)
 from tools.reference.markdown import lines_missing_description
 from tools.reference.source import REPOSITORY_ROOT
 
@@ -15,6 +23,7 @@ REFERENCE_PAGES_BY_FILE_NAME: dict[str, tuple[str, Callable[[], Iterable[str]]]]
     "cli.md": ("Command-line reference", cli.markdown_blocks),
     "configuration.md": ("Configuration reference", configuration.markdown_blocks),
     "scenario.md": ("Scenario and descriptor reference", scenario.markdown_blocks),
+    "figures.md": ("figures.json reference", figures.markdown_blocks),
     "json-rpc.md": ("JSON-RPC reference", json_rpc.markdown_blocks),
     "http-api.md": ("HTTP API reference", http_api.markdown_blocks),
     "python.md": ("Python API reference", python.markdown_blocks),

@@ -1,0 +1,210 @@
+"""Tests that the summary, the badges, the exit code and the gate agree about a run."""
+
+import json
+import re
+from dataclasses import replace
+
+import pytest
+
+from chandlery.bench.analysis.failover import group_fault_experiments
+from chandlery.bench.analysis.orders import CheckResult
+from chandlery.bench.analysis.published import read_run, save_results
+from chandlery.bench.analysis.run import SweepAudit, TargetResult, analyse_run
+from chandlery.bench.analysis.trial import analyse_trial
+from chandlery.bench.analysis.validity import ValidityCheck
+from chandlery.bench.errors import BenchError
+from chandlery.bench.report.difference import fault_differences
+from chandlery.bench.report.failures import failure_summary_rows
+from chandlery.bench.report.figures import run_as_json
+from chandlery.bench.report.gate import evaluate_gate_conditions, gate_exit_code
+from chandlery.bench.results.folder import RunFolder
+from chandlery.bench.results.history import read_trial
+from chandlery.bench.results.samples import AuditSnapshot
+from chandlery.bench.workload.reading import parse_scenario
+from tests.bench.made_run import KILL_S, attempted
+from tests.bench.report.test_workloads import TOKENS, UNAUDITED, main, stored_run
+
+
+@pytest.fixture(scope="module")
+def sound(tmp_path_factory):
+    """A valid run of one server that is down for 6 s."""
+    return analyse_run(stored_run(tmp_path_factory.mktemp("run"), TOKENS))
+
+
+def with_target(result, **changes):
+    return replace(result, targets=[replace(result.targets[0], **changes)])
+
+
+def with_scenario(result, text):
+    scenario = parse_scenario(f"{result.scenario.source}\n{text}", "changed.toml")
+    return replace(result, scenario=scenario)
+
+
+def with_trials(result, *targets, lost_count=0, faults_s=(0,)):
+    """Replace the trials. Each of `targets` maps a write's arrival, in seconds since
+    the first fault, to its latency and outcome.
+    """
+    raw = read_trial(RunFolder(result.folder).trial_folder("single", 1))
+    events = [
+        {**raw.events[0], "at_ns": int((KILL_S + at_s) * 1e9)} for at_s in faults_s
+    ]
+    trials = []
+    for number, target in enumerate(targets, 1):
+        records = []
+        for index in range(int(10 * result.scenario.phases.load_duration_s)):
+            at_s = index / 10
+            latency_s, outcome = target(at_s - KILL_S)
+            record = attempted("transfer", at_s, at_s + latency_s, outcome)
+            records.append(replace(record, session=index, reference=str(index)))
+        keys = [record.reference for record in records if record.outcome == "ok"]
+        audit = AuditSnapshot.from_idempotency_keys(keys[lost_count:])
+        changed = replace(raw, records=records, events=events, audit=audit)
+        trial = analyse_trial(changed, result.scenario, number)
+        trials.append(replace(trial, repetition=number))
+    return with_target(result, trials=trials)
+
+
+def refuses(from_s, to_s):
+    return lambda at_s: (0.01, "failed" if from_s <= at_s < to_s else "ok")
+
+
+def pauses(to_s):
+    return lambda at_s: (to_s - at_s if 0 <= at_s < to_s else 0.01, "ok")
+
+
+def invalid(result):
+    failed = ValidityCheck("generator", 1, 0, "", "the generator was late")
+    trial = replace(result.targets[0].trials[0], validity_checks=[failed])
+    return with_target(result, trials=[trial])
+
+
+def interrupted(result):
+    (trial,) = invalid(result).targets[0].trials
+    metadata = {**trial.raw_metadata, "interrupted_s": 20.0}
+    trial = replace(trial, number=2, raw_metadata=metadata)
+    return with_target(result, trials=[*result.targets[0].trials, trial])
+
+
+def lossy(result):
+    return with_trials(result, pauses(0), lost_count=1)
+
+
+THRESHOLD = '[[threshold]]\noperation = "transfer"\nlatency_ms = 1\nquantile = '
+LOSSY_ROUND = SweepAudit(1, None, [CheckResult("no write lost", False, "1 of 9")])
+MISSING = TargetResult("cdn", None, "it did not start", None, [])
+# Each case has a change to the run, the report's exit code and the worst badge.
+CASES = {
+    "sound": (lambda run: run, 0, "good"),
+    "refused writes": (lambda run: with_trials(run, refuses(-9, -4)), 1, "bad"),
+    "loss in a trial": (lossy, 1, "bad"),
+    "loss in an invalid trial": (lambda run: invalid(lossy(run)), 1, "bad"),
+    "loss in a sweep": (
+        lambda run: with_target(run, sweep_audits=[LOSSY_ROUND]),
+        1,
+        "bad",
+    ),
+    "threshold": (lambda run: with_scenario(run, THRESHOLD + "0.5"), 1, "bad"),
+    "invalid": (invalid, 5, "bad"),
+    "missing": (lambda run: replace(run, targets=[*run.targets, MISSING]), 5, "bad"),
+    "abandoned": (lambda run: with_target(run, failure_reason="it crashed"), 5, "bad"),
+    "no sweep": (lambda run: with_scenario(run, "[knee]"), 5, "bad"),
+    "few samples": (lambda run: with_scenario(run, THRESHOLD + "0.9999"), 0, "note"),
+    "interrupted trial": (interrupted, 0, "note"),
+    "stopped between trials": (
+        lambda run: replace(run, manifest={**run.manifest, "is_finished": False}),
+        0,
+        "note",
+    ),
+    "unaudited": (
+        lambda run: analyse_run(stored_run(run.folder / "other", UNAUDITED)),
+        0,
+        "note",
+    ),
+}
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_badges_exit_code_json_and_gate_agree(sound, case, monkeypatch):
+    change, code, worst_tone = CASES[case]
+    result = change(sound)
+    for reader in ("analyse_run", "read_run"):
+        monkeypatch.setattr(f"chandlery.bench.commands.runs.{reader}", lambda _: result)
+    folder = result.folder
+    assert main(["report", str(folder)]) == code
+    assert json.loads((folder / "figures.json").read_text())["exit_code"] == code
+    tones = re.findall(r'class="badge (\w+)"', (folder / "report.html").read_text())
+    assert max(tones, key=["good", "note", "bad"].index) == worst_tone
+    assert main(["gate", str(folder)]) == (5 if worst_tone == "note" else code)
+
+
+def summary(result):
+    rows = [row for row in failure_summary_rows(result) if len(row) > 1]
+    return {label: getattr(cell, "text", cell) for label, cell in rows}
+
+
+def downtime_gate(result, limit_s):
+    return gate_exit_code(evaluate_gate_conditions(result, None, False, limit_s))
+
+
+def test_each_figure_is_the_worst_of_its_own(sound):
+    result = with_trials(
+        sound, pauses(8), refuses(0, 2), lambda at_s: (4 if at_s >= 0 else 0.01, "ok")
+    )
+    assert list(summary(result).values())[:4] == ["8 s", "20 of 360", "360 of 360", "0"]
+    (worst,) = run_as_json(result)["targets"][0]["worst_outages"]
+    assert (round(worst["downtime_s"]), worst["left"], worst["slow"]) == (8, 20, 360)
+    (experiment,) = group_fault_experiments(result)
+    assert experiment.downtimes_s("single") == pytest.approx([8, 2, 4], abs=0.1)
+    (difference,) = fault_differences(sound, result)
+    assert "8 s, 20 not served, 360 delayed" in difference.summary_sentence
+    assert downtime_gate(result, 7) == 1
+
+
+@pytest.mark.parametrize("target", [refuses(0, 99), refuses(34, 99), pauses(40)])
+def test_no_recovery_is_said_and_fails_any_downtime_limit(sound, target):
+    result = with_trials(sound, pauses(20), target)
+    assert summary(result)["Downtime"] == "no recovery within 36 s"
+    (worst,) = run_as_json(result)["targets"][0]["worst_outages"]
+    assert (worst["downtime_s"], worst["recovered"]) == (None, False)
+    assert downtime_gate(result, 1000) == 1
+
+
+def test_short_stall_at_the_end_of_the_load_is_not_a_failure_to_recover(sound):
+    result = with_trials(sound, refuses(35.5, 99))
+    assert summary(result)["Downtime"] == "0.5 s"
+
+
+@pytest.mark.parametrize("faults_s", [(0,), (0, 0.1), (0, 6)])
+def test_downtime_limit_counts_overlapping_faults_once(sound, faults_s):
+    result = with_trials(sound, pauses(10), faults_s=faults_s)
+    assert [downtime_gate(result, limit_s) for limit_s in (9.5, 10.5)] == [1, 0]
+
+
+def test_downtime_limit_is_undecided_without_a_fault(sound):
+    assert downtime_gate(with_trials(sound, pauses(0), faults_s=()), 5) == 5
+
+
+def test_gate_command_takes_a_downtime_limit(sound):
+    command = ["gate", str(sound.folder), "--max-downtime"]
+    assert [main([*command, limit]) for limit in ("0", "5", "6.5")] == [1, 1, 0]
+    for limit in ("-1", "nan", "inf"):
+        with pytest.raises(BenchError, match="number of seconds"):
+            main([*command, limit])
+
+
+def test_published_results_claim_downtime_only_if_they_stored_it(sound, tmp_path):
+    for name in ("manifest.json", "scenario.toml"):
+        (tmp_path / name).write_bytes((sound.folder / name).read_bytes())
+    (tmp_path / "figures.json").write_text("{}")
+    save_results(sound, tmp_path)
+    assert summary(read_run(RunFolder(tmp_path)))["Downtime"] == "6 s"
+
+    data = json.loads((tmp_path / "results.json").read_text())
+    impact = data["targets"][0]["trials"][0]["faults"][0]["impact"]
+    del impact["downtime_periods_s"], impact["stall_threshold_s"]
+    (tmp_path / "results.json").write_text(json.dumps(data))
+    earlier = read_run(RunFolder(tmp_path))
+    assert "Downtime" not in summary(earlier)
+    assert summary(earlier)["Longest stall"] == "5.9 s"
+    assert run_as_json(earlier)["targets"][0]["outages"][0]["downtime_s"] is None
+    assert downtime_gate(earlier, 10) == 5
