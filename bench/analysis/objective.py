@@ -134,7 +134,9 @@ def failure_reason(record: OperationRecord) -> str:
     for pattern, description in FAILURE_REASON_PATTERNS:
         if match := re.search(pattern, error, re.IGNORECASE):
             return match.expand(description)
-    text = _mask_amounts_and_addresses(error.replace("_", " "))
+    if re.fullmatch(r"[a-z_]+", error):  # An error code, not somebody's message.
+        error = error.replace("_", " ")
+    text = _mask_amounts_and_addresses(error)
     return (
         replace_control_characters(text[:FAILURE_REASON_LENGTH_MAX]).strip()
         or UNKNOWN_FAILURE_REASON

@@ -1,5 +1,5 @@
 """Measures the time outside the SLO after a fault. Reports, `spof`, the lab and the
-live pages all take it from `measure_outage`. The module `downtime` has downtime.
+live pages all take it from `measure_outage`. For downtime, see `downtime.py`.
 
     waits = [RequestTiming(9.0, 9.1, True), ...]
     outage = measure_outage(waits, fault_s=10.0, limit_s=1.0)

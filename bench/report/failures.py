@@ -279,7 +279,7 @@ def _table_of_trials(
             rows.append(
                 [name if outage.trial.is_valid else f"{name} (INVALID)", *cells]
             )
-    return ReportTable(["target", *columns], rows, is_sortable=False)
+    return ReportTable(["target", *columns], rows)
 
 
 def _downtime_blocks(

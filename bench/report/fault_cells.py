@@ -10,7 +10,7 @@ from chandlery.bench.analysis.failover import (
     group_fault_experiments,
 )
 from chandlery.bench.analysis.run import RunResult
-from chandlery.bench.analysis.terms import workload_wording
+from chandlery.bench.analysis.terms import capitalized, workload_wording
 from chandlery.bench.results.descriptor import ROLE_FOR_WHOLE_SITE
 from chandlery.bench.results.document import (
     NOT_MEASURED,
@@ -55,7 +55,7 @@ def fault_experiment_title(result: RunResult, experiment: FaultExperiment) -> st
         if experiment.occurrence_number > 1
         else ""
     )
-    return name[0].upper() + name[1:]
+    return capitalized(name)
 
 
 def downtime_label(outages: Iterable[Outage]) -> str:

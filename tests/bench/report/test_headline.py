@@ -11,6 +11,8 @@ import pytest
 
 from chandlery.bench.analysis.run import RunResult, analyse_run
 from chandlery.bench.report.charts import fault_chart, timeline_chart
+from chandlery.bench.report.colours import FAULT_COLOUR
+from chandlery.bench.report.failures import failures_section
 from chandlery.bench.report.figures import run_as_json
 from chandlery.bench.report.headline import headline_table
 from chandlery.bench.results.document import ReportCell, as_terminal_lines
@@ -28,6 +30,14 @@ def cell(result: RunResult, label: str, target: str) -> str | None:
             found = row[table.header.index(target)]
             return found.text if isinstance(found, ReportCell) else found
     return None
+
+
+def slo_details(result: RunResult, target: str) -> list[str]:
+    """Return the target's first row in the table of the time outside the SLO."""
+    blocks = failures_section(result).blocks
+    (details,) = (block for block in blocks if "SLO" in getattr(block, "summary", ""))
+    row = next(row for row in details.blocks[0].rows if row[0] == target)
+    return [getattr(value, "text", value) for value in row[1:]]
 
 
 def rewrite(path: Path, change) -> None:
@@ -48,11 +58,10 @@ def test_summary_table_shows_the_measured_latency_cost_and_outage_per_target(
         "Order latency p50": ("10", "900"),
         "CPU per order": ("10", "40"),
         "Disk writes per order": ("0.1", "0.4"),
-        "Outage": ("5.91 s", "0 s (longest stall 100 ms)"),
-        "Last affected buyer": ("after 5.91 s", "none"),
+        "Downtime": ("6 s", "0 s"),
         "Acknowledged orders lost": ("0", "0"),
-        "Buyers without": ("60 of 360", "0 of 369"),
-        "Slowest completed": ("10 ms", "900 ms"),
+        "Buyers not served": ("60 of 360", "0 of 369"),
+        "Buyers delayed": ("0 of 360", "0 of 369"),
         "Byzantine": ("0", "1 of 4"),
     }
     for label, both in expected.items():
@@ -60,6 +69,8 @@ def test_summary_table_shows_the_measured_latency_cost_and_outage_per_target(
             cell(result, label, "single"),
             cell(result, label, "validators-4"),
         ) == both
+    assert slo_details(result, "single")[:2] == ["5.91 s", "after 5.91 s"]
+    assert slo_details(result, "validators-4") == ["0 s", "none", "100 ms", "900 ms"]
     assert cell(result, "Valid trials", "cdn") == "not measured"
     lines = as_terminal_lines([headline_table(result)])
     assert len({len(line) for line in lines if line.startswith(" ")}) == 1
@@ -126,8 +137,8 @@ def test_outage_and_lost_orders_are_reported_separately_for_each_of_two_faults(
         (pytest.approx(5.91), 20, 1),
         (None, 16, 2),
     ]
-    assert cell(two_faults, "Outage (RTO)", "single") == "no recovery within 16 s"
-    assert cell(two_faults, "Process crash", "single") == "5.91 s"
+    assert cell(two_faults, "Downtime", "single") == "no recovery within 16 s"
+    assert cell(two_faults, "Process crash", "single") == "6 s, 60 not served, 1 lost"
     assert cell(two_faults, "Observed for", "validators-4") == "36 s"
 
 
@@ -135,25 +146,25 @@ def test_outage_and_lost_orders_are_reported_separately_for_each_of_two_faults(
     ("slow_at_s", "outage", "last"),
     [([20], "9.91 s", "24 s"), ([8], "9.91 s", "12 s"), ([10, 20], "13.9 s", "24 s")],
 )
-def test_slow_orders_after_recovery_lengthen_the_reported_outage(
+def test_slow_orders_after_recovery_are_outside_the_slo_but_not_downtime(
     run: RunFolder, slow_at_s: list[int], outage: str, last: str
 ) -> None:
     delay(run.path / TRIAL, slow_at_s)
     result = analyse_run(run)
-    assert cell(result, "Outage", "single") == outage
-    assert cell(result, "Last affected buyer", "single") == f"after {last}"
+    assert slo_details(result, "single")[:2] == [outage, f"after {last}"]
+    assert cell(result, "Downtime", "single") == "6 s"
 
 
 def test_one_slow_order_at_the_end_of_a_trial_does_not_extend_the_outage(run) -> None:
     delay(run.path / TRIAL, [35])
-    assert cell(analyse_run(run), "Outage", "single") == "9.91 s"
+    assert slo_details(analyse_run(run), "single")[0] == "9.91 s"
 
 
 def test_outage_is_reported_as_still_slow_if_late_orders_recur_until_the_end(
     run,
 ) -> None:
     delay(run.path / "targets/validators-4/trial-1", range(1, 36, 2))
-    assert cell(analyse_run(run), "Outage", "validators-4") == "still slow after 36 s"
+    assert slo_details(analyse_run(run), "validators-4")[0] == "still slow after 36 s"
 
 
 def delay(trial: Path, seconds) -> None:
@@ -170,20 +181,17 @@ def delay(trial: Path, seconds) -> None:
     )
 
 
-def test_shaded_width_in_the_timeline_chart_equals_the_outage_duration(
+def test_shaded_width_in_the_timeline_chart_equals_the_downtime(
     two_faults: RunResult,
 ) -> None:
     single = two_faults.targets[0]
-    drawing = timeline_chart(two_faults, single, single.representative_trial).html
-    shaded_s = {
-        title.text.split()[0]: float(box.get("width"))
-        / 100
-        * single.representative_trial.load_duration_s
-        for box in ElementTree.fromstring(f"<p>{drawing}</p>").iter("rect")
-        for title in box
-        if title.text
-    }
-    assert shaded_s == pytest.approx({"crash": 5.91, "kill": 16}, abs=0.01)
+    chart = timeline_chart(two_faults, single, single.representative_trial)
+    shaded_s = [
+        sum(box[1][0] - box[0][0] for box in shape.outlines)
+        for shape in chart.drawing.panels[0][0].shapes
+        if shape.colour == FAULT_COLOUR and not shape.line_width
+    ]
+    assert shaded_s == pytest.approx([6, 16], abs=0.02)
     svg = ElementTree.fromstring(fault_chart(two_faults).svg)
     assert "single: no recovery within 16 s" in [*svg.itertext()]
 
@@ -198,7 +206,7 @@ def test_requests_the_load_generator_failed_to_send_invalidate_the_trial(run) ->
     result = analyse_run(run)
     assert result.scenario.validity.dropped_share == 0.5
     assert not result.targets[0].trials[0].is_valid
-    assert cell(result, "Outage", "single") == "invalid trial"
+    assert cell(result, "Downtime", "single") == "invalid trial"
 
 
 def test_headline_figures_are_medians_of_trials_with_confidence_intervals(
@@ -228,7 +236,7 @@ def test_simultaneous_faults_are_reported_with_the_same_outage_duration(
     assert [(o["outage_s"], o["observed_s"]) for o in outages] == [
         (pytest.approx(5.91), 36)
     ] * 2
-    assert cell(result, "Outage (RTO)", "single") == "5.91 s"
+    assert cell(result, "Downtime", "single") == "6 s"
 
 
 def test_report_shows_the_worst_values_across_trials_of_a_repeated_fault(
@@ -240,6 +248,6 @@ def test_report_shows_the_worst_values_across_trials_of_a_repeated_fault(
     audit = read_json(second / "audit.json")
     write_json(second / "audit.json", audit | {"orders": audit["orders"][1:]})
     result = analyse_run(run)
-    assert cell(result, "Outage (RTO)", "single") == "5.91 s"
+    assert cell(result, "Downtime", "single") == "6 s"
     assert cell(result, "Acknowledged orders lost", "single") == "1"
-    assert cell(result, "Last affected buyer", "single") == "after 24 s"
+    assert cell(result, "Buyers delayed", "single") == "1 of 360"
