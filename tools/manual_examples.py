@@ -11,13 +11,10 @@ from contextlib import redirect_stdout
 from pathlib import Path
 
 from chandlery.bench.analysis.run import RunResult
-from chandlery.bench.analysis.spof import (
-    SPOF_FILE,
-    format_spof_matrix,
-    load_spof_matrices,
-)
+from chandlery.bench.analysis.spof import SPOF_FILE, load_spof_matrices
 from chandlery.bench.commands.runs import gate
 from chandlery.bench.report.page import summary_lines
+from chandlery.bench.report.spof_matrix import format_spof_matrix
 
 DOCS_DIR = Path(__file__).parents[1] / "docs"
 REPORTS_PAGE = DOCS_DIR / "reports.md"
