@@ -409,8 +409,8 @@ class ServiceLevelObjective:
 
 @dataclass(frozen=True, slots=True)
 class OperationThreshold:
-    """A limit for one operation, which `bench gate` checks before any fault in each
-    trial at a fixed rate. Set `latency_ms`, `success_share` or both.
+    """A limit for one operation, which `compare` and `bench gate` check before any
+    fault in each trial at a fixed rate. Set `latency_ms`, `success_share` or both.
     """
 
     operation: str
