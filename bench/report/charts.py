@@ -7,12 +7,6 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from statistics import median
 
-from chandlery.bench.report.fault_cells import (
-    downtime_cell,
-    downtime_label,
-    fault_experiment_title,
-)
-
 from chandlery.bench.analysis.failover import (
     FaultExperiment,
     Outage,
@@ -35,6 +29,11 @@ from chandlery.bench.analysis.trial import TrialResult
 from chandlery.bench.report.bars import Bar, bar_canvas
 from chandlery.bench.report.colours import FAULT_COLOUR as FAULT_COLOUR
 from chandlery.bench.report.colours import target_colours as target_colours
+from chandlery.bench.report.fault_cells import (
+    downtime_cell,
+    downtime_label,
+    fault_experiment_title,
+)
 from chandlery.bench.report.plot import (
     GREY,
     INK,
@@ -510,32 +509,11 @@ def timeline_chart(
     wording = result.wording
     counts = [count for _, count in trial.completed_orders_by_second]
     x = Axis("seconds since the start of the load", 0, trial.load_duration_s or 1)
-    latency_plot = Plot(
-        x,
-        logarithmic_axis(
-            f"{wording.singular_noun} latency, ms (log)",
-            (ms for _, ms, _ in trial.order_latency_samples),
-        ),
-        150,
-    )
     rate_plot = Plot(x, linear_axis(wording.rate_unit, counts), 70)
-    outages = list(outages_in_trial(target, trial))
-    for outage in outages:
-        _shade_downtime(latency_plot, outage, outage.impact.fault_injected_at_s)
-    for outcome, dot_colour in {"ok": colour, **OUTCOME_COLOURS}.items():
-        points = [
-            (t, max(ms, latency_plot.y.low))
-            for t, ms, status in trial.order_latency_samples
-            if status == outcome and t <= x.high
-        ]
-        latency_plot.draw_dots(points, dot_colour, 3 if outcome == "ok" else 5, 0.7)
     _draw_counts_per_second(rate_plot, trial.completed_orders_by_second, colour)
-    caption = (
-        f"Each point is one {wording.singular_noun} at its intended start; large ones "
-        "failed (red) or have an unknown outcome (grey). Bars: "
-        f"{wording.plural_noun} completed per second."
-    )
-    if trial.block_statistics is not None:
+    plots = [rate_plot]
+    caption = f"Bars: {wording.plural_noun} completed per second."
+    if trial.block_statistics and trial.block_statistics.block_arrival_times_s:
         caption += " Marks at their foot: final blocks."
         marks = [
             [(at_s, 0.0), (at_s, rate_plot.y.high * 0.08)]
@@ -543,24 +521,46 @@ def timeline_chart(
             if 0 <= at_s <= x.high
         ]
         rate_plot.shapes.append(Shape(marks, INK, 0.5))
+    header = ["second", f"{wording.plural_noun} completed"]
+    rows = [[str(s), str(count)] for s, count in trial.completed_orders_by_second]
+    if trial.order_latency_samples:  # A published run has none.
+        plots.insert(0, _latency_samples_plot(trial, x, wording.singular_noun, colour))
+        caption = (
+            f"Each point is one {wording.singular_noun} at its intended start; large "
+            f"ones failed (red) or have an unknown outcome (grey). {caption}"
+        )
+        header += [
+            f"{wording.plural_noun} started",
+            "of these not served",
+            "slowest, ms",
+        ]
+        for row, (second, _) in zip(
+            rows, trial.completed_orders_by_second, strict=True
+        ):
+            row.extend(_timeline_cells_for_second(trial, second))
+    outages = outages_in_trial(target, trial)
+    for outage in outages:
+        _shade_downtime(plots[0], outage, outage.impact.fault_injected_at_s)
     return _chart(
         f"{target.name}, trial {trial.number}",
         f"{caption} {_fault_marks_text(outages)}".strip(),
-        [latency_plot, rate_plot],
-        ReportTable(
-            (
-                "second",
-                f"{wording.plural_noun} completed",
-                f"{wording.plural_noun} started",
-                "of these not served",
-                "slowest, ms",
-            ),
-            [
-                [str(s), str(n), *_timeline_cells_for_second(trial, s)]
-                for s, n in trial.completed_orders_by_second
-            ],
-        ),
+        plots,
+        ReportTable(header, rows),
     )
+
+
+def _latency_samples_plot(trial: TrialResult, x: Axis, noun: str, colour: str) -> Plot:
+    samples = trial.order_latency_samples
+    y = logarithmic_axis(f"{noun} latency, ms (log)", (ms for _, ms, _ in samples))
+    plot = Plot(x, y, 150)
+    for outcome, dot_colour in {"ok": colour, **OUTCOME_COLOURS}.items():
+        points = [
+            (at_s, max(ms, y.low))
+            for at_s, ms, status in samples
+            if status == outcome and at_s <= x.high
+        ]
+        plot.draw_dots(points, dot_colour, 3 if outcome == "ok" else 5, 0.7)
+    return plot
 
 
 def _timeline_cells_for_second(trial: TrialResult, second: int) -> list[str]:

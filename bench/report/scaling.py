@@ -9,6 +9,7 @@ from typing import Any
 
 from chandlery.bench.analysis.metrics import METRICS_BY_NAME, metric_values
 from chandlery.bench.analysis.peak import Peak
+from chandlery.bench.analysis.projection import WORKLOADS_WITH_DAILY_CURVE
 from chandlery.bench.analysis.run import RunResult, TargetResult, target_capacity
 from chandlery.bench.analysis.scaling import (
     BUSIEST_HOUR_TO_MEAN_RATIO,
@@ -68,19 +69,26 @@ def is_scaling_run(result: RunResult) -> bool:
 
 def scaling_table(result: RunResult) -> ReportTable:
     """Return each step's servers, peak throughput, bottleneck and gain, by mix."""
+    has_days = result.workload in WORKLOADS_WITH_DAILY_CURVE
 
     def cells(step: ScalingStep, mix: str) -> list[str | None]:
         target = step.target
         return [
             str(len(step.servers)) if step.servers else None,
             peak_cell(result, target, mix) or throughput_cell(result, target),
-            _visits_per_day_cell(step),
+            *([_visits_per_day_cell(step)] if has_days else []),
             _saturated_role(step.peak) or bottleneck_cell(result, target, mix),
             _gain_cell(step),
         ]
 
-    header = ("servers", result.wording.rate_unit, "visits/day", "bottleneck", "gain")
+    per_day = ["visits/day"] if has_days else []
+    header = ("servers", result.wording.rate_unit, *per_day, "bottleneck", "gain")
     return _table_of_steps(result, header, cells)
+
+
+def scaling_table_note(result: RunResult) -> str:
+    """Return the sentence that explains the table's visits per day, if it has them."""
+    return VISITS_PER_DAY_NOTE if result.workload in WORKLOADS_WITH_DAILY_CURVE else ""
 
 
 def _table_of_steps(
@@ -219,7 +227,7 @@ def _growth_text(result: RunResult, peaks: Sequence[tuple[ScalingStep, Peak]]) -
     if best is first:
         text = f"carried {text}"
     elif first_peak.lower_bound_reason or not differ_clearly(first_peak, best_peak):
-        text = f"carried {text} and {figure(best, best_peak)}"
+        text = f"carried {text}, and {figure(best, best_peak)}"
     else:
         text = f"grew from {text} to {figure(best, best_peak)}"
     largest, peak = max(peaks, key=lambda pair: len(pair[0].servers))
@@ -243,9 +251,10 @@ def scaling_chart(result: RunResult) -> Chart | None:
     all_bars = [bar for bars in bars_by_mix.values() for bar in bars]
     if len({bar.label for bar in all_bars if bar.value is not None}) < 2:
         return None
+    unit = f"{capitalized(result.wording.session_plural)} per second"
     panels = []
     for mix, bars in bars_by_mix.items():
-        heading = "Visits per second" + (f": {mix}" if len(bars_by_mix) > 1 else "")
+        heading = f"{unit}: {mix}" if len(bars_by_mix) > 1 else unit
         panels.append([bar_canvas(bars, heading, SVG_WIDTH_PX, scaled_with=all_bars)])
     if any(target.peak_rounds for target in result.targets):
         caption = "Bars: the median peak. Lines span the rounds."
