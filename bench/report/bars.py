@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from chandlery.bench.report.plot import (
+    BOLD_WIDTH_RATIO,
     INK,
     SOFT_TEXT_OPACITY,
     Canvas,
@@ -23,7 +24,6 @@ BARS_WIDTH_PX = 340
 BAR_HEIGHT_PX = 14
 GAP_PX = 5
 ARROW_TIP_PX = 8
-BOLD_WIDTH_RATIO = 1.08
 
 
 @dataclass(frozen=True, slots=True)

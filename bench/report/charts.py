@@ -25,7 +25,7 @@ from chandlery.bench.analysis.sweep import (
 from chandlery.bench.analysis.terms import (
     throughput_excludes_reads,
 )
-from chandlery.bench.analysis.trial import TrialResult
+from chandlery.bench.analysis.trial import OperationResult, TrialResult
 from chandlery.bench.report.bars import Bar, bar_canvas
 from chandlery.bench.report.colours import FAULT_COLOUR as FAULT_COLOUR
 from chandlery.bench.report.colours import target_colours as target_colours
@@ -170,7 +170,7 @@ def _draw_median_and_tail(
     """Draw a dashed line for the p50 latency and a solid one for the tail latency."""
     medians = [(x, p50) for x, p50, _ in curve if p50]
     tails = [(x, tail) for x, _, tail in curve if tail]
-    plot.draw_line(medians, colour, dashed=True, name="" if tails else name)
+    plot.draw_line(medians, colour, dashed=True, name=f"{name} p50")
     plot.draw_line(tails, colour, name=name)
 
 
@@ -201,14 +201,8 @@ def latency_chart(result: RunResult) -> Chart | None:
     for target in result.measured_targets:
         trials = target.valid_trials_at(result.load_level_names[0])
         orders = [o for trial in trials if (o := trial.throughput_operations_result)]
-        for quantile in QUANTILES:
-            latencies_ms = [
-                ms for o in orders if (ms := o.latency.quantiles_ms[quantile])
-            ]
-            if latencies_ms and len(latencies_ms) == len(trials):
-                curves.setdefault(target.name, []).append(
-                    (quantile, median(latencies_ms))
-                )
+        if len(orders) == len(trials):
+            curves[target.name] = _median_percentiles(orders)
     if all(len(curve) < 2 for curve in curves.values()):
         return None
     colours = target_colours(result)
@@ -217,6 +211,18 @@ def latency_chart(result: RunResult) -> Chart | None:
     caption = f"{latency} without faults, as the median over the valid trials."
     title = f"{latency} by percentile"
     return _chart(title, caption, [plot], data, LATENCY_SVG)
+
+
+def _median_percentiles(
+    results: Sequence[OperationResult],
+) -> list[tuple[float, float]]:
+    """Return the median over trials of each percentile that all of them have."""
+    curve = []
+    for quantile in QUANTILES:
+        values = [ms for r in results if (ms := r.latency.quantiles_ms[quantile])]
+        if values and len(values) == len(results):
+            curve.append((quantile, median(values)))
+    return curve
 
 
 def daily_load_chart(result: RunResult) -> Chart | None:
@@ -381,12 +387,21 @@ def percentile_chart(result: RunResult, operation: str, load: str, title: str) -
         ).percentile_curve
         for target in result.measured_targets
     }
-    colours = target_colours(result)
-    plot, data = _percentile_plot(curves, colours, 200)
+    source = "over the baselines of all trials"
+    if not any(curves.values()):  # A published run has percentiles, but no histograms.
+        source = "as the median over the trials"
+        for target in result.measured_targets:
+            trials = target.valid_trials_at(load)
+            curves[target.name] = _median_percentiles(
+                [t.operations[operation] for t in trials if operation in t.operations]
+            )
+    plot, data = _percentile_plot(curves, target_colours(result), 200)
+    if not data.rows:
+        plot.labels.append(Label((0, plot.y.low), "too few samples", rise_px=100))
     return _chart(
         title,
-        "From the intended start to the acknowledgement, over the baselines of all "
-        "trials. A line ends where fewer than ten samples lie beyond it.",
+        f"From the intended start to the acknowledgement, {source}. A line ends where "
+        "fewer than ten samples lie beyond it.",
         [plot],
         data,
     )

@@ -22,6 +22,7 @@ SVG_WIDTH_PX = 440
 """Drawings are narrow, so that their text remains legible when scaled to a phone."""
 FONT_SIZE_PX = 12
 LINE_HEIGHT_PX = 15
+BOLD_WIDTH_RATIO = 1.15
 SOFT_TEXT_OPACITY = 0.72
 TICK_COUNT = 5
 Point = tuple[float, float]
@@ -86,7 +87,9 @@ class Canvas:
 
     def append_text(self, text: str, is_bold: bool = False, opacity: float = 1) -> None:
         """Add wrapped text at the bottom, and grow the canvas to hold it."""
-        for line in wrap_text(text, self.width_px * (0.92 if is_bold else 1)):
+        for line in wrap_text(
+            text, self.width_px / (BOLD_WIDTH_RATIO if is_bold else 1)
+        ):
             self.height_px += LINE_HEIGHT_PX
             at = (0, self.height_px - 3)
             self.labels.append(Label(at, line, is_bold=is_bold, opacity=opacity))
@@ -178,16 +181,16 @@ def rectangle(left: float, right: float, low: float, high: float) -> list[Point]
 
 
 def text_width_px(text: str) -> float:
-    """Estimate a text's width. It cannot be measured, as the browser picks the font."""
+    """Estimate a text's width in a wide font. The browser picks the actual one."""
     return FONT_SIZE_PX * sum(map(_character_width_em, text))
 
 
 def _character_width_em(character: str) -> float:
-    if character in "mMW%@" or east_asian_width(character) in ("W", "F"):
+    if character in "mwMW%@+=<>" or east_asian_width(character) in ("W", "F"):
         return 1.0
-    if character in " .,:;()/-fijlrt":
-        return 0.34
-    return 0.74 if character.isupper() or character == "w" else 0.58
+    if character in " .,:;·()/-fijlrt":
+        return 0.35
+    return 0.61 if character.islower() else 0.67
 
 
 def wrap_text(text: str, width_px: float) -> list[str]:

@@ -10,7 +10,7 @@ from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.terms import (
     throughput_excludes_reads,
 )
-from chandlery.bench.report.setups import setup_names
+from chandlery.bench.report.setups import Setup, describe_setups
 from chandlery.bench.results.descriptor import TargetDescriptor, site_diagram_entries
 from chandlery.bench.results.document import (
     NOT_AVAILABLE,
@@ -174,14 +174,14 @@ def _served_sessions_cell(target: TargetResult, site: int) -> ReportCell:
 class _RegionMaps:
     """One map per setup, which the browser draws with the live page's script."""
 
-    sites_by_setup: dict[str, list[dict[str, Any]]]
+    setups_with_sites: list[tuple[Setup, list[dict[str, Any]]]]
 
     def inline_svgs(self) -> list[str]:
         """Return the maps' elements and their script."""
         from chandlery.common.pages import bundle_modules
 
         script = bundle_modules(files("chandlery.bench.live") / "static", "map.js")
-        maps = self.sites_by_setup
+        maps = self.setups_with_sites
         return [render_template("report/region_maps.html", maps=maps, script=script)]
 
     def standalone_svg(self) -> str:
@@ -193,8 +193,8 @@ def _region_maps(result: RunResult, table: ReportTable) -> Chart:
     """Return a map for each deployment that shows its regions and their order
     latency.
     """
-    names = setup_names(result)
-    maps = {}
+    setups = {setup.name: setup for setup in describe_setups(result)}
+    maps = []
     for target, descriptor, plan in _target_placements(result):
         sites = site_diagram_entries(
             descriptor.as_json(), result.scenario.sites, plan.site_by_component
@@ -203,7 +203,7 @@ def _region_maps(result: RunResult, table: ReportTable) -> Chart:
             site_entry["said"] = format_milliseconds(
                 _median_latency_ms(result, target, site)
             )
-        maps[names[target.name]] = sites
+        maps.append((setups[target.name], sites))
     return Chart(
         f"{result.wording.latency_label_prefix} latency by region",
         f"Median {result.wording.singular_noun} latency, and the components in each "

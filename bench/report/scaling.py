@@ -304,7 +304,10 @@ def _bar(result: RunResult, step: ScalingStep, name: str) -> Bar:
     elif busiest is not None:
         is_saturated = (busiest.utilization or 0) >= SATURATED_CPU_FRACTION
         noun = NOUN_BY_ROLE.get(busiest.role, busiest.role)
-        note += f" · {'limit' if is_saturated else 'busiest'}: {noun}"
+        if len(step.servers) > 1:
+            note += f" · {'limit' if is_saturated else 'busiest'}: {noun}"
+        elif is_saturated:
+            note += " · limit: its CPU"
     return replace(
         empty,
         value=sessions_per_s,
@@ -341,7 +344,7 @@ def cpu_versus_load_chart(result: RunResult) -> Chart | None:
     colours = target_colours(result)
     for name, (trials, probes) in curves.items():
         colour = colours[name]
-        plot.draw_line(trials, colour, dots=7, name="" if probes else name)
+        plot.draw_line(trials, colour, dots=7, name=name)
         plot.draw_line(probes, colour, dots=5, dashed=True, name=name)
     title = "CPU against load"
     return Chart(

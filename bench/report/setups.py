@@ -16,6 +16,7 @@ from itertools import combinations, pairwise, product
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.report.colours import target_colours
 from chandlery.bench.report.plot import (
+    FONT_SIZE_PX,
     GREY,
     SOFT_TEXT_OPACITY,
     Canvas,
@@ -24,6 +25,7 @@ from chandlery.bench.report.plot import (
     Point,
     Shape,
     rectangle,
+    text_width_px,
     wrap_text,
 )
 from chandlery.bench.results.descriptor import COMPONENTS_BY_TOPOLOGY, TargetDescriptor
@@ -32,6 +34,7 @@ from chandlery.bench.results.document import format_count, join_with_and
 DIAGRAM_WIDTH_PX = 340
 DIAGRAM_HEIGHT_PX = 68
 ICONS_HEIGHT_PX = 52
+CAPTION_SIZE_PX = 10
 ICONS_PER_TIER_MAX = 12
 NOUN_BY_ROLE = {
     "dns": "name server",
@@ -186,16 +189,16 @@ def _diagram(descriptor: TargetDescriptor, colour: str) -> Canvas:
     tiers += [(role, n, _count_text(role, n)) for role, n in counts.items()]
     if descriptor.has_external_database and _is_known_topology(descriptor):
         tiers.append(("database", 1, "external database"))
-    tier_width = DIAGRAM_WIDTH_PX / max(len(tiers), 3)
+    widths = _tier_widths_px([caption for *_, caption in tiers])
     canvas = Canvas(DIAGRAM_WIDTH_PX, DIAGRAM_HEIGHT_PX)
     request_path: list[list[Point]] = []
     links: list[tuple[Point, Point]] = []
     icons = []
     for index, (role, count, caption) in enumerate(tiers):
-        x = DIAGRAM_WIDTH_PX / 2 + (index - (len(tiers) - 1) / 2) * tier_width
+        x = sum(widths[:index]) + widths[index] / 2
         centres = _icon_centres(role, min(count, ICONS_PER_TIER_MAX), x)
         if role in ("dns", "cache"):  # Requests consult these, but do not pass them.
-            centres = [(x, y / 2 - 6) for _, y in centres]
+            centres = [(x, max(y / 2 - 4, 4)) for _, y in centres]
             links += product(request_path[-1], centres)
         else:
             request_path.append(centres)
@@ -204,20 +207,36 @@ def _diagram(descriptor: TargetDescriptor, colour: str) -> Canvas:
         size = 3.5 if count > 7 or role == "dns" else 6
         outlines = [part for at in centres for part in _icon(role, at, size)]
         icons.append(Shape(outlines, colour if role else GREY))
-        _add_caption(canvas, caption, x, tier_width)
+        _add_caption(canvas, caption, x, widths[index])
     for sources, destinations in pairwise(request_path):
         links += product(sources, destinations)
     canvas.shapes = [Shape(links, GREY, 0.8, 0.7), *icons]
     return canvas
 
 
+def _tier_widths_px(captions: list[str]) -> list[float]:
+    """Share the width by the captions' lengths, or by their longest words if there are
+    so many tiers that the captions wrap.
+    """
+    if len(captions) > 4:
+        captions = [max(caption.split(), key=len) for caption in captions]
+    needs = [text_width_px(caption) + FONT_SIZE_PX for caption in captions]
+    return [DIAGRAM_WIDTH_PX * need / sum(needs) for need in needs]
+
+
 def _add_caption(canvas: Canvas, caption: str, x: float, width_px: float) -> None:
-    # The captions' font is smaller than the one that `wrap_text` assumes.
-    for row, line in enumerate(wrap_text(caption, width_px * 1.2)):
+    lines = wrap_text(caption, (width_px - 3) * FONT_SIZE_PX / CAPTION_SIZE_PX)
+    for row, line in enumerate(lines):
         y = ICONS_HEIGHT_PX + 12 * (row + 1)
         canvas.height_px = max(canvas.height_px, y + 4)
         canvas.labels.append(
-            Label((x, y), line, "center", size_px=10.5, opacity=SOFT_TEXT_OPACITY)
+            Label(
+                (x, y),
+                line,
+                "center",
+                size_px=CAPTION_SIZE_PX,
+                opacity=SOFT_TEXT_OPACITY,
+            )
         )
 
 

@@ -74,7 +74,7 @@ LEFT_MARGIN_PX = 46
 RIGHT_MARGIN_PX = 16
 X_AXIS_HEIGHT_PX = 38
 GAP_PX = 10
-LINE_NAME_WIDTH_PX_MAX = 116
+LINE_NAME_WIDTH_PX_MAX = 126
 FILE_PADDING_PX = 12
 FILE_SCALE = 1.2
 FONT_FAMILY = "Helvetica, Arial, sans-serif"
@@ -145,6 +145,7 @@ def _embeddable(document: ElementTree.Element, title: str) -> ElementTree.Elemen
     attributes = {
         "class": "plot",
         "viewBox": document.attrib["viewBox"],
+        "overflow": "visible",
         "role": "img",
         "aria-label": replace_control_characters(title),
         "font-family": FONT_FAMILY,
@@ -233,7 +234,7 @@ def _set_ticks(target: MatplotlibAxis, axis: Axis, count: int) -> None:
     if ticks is None:
         locator: ticker.Locator = ticker.MaxNLocator(count, steps=[1, 2, 5, 10])
         if axis.is_log and axis.high > 5 * axis.low:
-            digits = (1, 2, 5) if axis.high < 100 * axis.low else (1,)
+            digits = (1, 2, 5) if axis.high < 300 * axis.low else (1,)
             locator = ticker.LogLocator(subs=digits, numticks=12)
         values = locator.tick_values(axis.low, axis.high)
         ticks = [(v, f"{v:,.9g}") for v in values if axis.low <= v <= axis.high]
