@@ -155,7 +155,10 @@ class TargetResult:
         verdicts = [load.order_verdict for load in self.audited_loads]
         if self.sweep_audits and any(v is not None and v.lost for v in verdicts):
             return "lost writes"
-        if not all(audit.passes_all_checks for audit in self.sweep_audits):
+        # A trial that could not be read back after its fault shows no wrong data.
+        loads: list[TrialResult | SweepAudit] = [*self.sweep_audits]
+        loads += [trial for trial in self.trials if trial.order_verdict is not None]
+        if self.sweep_audits and not all(load.passes_all_checks for load in loads):
             return "failed the audit"
         return "aborted" if self.is_sweep_aborted else ""
 

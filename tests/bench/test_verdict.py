@@ -137,6 +137,14 @@ def test_badges_exit_code_json_and_gate_agree(sound, case, monkeypatch):
     assert main(["gate", str(folder)]) == (5 if worst_tone == "note" else code)
 
 
+def test_any_failed_check_of_an_audited_trial_withholds_the_throughput(sound):
+    target = replace(sound.targets[0], sweep_audits=[SweepAudit(1, None, [])])
+    assert not target.no_throughput_reason
+    lost = CheckResult("no acknowledged address change lost", False, "1 of 9")
+    trial = replace(target.trials[0], correctness_checks=[lost])
+    assert replace(target, trials=[trial]).no_throughput_reason == "failed the audit"
+
+
 def summary(result):
     rows = [row for row in failure_summary_rows(result) if len(row) > 1]
     return {label: getattr(cell, "text", cell) for label, cell in rows}
