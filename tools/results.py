@@ -217,6 +217,17 @@ def measure_group_of_components(
         raise BenchError(f"measuring '{group}' failed with exit code {code}")
 
 
+def _cpu_allowance_options(name: str) -> tuple[str, ...]:
+    """Return the options that give a scenario's load sweep the CPU allowance of
+    `scaling`, which has the largest setups. All published peaks are then comparable.
+    """
+    if load_scenario(find_scenario(name)).knee is None:
+        return ()
+    sweep = load_scenario(find_scenario("scaling")).knee
+    assert sweep is not None, "the scenario consists of a load sweep"
+    return ("--server-cores", str(sweep.server_cores))
+
+
 def measure_scenario(name: str, folder: Path, run: PythonModuleRunner) -> None:
     """Start or resume the benchmark run in `folder`.
 
@@ -226,6 +237,7 @@ def measure_scenario(name: str, folder: Path, run: PythonModuleRunner) -> None:
     latest = folder / "latest"
     for _ in range(MEASUREMENT_ATTEMPTS):
         args: tuple[object, ...] = ("--scenario", name, "--out", folder)
+        args += _cpu_allowance_options(name)
         if (latest / MANIFEST_FILE).is_file():
             args = ("--resume", latest.resolve())
         # A crash and a failed check have the same exit code, but only a run that

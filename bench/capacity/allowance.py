@@ -38,8 +38,8 @@ from chandlery.bench.results.allowance import (
 from chandlery.common.processes.meter import read_process_table
 
 DEFAULT_SERVER_CORES = 0.2
-"""The allowance of the published results. Larger machines use it too, so that they
-repeat the same experiment.
+"""The allowance with which the default targets fit two cores. Larger machines use it
+too, so that they repeat the same experiment.
 """
 QUOTA_CORES_MIN = 0.1
 """The smallest automatic quota. Below it, health checks would use most of a server."""

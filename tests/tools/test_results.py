@@ -63,6 +63,7 @@ class FakeRunner:
 
     def __init__(self, **outcomes: list[str]) -> None:
         self.calls: list[str] = []
+        self.options: dict[str, tuple] = {}
         self.outcomes = outcomes
 
     def __call__(self, module: str, *words) -> int:
@@ -72,6 +73,7 @@ class FakeRunner:
         is_new = words[1] == "--scenario"
         run = RunFolder.create(words[4], words[2]).path if is_new else words[2]
         name = run.parent.name
+        self.options[name] = words[5:]
         self.calls.append(name if is_new else f"resume {name}")
         write_json(run / MANIFEST_FILE, {})
         outcome = (self.outcomes.get(name) or [""]).pop(0)
@@ -102,6 +104,13 @@ def test_interrupted_measurement_resumes_without_repeating_finished_runs(root, w
     assert run_unfinished_measurements(root, work, run)["commit"] == first
     run_unfinished_measurements(root, work, run)
     assert run.calls == [*STEPS[:6], "resume scaling", "standard"]
+
+
+def test_published_load_sweeps_have_the_same_cpu_allowance(root, work):
+    run = FakeRunner()
+    run_unfinished_measurements(root, work, run)
+    allowance = ("--server-cores", "0.15")
+    assert run.options == {"standard": allowance, "scaling": allowance, "world": ()}
 
 
 def test_crashed_benchmark_run_is_resumed_on_the_next_invocation(root, work):
