@@ -54,7 +54,8 @@ def _allowed_digests(changes: Sequence[OperationRecord]) -> set[str]:
     return {
         keccak256(address_written_by_step(change.session, change.step)).hex()
         for change in changes
-        if change.final_ns >= last_sent_ns or _may_be_applied_late(change)
+        if _may_be_applied_late(change)
+        or (change.outcome == RequestOutcome.OK and change.final_ns >= last_sent_ns)
     }
 
 

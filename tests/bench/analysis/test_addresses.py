@@ -62,6 +62,7 @@ def address_check(records, audit):
         pytest.param(change(2, 0, 9, ["unknown"]), [1, 2], id="earlier unknown"),
         pytest.param(change(2, 21, 30, ["unknown"]), [1, 2], id="later unknown"),
         pytest.param(change(2, 0, 9, ["failed"]), [1], id="earlier failed"),
+        pytest.param(change(2, 21, 30, ["failed"]), [1], id="later failed"),
     ],
 )
 def test_only_a_change_that_may_have_been_applied_last_passes(other, winners):
