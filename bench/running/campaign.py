@@ -56,6 +56,7 @@ from chandlery.bench.progress import Terminal
 from chandlery.bench.report.headline import trial_progress_line
 from chandlery.bench.report.throughput import sweep_result_lines
 from chandlery.bench.results.allowance import (
+    CPU_LIMITED_BY_QUOTA,
     cpu_allowance_from_manifest,
 )
 from chandlery.bench.results.descriptor import DETECTION_TIMEOUTS_KEY
@@ -443,6 +444,8 @@ class _WaitingTarget:
     target: RunningTarget
     setup_results: list[SetupResult]
     idle_cores: float
+    exit_stack: AsyncExitStack
+    """Closing it stops the target."""
 
 
 class Campaign:
@@ -469,7 +472,6 @@ class Campaign:
         # The workload's setup on the running target.
         self._setup_results: list[SetupResult] = []
         self._waiting_targets: dict[str, _WaitingTarget] = {}
-        self._stop_waiting_targets = AsyncExitStack()
         # The backends on which the workload has run.
         self._backends_that_ran_workload: set[str] = set()
         self._last_started_target = ""  # The name of the target that was started last.
@@ -522,9 +524,11 @@ class Campaign:
                 self._planned_trials, is_chain
             )
         actors = self.worker_pool.actors if self.worker_pool is not None else None
+        self._manifest["is_finished"] = False
         try:
+            self.save_manifest()
             async with (
-                self._stop_waiting_targets,
+                self._stop_waiting_targets_on_exit(),
                 actors.cancel_on_worker_loss() if actors else nullcontext(),
             ):
                 await self._check_workload()
@@ -536,6 +540,7 @@ class Campaign:
                     await self._repeat_trial_until_valid(trial, number)
                     self.save_manifest()
                 await self._run_all_load_sweeps()
+                self._manifest["is_finished"] = True
         except WorkerLost as error:
             self._record_worker_loss(error)
             raise
@@ -678,17 +683,40 @@ class Campaign:
                 async with self._target_for_round(state) as target:
                     has_started = True
                     is_new = state.spec.name not in self._waiting_targets
-                    if (
-                        is_new
-                        and self._scenario.past_orders
-                        and not state.spec.is_remote
-                    ):
-                        await preload_orders(target, self._scenario, self._terminal)
-                    await self._run_round(state, target, round_number)
+                    is_empty = is_new and not state.spec.is_remote
+                    with self._abort_sweep_on_failure(state.spec.name):
+                        if is_empty and self._scenario.past_orders:
+                            await preload_orders(target, self._scenario, self._terminal)
+                        await self._run_round(state, target, round_number)
             except (BenchError, OSError) as error:
-                if has_started:
-                    self._open_sweeps.pop(state.spec.name, None)
                 await self._handle_target_failure(state, error)
+                # A target that has failed may no longer be idle.
+                if waiting := self._waiting_targets.pop(state.spec.name, None):
+                    await waiting.exit_stack.aclose()
+
+    @contextmanager
+    def _abort_sweep_on_failure(self, target: str) -> Iterator[None]:
+        """Give a target that fails under load no further round. Repeating the round
+        until it succeeds would hide the failure.
+        """
+        try:
+            yield
+        except (BenchError, OSError):
+            self._open_sweeps.pop(target, None)
+            raise
+
+    @asynccontextmanager
+    async def _stop_waiting_targets_on_exit(self) -> AsyncIterator[None]:
+        try:
+            yield
+        finally:
+            outcomes = await asyncio.gather(
+                *(w.exit_stack.aclose() for w in self._waiting_targets.values()),
+                return_exceptions=True,
+            )
+            for outcome in outcomes:
+                if isinstance(outcome, BaseException):
+                    raise outcome
 
     def _target_for_round(
         self, state: TargetProgress
@@ -705,7 +733,8 @@ class Campaign:
 
     def _may_keep_running(self, trial: PlannedTrial, idle_cores: float) -> bool:
         """Return whether a trial's target may wait for its next round. Only nearly
-        idle targets may run beside a later load that has no CPU allowance.
+        idle targets may run beside a later load that has no CPU quota, because they
+        would compete with it for the same cores.
         """
         settings = self._scenario.knee
         if settings is None or not settings.keep_running:
@@ -719,7 +748,7 @@ class Campaign:
         ):
             return False
         idle_cores += sum(other.idle_cores for other in self._waiting_targets.values())
-        if later or not self._cpu_allowance.limit_method:
+        if later or self._cpu_allowance.limit_method != CPU_LIMITED_BY_QUOTA:
             return idle_cores <= WAITING_TARGETS_CORES_MAX
         return True
 
@@ -877,13 +906,13 @@ class Campaign:
                 save_target_progress(self._folder, state)
             if self._should_sweep_after_trial(trial, result):
                 self._show_round(state, 1)
-                await self._run_round(state, target, 1)
+                with self._abort_sweep_on_failure(trial.target):
+                    await self._run_round(state, target, 1)
                 idle_cores = raw.typed_metadata.provisioning.get(CORES_USED_AT_IDLE_KEY)
                 if idle_cores is not None and self._may_keep_running(trial, idle_cores):
                     self._waiting_targets[trial.target] = _WaitingTarget(
-                        target, self._setup_results, idle_cores
+                        target, self._setup_results, idle_cores, stack.pop_all()
                     )
-                    self._stop_waiting_targets.push_async_exit(stack.pop_all())
 
     async def _wait_for_package_install(self) -> None:
         """Wait for an installation in the background."""
