@@ -5,8 +5,8 @@
     clients = await controller.find_saturation()
 
 The estimates made here only choose the number of clients. The peak itself is counted
-afterwards, from the samples (see `analysis.peak`). Throughput is flat beyond the point
-of saturation, so a noisy estimate hardly changes it.
+afterwards, from the samples (see `analysis.peak`). Throughput is nearly flat beyond the
+point of saturation, so a noisy estimate changes it little.
 """
 
 import asyncio
@@ -101,15 +101,18 @@ class ClientController:
         latest = await self._try_clients(self._settings.start_clients)
         last_rise = latest
         flat: list[Observation] = []
+        was_queueing = False
         while len(flat) < FLAT_DOUBLINGS and 2 * latest.clients <= CLIENTS_MAX:
             if latest.is_rate_limited:
                 # Spare clients are idle, and let the target catch up after a stall.
                 return min(4 * latest.clients, CLIENTS_MAX)
             latest = await self._try_clients(2 * latest.clients)
-            if self._is_at_latency_limit(latest, last_rise):
+            is_expected = was_queueing and latest.is_beyond_slo
+            if self._is_at_latency_limit(latest, last_rise) and not is_expected:
                 # One stall looks the same, so observe once more before stopping.
                 latest = await self.observe(latest.clients, self._observation_s)
             is_at_limit = self._is_at_latency_limit(latest, last_rise)
+            was_queueing = _is_queueing(latest, last_rise)
             if latest.sessions_per_s > RISING_GAIN * last_rise.sessions_per_s:
                 last_rise = latest
                 flat.clear()
@@ -134,7 +137,7 @@ class ClientController:
         is_flat = level.sessions_per_s <= RISING_GAIN * last_rise.sessions_per_s
         if is_flat and 2 * level.clients > level.sessions_per_s * self._latency_limit_s:
             return True
-        return _is_queued_beyond_slo(level, last_rise)
+        return level.is_beyond_slo and _is_queueing(level, last_rise)
 
     async def hold_for_count(self, clients: int) -> Observation:
         """Keep `clients` busy for `knee.measured_s`."""
@@ -173,7 +176,8 @@ class ClientController:
         started = last.started_sessions - first.started_sessions
         rate_limited = last.rate_limited_sessions - first.rate_limited_sessions
         return Observation(
-            clients,
+            # Every generator runs the same number of clients, which rounds them up.
+            max(clients, last.clients),
             # Little's law gives the rate however many batches fall into the period.
             sessions_per_s=last.clients * successful / busy_s if busy_s else 0.0,
             is_beyond_slo=are_orders_late or busy_s > ended * self._latency_limit_s,
@@ -187,6 +191,5 @@ class ClientController:
         return status
 
 
-def _is_queued_beyond_slo(level: Observation, last_rise: Observation) -> bool:
-    is_queued = level.sessions_per_s <= UNQUEUED_GAIN * last_rise.sessions_per_s
-    return is_queued and level.is_beyond_slo
+def _is_queueing(level: Observation, last_rise: Observation) -> bool:
+    return level.sessions_per_s <= UNQUEUED_GAIN * last_rise.sessions_per_s

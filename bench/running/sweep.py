@@ -36,7 +36,7 @@ from chandlery.bench.workload.scenario import (
 
 SWEEP_SEED_OFFSET = 1_000_000
 EXPECTED_CLIENT_SEARCH_S = 8.0
-"""Typical time in which the first round finds the number of clients."""
+"""Typical time in which a round finds the number of clients."""
 EXPECTED_LOAD_OVERHEAD_S = 3.0
 """Typical time to prepare a load, to await its last responses and to audit it."""
 FIRST_PLAN_HEADROOM = 4
@@ -62,7 +62,8 @@ def expected_round_duration_s(scenario: Scenario, round_number: int) -> float:
     settings = scenario.knee
     assert settings is not None, "only a load sweep has rounds"
     load_s = settings.warmup_s + settings.measured_s + EXPECTED_LOAD_OVERHEAD_S
-    search_s = EXPECTED_CLIENT_SEARCH_S if round_number == 1 else 0.0
+    has_search = round_number == 1 or not settings.keep_running
+    search_s = EXPECTED_CLIENT_SEARCH_S if has_search else 0.0
     step_count = len(settings.steps) if round_number == settings.rounds else 0
     return len(scenario.mix_names) * (search_s + load_s) + step_count * load_s
 
@@ -170,7 +171,11 @@ class TargetSweep:
     async def _count_peak(self, plan: TrialPlan, mix: str, round_number: int) -> None:
         """Run a closed loop. If its sessions run out, repeat it with more of them."""
         earlier = peak_of_rounds(self.loads.rounds, mix)
-        clients = earlier.rounds[0].clients if earlier else 0
+        # A target that batches its writes gains a little with each doubling of the
+        # clients, so the search is a source of noise, which the spread must include.
+        clients = 0
+        if earlier and self._settings.keep_running:
+            clients = earlier.rounds[0].clients
         for _ in range(PLANNING_ATTEMPTS):
             loop = ClosedLoopMetadata(
                 mix, round_number, clients, measure_machine_speed()

@@ -85,7 +85,8 @@ CONCURRENT_READER_COUNT = 4
 READ_OPERATION_TIMEOUT_S = 30.0
 IDLE_DURATION_S_MIN = 0.5
 READ_MEASUREMENT_DURATION_S = 1.0
-IDLE_DURATION_AS_SHARE_OF_BASELINE, IDLE_DURATION_S_MAX = 0.2, 5.0
+IDLE_DURATION_S_MAX = 5.0
+IDLE_DURATION_AS_SHARE_OF_BASELINE = 0.12
 """The duration of the idle CPU measurement is IDLE_DURATION_AS_SHARE_OF_BASELINE times
 the duration of the fault-free phase. The result is clamped between
 IDLE_DURATION_S_MIN and IDLE_DURATION_S_MAX seconds.
@@ -189,7 +190,7 @@ async def _measure_trial(plan: TrialPlan, session: LoadSession) -> None:
     setup, sessions = await _set_up_workload(plan, adapter)
     load = await _make_load_source(plan, adapter, sessions, setup)
     try:
-        plan.report_progress(f"provisioning {plan.scenario.customers} customers")
+        plan.report_progress(f"provisioning {plan.scenario.customers} users")
         began_s = monotonic()
         provisioning = await load.provision(plan.report_progress)
         provisioning["provisioning_s"] = monotonic() - began_s

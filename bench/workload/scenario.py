@@ -556,7 +556,7 @@ class SweepSettings:
     rounds: Annotated[int, NumberRange(1, 100)] = 3
     """Number of times that each target's peak is counted. Reports give the median."""
     start_clients: Annotated[int, NumberRange(1, CLIENTS_MAX // 4)] = 8
-    """The number of concurrent clients that the first round doubles until the target is
+    """The number of concurrent clients that a round doubles until the target is
     saturated. The warm-up uses at least four times as many.
     """
     steps: Annotated[tuple[float, ...], PEAK_FRACTIONS_CHECK] = (0.25, 0.5, 0.75, 0.9)
@@ -568,6 +568,7 @@ class SweepSettings:
     keep_running: bool = False
     """Whether a local target keeps running after the round of `after_trial`, which
     saves its restarts. It is still stopped if its idle CPU would disturb other targets.
+    To save more time, later rounds reuse the number of clients of the first.
     """
 
 

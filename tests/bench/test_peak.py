@@ -18,7 +18,9 @@ from chandlery.bench.report.page import summary_lines
 from chandlery.bench.report.throughput import peak_text
 from chandlery.bench.results.folder import RunFolder
 from chandlery.bench.results.history import read_trial
+from chandlery.bench.running.saturation import ClientController
 from chandlery.bench.running.session import run_event_loop
+from chandlery.bench.running.sweep import TargetSweep
 from chandlery.bench.targets.launch import Launcher
 from chandlery.bench.targets.synthetic_target import SyntheticSettings
 from chandlery.bench.workload.reading import parse_scenario
@@ -175,6 +177,49 @@ def test_only_an_idle_target_keeps_running_between_its_rounds(
     assert len(target.peak().rounds) == 2
     assert len(launchers) == starts
     assert not any(launcher._temp_folder.exists() for launcher in launchers)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("failing_round", [1, 2])
+def test_target_that_fails_in_a_round_is_stopped_and_gets_no_figure(
+    tmp_path, monkeypatch, failing_round
+):
+    run_round = TargetSweep.run_round
+    folders = []
+    still_running = []
+
+    async def fail_once(sweep, plan, round_number):
+        if round_number == failing_round and not folders:
+            await run_round(sweep, plan, round_number)
+            folders.append(plan.running_target.folder)
+            raise BenchError("it crashed")
+        still_running.extend(folder for folder in folders if folder.exists())
+        await run_round(sweep, plan, round_number)
+
+    plant(monkeypatch, [SyntheticSettings()] * 6)
+    monkeypatch.setattr(TargetSweep, "run_round", fail_once)
+    monkeypatch.setattr("chandlery.bench.running.campaign.WAITING_TARGETS_CORES_MAX", 9)
+    sweep = SWEEP.replace("[0.8]", "[]") + "after_trial = true\nkeep_running = true\n"
+    scenario = tiny(sweep, steps=ORDER_FIRST)
+    failed, sound = campaign(
+        scenario, tmp_path, "synthetic", "validators-1-pyevm"
+    ).targets
+    assert failed.peak() is None
+    assert len(sound.peak().rounds) == 2
+    assert not still_running
+
+
+@pytest.mark.slow
+def test_each_round_finds_its_own_number_of_clients(tmp_path, monkeypatch):
+    found = iter([8, 16])
+
+    async def find_saturation(_):
+        return next(found)
+
+    monkeypatch.setattr(ClientController, "find_saturation", find_saturation)
+    scenario = tiny(SWEEP.replace("[0.8]", "[]"), steps=ORDER_FIRST)
+    (target,) = campaign(scenario, tmp_path).targets
+    assert [counted.clients for counted in target.peak().rounds] == [8, 16]
 
 
 @pytest.mark.slow

@@ -1,6 +1,7 @@
 """Tests of the closed loop against a queue of known capacity, in virtual time."""
 
 import asyncio
+import math
 from dataclasses import asdict, replace
 from types import SimpleNamespace
 
@@ -56,6 +57,7 @@ def counted_round(
     sessions=10**6,
     outcome=RequestOutcome.OK,
     queued="place_order",
+    generators=1,
     **knee,
 ):
     whole = replace(QUICK, knee=replace(QUICK.knee, **knee))
@@ -70,7 +72,11 @@ def counted_round(
         )
         clock = VirtualClock()
         task = asyncio.create_task(load.run(clock, writer, writer))
-        controller = ClientController(load.set_clients, scenario, len)
+
+        def set_clients(count):
+            return load.set_clients(generators * math.ceil(count / generators))
+
+        controller = ClientController(set_clients, scenario, len)
         try:
             await controller.warm_up(clients)
             found = clients or await controller.find_saturation()
@@ -143,3 +149,9 @@ def test_refusals_do_not_count_as_throughput():
 def test_load_that_uses_up_its_sessions_is_not_counted():
     with pytest.raises(OutOfSessions):
         counted_round(SyntheticSettings(orders_per_s_max=50), sessions=400)
+
+
+def test_search_rises_although_there_are_more_generators_than_first_clients():
+    truth = SyntheticSettings(orders_per_s_max=150, batch_s=1)
+    found = counted_round(truth, generators=64)
+    assert found.orders_per_s == pytest.approx(150, rel=0.03)
