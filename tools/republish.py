@@ -222,7 +222,8 @@ def findings_picture(run: RunResult) -> str:
     canvases = []
     for finding in findings(run):
         canvas = bar_canvas(finding.bars, finding.measure, SVG_WIDTH_PX)
-        canvas.append_text(finding.spread_note, opacity=SOFT_TEXT_OPACITY)
+        note = f"{finding.spread_note} {finding.note}"
+        canvas.append_text(note, opacity=SOFT_TEXT_OPACITY)
         canvases.append(canvas)
     return Drawing(FINDINGS_TITLE, [canvases]).standalone_svg()
 

@@ -66,6 +66,7 @@ def test_docs_contain_no_measured_figures_outside_their_generated_section(
     assert re.findall(r"\d (?:[µm]?s|orders/s|Mi?B|%|times)(?!\w)", typed) == []
 
 
+@pytest.mark.slow
 def test_each_caveat_of_a_published_run_appears_once(runs) -> None:
     pages = republish.render_pages(runs)
     index = pages[republish.RESULTS_DIR / "README.md"]
