@@ -12,6 +12,7 @@ import re
 import subprocess
 import sys
 import tempfile
+import textwrap
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -33,6 +34,13 @@ FILE_PATTERN = re.compile(
 STATUS_COMMANDS = ("chandlery network status", "chandlery doctor")
 """Commands that only observe, and are repeated until they give their exit code."""
 COMMAND_TIMEOUT_S = 120.0
+PAGE_WIDTH = 120
+ENVIRONMENT = {
+    "COLUMNS": "100",
+    "PYTHONUNBUFFERED": "1",
+    # The guide's reader has no pytest-asyncio, which warns unless it is configured.
+    "PYTEST_ADDOPTS": "-p no:asyncio --color=no",
+}
 
 
 class TranscriptError(Exception):
@@ -71,7 +79,7 @@ def _run(command: str, folder: Path) -> str:
         result = subprocess.run(
             ["sh", "-c", command],
             cwd=folder,
-            env={**os.environ, "PATH": path, "COLUMNS": "100", "PYTHONUNBUFFERED": "1"},
+            env={**os.environ, **ENVIRONMENT, "PATH": path},
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -79,11 +87,21 @@ def _run(command: str, folder: Path) -> str:
             timeout=COMMAND_TIMEOUT_S,
         )
         if result.returncode == expected_code:
-            return result.stdout.replace(f"{folder}/", "")
+            lines = result.stdout.replace(f"{folder}/", "").splitlines()
+            return "".join(f"{_wrap(line)}\n" for line in lines)
         if not command.startswith(STATUS_COMMANDS) or time.monotonic() > deadline:
             raise TranscriptError(
                 f"`{command}` ended with code {result.returncode}:\n{result.stdout}"
             )
+
+
+def _wrap(line: str) -> str:
+    """Break a long message, which a code block would hide behind a scroll bar."""
+    if line.startswith(("E ", " ")):  # Tracebacks and call trees keep their layout.
+        return line
+    return textwrap.fill(
+        line, PAGE_WIDTH, subsequent_indent="  ", break_on_hyphens=False
+    )
 
 
 def main() -> None:
