@@ -32,7 +32,10 @@ FILE_PATTERN = re.compile(
     r"as `(?P<name>\w+\.\w+)`[^`]*```\w+\n(?P<content>.*?)```", re.DOTALL
 )
 STATUS_COMMANDS = ("chandlery network status", "chandlery doctor")
-"""Commands that only observe, and are repeated until they give their exit code."""
+REPEATED_COMMANDS = (*STATUS_COMMANDS, "chandlery snapshot")
+"""Commands that depend on the chain's progress, and do not change it. They are repeated
+until they give their exit code.
+"""
 COMMAND_TIMEOUT_S = 120.0
 PAGE_WIDTH = 120
 ENVIRONMENT = {
@@ -89,7 +92,7 @@ def _run(command: str, folder: Path) -> str:
         if result.returncode == expected_code:
             lines = result.stdout.replace(f"{folder}/", "").splitlines()
             return "".join(f"{_wrap(line)}\n" for line in lines)
-        if not command.startswith(STATUS_COMMANDS) or time.monotonic() > deadline:
+        if not command.startswith(REPEATED_COMMANDS) or time.monotonic() > deadline:
             raise TranscriptError(
                 f"`{command}` ended with code {result.returncode}:\n{result.stdout}"
             )
