@@ -19,6 +19,8 @@ NOISE_RATIO_BY_SAMPLE_COUNT = {1: 1.5, 2: 1.25}
 """Figures of so few samples tie unless they differ by more than this factor. With more
 samples, the factor is `CLEAR_CHANGE_RATIO_MIN`.
 """
+TIE_RATIO_MAX = 2.0
+"""Figures further apart are not called tied, however widely their samples scatter."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,10 +64,14 @@ class RankGroup:
     @property
     def is_tie(self) -> bool:
         """Whether there are several targets, and each is within the noise of all the
-        others. A group is not a tie if only neighbours overlap, or if a figure is a
-        lower bound. Its order is then merely uncertain.
+        others. A group is not a tie if only neighbours overlap, if a figure is a lower
+        bound, or if the figures are far apart. Its order is then merely uncertain.
         """
         if len(self.estimates) < 2 or any(e.is_lower_bound for e in self.estimates):
+            return False
+        values = [estimate.value for estimate in self.estimates]
+        resolution = max(estimate.resolution for estimate in self.estimates)
+        if max(values) > TIE_RATIO_MAX * min(values) + resolution:
             return False
         ranges = [estimate.noise_range for estimate in self.estimates]
         return max(low for low, _ in ranges) <= min(high for _, high in ranges)

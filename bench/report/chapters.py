@@ -43,7 +43,8 @@ class Chapter:
             text = [
                 b for b in section.blocks if not isinstance(b, Chart | CollapsedDetails)
             ]
-            folded.append(CollapsedDetails(section.title, text))
+            suffix = " in detail" if section.title == self.title else ""
+            folded.append(CollapsedDetails(section.title + suffix, text))
             folded += [b for b in section.blocks if isinstance(b, CollapsedDetails)]
         blocks = [
             *(self.lead.blocks if self.lead else ()),

@@ -31,7 +31,11 @@ from chandlery.bench.report.headline import offered_load_title
 from chandlery.bench.report.scaling import is_scaling_run, scaling_sentence
 from chandlery.bench.report.setups import Setup, describe_setups
 from chandlery.bench.report.standings import Entry, Standings
-from chandlery.bench.report.throughput import format_core_count, throughput_cell
+from chandlery.bench.report.throughput import (
+    cpu_limited_servers,
+    format_core_count,
+    throughput_cell,
+)
 from chandlery.bench.results.document import (
     NOT_MEASURED,
     format_count,
@@ -78,6 +82,15 @@ def _setups(result: RunResult) -> Iterator[tuple[TargetResult, Setup]]:
     return ((target, setups[target.name]) for target in result.targets)
 
 
+def _subject(setup: Setup) -> str:
+    """Return a setup's title as it reads within a sentence."""
+    title = setup.title
+    if title == setup.name or title.startswith("PostgreSQL"):
+        return title
+    article = "" if title.startswith("Replicated") else "the "
+    return f"{article}{title[0].lower()}{title[1:]}"
+
+
 def _entry(target: TargetResult, setup: Setup, estimate: Estimate, text: str) -> Entry:
     spread = (estimate.low, estimate.high) if estimate.low < estimate.high else None
     bar = Bar(
@@ -88,7 +101,7 @@ def _entry(target: TargetResult, setup: Setup, estimate: Estimate, text: str) ->
         spread,
         is_lower_bound=estimate.is_lower_bound,
     )
-    entry = Entry(setup.title, bar, estimate)
+    entry = Entry(_subject(setup), bar, estimate)
     verdicts = [load.order_verdict for load in target.audited_loads]
     if any(verdict is not None and verdict.lost for verdict in verdicts):
         return _unranked(entry, "lost acknowledged writes")
@@ -96,13 +109,13 @@ def _entry(target: TargetResult, setup: Setup, estimate: Estimate, text: str) ->
 
 
 def _unranked(entry: Entry, reason: str) -> Entry:
-    bar = replace(entry.bar, label=f"Not ranked: {entry.title}")
-    return Entry(entry.title, bar, remark=f"{reason} and cannot be ranked")
+    bar = replace(entry.bar, label=f"Not ranked: {entry.bar.label}")
+    return Entry(entry.subject, bar, remark=f"{reason} and cannot be ranked")
 
 
 def _entry_without_figure(setup: Setup, reason: str) -> Entry:
     bar = Bar(setup.title, None, reason, setup.colour)
-    return Entry(setup.title, bar, remark=f"got no figure ({reason})")
+    return Entry(_subject(setup), bar, remark=f"got no figure ({reason})")
 
 
 def _spread_note(entries: Sequence[Entry], note: str) -> str:
@@ -117,16 +130,19 @@ def throughput_finding(result: RunResult) -> Finding | None:
     if not any(target.has_sweep for target in result.targets):
         return None
     if is_scaling_run(result) and (sentence := scaling_sentence(result)):
-        return Finding("throughput", "Throughput", "", sentence)
+        return Finding("throughput", "Throughput", sentence)
     has_peaks = any(t.peak_rounds or t.sweep_audits for t in result.targets)
     make_entry = _peak_entry if has_peaks else _sustained_rate_entry
-    entries = [make_entry(result, target, setup) for target, setup in _setups(result)]
+    entries = [
+        _with_server_count(make_entry(result, target, setup), target)
+        for target, setup in _setups(result)
+    ]
     allowance = result.cpu_allowance
     obstacle = ""
     notes = []
     if allowance.limit_method:
         cores = format_core_count(allowance.cores_per_server)
-        notes.append(f"Every standard server had the same CPU allowance, {cores}.")
+        notes.append(f"A standard server was limited to {cores}.")
     else:
         obstacle = "the servers had no equal CPU allowance"
     if result.scenario.mixes:
@@ -138,13 +154,20 @@ def throughput_finding(result: RunResult) -> Finding | None:
     return Finding(
         key="throughput",
         title="Throughput",
-        main_clause=capitalized(main) if main.startswith(quantity) else main,
+        main_clause=capitalized(main),
         further_clauses=rest,
         measure=f"{capitalized(quantity)}; higher is better",
         bars=standings.bars(),
         note=" ".join(notes),
         spread_note=_spread_note(entries, f"Lines {lines}."),
     )
+
+
+def _with_server_count(entry: Entry, target: TargetResult) -> Entry:
+    if not (servers := cpu_limited_servers(target)):
+        return entry
+    note = format_count(len(servers), "server")
+    return replace(entry, bar=replace(entry.bar, note=note))
 
 
 def _peak_entry(result: RunResult, target: TargetResult, setup: Setup) -> Entry:
@@ -201,7 +224,7 @@ def latency_finding(result: RunResult) -> Finding | None:
     return None
 
 
-def _latency_finding_at(result: RunResult, load: str, metric: Metric) -> Finding:
+def _latency_standings(result: RunResult, load: str, metric: Metric) -> Standings:
     entries = [
         _latency_entry(result, target, setup, load, metric)
         for target, setup in _setups(result)
@@ -211,10 +234,23 @@ def _latency_finding_at(result: RunResult, load: str, metric: Metric) -> Finding
         obstacle = UNEQUAL_LOADS
     elif result.is_machine_busy(load):
         obstacle = "the machine was more than half busy"
-    standings = Standings(
-        entries, "median latency", more_is_better=False, obstacle=obstacle
-    )
+    noun = result.wording.singular_noun
+    if metric.operation_name:
+        label = metric.label.removesuffix(" latency p50")
+        noun = label if label == metric.operation_name else label.lower()
+    quantity = f"median {noun} latency"
+    return Standings(entries, quantity, more_is_better=False, obstacle=obstacle)
+
+
+def _latency_finding_at(result: RunResult, load: str, metric: Metric) -> Finding:
+    standings = _latency_standings(result, load, metric)
     main, rest = standings.clauses()
+    # Across regions, the setup with the slowest writes can have the fastest reads.
+    for other in result.metrics.values():
+        if other.operation_name and other.operation_name == result.workload.main_read:
+            reads = _latency_standings(result, load, other)
+            if reads.winners() and reads.winners().isdisjoint(standings.winners()):
+                rest += f" {capitalized(reads.clauses()[0])}."
     count = max(len(target.valid_trials_at(load)) for target in result.targets)
     notes = [f"Measured without faults, in {format_count(count, 'trial')}."]
     if sites := result.scenario.sites:
@@ -227,7 +263,7 @@ def _latency_finding_at(result: RunResult, load: str, metric: Metric) -> Finding
         measure=f"{metric.label}; lower is better",
         bars=standings.bars(),
         note=" ".join(notes),
-        spread_note=_spread_note(entries, "Lines span the trials."),
+        spread_note=_spread_note(standings.entries, "Lines span the trials."),
     )
 
 
@@ -282,7 +318,7 @@ def failure_finding(result: RunResult) -> Finding | None:
         key="failure",
         title="Failure tolerance",
         main_clause=f"After {article} {title}, {main}",
-        further_clauses=rest,
+        further_clauses=rest + _equal_timeouts_sentence(result, experiment),
         measure=f"{label} (no completed {result.wording.plural_noun}); lower is better",
         bars=standings.bars(),
         note=_failure_note(result, experiment),
@@ -314,7 +350,7 @@ def _downtime_entry(
             for seconds in experiment.downtimes_s(name)
         )
         bar = Bar(setup.title, observed_s, text, setup.colour, is_endless=True)
-        entry = Entry(setup.title, bar, remark=remark, comes_last=is_last)
+        entry = Entry(_subject(setup), bar, remark=remark, comes_last=is_last)
     else:
         estimate = Estimate(
             target.name,
@@ -349,7 +385,31 @@ def _failure_note(result: RunResult, experiment: FaultExperiment) -> str:
     )
     if len(timeouts) > 1:
         note += (
-            " Downtime mostly reflects the detection timeouts: "
+            " Downtime depends on the detection timeouts: "
             f"{join_with_and([*timeouts])}."
         )
     return note
+
+
+def _equal_timeouts_sentence(result: RunResult, main: FaultExperiment) -> str:
+    """Quote the downtimes of the same failure under equal timeouts, if it was run."""
+    victims = {
+        (outage.target.name, outage.fault.role) for outage in all_outages([main])
+    }
+    for experiment in group_fault_experiments(result):
+        timeouts_s = set()
+        figures = []
+        for target, setup in _setups(result):
+            worst = experiment.worst_outage(target.name)
+            if worst is None or worst.detection_timeout is None:
+                continue
+            if (target.name, worst.fault.role) in victims:
+                timeouts_s.add(worst.detection_timeout.seconds)
+                figures.append(f"{_subject(setup)} had {downtime_cell(worst).text}")
+        is_repeat = (
+            experiment.kind == main.kind and experiment.load_name != main.load_name
+        )
+        are_equal = len(timeouts_s) == 1 and None not in timeouts_s
+        if is_repeat and are_equal and len(figures) > 1:
+            return f" With equal detection timeouts, {join_with_and(figures)}."
+    return ""

@@ -14,6 +14,7 @@ from chandlery.bench.analysis.metrics import metric_values
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.terms import capitalized
 from chandlery.bench.report.badges import Badge, status_badges
+from chandlery.bench.report.caveats import PY_EVM_LABEL, executor_names
 from chandlery.bench.report.findings import Finding, findings
 from chandlery.bench.report.scaling import is_scaling_run
 from chandlery.bench.report.setups import Setup, describe_setups
@@ -35,13 +36,13 @@ class PricedSetup:
     """A setup, with the resources and the trust that it needs, as far as known."""
 
     setup: Setup
-    prices: list[str]
+    prices: dict[str, str]
 
     @property
     def text(self) -> str:
         """The setup in words, for the formats that have no diagram."""
-        price = f"Price: {'; '.join(self.prices)}." if self.prices else ""
-        parts = [f"{title_with_name(self.setup)}.", self.setup.description, price]
+        parts = [f"{title_with_name(self.setup)}.", self.setup.description]
+        parts += [f"{label}: {value}." for label, value in self.prices.items()]
         return " ".join(filter(None, parts))
 
 
@@ -57,6 +58,8 @@ class Overview:
     findings: list[Finding]
     conclusion: str
     audit: str
+    uses_py_evm: bool
+    """Whether a chain ran on the slow executor, which can change every ranking."""
 
 
 def build_overview(result: RunResult) -> Overview:
@@ -75,6 +78,7 @@ def build_overview(result: RunResult) -> Overview:
         findings=findings(result),
         conclusion=conclusion_sentence(result),
         audit=audit_summary(result) if has_checks and result.measured_targets else "",
+        uses_py_evm=any(PY_EVM_LABEL in executor_names(t) for t in result.targets),
     )
 
 
@@ -84,11 +88,11 @@ def report_title(result: RunResult) -> str:
     described = [setup for setup in setups if setup.description]
     backends = dict.fromkeys(_backend_name(setup) for setup in described or setups)
     subject = capitalized(" vs. ".join(backends))
-    workload = f"the {result.wording.title} workload"
+    workload = f"{result.wording.title} {result.wording.plural_noun}"
     if len(setups) == 1:
-        return f"{setups[0].title} under {workload}"
+        return f"{setups[0].title}: {workload}"
     if is_scaling_run(result):
-        return f"{subject}: how {workload} scales on {len(setups)} setups"
+        return f"{subject}: scaling {workload} across {len(setups)} setups"
     title = f"{subject}: {workload} on {len(setups)} setups"
     if sites := result.scenario.sites:
         title += f" in {format_count(len(sites), 'region')}"
@@ -119,30 +123,29 @@ def _size_label(result: RunResult) -> str:
     return f"{fewest}{max(counts)} trials per target"
 
 
-def _prices(result: RunResult, target: TargetResult) -> list[str]:
-    prices = []
+def _prices(result: RunResult, target: TargetResult) -> dict[str, str]:
+    prices = {}
     descriptor = target.descriptor
     if descriptor is not None and descriptor.components:
-        servers = format_count(len(descriptor.components), "server")
+        prices["Servers"] = str(len(descriptor.components))
         if descriptor.has_external_database:
-            servers += " and the external database"
-        prices.append(servers)
+            prices["Servers"] += " and an external database"
     load = (result.equal_rate_load_names or result.load_level_names)[0]
     cpu_ms = metric_values(
         target.valid_trials_at(load), result.metrics["cpu_ms_per_order"]
     )
     if cpu_ms and not is_scaling_run(result):
         noun = result.wording.singular_noun
-        prices.append(f"{format_milliseconds(median(cpu_ms))} of CPU per {noun}")
+        prices[f"CPU per {noun}"] = format_milliseconds(median(cpu_ms))
     if descriptor is not None:
-        prices.append(_trust_text(descriptor))
+        prices["You must trust"] = _trust_text(descriptor)
     return prices
 
 
 def _trust_text(descriptor: TargetDescriptor) -> str:
     if has_unknown_validators(descriptor):
-        return "operators unknown"
+        return "unknown operators"
     count = validator_count(descriptor)
     if tolerated := byzantine_faults_tolerated(descriptor):
-        return f"trust in any {count - tolerated} of {count} operators"
-    return f"trust in all {count} operators" if count > 1 else "trust in the operator"
+        return f"any {count - tolerated} of {count} operators"
+    return f"all {count} operators" if count > 1 else "the operator"

@@ -17,8 +17,6 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
-from chandlery.bench.report.bars import bar_drawing
-
 from chandlery.bench.analysis.cost import COST_FILE
 from chandlery.bench.analysis.published import (
     FIGURES_FILE,
@@ -28,6 +26,7 @@ from chandlery.bench.analysis.published import (
     save_results,
 )
 from chandlery.bench.analysis.run import RunResult
+from chandlery.bench.report.bars import bar_drawing
 from chandlery.bench.report.caveats import main_caveats
 from chandlery.bench.report.chapters import Chapter
 from chandlery.bench.report.charts import (
@@ -51,6 +50,7 @@ from chandlery.bench.report.scaling import (
     is_scaling_run,
     scaling_chart,
     scaling_table,
+    scaling_table_note,
 )
 from chandlery.bench.report.sections import detail_chapters, detail_sections
 from chandlery.bench.report.summary import (
@@ -122,6 +122,8 @@ def machine_label(manifest: Mapping[str, Any]) -> str:
 def _run_conditions_text(result: RunResult) -> str:
     cluster = cluster_manifest_entry(result)
     machine = hardware_summary(cluster) if cluster else machine_label(result.manifest)
+    if not (cluster or result.typed_manifest.external_targets):
+        machine = f"All servers shared {machine}"
     date = time.strftime("%Y-%m-%d", time.gmtime(result.typed_manifest.started_at))
     return f"Scenario {result.scenario.name} · {machine} · {date}"
 
@@ -129,7 +131,10 @@ def _run_conditions_text(result: RunResult) -> str:
 def _provenance_text(result: RunResult) -> str:
     manifest = result.typed_manifest
     kernel = "" if cluster_manifest_entry(result) else f" on {manifest.machine.kernel}"
-    return f"Measured by {release_label(result.manifest)}{kernel}, seed {manifest.seed}"
+    return (
+        f"Workload {result.wording.title}, measured by "
+        f"{release_label(result.manifest)}{kernel}, seed {manifest.seed}"
+    )
 
 
 def _status_text(overview: Overview) -> str:
@@ -146,6 +151,7 @@ def _key_figures_section(result: RunResult) -> Section:
     has_intervals = any("[" in str(cell) for row in table.rows for cell in row[1:])
     blocks: list[ReportBlock] = [
         table,
+        Paragraph(scaling_table_note(result) if is_scaling_run(result) else "", "soft"),
         Paragraph(latency_and_cpu_ratio_sentence(result)),
         Paragraph(CONFIDENCE_INTERVAL_NOTE if has_intervals else "", "soft"),
     ]

@@ -17,14 +17,15 @@ class Entry:
     completes a sentence that says why, as in "did not recover".
     """
 
-    title: str
+    subject: str
+    """The setup as a sentence names it."""
     bar: Bar
     estimate: Estimate | None = None
     remark: str = ""
     comes_last: bool = False
     """Whether the setup has no figure because it did worse than all that have one."""
     side_effect: str = ""
-    """What a sentence must add to the figure, as in "40 buyers failed"."""
+    """What a sentence must add to a winning figure, as in "40 buyers failed"."""
 
     @property
     def figure(self) -> str:
@@ -55,10 +56,10 @@ class Standings:
             main = remarks.pop(0)
         elif len(measured) == 1:
             only = measured[0]
-            main = f"{only.title} had a {self.quantity} of {only.figure}"
+            main = f"{only.subject} had a {self.quantity} of {only.figure}"
         elif self.obstacle:
             main = f"{self.quantity} is not ranked"
-            figures = [f"{entry.figure} on {entry.title}" for entry in measured]
+            figures = [f"{entry.figure} on {entry.subject}" for entry in measured]
             rest = f", because {self.obstacle}: it was {join_with_and(figures)}"
         else:
             main = self._first_place_clause(groups[0], is_only=len(groups) == 1)
@@ -77,6 +78,11 @@ class Standings:
         bars += _placed_bars(last, len(measured) + 1, is_tie=len(last) > 1)
         return bars + [e.bar for e in self.entries if not (e.estimate or e.comes_last)]
 
+    def winners(self) -> set[str]:
+        """Return the targets in the first place, or none if there is no ranking."""
+        groups = self._groups()
+        return set() if self.obstacle or len(groups) < 2 else set(groups[0].names)
+
     def _groups(self) -> list[RankGroup]:
         estimates = [entry.estimate for entry in self.entries if entry.estimate]
         return rank(estimates, self.more_is_better)
@@ -86,14 +92,17 @@ class Standings:
         return [by_name[name] for name in group.names]
 
     def _with_figures(self, group: RankGroup) -> str:
-        members = self._members(group)
-        return join_with_and([f"{e.title} ({e.figure})" for e in members])
+        texts = []
+        for entry in self._members(group):
+            figure = entry.figure if group.place == 1 else entry.bar.text
+            texts.append(f"{entry.subject} ({figure})")
+        return join_with_and(texts)
 
     def _first_place_clause(self, group: RankGroup, is_only: bool) -> str:
         best = f"the {'highest' if self.more_is_better else 'lowest'} {self.quantity}"
         first, *others = self._members(group)
         if not others:
-            return f"{first.title} had {best} ({first.figure})"
+            return f"{first.subject} had {best} ({first.figure})"
         setups = self._with_figures(group)
         if group.is_tie and is_only:
             return f"{setups} tied on {self.quantity}"
@@ -119,13 +128,13 @@ class Standings:
         return f", followed by {', then '.join(places)}"
 
     def _remarks(self) -> list[str]:
-        titles_by_remark: dict[str, list[str]] = {}
+        subjects_by_remark: dict[str, list[str]] = {}
         for entry in sorted(self.entries, key=lambda entry: not entry.comes_last):
             if entry.remark:
-                titles_by_remark.setdefault(entry.remark, []).append(entry.title)
+                subjects_by_remark.setdefault(entry.remark, []).append(entry.subject)
         return [
-            f"{join_with_and(titles)} {remark}"
-            for remark, titles in titles_by_remark.items()
+            f"{join_with_and(subjects)} {remark}"
+            for remark, subjects in subjects_by_remark.items()
         ]
 
 

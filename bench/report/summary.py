@@ -6,7 +6,6 @@ ratio between two deployments is quoted only with its confidence interval, and o
 that interval excludes 1.
 """
 
-import re
 from collections.abc import Sequence
 
 from chandlery.bench.analysis.advice import (
@@ -37,7 +36,6 @@ from chandlery.bench.report.ratios import (
     format_confidence_interval,
 )
 from chandlery.bench.report.setups import Setup, describe_setups
-from chandlery.bench.results.descriptor import describe_target
 from chandlery.bench.results.document import format_count, format_number, join_with_and
 
 PHRASE_TEMPLATE_BY_METRIC = {
@@ -216,7 +214,7 @@ def audit_summary(result: RunResult) -> str:
     invalid_count = sum(t.order_verdict is not None and not t.is_valid for t in trials)
     if invalid_count:
         sentences.append(
-            f"This includes {format_count(invalid_count, 'invalid trial')}."
+            f"This count includes {format_count(invalid_count, 'invalid trial')}."
         )
     if unread_count := sum(
         t.order_verdict is None and not t.unaudited_reason for t in trials
@@ -330,18 +328,3 @@ def _slo_miss_text(result: RunResult, target: TargetResult) -> str:
         f"{join_with_and([*missed_trials[0].slo_verdict.reasons_not_met])}"
         + (f" ({reasons[0]})" if reasons else "")
     )
-
-
-def plain_target_description(target: TargetResult) -> str:
-    """Return a plain-language description of a benchmarked deployment, or its name if
-    no description is available.
-    """
-    if target.descriptor is not None:
-        return describe_target(target.descriptor.as_json(), target.name)
-    # The deployment's descriptor is missing, so infer the number of validators from the
-    # deployment's name. This case occurs if the deployment never started, or if its
-    # results were published without the descriptor.
-    match = re.match(r"validators-(\d{1,3})\b", target.name)
-    components = [{"role": "validator"}] * int(match[1] if match else 0)
-    descriptor_json = {"world": "chain", "components": components} if components else {}
-    return describe_target(descriptor_json, target.name)

@@ -24,7 +24,7 @@ def estimate(name, *samples, **fields):
         ([10, 10], [13, 13], False),
         ([10, 10, 10], [10.9, 10.9, 10.9], True),
         ([10, 10, 10], [12, 12, 12], False),
-        ([10, 10, 31], [30, 40, 40], True),
+        ([10, 10, 16], [15, 18, 18], True),
         ([0], [0], True),
     ],
 )
@@ -32,6 +32,12 @@ def test_fewer_or_scattered_samples_need_a_larger_difference(left, right, is_tie
     groups = rank([estimate("a", *left), estimate("b", *right)], more_is_better=False)
     assert groups[0].is_tie is is_tie
     assert [g.names for g in groups] == ([["a", "b"]] if is_tie else [["a"], ["b"]])
+
+
+def test_distant_figures_whose_samples_overlap_are_neither_ranked_nor_tied():
+    estimates = [estimate("a", 10, 10, 31), estimate("b", 30, 40, 40)]
+    [group] = rank(estimates, more_is_better=False)
+    assert not group.is_tie
 
 
 def test_difference_below_the_resolution_is_a_tie():

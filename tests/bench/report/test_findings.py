@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from chandlery.bench.analysis.peak import PeakRound
+from chandlery.bench.analysis.published import read_run
 from chandlery.bench.analysis.run import RunResult, analyse_run
 from chandlery.bench.report.findings import (
     failure_finding,
@@ -15,6 +16,7 @@ from chandlery.bench.report.findings import (
 from chandlery.bench.report.overview import build_overview
 from chandlery.bench.report.page import html_report, markdown_report, summary_lines
 from chandlery.bench.results.allowance import CPU_ALLOWANCE_KEY, CPU_LIMITED_BY_QUOTA
+from chandlery.bench.results.folder import RunFolder
 from chandlery.bench.workload.scenario import LoadLevel
 from tests.bench.made_run import make_run, make_series
 from tests.bench.report.test_page import first_screen_of
@@ -26,6 +28,7 @@ from tests.bench.report.test_recommendation import (
     refuses,
 )
 from tests.common.wording import mentions
+from tools.republish import RESULTS_DIR
 
 SERVER = "Single PostgreSQL server"
 CHAIN = "4-validator blockchain"
@@ -64,14 +67,15 @@ def test_each_finding_puts_the_best_setup_first(result):
     assert throughput.bars[0].spread == (198, 202)
     assert mentions(throughput.main_clause, CHAIN, "highest", "200 orders/s")
     assert mentions(latency.main_clause, SERVER, "lowest", "10 ms")
-    assert mentions(failure.further_clauses, SERVER, "60 buyers failed")
+    assert mentions(failure.further_clauses, SERVER, "6 s")
+    assert failure.bars[1].note == "60 buyers failed"
 
 
 def test_all_formats_open_with_the_same_sentences_in_the_same_order(result):
     result = with_peaks(result, 100, 200)
     overview = build_overview(result)
     assert mentions(overview.title, "PostgreSQL", "blockchain", "candle shop")
-    parts = [overview.title, "Smoke run", "40 ms of CPU", "3 of 4 operators"]
+    parts = [overview.title, "Smoke run", "40 ms", "3 of 4 operators"]
     parts += [finding.main_clause for finding in overview.findings]
     parts += [overview.conclusion, overview.audit]
     terminal = summary_lines(result)
@@ -132,8 +136,8 @@ def test_setups_of_which_only_neighbours_overlap_are_not_called_tied(tmp_path):
 def test_setup_that_loses_or_refuses_orders_is_not_the_fastest(tmp_path, defect):
     shops = {"single": Shop(spoil=defect), "v": Shop((900.0,), validators=4)}
     finding = latency_finding(make(tmp_path, shops))
-    assert SERVER not in finding.main_clause
-    assert SERVER in finding.further_clauses
+    assert not mentions(finding.main_clause, SERVER)
+    assert mentions(finding.further_clauses, SERVER)
     assert not mentions(finding.sentence, "lowest")
 
 
@@ -142,4 +146,19 @@ def test_setup_that_does_not_recover_comes_last(tmp_path):
     finding = failure_finding(make(tmp_path, shops))
     assert labels(finding) == [f"1st: {CHAIN}", f"2nd: {SERVER}"]
     assert finding.bars[1].is_endless
-    assert f"{SERVER} did not recover" in finding.sentence
+    assert mentions(finding.sentence, f"{SERVER} did not recover")
+
+
+def test_downtime_under_equal_timeouts_is_quoted_only_if_it_was_measured():
+    for name, is_quoted in (("standard", True), ("world", False)):
+        finding = failure_finding(read_run(RunFolder.open(RESULTS_DIR / name)))
+        assert mentions(finding.note, "lease", "round timer")
+        assert ("equal detection timeouts" in finding.sentence) is is_quoted
+
+
+def test_read_latency_is_mentioned_if_another_setup_wins_it(tmp_path):
+    result = analyse_run(make_run(tmp_path))
+    assert "read" not in latency_finding(result).sentence
+    result.targets[1].trials[0].operations["browse"].latency.quantiles_ms[0.5] = 1.0
+    last_sentence = latency_finding(result).sentence.split(". ")[-1]
+    assert mentions(last_sentence, CHAIN, "read latency", "1 ms")

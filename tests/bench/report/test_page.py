@@ -51,7 +51,7 @@ def page_of(run: RunFolder) -> str:
 def words_of(page: str) -> str:
     """Return the page's text without scripts and tags."""
     body = re.sub(r"<(script|style).*?</\1>", "", page, flags=re.DOTALL)
-    return re.sub(r"<[^>]+>", " ", body)
+    return re.sub(r"<[^>]+>", " ", re.sub(r"</?span[^>]*>", "", body))
 
 
 def first_screen_of(page: str) -> str:
