@@ -39,7 +39,7 @@ class Bar:
     """Whether the true value may be higher. The bar then ends in an arrow tip."""
     is_endless: bool = False
     """Whether the figure has no end, as a downtime without recovery. The bar is then a
-    pale arrow that is longer than all others.
+    pale arrow that is longer than all others, and `value` is the part that was seen.
     """
     note: str = ""
     """A remark to the right of the label."""
@@ -51,7 +51,7 @@ class Bar:
         """The highest value that is drawn to scale."""
         if self.value is None or self.is_endless:
             return 0.0
-        return max([self.value, *(self.spread or ())])
+        return max(self.value, self.spread[1]) if self.spread else self.value
 
 
 def bar_drawing(title: str, bars: Sequence[Bar]) -> Drawing:
@@ -66,14 +66,8 @@ def bar_canvas(
     scaled_with: Sequence[Bar] = (),
 ) -> Canvas:
     """Draw bars, on a scale that also fits the bars of `scaled_with`."""
-    px_per_unit = min(
-        (
-            max(width_px - _text_space_px(bar) - 1, width_px / 2) / bar.extent
-            for bar in [*bars, *scaled_with]
-            if bar.extent > 0
-        ),
-        default=0.0,
-    )
+    scales = (_largest_scale(bar, width_px) for bar in [*bars, *scaled_with])
+    px_per_unit = min(filter(None, scales), default=0.0)
     canvas = Canvas(width_px, 1)
     if heading:
         canvas.append_text(heading, is_bold=True)
@@ -87,6 +81,15 @@ def bar_canvas(
         _append_bar(canvas, bar, px_per_unit)
         canvas.height_px += GAP_PX
     return canvas
+
+
+def _largest_scale(bar: Bar, width_px: float) -> float | None:
+    """Return the pixels per unit at which a bar just fits, or None if any will do."""
+    if bar.is_endless and bar.value:
+        return (width_px - ARROW_TIP_PX) / bar.value
+    if not bar.extent:
+        return None
+    return max(width_px - _text_space_px(bar) - 1, width_px / 3) / bar.extent
 
 
 def _text_space_px(bar: Bar) -> float:

@@ -101,21 +101,19 @@ def load_sweep_chart(result: RunResult) -> Chart | None:
     limits = latency_limits_ms(result)
     wording = result.wording
     latencies = [ms for point in points for ms in point[1:3] if ms]
-    plot = Plot(
-        linear_axis(f"throughput, {wording.rate_unit}", (point[0] for point in points)),
-        logarithmic_axis(
-            f"{wording.singular_noun} latency, ms",
-            [*latencies, *(1.5 * ms for ms in limits)],
-        ),
-        210,
-    )
-    for limit in limits:
-        label = ("SLO " if limit == limits[-1] else "") + format_milliseconds(limit)
-        plot.draw_horizontal_line(limit, label)
-    colours = target_colours(result)
-    for name, curve in curves.items():
-        _draw_load_sweep_curve(plot, curve, colours[name], name)
+    rate_axis = linear_axis(f"throughput, {wording.rate_unit}", (p[0] for p in points))
+    latencies += [factor * ms for ms in limits for factor in (1, 1.5)]
     tail_name = quantile_name(result.scenario.slo_for_load_sweep.order_quantile)
+    colours = target_colours(result)
+    plots = []
+    # Each target has its own plot, because the curves of one colour would cross.
+    for name, curve in curves.items():
+        title = f"{name}: {wording.singular_noun} latency, ms"
+        plot = Plot(rate_axis, logarithmic_axis(title, latencies), 90)
+        for limit in limits:
+            plot.draw_horizontal_line(limit, "SLO" if limit == limits[-1] else "")
+        _draw_load_sweep_curve(plot, curve, colours[name], tail_name)
+        plots.append(plot)
     rows: list[ReportRow] = [
         [name, *map(format_number, (x, p50, tail)), "yes" if ok else "no"]
         for name, curve in curves.items()
@@ -123,10 +121,9 @@ def load_sweep_chart(result: RunResult) -> Chart | None:
     ]
     return _chart(
         "Latency against throughput",
-        f"Solid: {tail_name}. Dashed: p50. A cross marks a rate that was not "
-        f"sustained: {slo_operation_names(result, 'or')} missed the SLO, or the "
-        "backlog grew.",
-        [plot],
+        "A cross marks a rate that was not sustained: "
+        f"{slo_operation_names(result, 'or')} missed the SLO, or the backlog grew.",
+        plots,
         ReportTable(
             ("target", wording.rate_unit, "p50, ms", f"{tail_name}, ms", "sustained"),
             rows,
@@ -149,29 +146,20 @@ def _draw_load_sweep_curve(
     plot: Plot,
     curve: Sequence[tuple[float, float | None, float | None, bool]],
     colour: str,
-    name: str,
+    tail_name: str,
 ) -> None:
     """Draw one target's curve. Each point holds the throughput, the p50 latency, the
     tail latency, and whether the rate was sustained.
     """
-    _draw_median_and_tail(plot, [point[:3] for point in curve], colour, name)
+    medians = [(x, p50) for x, p50, _, _ in curve if p50]
+    plot.draw_line(medians, colour, dashed=True, name="p50")
+    plot.draw_line(
+        [(x, tail) for x, _, tail, _ in curve if tail], colour, name=tail_name
+    )
     plot.draw_dots([(x, tail) for x, _, tail, ok in curve if tail and ok], colour, 8)
     for x, p50, tail, is_sustained in curve:
         if not is_sustained and (ms := tail or p50):
             plot.draw_cross((x, ms), colour)
-
-
-def _draw_median_and_tail(
-    plot: Plot,
-    curve: Sequence[tuple[float, float | None, float | None]],
-    colour: str,
-    name: str,
-) -> None:
-    """Draw a dashed line for the p50 latency and a solid one for the tail latency."""
-    medians = [(x, p50) for x, p50, _ in curve if p50]
-    tails = [(x, tail) for x, _, tail in curve if tail]
-    plot.draw_line(medians, colour, dashed=True, name=f"{name} p50")
-    plot.draw_line(tails, colour, name=name)
 
 
 def _median_throughput_and_latencies(
@@ -252,8 +240,10 @@ def daily_load_chart(result: RunResult) -> Chart | None:
     colours = target_colours(result)
     for name, target_periods in periods.items():
         colour = colours[name]
-        curve = [(p.midpoint_s, p.p50_ms, p.p95_ms) for p in target_periods]
-        _draw_median_and_tail(latency_plot, curve, colour, name)
+        medians = [(p.midpoint_s, p.p50_ms) for p in target_periods if p.p50_ms]
+        tails = [(p.midpoint_s, p.p95_ms) for p in target_periods if p.p95_ms]
+        latency_plot.draw_line(medians, colour, dashed=True, name=f"{name} p50")
+        latency_plot.draw_line(tails, colour, name=f"{name} p95")
         rate_plot.draw_line(
             [(p.midpoint_s, p.orders_per_s) for p in target_periods], colour, name=name
         )
@@ -414,9 +404,8 @@ def _percentile_plot(
 ) -> tuple[Plot, ReportTable]:
     """Plot each target's (quantile, milliseconds) pairs, and list them in a table."""
     points = [(name, q, ms) for name, curve in curves.items() for q, ms in curve]
-    max_nines = (
-        max((_count_nines_in_quantile(q) for _, q, _ in points), default=1.0) * 1.03
-    )
+    highest_quantile = max([0.9, *(q for _, q, _ in points)])
+    max_nines = _count_nines_in_quantile(highest_quantile) * 1.03
     # The label of p95 has room only on an axis that ends before p99.
     labelled = (
         QUANTILE_TICKS

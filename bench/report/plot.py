@@ -127,8 +127,8 @@ class Plot(Canvas):
             return
         width = 1.2 if dashed else 2
         self.shapes.append(Shape([points], colour, width, is_dashed=dashed))
-        if dots:
-            self.draw_dots(points, colour, dots)
+        if dots or len(points) == 1:
+            self.draw_dots(points, colour, dots or 4)
         if name:
             self.line_names.append(Label(max(points), name))
 
@@ -141,7 +141,7 @@ class Plot(Canvas):
     def draw_horizontal_line(self, value: float, label: str = "") -> None:
         """Draw a dashed line across the plot, with a label above it."""
         ends = [(self.x.low, value), (self.x.high, value)]
-        self.shapes.append(Shape([ends], INK, 0.7, is_dashed=True))
+        self.shapes.append(Shape([ends], INK, 0.5, is_dashed=True))
         self.labels.append(Label(ends[0], label, rise_px=4, opacity=SOFT_TEXT_OPACITY))
 
     def draw_cross(self, at: Point, colour: str) -> None:

@@ -234,7 +234,7 @@ def _set_ticks(target: MatplotlibAxis, axis: Axis, count: int) -> None:
     if ticks is None:
         locator: ticker.Locator = ticker.MaxNLocator(count, steps=[1, 2, 5, 10])
         if axis.is_log and axis.high > 5 * axis.low:
-            digits = (1, 2, 5) if axis.high < 300 * axis.low else (1,)
+            digits = (1, 2, 5) if axis.high / axis.low < 50 * count else (1,)
             locator = ticker.LogLocator(subs=digits, numticks=12)
         values = locator.tick_values(axis.low, axis.high)
         ticks = [(v, f"{v:,.9g}") for v in values if axis.low <= v <= axis.high]

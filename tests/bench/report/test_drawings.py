@@ -69,14 +69,14 @@ def test_bars_are_to_scale_and_open_figures_end_in_an_arrow():
             Bar("a", 10, "10", BLUE, spread=(5, 40)),
             Bar("b", 20, "at least 20", BLUE, is_lower_bound=True),
             Bar("c", None, "not measured", BLUE),
-            Bar("d", float("inf"), "no recovery", BLUE, is_endless=True),
+            Bar("d", 100, "no recovery", BLUE, is_endless=True),
         ]
     )
     plain, spread, bound, endless = (shape.outlines[0] for shape in canvas.shapes)
     unit = plain[1][0] / 10
     assert [x / unit for x, _ in (*spread, bound[1])] == pytest.approx([5, 40, 20])
     assert [len(plain), len(bound), len(endless)] == [4, 5, 5]
-    assert max(spread) < max(endless)
+    assert endless[1][0] / unit == pytest.approx(100)
     assert {"not measured", "no recovery"} < {label.text for label in canvas.labels}
 
 
