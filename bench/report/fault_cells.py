@@ -27,6 +27,8 @@ REGION_FAULT_LABEL_BY_KIND = {
     "kill": "region outage by process kill",
     "partition": "region outage by partition",
 }
+COARSE_RESOLUTION_S = 2.0
+"""From this resolution up, a downtime of zero is shown with its resolution."""
 INVALID_TRIAL_CELL = ReportCell("invalid trial", None, "bad")
 
 
@@ -81,6 +83,9 @@ def downtime_cell(outage: Outage) -> ReportCell:
     if math.isinf(downtime_s):
         observed = format_number(outage.observation_duration_s, 2)
         return ReportCell(f"no recovery within {observed} s", None, "bad")
+    resolution_s = outage.downtime_resolution_s
+    if not downtime_s and resolution_s >= COARSE_RESOLUTION_S:
+        return ReportCell(f"0 s (resolution {resolution_s:.0f} s)")
     return ReportCell(format_downtime(downtime_s))
 
 

@@ -40,7 +40,7 @@ def with_scenario(result, text):
     return replace(result, scenario=scenario)
 
 
-def with_trials(result, *targets, lost_count=0, faults_s=(0,)):
+def with_trials(result, *targets, lost_count=0, faults_s=(0,), rate=10):
     """Replace the trials. Each of `targets` maps a write's arrival, in seconds since
     the first fault, to its latency and outcome.
     """
@@ -51,8 +51,8 @@ def with_trials(result, *targets, lost_count=0, faults_s=(0,)):
     trials = []
     for number, target in enumerate(targets, 1):
         records = []
-        for index in range(int(10 * result.scenario.phases.load_duration_s)):
-            at_s = index / 10
+        for index in range(int(rate * result.scenario.phases.load_duration_s)):
+            at_s = index / rate
             latency_s, outcome = target(at_s - KILL_S)
             record = attempted("transfer", at_s, at_s + latency_s, outcome)
             records.append(replace(record, session=index, reference=str(index)))
@@ -186,6 +186,11 @@ def test_short_stall_at_the_end_of_the_load_is_not_a_failure_to_recover(sound):
 def test_downtime_limit_counts_overlapping_faults_once(sound, faults_s):
     result = with_trials(sound, pauses(10), faults_s=faults_s)
     assert [downtime_gate(result, limit_s) for limit_s in (9.5, 10.5)] == [1, 0]
+
+
+def test_load_too_low_to_show_a_stall_is_reported_with_its_resolution(sound):
+    result = with_trials(sound, pauses(3), rate=0.5)
+    assert summary(result)["Downtime"] == "0 s (resolution 6 s)"
 
 
 def test_downtime_limit_is_undecided_without_a_fault(sound):
