@@ -22,6 +22,7 @@ from chandlery.bench.errors import BenchError
 from chandlery.bench.report.audit import anomaly_count_cell
 from chandlery.bench.report.bars import bar_canvas
 from chandlery.bench.report.caveats import all_caveats
+from chandlery.bench.report.drawing import Drawing
 from chandlery.bench.report.fault_cells import (
     FAULT_LABEL_BY_KIND,
     describe_fault_conditions,
@@ -38,7 +39,7 @@ from chandlery.bench.report.page import (
     publish_report,
     release_label,
 )
-from chandlery.bench.report.plot import SOFT_TEXT_OPACITY, SVG_WIDTH_PX, Drawing
+from chandlery.bench.report.plot import SOFT_TEXT_OPACITY, SVG_WIDTH_PX
 from chandlery.bench.report.scaling import scaling_chart, scaling_sentence
 from chandlery.bench.report.setups import setup_names
 from chandlery.bench.report.throughput import (

@@ -8,12 +8,12 @@ Each bar starts at zero, below its label, and ends in its value as text.
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from chandlery.bench.report.drawing import Drawing
 from chandlery.bench.report.plot import (
     BOLD_WIDTH_RATIO,
     INK,
     SOFT_TEXT_OPACITY,
     Canvas,
-    Drawing,
     Label,
     Shape,
     rectangle,

@@ -29,6 +29,7 @@ from chandlery.bench.analysis.trial import OperationResult, TrialResult
 from chandlery.bench.report.bars import Bar, bar_canvas
 from chandlery.bench.report.colours import FAULT_COLOUR as FAULT_COLOUR
 from chandlery.bench.report.colours import target_colours as target_colours
+from chandlery.bench.report.drawing import Drawing
 from chandlery.bench.report.fault_cells import (
     downtime_cell,
     downtime_label,
@@ -39,7 +40,6 @@ from chandlery.bench.report.plot import (
     INK,
     SVG_WIDTH_PX,
     Axis,
-    Drawing,
     Label,
     Plot,
     Shape,

@@ -1,11 +1,8 @@
-"""Describes drawings as plain data, which `svg.py` renders with matplotlib.
+"""Describes plots as plain data, which `svg.py` renders with matplotlib.
 
-    plot = Plot(linear_axis("seconds", [10]), linear_axis("orders/s", [40]))
-    plot.draw_line([(0, 30), (10, 40)], "#2E86C9", name="single")
-    Drawing("Throughput", [[plot]]).standalone_svg()
-
-Building a drawing is cheap. matplotlib is imported only when SVG is requested, so
-terminal and Markdown reports do not pay for it.
+plot = Plot(linear_axis("seconds", [10]), linear_axis("orders/s", [40]))
+plot.draw_line([(0, 30), (10, 40)], "#2E86C9", name="single")
+Drawing("Throughput", [[plot]]).standalone_svg()
 """
 
 import re
@@ -150,29 +147,6 @@ class Plot(Canvas):
         self.labels.append(
             Label(at, cross, "center", rise_px=-8, size_px=24, colour=colour)
         )
-
-
-@dataclass(frozen=True, slots=True)
-class Drawing:
-    """A picture of one or more panels, each of which is a stack of canvases. Stacked
-    plots share the x axis of the lowest. The title is for screen readers.
-    """
-
-    title: str
-    panels: Sequence[Sequence[Canvas]]
-
-    def inline_svgs(self) -> list[str]:
-        """Return one `<svg>` element per panel, for a web page."""
-        from chandlery.bench.report.svg import inline_svg
-
-        return [inline_svg(self.title, panel) for panel in self.panels]
-
-    def standalone_svg(self) -> str:
-        """Return an image file with the title above all panels."""
-        from chandlery.bench.report.svg import standalone_svg
-
-        canvases = [canvas for panel in self.panels for canvas in panel]
-        return standalone_svg(self.title, canvases)
 
 
 def rectangle(left: float, right: float, low: float, high: float) -> list[Point]:

@@ -22,7 +22,8 @@ from chandlery.bench.analysis.sweep import SATURATED_CPU_FRACTION, probes_by_rat
 from chandlery.bench.report.bars import Bar, bar_canvas
 from chandlery.bench.report.charts import SCALING_SVG
 from chandlery.bench.report.colours import BACKEND_COLOURS, backend_of, target_colours
-from chandlery.bench.report.plot import SVG_WIDTH_PX, Drawing, Plot, Point, linear_axis
+from chandlery.bench.report.drawing import Drawing
+from chandlery.bench.report.plot import SVG_WIDTH_PX, Plot, Point, linear_axis
 from chandlery.bench.report.projection import (
     capacity_projection_as_json as capacity_projection_as_json,
 )

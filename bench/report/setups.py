@@ -15,12 +15,12 @@ from itertools import combinations, pairwise, product
 
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.report.colours import target_colours
+from chandlery.bench.report.drawing import Drawing
 from chandlery.bench.report.plot import (
     FONT_SIZE_PX,
     GREY,
     SOFT_TEXT_OPACITY,
     Canvas,
-    Drawing,
     Label,
     Point,
     Shape,

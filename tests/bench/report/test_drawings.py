@@ -13,7 +13,8 @@ from chandlery.bench.analysis.run import analyse_run
 from chandlery.bench.report.bars import Bar, bar_canvas, bar_drawing
 from chandlery.bench.report.charts import percentile_chart
 from chandlery.bench.report.colours import BACKEND_COLOURS
-from chandlery.bench.report.plot import Drawing, Plot, linear_axis, logarithmic_axis
+from chandlery.bench.report.drawing import Drawing
+from chandlery.bench.report.plot import Plot, linear_axis, logarithmic_axis
 from chandlery.bench.report.setups import describe_setups
 from chandlery.bench.results.descriptor import COMPONENTS_BY_TOPOLOGY, Component
 from chandlery.bench.workload.chain_settings import ConsensusSettings
