@@ -6,6 +6,25 @@ show this table.
 from collections.abc import Callable, Sequence
 from statistics import median
 
+from chandlery.bench.analysis.metrics import (
+    METRICS_BY_NAME,
+    RESOURCE_TOTAL_METRIC_NAMES,
+    metric_median_interval,
+    metric_values,
+    workload_metrics,
+)
+from chandlery.bench.analysis.orders import audit_wording
+from chandlery.bench.analysis.run import (
+    BUSY_MACHINE_CPU_FRACTION,
+    RunResult,
+    TargetResult,
+)
+from chandlery.bench.analysis.sweep import probes_by_rate
+from chandlery.bench.analysis.terms import (
+    workload_wording,
+)
+from chandlery.bench.analysis.trial import TrialResult
+from chandlery.bench.report.failures import failure_summary_rows
 from chandlery.bench.report.fault_cells import (
     FAULT_LABEL_BY_KIND as FAULT_LABEL_BY_KIND,
 )
@@ -28,31 +47,12 @@ from chandlery.bench.report.fault_cells import (
 from chandlery.bench.report.fault_cells import longest_stall_cell as longest_stall_cell
 from chandlery.bench.report.fault_cells import lost_orders_cell as lost_orders_cell
 from chandlery.bench.report.fault_cells import outage_cell as outage_cell
-
-from chandlery.bench.analysis.metrics import (
-    METRICS_BY_NAME,
-    RESOURCE_TOTAL_METRIC_NAMES,
-    metric_median_interval,
-    metric_values,
-    workload_metrics,
-)
-from chandlery.bench.analysis.orders import audit_wording
-from chandlery.bench.analysis.run import (
-    BUSY_MACHINE_CPU_FRACTION,
-    RunResult,
-    TargetResult,
-)
-from chandlery.bench.analysis.sweep import probes_by_rate
-from chandlery.bench.analysis.terms import (
-    workload_wording,
-)
-from chandlery.bench.analysis.trial import TrialResult
-from chandlery.bench.report.failures import failure_summary_rows
 from chandlery.bench.report.ratios import format_confidence_interval
 from chandlery.bench.report.throughput import (
     bottleneck_cell,
     latency_limits_ms,
     peak_cell,
+    peak_cpu_ms_per_order,
     per_server_throughput_cell,
     server_count_and_size_cell,
     throughput_cell,
@@ -133,6 +133,11 @@ def _throughput_rows(result: RunResult) -> list[ReportRow]:
             result, label, lambda t: peak_cell(result, t, mix)
         )
 
+    def cpu_cell(target: TargetResult) -> str | None:
+        cpu_ms = peak_cpu_ms_per_order(target)
+        return None if cpu_ms is None else format_milliseconds(cpu_ms)
+
+    cpu_label = f"CPU per {result.wording.singular_noun} at the peak"
     peak_rows = [peak_row(mix) for mix in result.scenario.mix_names]
     subject = "Throughput" if any(peak_rows) else "Maximum sustained throughput"
     title = f"{subject}, {result.wording.rate_unit}"
@@ -152,6 +157,7 @@ def _throughput_rows(result: RunResult) -> list[ReportRow]:
         _build_row_with_cell_per_target(
             result, "Limited by", lambda t: bottleneck_cell(result, t)
         ),
+        _build_row_with_cell_per_target(result, cpu_label, cpu_cell),
         *peak_rows[1:],
     )
 

@@ -16,6 +16,7 @@ from chandlery.bench.analysis.terms import capitalized
 from chandlery.bench.report.badges import Badge, status_badges
 from chandlery.bench.report.caveats import PY_EVM_LABEL, executor_names
 from chandlery.bench.report.findings import Finding, findings
+from chandlery.bench.report.headline import median_offered_orders_per_s
 from chandlery.bench.report.scaling import is_scaling_run
 from chandlery.bench.report.setups import Setup, describe_setups
 from chandlery.bench.report.summary import (
@@ -25,8 +26,13 @@ from chandlery.bench.report.summary import (
     is_smoke_run,
     title_with_name,
 )
+from chandlery.bench.report.throughput import peak_cpu_ms_per_order
 from chandlery.bench.results.descriptor import TargetDescriptor
-from chandlery.bench.results.document import format_count, format_milliseconds
+from chandlery.bench.results.document import (
+    format_count,
+    format_milliseconds,
+    format_number,
+)
 
 SMOKE_RUN_LABEL = "Smoke run: one trial per target"
 
@@ -131,12 +137,15 @@ def _prices(result: RunResult, target: TargetResult) -> dict[str, str]:
         if descriptor.has_external_database:
             prices["Servers"] += " and an external database"
     load = (result.equal_rate_load_names or result.load_level_names)[0]
-    cpu_ms = metric_values(
-        target.valid_trials_at(load), result.metrics["cpu_ms_per_order"]
-    )
+    trials = target.valid_trials_at(load)
+    cpu_ms = metric_values(trials, result.metrics["cpu_ms_per_order"])
     if cpu_ms and not is_scaling_run(result):
         noun = result.wording.singular_noun
-        prices[f"CPU per {noun}"] = format_milliseconds(median(cpu_ms))
+        cpu = format_milliseconds(median(cpu_ms))
+        rate = format_number(median_offered_orders_per_s(trials), 2)
+        prices[f"CPU per {noun}"] = f"{cpu} at {rate}/s"
+        if (peak_ms := peak_cpu_ms_per_order(target)) is not None:
+            prices[f"CPU per {noun}"] += f", {format_milliseconds(peak_ms)} at peak"
     if descriptor is not None:
         prices["You must trust"] = _trust_text(descriptor)
     return prices

@@ -58,6 +58,7 @@ from chandlery.bench.report.summary import (
     latency_and_cpu_ratio_sentence,
     recommend_targets,
 )
+from chandlery.bench.report.throughput import peak_cpu_ms_per_order
 from chandlery.bench.results.document import (
     BulletList,
     Chart,
@@ -151,11 +152,23 @@ def _key_figures_section(result: RunResult) -> Section:
     has_intervals = any("[" in str(cell) for row in table.rows for cell in row[1:])
     blocks: list[ReportBlock] = [
         table,
-        Paragraph(scaling_table_note(result) if is_scaling_run(result) else "", "soft"),
+        Paragraph(_key_figures_note(result), "soft"),
         Paragraph(latency_and_cpu_ratio_sentence(result)),
         Paragraph(CONFIDENCE_INTERVAL_NOTE if has_intervals else "", "soft"),
     ]
     return Section("Key figures", blocks)
+
+
+def _key_figures_note(result: RunResult) -> str:
+    if is_scaling_run(result):
+        return scaling_table_note(result)
+    if not any(map(peak_cpu_ms_per_order, result.targets)):
+        return ""
+    wording = result.wording
+    return (
+        f"CPU per {wording.singular_noun} is usually lower at the peak, where more "
+        f"{wording.plural_noun} share the idle CPU and the cost of a commit or block."
+    )
 
 
 def html_report(result: RunResult) -> str:

@@ -36,7 +36,13 @@ from chandlery.bench.report.ratios import (
     format_confidence_interval,
 )
 from chandlery.bench.report.setups import Setup, describe_setups
-from chandlery.bench.results.document import format_count, format_number, join_with_and
+from chandlery.bench.results.document import (
+    format_count,
+    format_milliseconds,
+    format_number,
+    format_percent,
+    join_with_and,
+)
 
 PHRASE_TEMPLATE_BY_METRIC = {
     "order_latency_ms_p50": "the median {} latency",
@@ -93,6 +99,16 @@ def opening_summary(result: RunResult) -> tuple[str, str]:
     return headline, " ".join(filter(None, support))
 
 
+def _slo_text(result: RunResult) -> str:
+    objective = result.scenario.objective
+    return (
+        f"the SLO ({format_percent(objective.success_share)} of "
+        f"{result.wording.plural_noun} succeed, and "
+        f"{format_percent(objective.order_quantile)} take at most "
+        f"{format_milliseconds(objective.order_latency_ms)})"
+    )
+
+
 def _slo_sentence(result: RunResult) -> str:
     met_slo = sorted(
         t.name
@@ -105,8 +121,8 @@ def _slo_sentence(result: RunResult) -> str:
         return "In this run, no target both met the SLO and passed the audit."
     when = "Before any fault" if group_fault_experiments(result) else "In this run"
     if not met_slo:
-        return f"{when}, no target met the SLO in a valid trial."
-    return f"{when}, {join_with_and(met_slo)} met the SLO."
+        return f"{when}, no target met {_slo_text(result)} in a valid trial."
+    return f"{when}, {join_with_and(met_slo)} met {_slo_text(result)}."
 
 
 def _recommendation_sentence(result: RunResult, advice: Advice) -> str:
@@ -116,14 +132,14 @@ def _recommendation_sentence(result: RunResult, advice: Advice) -> str:
     )
     match advice.kind:
         case AdviceKind.NONE_HELD:
-            return "No target met the SLO."
+            return f"No target met {_slo_text(result)}."
         case AdviceKind.NONE_FIT:
             return "No target can be recommended."
         case AdviceKind.UNTOLD:
             unmeasured = join_with_and([*advice.unmeasured_targets])
             return f"No recommendation: valid trials of {unmeasured} are missing."
         case _ if len(result.targets) == 1:
-            return f"The only target, {trusted_pick}, met the SLO."
+            return f"The only target, {trusted_pick}, met {_slo_text(result)}."
         case AdviceKind.NO_CHAIN:
             return (
                 f"With one trusted operator, use {trusted_pick}; no target that "

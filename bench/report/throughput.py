@@ -220,3 +220,12 @@ def per_server_throughput_cell(result: RunResult, target: TargetResult) -> str |
         return _median_peak_text(peak, servers)
     capacity = target_capacity(result, target)
     return throughput_range_text(capacity, servers) if capacity and servers else None
+
+
+def peak_cpu_ms_per_order(target: TargetResult) -> float | None:
+    """Return the CPU time of all servers per order in the peak's median round."""
+    peak = target.peak()
+    if peak is None or not peak.server_loads or target.unmetered_components_text:
+        return None
+    cores = sum(server.used_cores for server in peak.server_loads)
+    return 1000 * cores / peak.median_round.orders_per_s

@@ -7,6 +7,7 @@ import pytest
 from chandlery.bench.analysis.peak import PeakRound
 from chandlery.bench.analysis.published import read_run
 from chandlery.bench.analysis.run import RunResult, analyse_run
+from chandlery.bench.analysis.sweep import ServerLoad
 from chandlery.bench.report.findings import (
     failure_finding,
     findings,
@@ -50,9 +51,10 @@ def places(finding):
 def with_peaks(result, *rates, method=CPU_LIMITED_BY_QUOTA):
     """Keep one target per rate, and give it two rounds around that rate."""
     targets = []
+    servers = [ServerLoad(name, "server", 0.098, 0.2) for name in "ab"]
     for target, rate in zip(result.targets, rates, strict=False):
         rounds = [
-            PeakRound(number, "default", number, 8, rate + offset, rate, rate)
+            PeakRound(number, "default", number, 8, rate + offset, rate, rate, servers)
             for number, offset in enumerate((-2, 2), 1)
         ]
         targets.append(replace(target, peak_rounds=rounds))
@@ -84,6 +86,11 @@ def test_all_formats_open_with_the_same_sentences_in_the_same_order(result):
     for text in (html, markdown_report(result), " ".join(terminal)):
         positions = [" ".join(text.split()).index(part) for part in parts]
         assert positions == sorted(positions)
+
+
+def test_price_states_the_cpu_at_the_fixed_load_and_at_the_peak(result):
+    [setup] = build_overview(with_peaks(result, 100)).setups
+    assert mentions(setup.prices["CPU per order"], "10 ms at 10/s", "2 ms at peak")
 
 
 def test_close_peaks_of_two_rounds_tie(result):

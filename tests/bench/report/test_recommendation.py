@@ -473,7 +473,9 @@ def test_summary_describes_how_the_shop_survived_a_component_failure(
     }
     result = make(tmp_path, shops)
     assert best_of(result) == no_chain("replicated")
-    assert mentions(opening_summary(result)[0], f"(replicated) had a {words[0]}")
+    assert mentions(
+        opening_summary(result)[0], f"replicated PostgreSQL had a {words[0]}"
+    )
 
 
 def test_report_command_prints_the_recommendation_and_exits_1_on_slo_miss(
