@@ -1,6 +1,6 @@
 """Groups a report's sections under the entries of its navigation bar.
 
-A chapter shows a few charts and at most one table. Its other content is folded.
+A chapter shows a few charts or one section. Its other content is folded.
 """
 
 from collections.abc import Sequence

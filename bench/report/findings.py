@@ -82,7 +82,7 @@ def _setups(result: RunResult) -> Iterator[tuple[TargetResult, Setup]]:
     return ((target, setups[target.name]) for target in result.targets)
 
 
-def _subject(setup: Setup) -> str:
+def setup_phrase(setup: Setup) -> str:
     """Return a setup's title as it reads within a sentence."""
     title = setup.title
     if title == setup.name or title.startswith("PostgreSQL"):
@@ -101,7 +101,7 @@ def _entry(target: TargetResult, setup: Setup, estimate: Estimate, text: str) ->
         spread,
         is_lower_bound=estimate.is_lower_bound,
     )
-    entry = Entry(_subject(setup), bar, estimate)
+    entry = Entry(setup_phrase(setup), bar, estimate)
     verdicts = [load.order_verdict for load in target.audited_loads]
     if any(verdict is not None and verdict.lost for verdict in verdicts):
         return _unranked(entry, "lost acknowledged writes")
@@ -115,7 +115,7 @@ def _unranked(entry: Entry, reason: str) -> Entry:
 
 def _entry_without_figure(setup: Setup, reason: str) -> Entry:
     bar = Bar(setup.title, None, reason, setup.colour)
-    return Entry(_subject(setup), bar, remark=f"got no figure ({reason})")
+    return Entry(setup_phrase(setup), bar, remark=f"got no figure ({reason})")
 
 
 def _spread_note(entries: Sequence[Entry], note: str) -> str:
@@ -350,7 +350,7 @@ def _downtime_entry(
             for seconds in experiment.downtimes_s(name)
         )
         bar = Bar(setup.title, observed_s, text, setup.colour, is_endless=True)
-        entry = Entry(_subject(setup), bar, remark=remark, comes_last=is_last)
+        entry = Entry(setup_phrase(setup), bar, remark=remark, comes_last=is_last)
     else:
         estimate = Estimate(
             target.name,
@@ -405,7 +405,7 @@ def _equal_timeouts_sentence(result: RunResult, main: FaultExperiment) -> str:
                 continue
             if (target.name, worst.fault.role) in victims:
                 timeouts_s.add(worst.detection_timeout.seconds)
-                figures.append(f"{_subject(setup)} had {downtime_cell(worst).text}")
+                figures.append(f"{setup_phrase(setup)} had {downtime_cell(worst).text}")
         is_repeat = (
             experiment.kind == main.kind and experiment.load_name != main.load_name
         )

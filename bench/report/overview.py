@@ -24,7 +24,7 @@ from chandlery.bench.report.summary import (
     conclusion_sentence,
     describe_run_problems,
     is_smoke_run,
-    title_with_name,
+    with_target_name,
 )
 from chandlery.bench.report.throughput import peak_cpu_ms_per_order
 from chandlery.bench.results.descriptor import TargetDescriptor
@@ -47,7 +47,10 @@ class PricedSetup:
     @property
     def text(self) -> str:
         """The setup in words, for the formats that have no diagram."""
-        parts = [f"{title_with_name(self.setup)}.", self.setup.description]
+        parts = [
+            f"{with_target_name(self.setup.title, self.setup)}.",
+            self.setup.description,
+        ]
         parts += [f"{label}: {value}." for label, value in self.prices.items()]
         return " ".join(filter(None, parts))
 

@@ -25,7 +25,11 @@ from chandlery.bench.analysis.terms import (
     unaudited_write_names,
     why_not_audited,
 )
-from chandlery.bench.report.findings import failure_finding, throughput_finding
+from chandlery.bench.report.findings import (
+    failure_finding,
+    setup_phrase,
+    throughput_finding,
+)
 from chandlery.bench.report.gate import missed_threshold_lines
 from chandlery.bench.report.headline import (
     median_offered_orders_per_s,
@@ -103,8 +107,8 @@ def _slo_text(result: RunResult) -> str:
     objective = result.scenario.objective
     return (
         f"the SLO ({format_percent(objective.success_share)} of "
-        f"{result.wording.plural_noun} succeed, and "
-        f"{format_percent(objective.order_quantile)} take at most "
+        f"{result.wording.plural_noun} must succeed, "
+        f"{format_percent(objective.order_quantile)} within "
         f"{format_milliseconds(objective.order_latency_ms)})"
     )
 
@@ -161,15 +165,18 @@ def _recommendation_sentence(result: RunResult, advice: Advice) -> str:
 
 
 def _format_recommended_targets(result: RunResult, selection: RankingResult) -> str:
-    titles = {setup.name: title_with_name(setup) for setup in describe_setups(result)}
+    titles = {
+        setup.name: with_target_name(setup_phrase(setup), setup)
+        for setup in describe_setups(result)
+    }
     return " or ".join(titles[name] for name in selection.winner_names)
 
 
-def title_with_name(setup: Setup) -> str:
-    """Return a setup's title together with the name that tables and commands use."""
-    if setup.title == setup.name or setup.title.endswith(f"({setup.name})"):
-        return setup.title
-    return f"{setup.title} ({setup.name})"
+def with_target_name(text: str, setup: Setup) -> str:
+    """Add the name that tables and commands use to a text that describes a setup."""
+    if text == setup.name or text.endswith(f"({setup.name})"):
+        return text
+    return f"{text} ({setup.name})"
 
 
 def latency_and_cpu_ratio_sentence(result: RunResult) -> str:

@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Sequence
+from statistics import median
 
 from chandlery.bench.analysis.peak import Peak
 from chandlery.bench.analysis.run import RunResult, TargetResult, target_capacity
@@ -223,9 +224,9 @@ def per_server_throughput_cell(result: RunResult, target: TargetResult) -> str |
 
 
 def peak_cpu_ms_per_order(target: TargetResult) -> float | None:
-    """Return the CPU time of all servers per order in the peak's median round."""
+    """Return the CPU time of all servers per order at the peak throughput."""
     peak = target.peak()
     if peak is None or not peak.server_loads or target.unmetered_components_text:
         return None
-    cores = sum(server.used_cores for server in peak.server_loads)
-    return 1000 * cores / peak.median_round.orders_per_s
+    cores = [sum(s.used_cores for s in counted.server_loads) for counted in peak.rounds]
+    return 1000 * median(cores) / peak.orders_per_s

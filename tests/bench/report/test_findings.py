@@ -51,7 +51,7 @@ def places(finding):
 def with_peaks(result, *rates, method=CPU_LIMITED_BY_QUOTA):
     """Keep one target per rate, and give it two rounds around that rate."""
     targets = []
-    servers = [ServerLoad(name, "server", 0.098, 0.2) for name in "ab"]
+    servers = [ServerLoad(name, "server", 0.1, 0.2) for name in "ab"]
     for target, rate in zip(result.targets, rates, strict=False):
         rounds = [
             PeakRound(number, "default", number, 8, rate + offset, rate, rate, servers)
