@@ -178,7 +178,9 @@ def test_runs_of_different_scenarios_are_not_judged_against_each_other(
     tmp_path: Path,
 ) -> None:
     run = series(tmp_path, single=STEADY)
-    other = dataclasses.replace(run.scenario, source="another")
+    reworded = dataclasses.replace(run.scenario, source="the same settings")
+    assert evaluate_gate_conditions(run, dataclasses.replace(run, scenario=reworded))
+    other = dataclasses.replace(run.scenario, patience_ms=1234)
     with pytest.raises(BenchError, match="of different scenarios"):
         evaluate_gate_conditions(run, dataclasses.replace(run, scenario=other))
 
@@ -242,7 +244,8 @@ def test_published_results_name_the_hardware_and_the_software_version(
     page = (tmp_path / "docs/README.md").read_text()
     assert re.search(r"\| single \| [\d.]+ \| [\d.]+ \| [\d.]+ \|", page)
     assert mentions(page, "2 cores", "abacus", "Linux 6", "chandlery 0.1.0")
-    assert page.index("\n**") < page.index("| Order latency p50") < page.index("Limits")
+    table_at = page.index("| Order latency p50")
+    assert page.index("**Latency") < table_at < page.index("Limits")
     assert "Load sweep" not in page
     assert "| low | Order latency p50 | validators-4 | single | 9 | [8." in page
     data = ("manifest.json", "scenario.toml", "figures.json", "results.json")
