@@ -313,7 +313,7 @@ def _add_run_arguments(parser: argparse.ArgumentParser) -> None:
         type=float,
         metavar="CORES",
         help="the CPU of each server while throughput is measured, or 0 for no limit "
-        "(default: the scenario's, or else 0.2 as in the published results)",
+        "(default: the scenario's, or else 0.2)",
     )
     parser.add_argument(
         "--workers",

@@ -550,8 +550,8 @@ class SweepSettings:
     """
     server_cores: Annotated[float, NumberRange(0, 1024)] | None = None
     """The CPU allowance of each server during the sweep, in cores: at least 0.05, or 0
-    to let the servers share the machine. The default is 0.2, as in the published
-    results, or less if the machine is too small. `--server-cores` overrides it.
+    to let the servers share the machine. The default is 0.2, or less if the machine is
+    too small. `--server-cores` overrides it.
     """
     rounds: Annotated[int, NumberRange(1, 100)] = 3
     """Number of times that each target's peak is counted. Reports give the median."""

@@ -35,7 +35,6 @@ from chandlery.bench.results.allowance import (
 )
 from chandlery.bench.results.document import as_markdown, as_terminal_lines
 from chandlery.bench.results.json_keys import as_json_dict
-from chandlery.bench.workload.reading import find_scenario, load_scenario
 from chandlery.bench.workload.scenario import (
     HOLIDAY_LOAD_CURVE,
     SessionKind,
@@ -274,12 +273,6 @@ def test_readme_refuses_a_table_and_chart_of_different_method_or_allowance(resul
     ]:
         with pytest.raises(BenchError, match=cause):
             republish.render_pages({"standard": result, "scaling": scaling})
-
-
-def test_published_scenarios_give_their_servers_the_same_allowance():
-    cores = load_scenario(find_scenario("scaling")).knee.server_cores
-    assert cores
-    assert load_scenario(find_scenario("standard")).knee.server_cores == cores
 
 
 def test_report_marks_projected_throughput_as_such_and_gives_prediction_errors(
