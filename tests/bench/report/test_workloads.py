@@ -18,6 +18,7 @@ from chandlery.bench.analysis.published import read_run
 from chandlery.bench.analysis.run import RunResult, analyse_run
 from chandlery.bench.cli import configure
 from chandlery.bench.errors import BenchError, ExitCode
+from chandlery.bench.live.server import WatchedTarget
 from chandlery.bench.report.audit import audit_section
 from chandlery.bench.report.difference import manifest_differences, metric_differences
 from chandlery.bench.report.figures import run_as_json
@@ -47,6 +48,7 @@ from chandlery.bench.workload.profile import (
 )
 from chandlery.bench.workload.reading import parse_scenario
 from tests.bench import made_run
+from tests.bench.report.test_findings import with_peaks
 
 TOKENS = WorkloadProfile(
     name="tokens",
@@ -192,6 +194,24 @@ def test_reports_of_a_custom_workload_contain_no_shop_terminology(
         assert all(
             operation in outputs[name] for operation in workload.operation_names
         ), name
+
+
+def test_load_sweep_of_a_custom_workload_is_reported_without_shop_terminology(tmp_path):
+    run = stored_run(tmp_path, TOKENS, has_chain=True)
+    with (run.path / "scenario.toml").open("a") as scenario:
+        scenario.write("\n[knee]\n")
+    outputs = outputs_of(with_peaks(analyse_run(run), 100, 200))
+    assert "200 transfers/s" in outputs["html"]
+    for name, text in outputs.items():
+        assert SHOP_WORDS.findall(text) == [], name
+
+
+async def test_live_page_takes_its_words_from_the_workload(tmp_path):
+    own = await WatchedTarget(stored_run(tmp_path, TOKENS), "single").live_page_state()
+    assert all("transfer" in text for text in own["words"].values())
+    assert own["picture"]["shoppers"]["plural"] == "transfers"
+    shop = await WatchedTarget(made_run.make_run(tmp_path), "single").live_page_state()
+    assert shop["words"]["completed_plural"] == "candles sold"
 
 
 def test_names_that_a_user_chose_keep_their_spelling_even_if_the_shop_uses_them(
