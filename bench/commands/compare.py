@@ -13,6 +13,7 @@ import time
 from collections.abc import Coroutine, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, nullcontext
 from dataclasses import asdict, dataclass
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -138,6 +139,7 @@ SIGNAL_EXIT_BASE = 128  # Exit codes from 128 up mean that a signal stopped the 
 
 def run(arguments: argparse.Namespace) -> int:
     """Start or resume a run, and print its report."""
+    _require_report_libraries()
     terminal = Terminal()
     if warning := logout_warning():
         terminal.print_line(warning)
@@ -199,6 +201,15 @@ def run(arguments: argparse.Namespace) -> int:
     folder = create_run_folder(request)
     work = measure_all_targets(request, terminal, folder)
     return measure_and_report(work, folder.path, arguments.json)
+
+
+def _require_report_libraries() -> None:
+    """Fail now, not after the measurement, when the report first imports these. The
+    command line adds how to install them.
+    """
+    for name in ("jinja2", "matplotlib"):
+        if find_spec(name) is None:
+            raise ModuleNotFoundError(f"No module named '{name}'", name=name)
 
 
 def _workload_options(arguments: argparse.Namespace) -> WorkloadOptions:
@@ -367,6 +378,7 @@ def _check_resume_options_unchanged(
 
 def reproduce(arguments: argparse.Namespace) -> int:
     """Repeat a run from its manifest, and compare the new results with the old."""
+    _require_report_libraries()
     path: Path = arguments.manifest
     if path.is_dir():
         path = path / MANIFEST_FILE
