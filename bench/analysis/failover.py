@@ -44,6 +44,9 @@ DETECTION_TIMEOUT_NAMES_BY_ROLE = {
 """The names of the timeouts that detect a component's failure, by the component's role.
 The names match those in the target's descriptor.json.
 """
+COARSE_RESOLUTION_S = 2.0
+"""From this resolution up, a downtime of zero does not show that a target kept serving.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -264,6 +267,19 @@ def worst_trial_downtime_s(target: TargetResult) -> float | None:
         periods = {p for o in outages for p in o.impact.downtime_periods_s or ()}
         totals_s.append(total_s(periods))
     return max(totals_s, default=None) if is_known else None
+
+
+def coarse_resolution_s(target: TargetResult) -> float:
+    """Return the length of a stall that a valid trial may have missed, or 0 if that is
+    below COARSE_RESOLUTION_S.
+    """
+    resolutions_s = (
+        outage.downtime_resolution_s
+        for trial in target.fault_trials
+        if trial.is_valid
+        for outage in outages_in_trial(target, trial)
+    )
+    return max((s for s in resolutions_s if s >= COARSE_RESOLUTION_S), default=0.0)
 
 
 @dataclass(frozen=True, slots=True)

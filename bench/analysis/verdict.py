@@ -17,7 +17,10 @@ from dataclasses import dataclass
 from enum import Enum, auto
 
 from chandlery.bench.analysis.advice import fixed_rate_trials
-from chandlery.bench.analysis.failover import worst_trial_downtime_s
+from chandlery.bench.analysis.failover import (
+    coarse_resolution_s,
+    worst_trial_downtime_s,
+)
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.trial import TrialResult
 from chandlery.bench.errors import ExitCode
@@ -109,18 +112,25 @@ def judge_run(
         for threshold in result.scenario.thresholds:
             findings += _threshold_findings(target, trials, threshold)
         if max_downtime_s is not None:
-            downtime_s = worst_trial_downtime_s(target)
-            holds = None if downtime_s is None else downtime_s <= max_downtime_s
+            holds = _is_downtime_within(target, max_downtime_s)
             findings.append(Finding(Criterion.DOWNTIME, target, holds))
     return RunVerdict(tuple(findings))
+
+
+def _is_downtime_within(target: TargetResult, limit_s: float) -> bool | None:
+    downtime_s = worst_trial_downtime_s(target)
+    if downtime_s is not None and downtime_s > limit_s:
+        return False
+    if downtime_s is None or coarse_resolution_s(target) > limit_s:
+        return None
+    return True
 
 
 def _measurement_findings(result: RunResult, target: TargetResult) -> Iterator[Finding]:
     yield Finding(Criterion.MEASURED, target, result.is_fully_measured(target))
     # Earlier releases left no sign of an interruption but the unfinished trial.
-    if result.manifest.get("is_finished") is False or any(
-        trial.interrupted_at_s is not None for trial in target.trials
-    ):
+    has_whole_trials = all(trial.interrupted_at_s is None for trial in target.trials)
+    if not result.manifest.get("is_finished", has_whole_trials):
         yield Finding(Criterion.FINISHED, target, None)
 
 

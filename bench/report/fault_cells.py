@@ -5,6 +5,7 @@ from collections.abc import Iterable, Sequence
 from statistics import median
 
 from chandlery.bench.analysis.failover import (
+    COARSE_RESOLUTION_S,
     FaultExperiment,
     Outage,
     group_fault_experiments,
@@ -27,8 +28,6 @@ REGION_FAULT_LABEL_BY_KIND = {
     "kill": "region outage by process kill",
     "partition": "region outage by partition",
 }
-COARSE_RESOLUTION_S = 2.0
-"""From this resolution up, a downtime of zero is shown with its resolution."""
 INVALID_TRIAL_CELL = ReportCell("invalid trial", None, "bad")
 
 

@@ -10,7 +10,10 @@ import dataclasses
 import math
 from dataclasses import dataclass
 
-from chandlery.bench.analysis.failover import worst_trial_downtime_s
+from chandlery.bench.analysis.failover import (
+    coarse_resolution_s,
+    worst_trial_downtime_s,
+)
 from chandlery.bench.analysis.objective import SuccessAndLatencyStats
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.statistics import (
@@ -234,7 +237,10 @@ def _downtime_detail(target: TargetResult) -> str:
         return "not measured for every fault"
     if math.isinf(downtime_s):
         return "no recovery by the end of a trial"
-    return f"{format_seconds(downtime_s)} in the worst trial"
+    detail = f"{format_seconds(downtime_s)} in the worst trial"
+    if resolution_s := coarse_resolution_s(target):
+        detail += f", but a stall of {format_seconds(resolution_s)} could go unnoticed"
+    return detail
 
 
 def _describe_success_and_latency(

@@ -110,6 +110,13 @@ CASES = {
     "no sweep": (lambda run: with_scenario(run, "[knee]"), 5, "bad"),
     "few samples": (lambda run: with_scenario(run, THRESHOLD + "0.9999"), 0, "note"),
     "interrupted trial": (interrupted, 0, "note"),
+    "resumed with no time to repeat the trial": (
+        lambda run: replace(
+            interrupted(run), manifest={**run.manifest, "is_finished": True}
+        ),
+        0,
+        "good",
+    ),
     "stopped between trials": (
         lambda run: replace(run, manifest={**run.manifest, "is_finished": False}),
         0,
@@ -191,6 +198,10 @@ def test_downtime_limit_counts_overlapping_faults_once(sound, faults_s):
 def test_load_too_low_to_show_a_stall_is_reported_with_its_resolution(sound):
     result = with_trials(sound, pauses(3), rate=0.5)
     assert summary(result)["Downtime"] == "0 s (resolution 6 s)"
+    assert [downtime_gate(result, limit_s) for limit_s in (1, 7)] == [5, 0]
+    assert "6 s" in evaluate_gate_conditions(result, None, False, 1)[-1].detail
+    assert downtime_gate(with_trials(sound, pauses(20), rate=0.5), 1) == 1
+    assert downtime_gate(with_trials(sound, pauses(0)), 0) == 0
 
 
 def test_downtime_limit_is_undecided_without_a_fault(sound):

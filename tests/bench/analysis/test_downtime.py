@@ -3,6 +3,7 @@
 import math
 import random
 from dataclasses import replace
+from itertools import cycle
 
 import pytest
 
@@ -133,3 +134,23 @@ def test_lasting_rise_in_latency_counts_at_most_once(measure):
 
 def test_hiccup_before_the_fault_does_not_hide_a_shorter_stall(measure):
     assert measure(paused((-5, -4), (0, 0.9))) == near(0.9)
+
+
+@pytest.mark.parametrize("patience_s", [9, 30])
+def test_backlog_of_one_stall_does_not_hide_the_next(measure, patience_s):
+    assert measure(paused((0, 10), (10, 14), patience_s=patience_s)) == near(14)
+
+
+def test_one_very_late_order_does_not_hide_the_rest_of_a_stall(measure):
+    first = iter([(10, "ok")])
+
+    def target(at_s):
+        return next(first, (1, "failed")) if 0 <= at_s < 15 else (FAST_S, "ok")
+
+    assert measure(target) == near(15)
+
+
+def test_trickle_of_successes_hides_little_downtime(measure):
+    outcomes = cycle(["failed"] * 39 + ["ok"])
+    (downtime_s,) = measure(lambda s: (FAST_S, next(outcomes) if 0 <= s < 20 else "ok"))
+    assert 18.5 < downtime_s < 20.4
