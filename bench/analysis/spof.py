@@ -314,7 +314,7 @@ def count_duplicated_and_lost_orders(
 
 
 SPOF_FILE = "spof.json"
-SCHEMA_VERSION = 1
+SCHEMA_VERSION = 2
 
 
 @dataclass(frozen=True, slots=True)
