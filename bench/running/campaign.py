@@ -710,10 +710,15 @@ class Campaign:
         try:
             yield
         finally:
-            outcomes = await asyncio.gather(
+            stopping = asyncio.gather(
                 *(w.exit_stack.aclose() for w in self._waiting_targets.values()),
                 return_exceptions=True,
             )
+            try:
+                outcomes = await asyncio.shield(stopping)
+            except asyncio.CancelledError:
+                await stopping  # Ctrl-C must not leave the targets half stopped.
+                raise
             for outcome in outcomes:
                 if isinstance(outcome, BaseException):
                     raise outcome

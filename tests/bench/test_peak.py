@@ -1,5 +1,6 @@
 """Tests of whole load sweeps on the synthetic target, and of how they are reported."""
 
+import asyncio
 import json
 from dataclasses import asdict, replace
 
@@ -207,6 +208,38 @@ def test_target_that_fails_in_a_round_is_stopped_and_gets_no_figure(
     assert failed.peak() is None
     assert len(sound.peak().rounds) == 2
     assert not still_running
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_stopping", [False, True])
+def test_interruption_stops_all_waiting_targets(tmp_path, monkeypatch, is_stopping):
+    run_round = TargetSweep.run_round
+    stop = Launcher.stop
+    folders = set()
+    uninterrupted_tasks = set()
+
+    async def interruptible_round(sweep, plan, round_number):
+        folders.add(plan.running_target.folder)
+        if is_stopping:
+            uninterrupted_tasks.add(asyncio.current_task())
+        elif round_number == 2:
+            asyncio.current_task().cancel()
+        await run_round(sweep, plan, round_number)
+
+    async def interruptible_stop(launcher):
+        if uninterrupted_tasks:
+            uninterrupted_tasks.pop().cancel()
+        await stop(launcher)
+
+    plant(monkeypatch, [SyntheticSettings()] * 6)
+    monkeypatch.setattr(TargetSweep, "run_round", interruptible_round)
+    monkeypatch.setattr(Launcher, "stop", interruptible_stop)
+    monkeypatch.setattr("chandlery.bench.running.campaign.WAITING_TARGETS_CORES_MAX", 9)
+    sweep = SWEEP.replace("[0.8]", "[]") + "after_trial = true\nkeep_running = true\n"
+    scenario = tiny(sweep, steps=ORDER_FIRST)
+    with pytest.raises(asyncio.CancelledError):
+        campaign(scenario, tmp_path, "synthetic", "validators-1-pyevm")
+    assert [folder.exists() for folder in folders] == [False, False]
 
 
 @pytest.mark.slow
