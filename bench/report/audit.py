@@ -52,7 +52,7 @@ def audit_section(result: RunResult) -> Section:
             "if it was not."
         )
         blocks += [_audit_table(result), Paragraph(note, "soft")]
-    blocks += _finding_paragraphs(result)
+    blocks += map(Paragraph, warnings_before_load(result))
     blocks += _anomaly_lists(result)
     if any(c.passed is not None for load in loads for c in load.correctness_checks):
         blocks.append(
@@ -89,7 +89,8 @@ def _audit_table(result: RunResult) -> ReportTable:
     return ReportTable(header, rows)
 
 
-def _finding_paragraphs(result: RunResult) -> list[Paragraph]:
+def warnings_before_load(result: RunResult) -> list[str]:
+    """Return what the check of the workload found doubtful on each target."""
     texts = dict.fromkeys(
         f"Before the load on {target.name}: {replace_control_characters(finding)}."
         for target in result.measured_targets
@@ -97,7 +98,7 @@ def _finding_paragraphs(result: RunResult) -> list[Paragraph]:
         if trial.order_verdict is not None
         for finding in trial.order_verdict.findings
     )
-    return [Paragraph(text) for text in texts]
+    return list(texts)
 
 
 def _anomaly_lists(result: RunResult) -> Iterator[CollapsedDetails]:

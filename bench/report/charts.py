@@ -307,7 +307,7 @@ def fault_chart(
             and at_s <= observed_s - 0.9
         ]
         _draw_counts_per_second(plot, counts, colours[name])
-        rows += [[name, f"{at_s:.0f}", str(count)] for at_s, count in counts]
+        rows += [[name, f"{at_s:z.0f}", str(count)] for at_s, count in counts]
     caption = _fault_marks_text(outages)
     if has_series:
         caption = (

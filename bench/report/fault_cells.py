@@ -31,10 +31,8 @@ REGION_FAULT_LABEL_BY_KIND = {
 INVALID_TRIAL_CELL = ReportCell("invalid trial", None, "bad")
 
 
-def fault_experiment_title(result: RunResult, experiment: FaultExperiment) -> str:
-    """Return a title for a fault experiment, such as "Node failure". The title names
-    the load level if the run has several.
-    """
+def fault_name(result: RunResult, experiment: FaultExperiment) -> str:
+    """Return what an experiment injected, such as "process kill of 2 s"."""
     name = FAULT_LABEL_BY_KIND[experiment.kind]
     outages = [o for group in experiment.outages_by_target.values() for o in group]
     if all(o.fault.role == ROLE_FOR_WHOLE_SITE for o in outages):
@@ -44,8 +42,16 @@ def fault_experiment_title(result: RunResult, experiment: FaultExperiment) -> st
     }
     if len(durations) == 1 and (duration_s := durations.pop()):
         name += f" of {duration_s:g} s"
+    return name
+
+
+def fault_experiment_title(result: RunResult, experiment: FaultExperiment) -> str:
+    """Return a title for a fault experiment, such as "Node failure". The title names
+    the load level if the run has several.
+    """
+    name = fault_name(result, experiment)
     if experiment.load_name in result.scenario.fault_trial_names:
-        is_only_fault = all(len(o.trial.faults) == 1 for o in outages)
+        is_only_fault = all(len(o.trial.faults) == 1 for o in all_outages([experiment]))
         # A trial's name is free text, and may suggest that a kill was a silent failure.
         kind = f" ({name})" if experiment.kind == "kill" else ""
         name = experiment.load_name + (kind if is_only_fault else f": {name}")

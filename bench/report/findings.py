@@ -4,12 +4,12 @@
         print(finding.sentence)
 
 Throughput is ranked only if the servers had equal CPU allowances, and latency only at
-an equal load on a machine that was at most half busy. A setup that lost writes gets no
-credit for its figures.
+an equal load on a machine that was at most half busy. A setup that failed the audit
+gets no credit for its figures.
 """
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 from statistics import median
 
@@ -25,7 +25,7 @@ from chandlery.bench.report.fault_cells import (
     describe_fault_conditions,
     downtime_cell,
     downtime_label,
-    fault_experiment_title,
+    fault_name,
 )
 from chandlery.bench.report.headline import offered_load_title
 from chandlery.bench.report.scaling import is_scaling_run, scaling_sentence
@@ -45,6 +45,7 @@ from chandlery.bench.results.document import (
 )
 
 UNEQUAL_LOADS = "the setups had different loads"
+CDN_NOTE = "The CDN does not speed up reads: its edges serve pages, but not prices."
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,6 +106,8 @@ def _entry(target: TargetResult, setup: Setup, estimate: Estimate, text: str) ->
     verdicts = [load.order_verdict for load in target.audited_loads]
     if any(verdict is not None and verdict.lost for verdict in verdicts):
         return _unranked(entry, "lost acknowledged writes")
+    if any(verdict is not None and not verdict.passes for verdict in verdicts):
+        return _unranked(entry, "failed the audit")
     return entry
 
 
@@ -255,6 +258,10 @@ def _latency_finding_at(result: RunResult, load: str, metric: Metric) -> Finding
     notes = [f"Measured without faults, in {format_count(count, 'trial')}."]
     if sites := result.scenario.sites:
         notes.append(f"The clients were in {format_count(len(sites), 'region')}.")
+    if any(
+        t.descriptor and t.descriptor.rung == "cdn" for t in result.measured_targets
+    ):
+        notes.append(CDN_NOTE)
     return Finding(
         key="latency",
         title="Latency",
@@ -282,13 +289,23 @@ def _latency_entry(
     )
     entry = _entry(target, setup, estimate, format_milliseconds(estimate.value))
     # Refusing a request is faster than serving it.
-    if _success_share(trials) < result.scenario.objective.success_share:
+    timed = (
+        [metric.operation_name] if metric.operation_name else result.workload.counted
+    )
+    share = min(_success_share(trials), _success_share(trials, timed))
+    if share < result.scenario.objective.success_share:
         return _unranked(entry, "failed too many requests")
     return entry
 
 
-def _success_share(trials: Sequence[TrialResult]) -> float:
-    operations = [one for trial in trials for one in trial.operations.values()]
+def _success_share(trials: Sequence[TrialResult], names: Collection[str] = ()) -> float:
+    """Return the share of the named operations, or of all, that did not fail."""
+    operations = [
+        operation
+        for trial in trials
+        for name, operation in trial.operations.items()
+        if not names or name in names
+    ]
     total = sum(one.count for one in operations)
     failed = sum(one.failure_count + one.unknown_outcome_count for one in operations)
     return (total - failed) / total if total else 1.0
@@ -306,18 +323,18 @@ def failure_finding(result: RunResult) -> Finding | None:
         _downtime_entry(result, target, setup, experiment)
         for target, setup in _setups(result)
     ]
+    if all(entry.bar.text == NOT_MEASURED for entry in entries):
+        return None
     label = downtime_label(all_outages([experiment]))
     quantity = "downtime" if label == "Downtime" else "continuous downtime"
     standings = Standings(entries, quantity, more_is_better=False)
     main, rest = standings.clauses()
-    title = fault_experiment_title(result, experiment)
-    article = "an" if title[0] in "AEIOU" else "a"
-    if title[1:2].islower():
-        title = title[0].lower() + title[1:]
+    fault = fault_name(result, experiment)
+    article = "an" if fault.startswith("fsync") else "a"
     return Finding(
         key="failure",
         title="Failure tolerance",
-        main_clause=f"After {article} {title}, {main}",
+        main_clause=f"After {article} {fault}, {main}",
         further_clauses=rest + _equal_timeouts_sentence(result, experiment),
         measure=f"{label} (no completed {result.wording.plural_noun}); lower is better",
         bars=standings.bars(),
@@ -377,6 +394,8 @@ def _failure_note(result: RunResult, experiment: FaultExperiment) -> str:
     equal_loads = [*result.equal_rate_load_names, *result.scenario.fault_trial_names]
     if experiment.load_name not in equal_loads:
         note = f"{capitalized(UNEQUAL_LOADS)}."
+    if experiment.load_name in result.scenario.fault_trial_names:
+        note = f'{note.removesuffix(".")} ("{experiment.load_name}").'
     timeouts = dict.fromkeys(
         outage.detection
         for name in experiment.outages_by_target
@@ -403,7 +422,10 @@ def _equal_timeouts_sentence(result: RunResult, main: FaultExperiment) -> str:
             worst = experiment.worst_outage(target.name)
             if worst is None or worst.detection_timeout is None:
                 continue
-            if (target.name, worst.fault.role) in victims:
+            if (
+                target.name,
+                worst.fault.role,
+            ) in victims and worst.downtime_s is not None:
                 timeouts_s.add(worst.detection_timeout.seconds)
                 figures.append(f"{setup_phrase(setup)} had {downtime_cell(worst).text}")
         is_repeat = (

@@ -15,6 +15,7 @@ from chandlery.bench.results.document import (
     ReportRow,
     ReportTable,
 )
+from chandlery.bench.workload.wording import replace_control_characters
 
 MARKUP_PATTERN = re.compile(r"[\\`*~<>&#$\[\]]|(?<![^\W_])_|_(?![^\W_])")
 """The characters that can start markup. An underscore within a word cannot."""
@@ -24,7 +25,7 @@ CONFIDENCE_INTERVAL_PATTERN = re.compile(r"(\[[\d., ]+\])(?![(\[:])")
 def escape_markdown(text: str) -> str:
     """Return Markdown that shows `text` literally, on one line."""
     # `split` puts the confidence intervals, which need no escaping, at odd positions.
-    parts = CONFIDENCE_INTERVAL_PATTERN.split(" ".join(text.splitlines()))
+    parts = CONFIDENCE_INTERVAL_PATTERN.split(replace_control_characters(text))
     parts[::2] = [MARKUP_PATTERN.sub(r"\\\g<0>", part) for part in parts[::2]]
     return "".join(parts).replace("|", "&#124;")
 

@@ -13,6 +13,7 @@ from chandlery.bench.analysis.advice import (
 from chandlery.bench.analysis.metrics import metric_values
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.terms import capitalized
+from chandlery.bench.report.audit import warnings_before_load
 from chandlery.bench.report.badges import Badge, status_badges
 from chandlery.bench.report.caveats import PY_EVM_LABEL, executor_names
 from chandlery.bench.report.findings import Finding, findings
@@ -67,8 +68,8 @@ class Overview:
     findings: list[Finding]
     conclusion: str
     audit: str
-    uses_py_evm: bool
-    """Whether a chain ran on the slow executor, which can change every ranking."""
+    warnings: list[str]
+    """Why a setup may not be what its title suggests."""
 
 
 def build_overview(result: RunResult) -> Overview:
@@ -87,16 +88,30 @@ def build_overview(result: RunResult) -> Overview:
         findings=findings(result),
         conclusion=conclusion_sentence(result),
         audit=audit_summary(result) if has_checks and result.measured_targets else "",
-        uses_py_evm=any(PY_EVM_LABEL in executor_names(t) for t in result.targets),
+        warnings=_warnings(result),
     )
+
+
+def _warnings(result: RunResult) -> list[str]:
+    lines = [line for line in warnings_before_load(result) if "PostgreSQL" in line]
+    if any(PY_EVM_LABEL in executor_names(target) for target in result.targets):
+        lines.append(
+            "A blockchain ran on py-evm, which is slower than the native executor."
+        )
+    return lines
 
 
 def report_title(result: RunResult) -> str:
     """Return a title that names the backends that were compared, and the workload."""
     setups = describe_setups(result)
     described = [setup for setup in setups if setup.description]
-    backends = dict.fromkeys(_backend_name(setup) for setup in described or setups)
-    subject = capitalized(" vs. ".join(backends))
+    external = result.typed_manifest.external_targets
+    names = [
+        s.name if s.name in external else _backend_name(s) for s in described or setups
+    ]
+    subject = " vs. ".join(dict.fromkeys(names))
+    if names[:1] == ["blockchain"]:
+        subject = capitalized(subject)
     workload = f"{result.wording.title} {result.wording.plural_noun}"
     if len(setups) == 1:
         return f"{setups[0].title}: {workload}"

@@ -321,7 +321,8 @@ def _markdown_findings(result: RunResult, overview: Overview) -> Section:
     ]
     conclusion = Paragraph(f"{overview.conclusion} {overview.audit}".strip())
     rest = transform_report_text(
-        [conclusion, *headline_charts(result)], escape_markdown
+        [conclusion, *map(Paragraph, overview.warnings), *headline_charts(result)],
+        escape_markdown,
     )
     return Section("Findings", [BulletList(lines), *rest])
 
@@ -332,7 +333,7 @@ def summary_lines(result: RunResult) -> list[str]:
     findings = [f"{one.title}: {one.sentence} {one.note}" for one in overview.findings]
     opening = [
         _wrapped([f"- {setup.text}" for setup in overview.setups]),
-        _wrapped([*findings, overview.conclusion, overview.audit]),
+        _wrapped([*findings, overview.conclusion, overview.audit, *overview.warnings]),
     ]
     if _findings_lead(overview):
         opening.reverse()

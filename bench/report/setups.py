@@ -93,12 +93,13 @@ def describe_setups(result: RunResult) -> list[Setup]:
 
 def setup_names(result: RunResult) -> dict[str, str]:
     """Return a unique title, such as "Replicated PostgreSQL", by target name."""
-    titles = {target.name: _title(target) for target in result.targets}
+    external = result.typed_manifest.external_targets
+    titles = {t.name: _title(t, t.name in external) for t in result.targets}
     uses = Counter(titles.values())
-    return {
-        name: title if uses[title] == 1 else f"{title} ({name})"
-        for name, title in titles.items()
-    }
+    for name, title in titles.items():
+        if title != name and (uses[title] > 1 or name in external):
+            titles[name] = f"{title} ({name})"
+    return titles
 
 
 def _count_roles(descriptor: TargetDescriptor) -> Counter[str]:
@@ -114,10 +115,17 @@ def _is_known_topology(descriptor: TargetDescriptor) -> bool:
     return descriptor.rung in COMPONENTS_BY_TOPOLOGY and bool(descriptor.components)
 
 
-def _title(target: TargetResult) -> str:
+def _declares_postgresql(descriptor: TargetDescriptor) -> bool:
+    texts = [descriptor.durability, *descriptor.software]
+    return any("postgres" in text.lower() for text in texts)
+
+
+def _title(target: TargetResult, is_external: bool) -> str:
     descriptor = target.descriptor
-    if descriptor is None:
+    if descriptor is None or descriptor.rung == "synthetic":
         return target.name
+    # Users name external targets freely, so those names say nothing about the setup.
+    options = "" if is_external else target.name
     counts = _count_roles(descriptor)
     if descriptor.world == "chain":
         if not counts["validator"]:
@@ -125,18 +133,20 @@ def _title(target: TargetResult) -> str:
         title = f"{counts['validator']}-validator blockchain"
         if counts["follower"]:
             title += f" with {format_count(counts['follower'], 'follower')}"
-    elif not _is_known_topology(descriptor):
+    elif not _is_known_topology(descriptor) or (
+        is_external and not _declares_postgresql(descriptor)
+    ):
         return "External HTTP service"
     elif counts["server"]:
         title = "Single PostgreSQL server"
     else:
         is_replicated = counts["database"] > 1
         title = "Replicated PostgreSQL" if is_replicated else "PostgreSQL"
-        if not is_replicated or "-web-" in target.name:
+        if not is_replicated or "-web-" in options:
             title += f" with {format_count(counts['web'], 'web server')}"
         title += TITLE_SUFFIX_BY_TOPOLOGY.get(descriptor.rung, "")
     for pattern, suffix in TITLE_SUFFIX_BY_NAME_PATTERN.items():
-        if match := re.search(pattern, target.name):
+        if match := re.search(pattern, options):
             title += match.expand(suffix)
     return title
 

@@ -52,7 +52,11 @@ PHRASE_TEMPLATE_BY_METRIC = {
     "order_latency_ms_p50": "the median {} latency",
     "cpu_ms_per_order": "the CPU per {}",
 }
-ANOMALY_PHRASES = {"duplicated": "applied more than once", "unexpected": "unexpected"}
+ANOMALY_PHRASES = {
+    "duplicated": "applied more than once",
+    "unexpected": "unexpected",
+    "altered": "altered",
+}
 MEDIANS_ONLY_NOTE = "Only the medians of this run were kept, so it recommends nothing."
 
 

@@ -4,6 +4,8 @@ from collections.abc import Sequence
 from itertools import zip_longest
 from textwrap import wrap
 
+from chandlery.bench.workload.wording import replace_control_characters
+
 TERMINAL_WIDTH = 100
 COLUMN_GAP = "  "
 COLUMN_WIDTH_MAX = 46
@@ -15,7 +17,7 @@ def wrap_line(text: str, indent: str = "") -> list[str]:
     characters, which could steer the terminal, become spaces.
     """
     return wrap(
-        "".join(char if char.isprintable() else " " for char in text),
+        replace_control_characters(text),
         TERMINAL_WIDTH,
         subsequent_indent=indent,
         break_long_words=False,
@@ -56,7 +58,7 @@ def _row_lines(row: Sequence[str], widths: Sequence[int]) -> list[str]:
     if len(row) == 1:
         return wrap_line(row[0])
     cells = [
-        wrap(text, width, break_on_hyphens=False)
+        wrap(replace_control_characters(text), width, break_on_hyphens=False)
         for text, width in zip(row, widths, strict=False)
     ]
     lines = []

@@ -8,15 +8,18 @@ from chandlery.bench.analysis.peak import PeakRound
 from chandlery.bench.analysis.published import read_run
 from chandlery.bench.analysis.run import RunResult, analyse_run
 from chandlery.bench.analysis.sweep import ServerLoad
+from chandlery.bench.report.caveats import PY_EVM_LABEL
 from chandlery.bench.report.findings import (
     failure_finding,
     findings,
     latency_finding,
     throughput_finding,
 )
+from chandlery.bench.report.markdown import escape_markdown
 from chandlery.bench.report.overview import build_overview
 from chandlery.bench.report.page import html_report, markdown_report, summary_lines
 from chandlery.bench.results.allowance import CPU_ALLOWANCE_KEY, CPU_LIMITED_BY_QUOTA
+from chandlery.bench.results.document import ReportTable, as_terminal_lines
 from chandlery.bench.results.folder import RunFolder
 from chandlery.bench.workload.scenario import LoadLevel
 from tests.bench.made_run import make_run, make_series
@@ -169,3 +172,81 @@ def test_read_latency_is_mentioned_if_another_setup_wins_it(tmp_path):
     result.targets[1].trials[0].operations["browse"].latency.quantiles_ms[0.5] = 1.0
     last_sentence = latency_finding(result).sentence.split(". ")[-1]
     assert mentions(last_sentence, CHAIN, "read latency", "1 ms")
+
+
+def with_first_audit(result, **changes):
+    first, *others = result.targets
+    [trial] = first.trials
+    trial = replace(trial, order_verdict=replace(trial.order_verdict, **changes))
+    return replace(result, targets=[replace(first, trials=[trial]), *others])
+
+
+def openings(result):
+    html = first_screen_of(html_report(result))
+    texts = (html, markdown_report(result), " ".join(summary_lines(result)))
+    return [" ".join(text.split()) for text in texts]
+
+
+@pytest.mark.parametrize("anomaly", ["duplicated", "altered", "unexpected"])
+def test_setup_that_stores_wrong_data_takes_no_place(result, anomaly):
+    overview = build_overview(with_first_audit(result, **{anomaly: ("order",)}))
+    assert "1 was" in overview.audit
+    for finding in overview.findings:
+        assert f"Not ranked: {SERVER}" in labels(finding)
+
+
+def test_many_good_reads_do_not_hide_refused_writes(tmp_path):
+    result = analyse_run(make_run(tmp_path))
+    operations = result.targets[0].trials[0].operations
+    orders = operations["place_order"]
+    operations["place_order"] = replace(orders, failure_count=orders.count // 2)
+    operations["browse"] = replace(operations["browse"], count=1000 * orders.count)
+    assert f"Not ranked: {SERVER}" in labels(latency_finding(result))
+
+
+def test_every_format_warns_of_py_evm_and_of_an_unused_database(result, monkeypatch):
+    monkeypatch.setattr(
+        "chandlery.bench.report.overview.executor_names", lambda _: [PY_EVM_LABEL]
+    )
+    doubt = "PostgreSQL committed nothing"
+    for text in openings(with_first_audit(result, findings=(doubt,))):
+        assert mentions(text, "py-evm", doubt)
+
+
+@pytest.mark.parametrize(
+    ("kind", "phrase"),
+    [("one-way", "a one-way partition"), ("fsync-error", "an fsync error")],
+)
+def test_fault_is_named_by_its_kind_and_its_trial_is_quoted(result, kind, phrase):
+    name = "Unplug Frankfurt"
+    target = result.targets[0]
+    [trial] = target.trials
+    faults = [replace(fault, kind=kind) for fault in trial.faults]
+    target = replace(target, trials=[replace(trial, load_name=name, faults=faults)])
+    planned = replace(result.scenario.faults[0], trial=name)
+    scenario = replace(result.scenario, faults=(planned,))
+    finding = failure_finding(replace(result, targets=[target], scenario=scenario))
+    assert finding.sentence.startswith(f"After {phrase}, ")
+    assert f'"{name}"' in finding.note
+
+
+def test_external_targets_keep_their_names_and_nothing_is_guessed(result, monkeypatch):
+    names = ["mysql-app", "besu-plain"]
+    monkeypatch.setattr(type(result.typed_manifest), "external_targets", names)
+    targets = [replace(t, name=n) for t, n in zip(result.targets, names, strict=False)]
+    overview = build_overview(replace(result, targets=targets))
+    for text in (overview.title, *(one.sentence for one in overview.findings)):
+        assert all(name in text for name in names)
+        assert "PostgreSQL" not in text
+        assert "TLS" not in text
+
+
+def test_opening_says_why_a_cdn_does_not_speed_up_reads():
+    finding = latency_finding(read_run(RunFolder.open(RESULTS_DIR / "world")))
+    assert mentions(finding.note, "CDN", "not prices")
+
+
+def test_escape_codes_reach_neither_a_terminal_table_nor_markdown():
+    name = "a\x1b[2Jb"
+    table = ReportTable((name, name), [[name, name]], has_numeric_columns=True)
+    assert "\x1b" not in "".join(as_terminal_lines([table])) + escape_markdown(name)
