@@ -45,6 +45,10 @@ from chandlery.bench.results.document import (
 )
 
 UNEQUAL_LOADS = "the setups had different loads"
+REGIONS_NOTE = (
+    "Their joint median can jump from one region's latency to the next, so see each "
+    "region below."
+)
 CDN_NOTE = "The CDN does not speed up reads: its edges serve pages, but not prices."
 
 
@@ -258,6 +262,8 @@ def _latency_finding_at(result: RunResult, load: str, metric: Metric) -> Finding
     notes = [f"Measured without faults, in {format_count(count, 'trial')}."]
     if sites := result.scenario.sites:
         notes.append(f"The clients were in {format_count(len(sites), 'region')}.")
+        if len(sites) > 1:
+            notes.append(REGIONS_NOTE)
     if any(
         t.descriptor and t.descriptor.rung == "cdn" for t in result.measured_targets
     ):
