@@ -283,11 +283,12 @@ class BackgroundPackageInstall:
     """A package installation that runs in the background during a benchmark.
 
     The installation is identified by its process group; 0 means that there is none.
-    `make compare` starts measuring the centralized shops while the native EVM executor
+    `make compare` starts measuring a centralized shop while the native EVM executor
     is still being compiled. On a machine with few cores, compiling would distort the
     results. The installation is therefore paused during trials, and the benchmark waits
     for it before starting a chain. After PACKAGE_INSTALL_TIMEOUT_S the chain starts
-    without the native executor. The report names the executor that was used.
+    without the native executor, and the installation stays paused until the run ends.
+    The report names the executor that was used.
     """
 
     def __init__(self, group: int = 0) -> None:
@@ -472,6 +473,7 @@ class Campaign:
         # The workload's setup on the running target.
         self._setup_results: list[SetupResult] = []
         self._waiting_targets: dict[str, _WaitingTarget] = {}
+        self._exit_stack = AsyncExitStack()  # It is closed when the run ends.
         # The backends on which the workload has run.
         self._backends_that_ran_workload: set[str] = set()
         self._last_started_target = ""  # The name of the target that was started last.
@@ -513,10 +515,7 @@ class Campaign:
     async def run(self) -> None:
         """Run all trials and load sweeps that have not been completed yet."""
         is_single_pass = len(self._planned_trials) == len(self._target_states)
-        # Keep the planned order while the native EVM executor is being installed in the
-        # background. An early blockchain trial would have to wait for that
-        # installation.
-        if is_single_pass and not self.background_install.is_running:
+        if is_single_pass:
             is_chain = {
                 n: s.spec.kind == "validators" for n, s in self._target_states.items()
             }
@@ -528,6 +527,7 @@ class Campaign:
         try:
             self.save_manifest()
             async with (
+                self._exit_stack,
                 self._stop_waiting_targets_on_exit(),
                 actors.cancel_on_worker_loss() if actors else nullcontext(),
             ):
@@ -672,9 +672,7 @@ class Campaign:
     async def _start_target_and_run_round(
         self, state: TargetProgress, round_number: int
     ) -> None:
-        # Let a background installation finish first, so that a chain starts with the
-        # native executor.
-        await self._wait_for_package_install()
+        await self._wait_for_package_install(state.spec)
         self._show_round(state, round_number)
         has_started = False
         # A failed start is tried again, but a failure under load aborts the sweep.
@@ -859,8 +857,7 @@ class Campaign:
             trial.load_level, state.metadata.get("knee_sessions_per_s")
         )
         scenario = trial.scenario(self._scenario, rate)
-        if state.spec.kind == "validators" and "pyevm" not in state.spec.options:
-            await self._wait_for_package_install()
+        await self._wait_for_package_install(state.spec)
         began_s = time.monotonic()
         async with AsyncExitStack() as stack:
             target = await stack.enter_async_context(
@@ -919,9 +916,10 @@ class Campaign:
                         target, self._setup_results, idle_cores, stack.pop_all()
                     )
 
-    async def _wait_for_package_install(self) -> None:
-        """Wait for an installation in the background."""
-        if not self.background_install.is_running:
+    async def _wait_for_package_install(self, spec: TargetSpec) -> None:
+        """Wait for the native executor if this target needs it, but only once."""
+        needs_executor = spec.kind == "validators" and "pyevm" not in spec.options
+        if not (needs_executor and self.background_install.is_running):
             return
         self._terminal(
             "waiting for the native executor, without which the chain is several times "
@@ -931,6 +929,9 @@ class Campaign:
             self._terminal.print_line(
                 "the native executor is still building; continuing with py-evm"
             )
+            # If the build ended now, later rounds would measure another executor.
+            self._exit_stack.enter_context(self.background_install.pause_temporarily())
+            self.background_install = BackgroundPackageInstall()
         self._manifest["packages"] = package_versions()
 
     @asynccontextmanager

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import signal
 from dataclasses import asdict, replace
 
 import pytest
@@ -19,6 +20,7 @@ from chandlery.bench.report.page import summary_lines
 from chandlery.bench.report.throughput import peak_text
 from chandlery.bench.results.folder import RunFolder
 from chandlery.bench.results.history import read_trial
+from chandlery.bench.running.campaign import BackgroundPackageInstall
 from chandlery.bench.running.saturation import ClientController
 from chandlery.bench.running.session import run_event_loop
 from chandlery.bench.running.sweep import TargetSweep
@@ -240,6 +242,31 @@ def test_interruption_stops_all_waiting_targets(tmp_path, monkeypatch, is_stoppi
     with pytest.raises(asyncio.CancelledError):
         campaign(scenario, tmp_path, "synthetic", "validators-1-pyevm")
     assert [folder.exists() for folder in folders] == [False, False]
+
+
+@pytest.mark.slow
+def test_unfinished_build_is_awaited_once_and_stays_paused(tmp_path, monkeypatch):
+    events = []
+
+    async def time_out(_):
+        events.append("wait")
+        return False
+
+    def send_signal(install, number):
+        if install.is_running:
+            events.append(number)
+
+    is_running = property(lambda install: bool(install._process_group))
+    monkeypatch.setattr(BackgroundPackageInstall, "is_running", is_running)
+    monkeypatch.setattr(BackgroundPackageInstall, "wait_for_exit", time_out)
+    monkeypatch.setattr(BackgroundPackageInstall, "_send_signal", send_signal)
+    plant(monkeypatch, [SyntheticSettings()] * 6)
+    scenario = tiny(SWEEP.replace("[0.8]", "[]"), steps=ORDER_FIRST)
+    request = RunRequest(
+        scenario, ("validators-1",), tmp_path, 5, background_install_pgid=2**30
+    )
+    run_event_loop(measure_all_targets(request, Terminal()))
+    assert events == ["wait", signal.SIGSTOP, signal.SIGCONT]
 
 
 @pytest.mark.slow
