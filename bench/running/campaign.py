@@ -121,7 +121,10 @@ EXPECTED_TRIAL_OVERHEAD_S = 16.0
 WAITING_TARGETS_CORES_MAX = 0.1
 """Maximum CPU that all waiting targets together may use during another one's trial."""
 PACKAGE_INSTALL_POLL_INTERVAL_S = 0.5
-PACKAGE_INSTALL_TIMEOUT_S = 150.0
+PACKAGE_INSTALL_TIMEOUT_S = 600.0
+"""Two slow cores build the executor in three minutes. Giving up on it saves no time,
+because `make` waits for the build anyway, and py-evm overloads such a machine.
+"""
 TrialKey = tuple[str, int]  # A trial's load name and repetition number.
 
 
@@ -923,7 +926,7 @@ class Campaign:
             return
         self._terminal(
             "waiting for the native executor, without which the chain is several times "
-            f"slower (at most {PACKAGE_INSTALL_TIMEOUT_S / 60:.1f} minutes)"
+            f"slower (at most {PACKAGE_INSTALL_TIMEOUT_S / 60:.0f} minutes)"
         )
         if not await self.background_install.wait_for_exit():
             self._terminal.print_line(
