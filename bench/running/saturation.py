@@ -107,11 +107,13 @@ class ClientController:
                 # Spare clients are idle, and let the target catch up after a stall.
                 return min(4 * latest.clients, CLIENTS_MAX)
             latest = await self._try_clients(2 * latest.clients)
-            is_expected = was_queueing and latest.is_beyond_slo
-            if self._is_at_latency_limit(latest, last_rise) and not is_expected:
+            # Once requests queue, even a steep rise does not excuse a missed SLO. It is
+            # noise, and another doubling could end in a storm of timeouts and retries.
+            is_at_limit = was_queueing and latest.is_beyond_slo
+            if not is_at_limit and self._is_at_latency_limit(latest, last_rise):
                 # One stall looks the same, so observe once more before stopping.
                 latest = await self.observe(latest.clients, self._observation_s)
-            is_at_limit = self._is_at_latency_limit(latest, last_rise)
+                is_at_limit = self._is_at_latency_limit(latest, last_rise)
             was_queueing = _is_queueing(latest, last_rise)
             if latest.sessions_per_s > RISING_GAIN * last_rise.sessions_per_s:
                 last_rise = latest

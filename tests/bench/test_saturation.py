@@ -13,7 +13,11 @@ from chandlery.bench.load.closed_loop import ClosedLoopGenerator
 from chandlery.bench.results.history import RawTrial
 from chandlery.bench.results.records import ClosedLoopMetadata
 from chandlery.bench.results.samples import RequestOutcome
-from chandlery.bench.running.saturation import ClientController, OutOfSessions
+from chandlery.bench.running.saturation import (
+    ClientController,
+    Observation,
+    OutOfSessions,
+)
 from chandlery.bench.targets.synthetic_target import OrderQueue, SyntheticSettings
 from chandlery.bench.workload.reading import find_scenario, load_scenario
 from chandlery.bench.workload.scenario import derive_scenario_for_closed_loop
@@ -155,3 +159,16 @@ def test_search_rises_although_there_are_more_generators_than_first_clients():
     truth = SyntheticSettings(orders_per_s_max=150, batch_s=1)
     found = counted_round(truth, generators=64)
     assert found.orders_per_s == pytest.approx(150, rel=0.03)
+
+
+async def test_lucky_rise_beyond_the_slo_ends_the_search_of_a_queueing_target():
+    rates = {16: 100, 32: 130, 64: 150, 128: 170, 256: 270, 512: 300}
+
+    class ScriptedController(ClientController):
+        async def settle(self, clients):
+            pass
+
+        async def observe(self, clients, seconds):
+            return Observation(clients, rates[clients], clients >= 256, False)
+
+    assert await ScriptedController(None, QUICK, len).find_saturation() == 256
