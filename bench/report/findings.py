@@ -49,6 +49,7 @@ REGIONS_NOTE = (
     "Their joint median can jump from one region's latency to the next, so see each "
     "region below."
 )
+TIE_NOTE = "Tied figures are too close to rank on so few measurements."
 CDN_NOTE = "The CDN does not speed up reads: its edges serve pages, but not prices."
 
 
@@ -125,8 +126,12 @@ def _entry_without_figure(setup: Setup, reason: str) -> Entry:
     return Entry(setup_phrase(setup), bar, remark=f"got no figure ({reason})")
 
 
-def _spread_note(entries: Sequence[Entry], note: str) -> str:
-    return note if any(entry.bar.spread for entry in entries) else ""
+def _spread_note(standings: Standings, note: str) -> str:
+    """Explain the lines on the bars and the ties, if there are any."""
+    notes = [note] if any(entry.bar.spread for entry in standings.entries) else []
+    if standings.has_tie:
+        notes.append(TIE_NOTE)
+    return " ".join(notes)
 
 
 # Throughput
@@ -149,7 +154,13 @@ def throughput_finding(result: RunResult) -> Finding | None:
     notes = []
     if allowance.limit_method:
         cores = format_core_count(allowance.cores_per_server)
-        notes.append(f"A standard server was limited to {cores}.")
+        sizes = {
+            s.allowed_cores for t in result.targets for s in cpu_limited_servers(t)
+        }
+        servers = "A server of the standard size"
+        if sizes == {allowance.cores_per_server}:
+            servers = "Each server"
+        notes.append(f"{servers} was limited to {cores}.")
     else:
         obstacle = "the servers had no equal CPU allowance"
     if result.scenario.mixes:
@@ -157,7 +168,11 @@ def throughput_finding(result: RunResult) -> Finding | None:
     quantity = "peak throughput" if has_peaks else "sustained throughput"
     standings = Standings(entries, quantity, more_is_better=True, obstacle=obstacle)
     main, rest = standings.clauses()
-    lines = "span the rounds" if has_peaks else "reach the first rate that was missed"
+    lines = (
+        "show the range of repeated measurements"
+        if has_peaks
+        else "reach the first rate that was missed"
+    )
     return Finding(
         key="throughput",
         title="Throughput",
@@ -166,7 +181,7 @@ def throughput_finding(result: RunResult) -> Finding | None:
         measure=f"{capitalized(quantity)}; higher is better",
         bars=standings.bars(),
         note=" ".join(notes),
-        spread_note=_spread_note(entries, f"Lines {lines}."),
+        spread_note=_spread_note(standings, f"Lines {lines}."),
     )
 
 
@@ -240,7 +255,7 @@ def _latency_standings(result: RunResult, load: str, metric: Metric) -> Standing
     if load not in result.equal_rate_load_names:
         obstacle = UNEQUAL_LOADS
     elif result.is_machine_busy(load):
-        obstacle = "the machine was more than half busy"
+        obstacle = "the benchmark machine was more than half busy"
     noun = result.wording.singular_noun
     if metric.operation_name:
         label = metric.label.removesuffix(" latency p50")
@@ -276,7 +291,7 @@ def _latency_finding_at(result: RunResult, load: str, metric: Metric) -> Finding
         measure=f"{metric.label}; lower is better",
         bars=standings.bars(),
         note=" ".join(notes),
-        spread_note=_spread_note(standings.entries, "Lines span the trials."),
+        spread_note=_spread_note(standings, "Lines span the trials."),
     )
 
 
@@ -345,7 +360,7 @@ def failure_finding(result: RunResult) -> Finding | None:
         measure=f"{label} (no completed {result.wording.plural_noun}); lower is better",
         bars=standings.bars(),
         note=_failure_note(result, experiment),
-        spread_note=_spread_note(entries, "Lines span the trials."),
+        spread_note=_spread_note(standings, "Lines span the trials."),
     )
 
 

@@ -78,6 +78,11 @@ class Standings:
         bars += _placed_bars(last, len(measured) + 1, is_tie=len(last) > 1)
         return bars + [e.bar for e in self.entries if not (e.estimate or e.comes_last)]
 
+    @property
+    def has_tie(self) -> bool:
+        """Whether any setups are ranked as tied by their figures."""
+        return not self.obstacle and any(group.is_tie for group in self._groups())
+
     def winners(self) -> set[str]:
         """Return the targets in the first place, or none if there is no ranking."""
         groups = self._groups()

@@ -100,6 +100,10 @@ def test_close_peaks_of_two_rounds_tie(result):
     finding = throughput_finding(with_peaks(result, 100, 115))
     assert places(finding) == ["1st (tie)"] * 2
     assert "tied" in finding.sentence
+    assert "too close" in finding.spread_note
+    assert mentions(finding.note, "Each server", "0.2 core")
+    ranked = throughput_finding(with_peaks(result, 100, 200))
+    assert "too close" not in ranked.spread_note
 
 
 def test_throughput_without_equal_allowances_is_stated_but_not_ranked(result):
