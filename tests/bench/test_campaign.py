@@ -326,7 +326,7 @@ def test_trials_beyond_the_time_budget_are_skipped_and_listed(
     left_out = result.manifest["left_out"]
     assert [cell["repetition"] for cell in left_out] == [2, 3]
     page = write_html_report(result, tmp_path / "report.html").read_text()
-    assert mentions(page, "2 trials not run", "time budget")
+    assert mentions(page, "skipped 2 trials", "time budget")
 
 
 def test_unreachable_target_is_reported_missing_and_others_are_measured(
