@@ -12,9 +12,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
 
-from chandlery.bench.clients.interface import TargetAdapter
+from chandlery.bench.clients.interface import Operation, TargetAdapter
 from chandlery.bench.load.generator import GeneratorStats, LoadGenerator
-from chandlery.bench.results.samples import NS_PER_S
+from chandlery.bench.results.samples import NS_PER_S, OperationRecord
 from chandlery.bench.workload.scenario import Scenario
 from chandlery.bench.workload.schedule import Session
 
@@ -38,8 +38,9 @@ class ClientStatus:
     successful_sessions: int = 0
     session_time_s: float = 0.0
     """The total duration of the ended sessions."""
-    slo_misses: int = 0
-    """Number of orders that failed or exceeded the SLO's latency limit."""
+    ended_orders: int = 0
+    order_time_s: float = 0.0
+    """The total latency of the ended orders."""
     session_age_s: float = 0.0
     """The age of the oldest session in progress, apart from stragglers."""
     is_out_of_sessions: bool = False
@@ -54,7 +55,8 @@ def combine_client_statuses(statuses: Sequence[ClientStatus]) -> ClientStatus:
         ended_sessions=sum(s.ended_sessions for s in statuses),
         successful_sessions=sum(s.successful_sessions for s in statuses),
         session_time_s=sum(s.session_time_s for s in statuses),
-        slo_misses=sum(s.slo_misses for s in statuses),
+        ended_orders=sum(s.ended_orders for s in statuses),
+        order_time_s=sum(s.order_time_s for s in statuses),
         session_age_s=max(s.session_age_s for s in statuses),
         is_out_of_sessions=any(s.is_out_of_sessions for s in statuses),
     )
@@ -86,7 +88,6 @@ class ClosedLoopGenerator(LoadGenerator):
         oldest_s = next(islice(starts_s, stragglers, None), None)
         return replace(
             self._status,
-            slo_misses=self.counts.slo_miss_count,
             session_age_s=0.0 if oldest_s is None else self._now_s() - oldest_s,
         )
 
@@ -136,6 +137,15 @@ class ClosedLoopGenerator(LoadGenerator):
         self._status.session_time_s += self._now_s() - session.start_s
         del self._start_s_by_session[session.number]
         self._clients_changed.set()
+
+    async def _run_operation(
+        self, operation: Operation, intended_ns: int
+    ) -> OperationRecord:
+        record = await super()._run_operation(operation, intended_ns)
+        if record.operation in self._scenario.workload.counted:
+            self._status.ended_orders += 1
+            self._status.order_time_s += (record.final_ns - intended_ns) / NS_PER_S
+        return record
 
 
 def make_load_generator(

@@ -5,8 +5,9 @@
     clients = await controller.find_saturation()
 
 The estimates made here only choose the number of clients. The peak itself is counted
-afterwards, from the samples (see `analysis.peak`). Throughput is nearly flat beyond the
-point of saturation, so a noisy estimate changes it little.
+afterwards, from the samples (see `analysis.peak`). A target that batches its writes
+still gains from more clients when it is saturated, so targets are counted at about the
+same latency, and not at the power of two at which the search happened to stop.
 """
 
 import asyncio
@@ -39,6 +40,10 @@ UNQUEUED_GAIN = 1.5
 """If twice the clients raise goodput by this factor, their latency is not due to
 queueing. A chain with slow blocks exceeds the SLO long before it is saturated.
 """
+NEAR_LIMIT_FRACTION = 0.75
+"""Queueing clients are not doubled once latency reaches this fraction of the SLO's
+limit. Far beyond the limit, timeouts and retries can make a target collapse.
+"""
 
 
 class OutOfSessions(Exception):
@@ -51,9 +56,9 @@ class Observation:
 
     clients: int
     sessions_per_s: float
-    is_beyond_slo: bool
-    """Whether most orders, or the average session, exceeded the SLO's latency limit. An
-    overloaded target may keep its orders fast by delaying reads.
+    latency_s: float
+    """The mean duration of an order or of a session, whichever is longer. An overloaded
+    target may keep its orders fast by delaying reads.
     """
     is_rate_limited: bool
     """Whether `knee.sessions_per_s_max` held back most sessions."""
@@ -73,7 +78,6 @@ class ClientController:
         assert scenario.knee is not None, "a closed loop is part of a load sweep"
         self._set_clients = set_clients
         self._settings = scenario.knee
-        self._orders_per_session = scenario.orders_per_session
         self._observation_s = min(OBSERVATION_S, scenario.knee.measured_s)
         self._latency_limit_s = scenario.objective.order_latency_ms / 1000
         self._progress = progress
@@ -95,51 +99,50 @@ class ClientController:
             earlier = later
 
     async def find_saturation(self) -> int:
-        """Double the clients until goodput stops rising, or until queueing pushes the
-        latency beyond the SLO. Return the number of clients with which to count.
+        """Double the clients until goodput stops rising, or until queueing brings the
+        latency near the SLO's limit. Return the number of clients with which to count.
         """
         latest = await self._try_clients(self._settings.start_clients)
         last_rise = latest
         flat: list[Observation] = []
-        was_queueing = False
+        has_queued = False
+        clients_min = latest.clients
         while len(flat) < FLAT_DOUBLINGS and 2 * latest.clients <= CLIENTS_MAX:
             if latest.is_rate_limited:
                 # Spare clients are idle, and let the target catch up after a stall.
                 return min(4 * latest.clients, CLIENTS_MAX)
             latest = await self._try_clients(2 * latest.clients)
-            # Once requests queue, even a steep rise does not excuse a missed SLO. It is
-            # noise, and another doubling could end in a storm of timeouts and retries.
-            is_at_limit = was_queueing and latest.is_beyond_slo
-            if not is_at_limit and self._is_at_latency_limit(latest, last_rise):
+            begins_to_queue = not has_queued and _is_queueing(latest, last_rise)
+            if self._is_near_limit(latest) and (
+                begins_to_queue or _has_fallen(latest, last_rise)
+            ):
                 # One stall looks the same, so observe once more before stopping.
                 latest = await self.observe(latest.clients, self._observation_s)
-                is_at_limit = self._is_at_latency_limit(latest, last_rise)
-            was_queueing = _is_queueing(latest, last_rise)
+            if not has_queued:
+                # Slow blocks need this many clients, whatever their latency. After
+                # requests have begun to queue, another steep rise is only noise.
+                has_queued = _is_queueing(latest, last_rise)
+                if latest.sessions_per_s > last_rise.sessions_per_s:
+                    clients_min = latest.clients
             if latest.sessions_per_s > RISING_GAIN * last_rise.sessions_per_s:
                 last_rise = latest
                 flat.clear()
             else:
                 flat.append(latest)
-            if is_at_limit:
+            if has_queued and self._is_near_limit(latest):
                 break
         # Spare clients keep the target busy through short stalls, so take the most that
-        # did no harm. Beyond the SLO, only one doubling that gained something is kept.
-        for level in reversed(flat):
-            if not level.is_beyond_slo:
-                if RISING_GAIN * level.sessions_per_s > last_rise.sessions_per_s:
-                    return level.clients
-            elif level is flat[0] and level.sessions_per_s > last_rise.sessions_per_s:
-                return level.clients
-        return last_rise.clients
+        # did not lower its goodput.
+        harmless = [level for level in flat if not _has_fallen(level, last_rise)]
+        chosen = harmless[-1] if harmless else last_rise
+        if not self._is_near_limit(chosen):
+            return chosen.clients
+        # At a constant goodput, latency is proportional to the clients (Little's law).
+        at_limit = round(chosen.clients * self._latency_limit_s / chosen.latency_s)
+        return min(max(at_limit, clients_min), CLIENTS_MAX)
 
-    def _is_at_latency_limit(self, level: Observation, last_rise: Observation) -> bool:
-        """Return whether queueing exceeds the SLO, or will with twice the clients. At a
-        constant goodput, latency is proportional to the clients (Little's law).
-        """
-        is_flat = level.sessions_per_s <= RISING_GAIN * last_rise.sessions_per_s
-        if is_flat and 2 * level.clients > level.sessions_per_s * self._latency_limit_s:
-            return True
-        return level.is_beyond_slo and _is_queueing(level, last_rise)
+    def _is_near_limit(self, level: Observation) -> bool:
+        return level.latency_s >= NEAR_LIMIT_FRACTION * self._latency_limit_s
 
     async def hold_for_count(self, clients: int) -> Observation:
         """Keep `clients` busy for `knee.measured_s`."""
@@ -173,8 +176,8 @@ class ClientController:
         successful = last.successful_sessions - first.successful_sessions
         busy_s = last.session_time_s - first.session_time_s
         ended = last.ended_sessions - first.ended_sessions
-        late_orders = last.slo_misses - first.slo_misses
-        are_orders_late = late_orders > ended * self._orders_per_session / 2
+        orders = last.ended_orders - first.ended_orders
+        order_time_s = last.order_time_s - first.order_time_s
         started = last.started_sessions - first.started_sessions
         rate_limited = last.rate_limited_sessions - first.rate_limited_sessions
         return Observation(
@@ -182,7 +185,7 @@ class ClientController:
             max(clients, last.clients),
             # Little's law gives the rate however many batches fall into the period.
             sessions_per_s=last.clients * successful / busy_s if busy_s else 0.0,
-            is_beyond_slo=are_orders_late or busy_s > ended * self._latency_limit_s,
+            latency_s=max(busy_s / max(ended, 1), order_time_s / max(orders, 1)),
             is_rate_limited=rate_limited >= started / 2,
         )
 
@@ -195,3 +198,7 @@ class ClientController:
 
 def _is_queueing(level: Observation, last_rise: Observation) -> bool:
     return level.sessions_per_s <= UNQUEUED_GAIN * last_rise.sessions_per_s
+
+
+def _has_fallen(level: Observation, last_rise: Observation) -> bool:
+    return RISING_GAIN * level.sessions_per_s <= last_rise.sessions_per_s

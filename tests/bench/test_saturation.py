@@ -161,14 +161,47 @@ def test_search_rises_although_there_are_more_generators_than_first_clients():
     assert found.orders_per_s == pytest.approx(150, rel=0.03)
 
 
-async def test_lucky_rise_beyond_the_slo_ends_the_search_of_a_queueing_target():
-    rates = {16: 100, 32: 130, 64: 150, 128: 170, 256: 270, 512: 300}
+@pytest.mark.parametrize("capacity", [45, 60, 80, 100])
+def test_targets_that_reach_the_slo_are_counted_at_the_same_latency(capacity):
+    found = counted_round(
+        SyntheticSettings(orders_per_s_max=capacity), start_clients=22
+    )
+    assert found.clients / found.orders_per_s == pytest.approx(1, rel=0.1)
+
+
+async def scripted_search(rates):
+    """Search with given rates. A list holds those of consecutive observations."""
 
     class ScriptedController(ClientController):
         async def settle(self, clients):
             pass
 
         async def observe(self, clients, seconds):
-            return Observation(clients, rates[clients], clients >= 256, False)
+            rate = rates[clients]
+            if isinstance(rate, list):
+                rate = rate.pop(0)
+            return Observation(clients, rate, clients / rate, False)
 
-    assert await ScriptedController(None, QUICK, len).find_saturation() == 256
+    return await ScriptedController(None, QUICK, len).find_saturation()
+
+
+async def test_lucky_rise_near_the_slo_ends_the_search_of_a_queueing_target():
+    assert await scripted_search({16: 100, 32: 130, 64: 150, 128: 175, 256: 290}) == 290
+
+
+@pytest.mark.parametrize("rate", [165, 175])
+async def test_slight_noise_does_not_halve_or_double_the_clients(rate):
+    clients = await scripted_search({16: 100, 32: 120, 64: 140, 128: rate, 256: 185})
+    assert 165 <= clients <= 185
+
+
+async def test_target_that_collapses_is_counted_with_fewer_clients():
+    assert await scripted_search({16: 100, 32: 130, 64: 135, 128: 40}) == 64
+
+
+async def test_one_stall_does_not_end_the_search_of_slow_blocks():
+    assert await scripted_search({16: 8, 32: [9, 16], 64: 32, 128: 40}) == 128
+
+
+async def test_one_stall_is_not_taken_for_a_collapse():
+    assert await scripted_search({16: 100, 32: 120, 64: [70, 140], 128: 160}) == 160
