@@ -168,6 +168,9 @@ def count_peak_round(
     # A server that used up its allowance was the limit, however busy the generator was.
     is_saturated = any((s.utilization or 0) >= SATURATED_CPU_FRACTION for s in servers)
     disturbance = "" if is_saturated else disturbance_from_checks(checks)
+    limited_by = loop.limited_by
+    if is_saturated and limited_by == CLIENT_LIMIT_REASON:
+        limited_by = ""
 
     errors = [
         check.result_sentence
@@ -187,7 +190,7 @@ def count_peak_round(
         server_loads=servers,
         machine_cpu_fraction=machine_fraction,
         blocks_per_s=blocks_per_s_between(raw, start_ns, end_ns),
-        lower_bound_reason=loop.limited_by or disturbance,
+        lower_bound_reason=limited_by or disturbance,
         machine_speed=loop.machine_speed,
         failed_requests_per_s=completed.failed_requests / seconds,
         invalid_reason="; ".join(errors),

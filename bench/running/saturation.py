@@ -6,8 +6,8 @@
 
 The estimates made here only choose the number of clients. The peak itself is counted
 afterwards, from the samples (see `analysis.peak`). A target that batches its writes
-still gains from more clients when it is saturated, so targets are counted at about the
-same latency, and not at the power of two at which the search happened to stop.
+still gains from more clients when it is saturated. A search that reaches the SLO
+therefore ends at its latency limit, and not at the nearest power of two.
 """
 
 import asyncio
@@ -113,18 +113,19 @@ class ClientController:
                 return min(4 * latest.clients, CLIENTS_MAX)
             latest = await self._try_clients(2 * latest.clients)
             begins_to_queue = not has_queued and _is_queueing(latest, last_rise)
-            if self._is_near_limit(latest) and (
-                begins_to_queue or _has_fallen(latest, last_rise)
-            ):
-                # One stall looks the same, so observe once more before stopping.
+            is_overloaded = self._is_near_limit(latest) and _has_fallen(
+                latest, last_rise
+            )
+            if begins_to_queue or is_overloaded:
+                # One stall looks the same, so observe once more.
                 latest = await self.observe(latest.clients, self._observation_s)
-            if not has_queued:
-                # Slow blocks need this many clients, whatever their latency. After
-                # requests have begun to queue, another steep rise is only noise.
-                has_queued = _is_queueing(latest, last_rise)
-                if latest.sessions_per_s > last_rise.sessions_per_s:
-                    clients_min = latest.clients
-            if latest.sessions_per_s > RISING_GAIN * last_rise.sessions_per_s:
+            has_risen = latest.sessions_per_s > RISING_GAIN * last_rise.sessions_per_s
+            if has_risen and not has_queued:
+                # Slow blocks need this many clients, whatever their latency.
+                clients_min = latest.clients
+            # After requests have begun to queue, another steep rise is only noise.
+            has_queued = has_queued or _is_queueing(latest, last_rise)
+            if has_risen:
                 last_rise = latest
                 flat.clear()
             else:
@@ -186,7 +187,7 @@ class ClientController:
             # Little's law gives the rate however many batches fall into the period.
             sessions_per_s=last.clients * successful / busy_s if busy_s else 0.0,
             latency_s=max(busy_s / max(ended, 1), order_time_s / max(orders, 1)),
-            is_rate_limited=rate_limited >= started / 2,
+            is_rate_limited=started > 0 and rate_limited >= started / 2,
         )
 
     async def _read_status(self, clients: int) -> ClientStatus:

@@ -7,7 +7,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from chandlery.bench.analysis.peak import RATE_LIMIT_REASON, Peak, count_peak_round
+from chandlery.bench.analysis.peak import (
+    CLIENT_LIMIT_REASON,
+    RATE_LIMIT_REASON,
+    Peak,
+    count_peak_round,
+)
 from chandlery.bench.clients.interface import AttemptResult
 from chandlery.bench.load.closed_loop import ClosedLoopGenerator
 from chandlery.bench.results.history import RawTrial
@@ -205,3 +210,28 @@ async def test_one_stall_does_not_end_the_search_of_slow_blocks():
 
 async def test_one_stall_is_not_taken_for_a_collapse():
     assert await scripted_search({16: 100, 32: 120, 64: [70, 140], 128: 160}) == 160
+
+
+async def test_early_stall_is_not_taken_for_queueing():
+    rates = {16: 32, 32: 64, 64: [90, 128], 128: [160, 256], 256: 512, 512: 600}
+    assert await scripted_search(rates) == 600
+
+
+@pytest.mark.parametrize("rate", [69, 71])
+async def test_doubling_that_gains_nothing_is_not_kept_beyond_the_slo(rate):
+    assert await scripted_search({16: 22, 32: 43, 64: 70, 128: rate}) == rate
+
+
+@pytest.mark.parametrize(
+    ("utilization", "reason"), [(0.5, CLIENT_LIMIT_REASON), (1, "")]
+)
+def test_concurrency_limit_is_blamed_only_if_no_server_was_saturated(
+    monkeypatch, utilization, reason
+):
+    monkeypatch.setattr(
+        "chandlery.bench.analysis.peak.server_and_machine_cpu_use",
+        lambda *_: ([SimpleNamespace(utilization=utilization)], 0.5),
+    )
+    loop = ClosedLoopMetadata("default", 1, 600, None, (0, 1), CLIENT_LIMIT_REASON)
+    raw = RawTrial([], [], [], [], [], None, {"closed_loop": asdict(loop)})
+    assert count_peak_round(raw, QUICK, 1).lower_bound_reason == reason
