@@ -30,6 +30,7 @@ from chandlery.bench.report.machine import (
 )
 from chandlery.bench.report.peak import machine_drift
 from chandlery.bench.report.ratios import pairwise_comparisons
+from chandlery.bench.report.scaling import is_scaling_run
 from chandlery.bench.report.throughput import cpu_allowance_caveat
 from chandlery.bench.report.trust import describe_operator_risk
 from chandlery.bench.results.descriptor import (
@@ -77,9 +78,11 @@ def _serious_caveats(result: RunResult) -> Iterator[str]:
     yield from storage_caveats(result)
     yield from _mixed_version_caveats(result)
     yield from _external_target_caveats(result)
-    if busy := [
+    compares_latency = not is_scaling_run(result)
+    busy = [
         t.name for t in result.measured_targets if any(map(_was_machine_busy, t.trials))
-    ]:
+    ]
+    if busy and compares_latency:
         yield (
             f"The machine was busy while {join_with_and(busy)} ran, which adds latency."
         )
@@ -88,7 +91,7 @@ def _serious_caveats(result: RunResult) -> Iterator[str]:
     ]:
         yield f"{join_with_and(slow)} ran on py-evm, which is several times slower."
     busy_loads = [*filter(result.is_machine_busy, result.equal_rate_load_names[:1])]
-    if busy_loads and len(result.measured_targets) > 1:
+    if compares_latency and busy_loads and len(result.measured_targets) > 1:
         yield (
             "Latencies are not ranked, because more than half of the machine's CPU "
             "was in use"
@@ -214,7 +217,7 @@ def measurement_precision_caveat(result: RunResult) -> str:
         default=0,
     )
     sentences = []
-    if min_trials < CONFIDENCE_INTERVAL_TRIALS_MIN:
+    if min_trials < CONFIDENCE_INTERVAL_TRIALS_MIN and not is_scaling_run(result):
         trials = format_count(min_trials, "valid trial")
         sentences.append(f"With {trials}, there are no confidence intervals.")
     sweep = result.scenario.knee

@@ -16,6 +16,7 @@ from chandlery.bench.analysis.projection import (
 from chandlery.bench.analysis.run import analyse_run
 from chandlery.bench.analysis.sweep import ServerLoad
 from chandlery.bench.errors import BenchError
+from chandlery.bench.report.caveats import main_caveats
 from chandlery.bench.report.figures import run_as_json
 from chandlery.bench.report.page import publish_report, summary_lines
 from chandlery.bench.report.projection import capacity_projection_section
@@ -324,3 +325,12 @@ def test_latency_is_not_compared_if_over_half_of_the_host_cpu_was_busy(
     metrics = {pair.metric.name for pair in pairwise_comparisons(loaded)}
     assert ("order_latency_ms_p50" in metrics) == is_compared
     assert "cpu_ms_per_order" in metrics
+
+
+def test_scaling_run_has_no_main_caveat_about_its_short_trials(result, monkeypatch):
+    monkeypatch.setattr("chandlery.bench.report.caveats._was_machine_busy", bool)
+    monkeypatch.setattr(type(result), "is_machine_busy", lambda *_: True)
+    caveats = " ".join(main_caveats(result)).lower()
+    assert "shared one machine" in caveats
+    assert "latenc" not in caveats
+    assert "confidence interval" not in caveats
