@@ -26,11 +26,13 @@ from pathlib import Path
 from typing import IO, Any
 
 from chandlery.bench.analysis.published import FIGURES_FILE
+from chandlery.bench.commands.machine_plan import validate_server_cores
 from chandlery.bench.errors import BenchError, ExitCode
 from chandlery.bench.report.difference import manifest_differences
 from chandlery.bench.results.folder import MANIFEST_FILE, read_json, write_json
 from chandlery.bench.results.machine import collect_machine_info, package_versions
 from chandlery.bench.running.campaign import expected_run_minutes
+from chandlery.bench.targets.spec import parse_targets
 from chandlery.bench.workload.reading import find_scenario, load_scenario
 from chandlery.common.disks import find_data_root
 from tools import republish
@@ -228,6 +230,15 @@ def _cpu_allowance_options(name: str) -> tuple[str, ...]:
     return ("--server-cores", str(sweep.server_cores))
 
 
+def check_cpu_allowance() -> None:
+    """Raise BenchError unless this machine can enforce the published CPU allowance."""
+    scenario = load_scenario(find_scenario("scaling"))
+    cores = scenario.knee.server_cores if scenario.knee else None
+    assert cores is not None, "the scenario sets the allowance"
+    specs = parse_targets(scenario.targets)
+    validate_server_cores(cores, scenario, specs, is_cluster=False)
+
+
 def measure_scenario(name: str, folder: Path, run: PythonModuleRunner) -> None:
     """Start or resume the benchmark run in `folder`.
 
@@ -331,6 +342,7 @@ def main() -> int:
     try:
         if "chandlery-native" not in package_versions():
             raise BenchError("the native executor is missing; run `make native`")
+        check_cpu_allowance()
         with locked_work_dir(WORK_DIR) as lock:
             store_measurements(
                 WORK_DIR,

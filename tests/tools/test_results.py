@@ -190,3 +190,17 @@ def test_sigterm_is_forwarded_to_the_benchmark_subprocess_and_stops_its_parent(
         PythonModuleRunner(lock)("stopping")
     assert (work / "stopped").exists()
     assert signal.getsignal(signal.SIGTERM) is before
+
+
+def test_machine_that_is_too_small_is_refused_before_any_measurement(
+    tmp_path, monkeypatch, capsys
+):
+    monkeypatch.setattr("sys.argv", ["results"])
+    monkeypatch.setattr(results, "WORK_DIR", tmp_path)
+    monkeypatch.setattr(results, "package_versions", lambda: {"chandlery-native": "1"})
+    monkeypatch.delattr(results, "run_unfinished_measurements")
+    monkeypatch.setattr(
+        "chandlery.bench.commands.machine_plan.largest_server_cores", lambda *_: 0.1
+    )
+    assert results.main() == 2
+    assert "at most 0.1 fits this machine" in capsys.readouterr().err
