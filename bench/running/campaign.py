@@ -928,7 +928,11 @@ class Campaign:
             "waiting for the native executor, without which the chain is several times "
             f"slower (at most {PACKAGE_INSTALL_TIMEOUT_S / 60:.0f} minutes)"
         )
-        if not await self.background_install.wait_for_exit():
+        waiting_since_s = time.monotonic()
+        is_built = await self.background_install.wait_for_exit()
+        # The wait must not use up the time budget for repeating invalid trials.
+        self._began_at_s += time.monotonic() - waiting_since_s
+        if not is_built:
             self._terminal.print_line(
                 "the native executor is still building; continuing with py-evm"
             )

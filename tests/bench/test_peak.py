@@ -3,7 +3,9 @@
 import asyncio
 import json
 import signal
+import time
 from dataclasses import asdict, replace
+from types import SimpleNamespace
 
 import pytest
 
@@ -18,7 +20,7 @@ from chandlery.bench.report.figures import run_as_json
 from chandlery.bench.report.gate import evaluate_gate_conditions, gate_exit_code
 from chandlery.bench.report.page import summary_lines
 from chandlery.bench.report.throughput import peak_text
-from chandlery.bench.results.folder import RunFolder
+from chandlery.bench.results.folder import MANIFEST_FILE, RunFolder, read_json
 from chandlery.bench.results.history import read_trial
 from chandlery.bench.running.campaign import BackgroundPackageInstall
 from chandlery.bench.running.saturation import ClientController
@@ -247,9 +249,12 @@ def test_interruption_stops_all_waiting_targets(tmp_path, monkeypatch, is_stoppi
 @pytest.mark.slow
 def test_unfinished_build_is_awaited_once_and_stays_paused(tmp_path, monkeypatch):
     events = []
+    clock = SimpleNamespace(**vars(time))
+    monkeypatch.setattr("chandlery.bench.running.campaign.time", clock)
 
     async def time_out(_):
         events.append("wait")
+        clock.monotonic = lambda: time.monotonic() + 10**6
         return False
 
     def send_signal(install, number):
@@ -267,6 +272,8 @@ def test_unfinished_build_is_awaited_once_and_stays_paused(tmp_path, monkeypatch
     )
     run_event_loop(measure_all_targets(request, Terminal()))
     assert events == ["wait", signal.SIGSTOP, signal.SIGCONT]
+    # The simulated wait does not count towards the time budget.
+    assert read_json(tmp_path / "latest" / MANIFEST_FILE)["spent_s"] < 10**6
 
 
 @pytest.mark.slow

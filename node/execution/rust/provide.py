@@ -41,6 +41,8 @@ ESTIMATED_CRATE_COUNT = 150
 RETRY_IF_BUILD_FAILS_WITHIN_S = 30.0
 """A build that fails within this many seconds is retried, as it may be a network error.
 """
+NOT_STARTED_EXIT_CODE = 2
+"""The exit code of `make` after a failed installation, and of a usage error."""
 PIP_COMMAND = (sys.executable, "-m", "pip", "--disable-pip-version-check")
 
 
@@ -296,8 +298,8 @@ def diagnose_c_compiler(compiler: str) -> str:
 def run_command_with_log_file(command: Sequence[str], log: Path) -> bool:
     """Run a command with its output in a log file, and print progress periodically."""
     environment = {**os.environ, "MATURIN_NO_INSTALL_RUST": "1"}
-    crate_count = (0)
-    started_s = (time.monotonic())
+    crate_count = 0
+    started_s = time.monotonic()
     reported_s = started_s
     with (
         log.open("w") as file,
@@ -354,7 +356,7 @@ def run_command_during_build(chosen: argparse.Namespace) -> int:
         if builder.poll() is None:
             # The command may have been killed while the build was paused.
             os.killpg(builder.pid, signal.SIGCONT)
-            if not interrupts:
+            if not interrupts and code != NOT_STARTED_EXIT_CODE:
                 print("the native executor still builds, for the next run", flush=True)
                 builder.wait()
     finally:

@@ -1,5 +1,6 @@
 """Tests of how `make` obtains the native executor, and continues if it cannot."""
 
+import argparse
 import importlib.util
 import os
 import subprocess
@@ -295,3 +296,14 @@ def test_build_script_returns_exit_code_of_the_command_run_alongside_the_build(
         text=True,
     )
     assert (ran.returncode, "it runs --beside 1" in ran.stdout) == (5, True), ran.stderr
+
+
+def test_failed_installation_does_not_wait_for_the_build(tmp_path, monkeypatch, capsys):
+    slow_build = tmp_path / "build.py"
+    slow_build.write_text("import time; time.sleep(10)")
+    monkeypatch.setattr(provide, "__file__", str(slow_build))
+    options = argparse.Namespace(
+        folder=tmp_path, wheels="", beside=["sh", "-c", "exit 2"]
+    )
+    assert provide.run_command_during_build(options) == 2
+    assert "still builds" not in capsys.readouterr().out
