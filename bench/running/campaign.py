@@ -924,14 +924,17 @@ class Campaign:
         needs_executor = spec.kind == "validators" and "pyevm" not in spec.options
         if not (needs_executor and self.background_install.is_running):
             return
-        self._terminal(
+        self._terminal.show_status(
             "waiting for the native executor, without which the chain is several times "
             f"slower (at most {PACKAGE_INSTALL_TIMEOUT_S / 60:.0f} minutes)"
         )
         waiting_since_s = time.monotonic()
         is_built = await self.background_install.wait_for_exit()
+        waited_s = time.monotonic() - waiting_since_s
         # The wait must not use up the time budget for repeating invalid trials.
-        self._began_at_s += time.monotonic() - waiting_since_s
+        self._began_at_s += waited_s
+        if self._terminal.expected_end_at_s is not None:
+            self._terminal.expected_end_at_s += waited_s
         if not is_built:
             self._terminal.print_line(
                 "the native executor is still building; continuing with py-evm"

@@ -247,7 +247,9 @@ def test_interruption_stops_all_waiting_targets(tmp_path, monkeypatch, is_stoppi
 
 
 @pytest.mark.slow
-def test_unfinished_build_is_awaited_once_and_stays_paused(tmp_path, monkeypatch):
+def test_unfinished_build_is_awaited_once_and_stays_paused(
+    tmp_path, monkeypatch, capsys
+):
     events = []
     clock = SimpleNamespace(**vars(time))
     monkeypatch.setattr("chandlery.bench.running.campaign.time", clock)
@@ -272,6 +274,7 @@ def test_unfinished_build_is_awaited_once_and_stays_paused(tmp_path, monkeypatch
     )
     run_event_loop(measure_all_targets(request, Terminal()))
     assert events == ["wait", signal.SIGSTOP, signal.SIGCONT]
+    assert "waiting for the native executor" in capsys.readouterr().err
     # The simulated wait does not count towards the time budget.
     assert read_json(tmp_path / "latest" / MANIFEST_FILE)["spent_s"] < 10**6
 
