@@ -8,8 +8,8 @@ reported, because a stalled target is sent fewer requests (coordinated omission)
 
 import asyncio
 import time
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field, replace
 from itertools import islice
 
 from chandlery.bench.clients.interface import Operation, TargetAdapter
@@ -38,9 +38,10 @@ class ClientStatus:
     successful_sessions: int = 0
     session_time_s: float = 0.0
     """The total duration of the ended sessions."""
-    ended_orders: int = 0
-    order_time_s: float = 0.0
-    """The total latency of the ended orders."""
+    operation_counts: dict[str, float] = field(default_factory=dict)
+    """The number of ended operations, by name."""
+    operation_times_s: dict[str, float] = field(default_factory=dict)
+    """The total latency of the ended operations, by name."""
     session_age_s: float = 0.0
     """The age of the oldest session in progress, apart from stragglers."""
     is_out_of_sessions: bool = False
@@ -55,11 +56,19 @@ def combine_client_statuses(statuses: Sequence[ClientStatus]) -> ClientStatus:
         ended_sessions=sum(s.ended_sessions for s in statuses),
         successful_sessions=sum(s.successful_sessions for s in statuses),
         session_time_s=sum(s.session_time_s for s in statuses),
-        ended_orders=sum(s.ended_orders for s in statuses),
-        order_time_s=sum(s.order_time_s for s in statuses),
+        operation_counts=_sum_by_name(s.operation_counts for s in statuses),
+        operation_times_s=_sum_by_name(s.operation_times_s for s in statuses),
         session_age_s=max(s.session_age_s for s in statuses),
         is_out_of_sessions=any(s.is_out_of_sessions for s in statuses),
     )
+
+
+def _sum_by_name(parts: Iterable[dict[str, float]]) -> dict[str, float]:
+    totals: dict[str, float] = {}
+    for part in parts:
+        for name, value in part.items():
+            totals[name] = totals.get(name, 0) + value
+    return totals
 
 
 class ClosedLoopGenerator(LoadGenerator):
@@ -88,6 +97,8 @@ class ClosedLoopGenerator(LoadGenerator):
         oldest_s = next(islice(starts_s, stragglers, None), None)
         return replace(
             self._status,
+            operation_counts=dict(self._status.operation_counts),
+            operation_times_s=dict(self._status.operation_times_s),
             session_age_s=0.0 if oldest_s is None else self._now_s() - oldest_s,
         )
 
@@ -142,9 +153,10 @@ class ClosedLoopGenerator(LoadGenerator):
         self, operation: Operation, intended_ns: int
     ) -> OperationRecord:
         record = await super()._run_operation(operation, intended_ns)
-        if record.operation in self._scenario.workload.counted:
-            self._status.ended_orders += 1
-            self._status.order_time_s += (record.final_ns - intended_ns) / NS_PER_S
+        name = record.operation
+        counts, times_s = self._status.operation_counts, self._status.operation_times_s
+        counts[name] = counts.get(name, 0) + 1
+        times_s[name] = times_s.get(name, 0) + record.latency_ns / NS_PER_S
         return record
 
 

@@ -11,8 +11,8 @@ therefore ends at its latency limit, and not at the nearest power of two.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import dataclass, field
 
 from chandlery.bench.clients.interface import ProgressCallback
 from chandlery.bench.load.closed_loop import ClientStatus
@@ -44,6 +44,10 @@ NEAR_LIMIT_FRACTION = 0.75
 """Queueing clients are not doubled once latency reaches this fraction of the SLO's
 limit. Far beyond the limit, timeouts and retries can make a target collapse.
 """
+OVERLOAD_LATENCY_FACTOR = 2
+"""A count overloaded the target if an operation took this multiple of both the SLO's
+limit and its own latency with few clients. Half the clients then still form a queue.
+"""
 
 
 class OutOfSessions(Exception):
@@ -62,6 +66,8 @@ class Observation:
     """
     is_rate_limited: bool
     """Whether `knee.sessions_per_s_max` held back most sessions."""
+    operation_latencies_s: dict[str, float] = field(default_factory=dict)
+    """The mean latency of each operation that ended in this time."""
 
 
 class ClientController:
@@ -81,6 +87,9 @@ class ClientController:
         self._observation_s = min(OBSERVATION_S, scenario.knee.measured_s)
         self._latency_limit_s = scenario.objective.order_latency_ms / 1000
         self._progress = progress
+        self._order_names = scenario.workload.counted
+        self._clients_min = scenario.knee.start_clients
+        self._first_latencies_s: dict[str, float] = {}
 
     async def warm_up(self, clients: int) -> None:
         """Load the target for `knee.warmup_s`, and then while it still gets faster."""
@@ -106,7 +115,7 @@ class ClientController:
         last_rise = latest
         flat: list[Observation] = []
         has_queued = False
-        clients_min = latest.clients
+        self._clients_min = latest.clients
         while len(flat) < FLAT_DOUBLINGS and 2 * latest.clients <= CLIENTS_MAX:
             if latest.is_rate_limited:
                 # Spare clients are idle, and let the target catch up after a stall.
@@ -122,7 +131,7 @@ class ClientController:
             has_risen = latest.sessions_per_s > RISING_GAIN * last_rise.sessions_per_s
             if has_risen and not has_queued:
                 # Slow blocks need this many clients, whatever their latency.
-                clients_min = latest.clients
+                self._clients_min = latest.clients
             # After requests have begun to queue, another steep rise is only noise.
             has_queued = has_queued or _is_queueing(latest, last_rise)
             if has_risen:
@@ -140,7 +149,7 @@ class ClientController:
             return chosen.clients
         # At a constant goodput, latency is proportional to the clients (Little's law).
         at_limit = round(chosen.clients * self._latency_limit_s / chosen.latency_s)
-        return min(max(at_limit, clients_min), CLIENTS_MAX)
+        return min(max(at_limit, self._clients_min), CLIENTS_MAX)
 
     def _is_near_limit(self, level: Observation) -> bool:
         return level.latency_s >= NEAR_LIMIT_FRACTION * self._latency_limit_s
@@ -150,10 +159,27 @@ class ClientController:
         self._progress(f"counting with {clients} clients")
         return await self.observe(clients, self._settings.measured_s)
 
+    def clients_for_recount(self, counted: Observation) -> int | None:
+        """Return fewer clients if those that the search chose overloaded the target
+        during the count. A rare operation's queue grows too slowly for the search to
+        notice it.
+        """
+        is_overloaded = any(
+            counted.operation_latencies_s.get(name, 0)
+            > OVERLOAD_LATENCY_FACTOR * max(first_s, self._latency_limit_s)
+            for name, first_s in self._first_latencies_s.items()
+        )
+        if not is_overloaded or counted.clients <= self._clients_min:
+            return None
+        self._progress(f"{counted.clients} clients overloaded the target")
+        return max(counted.clients // 2, self._clients_min)
+
     async def _try_clients(self, clients: int) -> Observation:
         self._progress(f"trying {clients} clients")
         await self.settle(clients)
-        return await self.observe(clients, self._observation_s)
+        level = await self.observe(clients, self._observation_s)
+        self._first_latencies_s = level.operation_latencies_s | self._first_latencies_s
+        return level
 
     async def settle(self, clients: int) -> None:
         """Set the number of clients, and wait until their queues are steady."""
@@ -177,8 +203,7 @@ class ClientController:
         successful = last.successful_sessions - first.successful_sessions
         busy_s = last.session_time_s - first.session_time_s
         ended = last.ended_sessions - first.ended_sessions
-        orders = last.ended_orders - first.ended_orders
-        order_time_s = last.order_time_s - first.order_time_s
+        order_latency_s = _mean_latency_s(first, last, self._order_names)
         started = last.started_sessions - first.started_sessions
         rate_limited = last.rate_limited_sessions - first.rate_limited_sessions
         return Observation(
@@ -186,8 +211,13 @@ class ClientController:
             max(clients, last.clients),
             # Little's law gives the rate however many batches fall into the period.
             sessions_per_s=last.clients * successful / busy_s if busy_s else 0.0,
-            latency_s=max(busy_s / max(ended, 1), order_time_s / max(orders, 1)),
+            latency_s=max(busy_s / max(ended, 1), order_latency_s),
             is_rate_limited=started > 0 and rate_limited >= started / 2,
+            operation_latencies_s={
+                name: _mean_latency_s(first, last, [name])
+                for name, count in last.operation_counts.items()
+                if count > first.operation_counts.get(name, 0)
+            },
         )
 
     async def _read_status(self, clients: int) -> ClientStatus:
@@ -203,3 +233,16 @@ def _is_queueing(level: Observation, last_rise: Observation) -> bool:
 
 def _has_fallen(level: Observation, last_rise: Observation) -> bool:
     return RISING_GAIN * level.sessions_per_s <= last_rise.sessions_per_s
+
+
+def _mean_latency_s(
+    first: ClientStatus, last: ClientStatus, names: Iterable[str]
+) -> float:
+    """Return the mean latency of the named operations between two statuses, or 0."""
+    count = time_s = 0.0
+    for name in names:
+        count += last.operation_counts.get(name, 0)
+        count -= first.operation_counts.get(name, 0)
+        time_s += last.operation_times_s.get(name, 0)
+        time_s -= first.operation_times_s.get(name, 0)
+    return time_s / count if count else 0.0

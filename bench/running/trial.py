@@ -514,18 +514,22 @@ async def _saturate_and_count(
         await controller.warm_up(clients)
         with await _make_cpu_limit_context(plan, session):
             clients = clients or await controller.find_saturation()
-            await controller.settle(clients)
-            start_s = session.now_s
-            if control is not None:
-                await _store_resource_sample(session, control, "baseline_start")
-            counted = await controller.hold_for_count(clients)
-            if control is not None:
-                await _store_resource_sample(session, control, "baseline_end")
-            end_s = session.now_s
+            while True:
+                await controller.settle(clients)
+                start_s = session.now_s
+                if control is not None:
+                    await _store_resource_sample(session, control, "baseline_start")
+                counted = await controller.hold_for_count(clients)
+                if control is not None:
+                    await _store_resource_sample(session, control, "baseline_end")
+                end_s = session.now_s
+                if (fewer := controller.clients_for_recount(counted)) is None:
+                    break
+                clients = fewer
             # The sessions that cross the end of the period must finish under full load.
             await controller.observe(clients, 0.0)
     except OutOfSessions:
-        return replace(course, clients=clients)
+        return course
     limited_by = ""
     if counted.is_rate_limited:
         limited_by = RATE_LIMIT_REASON

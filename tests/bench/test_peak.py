@@ -366,3 +366,21 @@ def test_peak_of_a_cold_and_stalling_target_is_right_in_nine_of_ten_seeds(
 def test_peak_of_a_target_that_answers_once_a_second_is_right(tmp_path, monkeypatch):
     truth = SyntheticSettings(orders_per_s_max=150, batch_s=1)
     assert measured_peak(monkeypatch, tmp_path, truth) == pytest.approx(150, rel=0.1)
+
+
+@pytest.mark.slow
+def test_round_reports_the_count_that_did_not_overload_the_target(
+    tmp_path, monkeypatch
+):
+    async def find_saturation(_):
+        return 16
+
+    def clients_for_recount(_, counted):
+        assert counted.operation_latencies_s["place_order"] > 0
+        return 8 if counted.clients == 16 else None
+
+    monkeypatch.setattr(ClientController, "find_saturation", find_saturation)
+    monkeypatch.setattr(ClientController, "clients_for_recount", clients_for_recount)
+    scenario = tiny(SWEEP.replace("[0.8]", "[]"), steps=ORDER_FIRST)
+    (target,) = campaign(scenario, tmp_path).targets
+    assert [counted.clients for counted in target.peak().rounds] == [8, 8]

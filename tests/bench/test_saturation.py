@@ -235,3 +235,30 @@ def test_concurrency_limit_is_blamed_only_if_no_server_was_saturated(
     loop = ClosedLoopMetadata("default", 1, 600, None, (0, 1), CLIENT_LIMIT_REASON)
     raw = RawTrial([], [], [], [], [], None, {"closed_loop": asdict(loop)})
     assert count_peak_round(raw, QUICK, 1).lower_bound_reason == reason
+
+
+@pytest.mark.parametrize(
+    ("first_s", "counted_s", "clients", "expected"),
+    [
+        (0.1, 5, 64, 32),
+        (0.1, 1.9, 64, None),
+        (3, 5, 64, None),  # The operation is slow even without a queue.
+        (0.1, 5, 20, 16),
+        (0.1, 5, 16, None),
+    ],
+)
+async def test_count_that_starves_an_operation_is_repeated_with_fewer_clients(
+    first_s, counted_s, clients, expected
+):
+    class ScriptedController(ClientController):
+        async def settle(self, clients):
+            pass
+
+        async def observe(self, clients, seconds):
+            track_s = first_s if clients == 16 else counted_s
+            return Observation(clients, 300, 0.2, False, {"track": track_s})
+
+    controller = ScriptedController(None, QUICK, len)
+    await controller.find_saturation()
+    counted = Observation(clients, 300, 1, False, {"track": counted_s, "unseen": 9})
+    assert controller.clients_for_recount(counted) == expected
