@@ -48,6 +48,8 @@ OVERLOAD_LATENCY_FACTOR = 2
 """A count overloaded the target if an operation took this multiple of both the SLO's
 limit and its own latency with few clients. Half the clients then still form a queue.
 """
+OVERLOAD_OPERATIONS_MIN = 10
+"""With fewer operations of one name, a single slow one would look like overload."""
 
 
 class OutOfSessions(Exception):
@@ -68,6 +70,10 @@ class Observation:
     """Whether `knee.sessions_per_s_max` held back most sessions."""
     operation_latencies_s: dict[str, float] = field(default_factory=dict)
     """The mean latency of each operation that ended in this time."""
+    residence_times_s: dict[str, float] = field(default_factory=dict)
+    """For each frequent operation, the time that clients spent in it per completion.
+    Unlike the latency of ended operations, this reveals a queue that is still growing.
+    """
 
 
 class ClientController:
@@ -165,7 +171,7 @@ class ClientController:
         notice it.
         """
         is_overloaded = any(
-            counted.operation_latencies_s.get(name, 0)
+            counted.residence_times_s.get(name, 0)
             > OVERLOAD_LATENCY_FACTOR * max(first_s, self._latency_limit_s)
             for name, first_s in self._first_latencies_s.items()
         )
@@ -213,6 +219,7 @@ class ClientController:
             sessions_per_s=last.clients * successful / busy_s if busy_s else 0.0,
             latency_s=max(busy_s / max(ended, 1), order_latency_s),
             is_rate_limited=started > 0 and rate_limited >= started / 2,
+            residence_times_s=_residence_times_s(first, last),
             operation_latencies_s={
                 name: _mean_latency_s(first, last, [name])
                 for name, count in last.operation_counts.items()
@@ -246,3 +253,14 @@ def _mean_latency_s(
         time_s += last.operation_times_s.get(name, 0)
         time_s -= first.operation_times_s.get(name, 0)
     return time_s / count if count else 0.0
+
+
+def _residence_times_s(first: ClientStatus, last: ClientStatus) -> dict[str, float]:
+    times_s = {}
+    for name, total in last.operation_counts.items():
+        count = total - first.operation_counts.get(name, 0)
+        if count >= OVERLOAD_OPERATIONS_MIN:
+            pending_s = last.pending_times_s.get(name, 0)
+            pending_s -= first.pending_times_s.get(name, 0)
+            times_s[name] = _mean_latency_s(first, last, [name]) + pending_s / count
+    return times_s

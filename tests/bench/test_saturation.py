@@ -14,7 +14,7 @@ from chandlery.bench.analysis.peak import (
     count_peak_round,
 )
 from chandlery.bench.clients.interface import AttemptResult
-from chandlery.bench.load.closed_loop import ClosedLoopGenerator
+from chandlery.bench.load.closed_loop import ClientStatus, ClosedLoopGenerator
 from chandlery.bench.results.history import RawTrial
 from chandlery.bench.results.records import ClosedLoopMetadata
 from chandlery.bench.results.samples import RequestOutcome
@@ -260,5 +260,24 @@ async def test_count_that_starves_an_operation_is_repeated_with_fewer_clients(
 
     controller = ScriptedController(None, QUICK, len)
     await controller.find_saturation()
-    counted = Observation(clients, 300, 1, False, {"track": counted_s, "unseen": 9})
+    counted = Observation(clients, 300, 1, False, {}, {"track": counted_s, "unseen": 9})
     assert controller.clients_for_recount(counted) == expected
+
+
+async def test_residence_time_includes_a_growing_queue_but_no_single_slow_operation():
+    statuses = [
+        ClientStatus(pending_times_s={"track": 5}),
+        ClientStatus(
+            operation_counts={"track": 20, "export": 1},
+            operation_times_s={"track": 20, "export": 10},
+            pending_times_s={"track": 45},
+        ),
+    ]
+
+    async def set_clients(_):
+        return statuses.pop(0)
+
+    counted = await ClientController(set_clients, QUICK, len).observe(64, 0)
+    assert counted.operation_latencies_s == {"track": 1, "export": 10}
+    assert counted.residence_times_s == {"track": 3}
+    assert not counted.is_rate_limited
