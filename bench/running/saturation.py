@@ -11,6 +11,7 @@ therefore ends at its latency limit, and not at the nearest power of two.
 """
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
 
@@ -36,9 +37,10 @@ FLAT_DOUBLINGS = 2
 """The target is saturated after this many doublings without a rise. One is not enough,
 because a stall can hide a rise.
 """
-UNQUEUED_GAIN = 1.5
-"""If twice the clients raise goodput by this factor, their latency is not due to
-queueing. A chain with slow blocks exceeds the SLO long before it is saturated.
+QUEUEING_SLOWDOWN = 1.75
+"""Requests queue if each client's goodput is lower by this factor than at its best.
+Latency alone does not show it: a chain with slow blocks exceeds the SLO long before it
+is saturated. Nor does one weak doubling, because short readings of batches are noisy.
 """
 NEAR_LIMIT_FRACTION = 0.75
 """Queueing clients are not doubled once latency reaches this fraction of the SLO's
@@ -120,37 +122,36 @@ class ClientController:
         latest = await self._try_clients(self._settings.start_clients)
         last_rise = latest
         flat: list[Observation] = []
-        has_queued = False
-        self._clients_min = latest.clients
+        best_per_client = latest.sessions_per_s / latest.clients
         while len(flat) < FLAT_DOUBLINGS and 2 * latest.clients <= CLIENTS_MAX:
             if latest.is_rate_limited:
                 # Spare clients are idle, and let the target catch up after a stall.
                 return min(4 * latest.clients, CLIENTS_MAX)
+            was_queueing = _is_queueing(latest, best_per_client)
             latest = await self._try_clients(2 * latest.clients)
-            begins_to_queue = not has_queued and _is_queueing(latest, last_rise)
-            is_overloaded = self._is_near_limit(latest) and _has_fallen(
-                latest, last_rise
-            )
-            if begins_to_queue or is_overloaded:
-                # One stall looks the same, so observe once more.
+            begins_to_queue = not was_queueing and _is_queueing(latest, best_per_client)
+            is_surprising = begins_to_queue or _has_fallen(latest, last_rise)
+            if is_surprising and self._is_near_limit(latest):
+                # One stall looks the same, so observe once more before stopping.
                 latest = await self.observe(latest.clients, self._observation_s)
-            has_risen = latest.sessions_per_s > RISING_GAIN * last_rise.sessions_per_s
-            if has_risen and not has_queued:
-                # Slow blocks need this many clients, whatever their latency.
-                self._clients_min = latest.clients
-            # After requests have begun to queue, another steep rise is only noise.
-            has_queued = has_queued or _is_queueing(latest, last_rise)
-            if has_risen:
+            best_per_client = max(
+                best_per_client, latest.sessions_per_s / latest.clients
+            )
+            if latest.sessions_per_s > RISING_GAIN * last_rise.sessions_per_s:
                 last_rise = latest
                 flat.clear()
             else:
                 flat.append(latest)
-            if has_queued and self._is_near_limit(latest):
+            if _is_queueing(latest, best_per_client) and self._is_near_limit(latest):
                 break
         # Spare clients keep the target busy through short stalls, so take the most that
         # did not lower its goodput.
         harmless = [level for level in flat if not _has_fallen(level, last_rise)]
         chosen = harmless[-1] if harmless else last_rise
+        if best_per_client:
+            # Slow blocks need enough clients to form a queue, whatever their latency.
+            queueing = QUEUEING_SLOWDOWN * chosen.sessions_per_s / best_per_client
+            self._clients_min = min(math.ceil(queueing), chosen.clients)
         if not self._is_near_limit(chosen):
             return chosen.clients
         # At a constant goodput, latency is proportional to the clients (Little's law).
@@ -234,8 +235,8 @@ class ClientController:
         return status
 
 
-def _is_queueing(level: Observation, last_rise: Observation) -> bool:
-    return level.sessions_per_s <= UNQUEUED_GAIN * last_rise.sessions_per_s
+def _is_queueing(level: Observation, best_per_client: float) -> bool:
+    return QUEUEING_SLOWDOWN * level.sessions_per_s <= level.clients * best_per_client
 
 
 def _has_fallen(level: Observation, last_rise: Observation) -> bool:
