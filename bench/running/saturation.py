@@ -11,7 +11,6 @@ therefore ends at its latency limit, and not at the nearest power of two.
 """
 
 import asyncio
-import math
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
 
@@ -37,11 +36,14 @@ FLAT_DOUBLINGS = 2
 """The target is saturated after this many doublings without a rise. One is not enough,
 because a stall can hide a rise.
 """
-QUEUEING_SLOWDOWN = 1.75
-"""Requests queue if each client's goodput is lower by this factor than at its best.
-Latency alone does not show it: a chain with slow blocks exceeds the SLO long before it
-is saturated. Nor does one weak doubling, because short readings of batches are noisy.
+QUEUEING_SLOWDOWN = 1.4
+"""Requests queue once latency is this multiple of that with the first clients. The SLO
+cannot tell, because a chain with slow blocks exceeds it long before it is saturated.
 """
+FULL_QUEUE_SLOWDOWN = 2
+"""At this multiple, a whole batch waits while the clients of the last one are busy."""
+BATCH_NOISE_FACTOR = 1.5
+"""A short reading can overstate the goodput of slow blocks by up to this factor."""
 NEAR_LIMIT_FRACTION = 0.75
 """Queueing clients are not doubled once latency reaches this fraction of the SLO's
 limit. Far beyond the limit, timeouts and retries can make a target collapse.
@@ -76,6 +78,13 @@ class Observation:
     """For each frequent operation, the time that clients spent in it per completion.
     Unlike the latency of ended operations, this reveals a queue that is still growing.
     """
+
+    def clients_at_latency(self, latency_s: float) -> int:
+        """Return the number of clients that would have this latency. At a constant
+        goodput, the two are proportional (Little's law).
+        """
+        clients = round(self.clients * latency_s / self.latency_s)
+        return max(1, min(clients, CLIENTS_MAX))
 
 
 class ClientController:
@@ -122,44 +131,44 @@ class ClientController:
         latest = await self._try_clients(self._settings.start_clients)
         last_rise = latest
         flat: list[Observation] = []
-        best_per_client = latest.sessions_per_s / latest.clients
+        queueing_s = QUEUEING_SLOWDOWN * latest.latency_s
+        full_queue_s = FULL_QUEUE_SLOWDOWN * latest.latency_s
+        near_limit_s = NEAR_LIMIT_FRACTION * self._latency_limit_s
+
+        def has_fallen(level: Observation) -> bool:
+            waits_for_blocks = self._latency_limit_s < full_queue_s
+            margin = BATCH_NOISE_FACTOR if waits_for_blocks else RISING_GAIN
+            return margin * level.sessions_per_s <= last_rise.sessions_per_s
+
         while len(flat) < FLAT_DOUBLINGS and 2 * latest.clients <= CLIENTS_MAX:
             if latest.is_rate_limited:
                 # Spare clients are idle, and let the target catch up after a stall.
                 return min(4 * latest.clients, CLIENTS_MAX)
-            was_queueing = _is_queueing(latest, best_per_client)
+            had_full_queue = latest.latency_s >= full_queue_s
             latest = await self._try_clients(2 * latest.clients)
-            begins_to_queue = not was_queueing and _is_queueing(latest, best_per_client)
-            is_surprising = begins_to_queue or _has_fallen(latest, last_rise)
-            if is_surprising and self._is_near_limit(latest):
+            is_last = latest.latency_s >= max(queueing_s, near_limit_s)
+            if is_last and (not had_full_queue or has_fallen(latest)):
                 # One stall looks the same, so observe once more before stopping.
                 latest = await self.observe(latest.clients, self._observation_s)
-            best_per_client = max(
-                best_per_client, latest.sessions_per_s / latest.clients
-            )
+                is_last = latest.latency_s >= max(queueing_s, near_limit_s)
             if latest.sessions_per_s > RISING_GAIN * last_rise.sessions_per_s:
                 last_rise = latest
                 flat.clear()
             else:
                 flat.append(latest)
-            if _is_queueing(latest, best_per_client) and self._is_near_limit(latest):
+            if is_last:
                 break
         # Spare clients keep the target busy through short stalls, so take the most that
         # did not lower its goodput.
-        harmless = [level for level in flat if not _has_fallen(level, last_rise)]
+        harmless = [level for level in flat if not has_fallen(level)]
         chosen = harmless[-1] if harmless else last_rise
-        if best_per_client:
-            # Slow blocks need enough clients to form a queue, whatever their latency.
-            queueing = QUEUEING_SLOWDOWN * chosen.sessions_per_s / best_per_client
-            self._clients_min = min(math.ceil(queueing), chosen.clients)
-        if not self._is_near_limit(chosen):
+        # Slow blocks need enough clients to form a queue, whatever their latency.
+        self._clients_min = chosen.clients
+        if chosen.latency_s > full_queue_s:
+            self._clients_min = chosen.clients_at_latency(full_queue_s)
+        if chosen.latency_s < near_limit_s:
             return chosen.clients
-        # At a constant goodput, latency is proportional to the clients (Little's law).
-        at_limit = round(chosen.clients * self._latency_limit_s / chosen.latency_s)
-        return min(max(at_limit, self._clients_min), CLIENTS_MAX)
-
-    def _is_near_limit(self, level: Observation) -> bool:
-        return level.latency_s >= NEAR_LIMIT_FRACTION * self._latency_limit_s
+        return max(chosen.clients_at_latency(self._latency_limit_s), self._clients_min)
 
     async def hold_for_count(self, clients: int) -> Observation:
         """Keep `clients` busy for `knee.measured_s`."""
@@ -233,14 +242,6 @@ class ClientController:
         if status.is_out_of_sessions:
             raise OutOfSessions
         return status
-
-
-def _is_queueing(level: Observation, best_per_client: float) -> bool:
-    return QUEUEING_SLOWDOWN * level.sessions_per_s <= level.clients * best_per_client
-
-
-def _has_fallen(level: Observation, last_rise: Observation) -> bool:
-    return RISING_GAIN * level.sessions_per_s <= last_rise.sessions_per_s
 
 
 def _mean_latency_s(

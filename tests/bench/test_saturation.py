@@ -211,7 +211,7 @@ async def test_target_that_collapses_is_counted_with_fewer_clients():
 
 
 async def test_one_stall_does_not_end_the_search_of_slow_blocks():
-    assert await scripted_search({16: 8, 32: [9, 16], 64: 32, 128: 36}) == 126
+    assert await scripted_search({16: 8, 32: [9, 16], 64: 32, 128: 36}) == 128
 
 
 async def test_one_stall_is_not_taken_for_a_collapse():
@@ -219,13 +219,15 @@ async def test_one_stall_is_not_taken_for_a_collapse():
 
 
 async def test_early_stall_is_not_taken_for_queueing():
-    rates = {16: 32, 32: 64, 64: 90, 128: 160, 256: 512, 512: 560}
+    rates = {16: 32, 32: 64, 64: 90, 128: [160, 256], 256: 512, 512: 560}
     assert await scripted_search(rates) == 560
 
 
 @pytest.mark.parametrize("rate", [69, 71])
 async def test_doubling_that_gains_nothing_is_not_kept_beyond_the_slo(rate):
-    assert await scripted_search({16: 22, 32: 43, 64: 70, 128: rate}) <= 91
+    assert await scripted_search({16: 22, 32: 43, 64: 70, 128: rate}) == round(
+        rate * 2 * 16 / 22
+    )
 
 
 @pytest.mark.parametrize(
@@ -249,8 +251,8 @@ def test_concurrency_limit_is_blamed_only_if_no_server_was_saturated(
         (0.1, 5, 64, 32),
         (0.1, 1.9, 64, None),
         (3, 5, 64, None),  # The operation is slow even without a queue.
-        (0.1, 5, 40, 28),
-        (0.1, 5, 28, None),
+        (0.1, 5, 40, 32),
+        (0.1, 5, 32, None),
     ],
 )
 async def test_count_that_starves_an_operation_is_repeated_with_fewer_clients(
@@ -262,7 +264,7 @@ async def test_count_that_starves_an_operation_is_repeated_with_fewer_clients(
 
         async def observe(self, clients, seconds):
             track_s = first_s if clients == 16 else counted_s
-            return Observation(clients, 300, 0.2, False, {"track": track_s})
+            return Observation(clients, 300, clients / 300, False, {"track": track_s})
 
     controller = ScriptedController(None, QUICK, len)
     await controller.find_saturation()
@@ -299,3 +301,7 @@ def test_batches_are_filled_although_all_responses_are_delayed_at_random(seed):
     truth = SyntheticSettings(seed=seed, orders_per_s_max=150, batch_s=1)
     found = counted_round(truth, jitter_s=0.1)
     assert found.orders_per_s == pytest.approx(150, rel=0.1)
+
+
+async def test_high_reading_of_slow_blocks_does_not_make_more_clients_look_harmful():
+    assert await scripted_search({16: 16, 32: 32, 64: 64, 128: 175, 256: 145}) > 250
