@@ -12,7 +12,7 @@ therefore ends at its latency limit, and not at the nearest power of two.
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from chandlery.bench.clients.interface import ProgressCallback
 from chandlery.bench.load.closed_loop import ClientStatus
@@ -173,7 +173,9 @@ class ClientController:
     async def hold_for_count(self, clients: int) -> Observation:
         """Keep `clients` busy for `knee.measured_s`."""
         self._progress(f"counting with {clients} clients")
-        return await self.observe(clients, self._settings.measured_s)
+        counted = await self.observe(clients, self._settings.measured_s)
+        # Generators round the clients up, so recounts might never reach their minimum.
+        return replace(counted, clients=clients)
 
     def clients_for_recount(self, counted: Observation) -> int | None:
         """Return fewer clients if those that the search chose overloaded the target

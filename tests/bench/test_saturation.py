@@ -272,6 +272,29 @@ async def test_count_that_starves_an_operation_is_repeated_with_fewer_clients(
     assert controller.clients_for_recount(counted) == expected
 
 
+@pytest.mark.parametrize("generators", [1, 2, 3, 5, 7])
+async def test_recounts_end_although_generators_round_the_clients_up(generators):
+    class StarvedController(ClientController):
+        async def settle(self, clients):
+            pass
+
+        async def observe(self, clients, seconds):
+            clients += -clients % generators
+            rate = 300 if clients < 32 else 347
+            return Observation(
+                clients, rate, clients / rate, False, {"track": 0.1}, {"track": 5}
+            )
+
+    controller = StarvedController(None, QUICK, len)
+    counts = [await controller.find_saturation()]
+    while fewer := controller.clients_for_recount(
+        await controller.hold_for_count(counts[-1])
+    ):
+        assert fewer < counts[-1]
+        counts.append(fewer)
+    assert len(counts) > 1
+
+
 async def test_residence_time_includes_a_growing_queue_but_no_single_slow_operation():
     statuses = [
         ClientStatus(pending_times_s={"track": 5}),
