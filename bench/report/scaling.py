@@ -137,7 +137,10 @@ def _gain_cell(step: ScalingStep) -> str | None:
         return f"{text}: availability only"
     if step.adds_availability:
         return f"{text}: availability, no clear gain"
-    return text if step.is_clear_change else f"{text}: no clear change"
+    if step.is_clear_change:
+        return text
+    is_small = 1 / CLEAR_CHANGE_RATIO_MIN < step.gain < CLEAR_CHANGE_RATIO_MIN
+    return f"{text}: {'no clear change' if is_small else 'rounds overlap'}"
 
 
 def utilization_section(result: RunResult) -> Section:
@@ -210,8 +213,8 @@ def scaling_sentence(result: RunResult) -> str:
 
 
 def _growth_text(result: RunResult, peaks: Sequence[tuple[ScalingStep, Peak]]) -> str:
-    """Describe the first step, the earliest that ties with the highest peak, and a step
-    with still more servers, if there is one.
+    """Describe the first step, the earliest whose median is close to the highest, and a
+    step with still more servers, if there is one.
     """
 
     def figure(step: ScalingStep, peak: Peak, unit: str = "") -> str:
@@ -221,8 +224,13 @@ def _growth_text(result: RunResult, peaks: Sequence[tuple[ScalingStep, Peak]]) -
         size = round(step.cores / (result.cpu_allowance.cores_per_server or 1), 2)
         return text if size == 1 else f"{text} with {size:g} times the CPU"
 
-    highest = max((peak for _, peak in peaks), key=lambda peak: peak.sessions_per_s)
-    best, best_peak = next(p for p in peaks if not differ_clearly(p[1], highest))
+    # The spread is ignored here, or one slow round could hide the highest peak.
+    highest = max(peak.sessions_per_s for _, peak in peaks)
+    best, best_peak = next(
+        (step, peak)
+        for step, peak in peaks
+        if peak.sessions_per_s * CLEAR_CHANGE_RATIO_MIN >= highest
+    )
     first, first_peak = peaks[0]
     text = figure(first, first_peak, f" {result.wording.rate_unit}")
     if best is first:

@@ -230,6 +230,17 @@ def test_sentence_names_the_smallest_of_tied_steps_and_what_did_not_help(result)
     assert scaling_sentence(limited).endswith("reached at least 80 on 7 servers.")
 
 
+def test_one_slow_round_does_not_hide_the_highest_peak(result):
+    one, two, four = result.targets[:3]
+    rounds = measured(four, speed=0.7).peak_rounds[:1] + four.peak_rounds[1:]
+    four = dataclasses.replace(four, peak_rounds=rounds)
+    noisy = dataclasses.replace(result, targets=[one, two, four])
+    assert scaling_sentence(noisy).endswith("on 3 servers to 125 on 6 servers.")
+    assert scaling_table(noisy).rows[-1][-1] == "1.2 x step 2: rounds overlap"
+    equal = changed(noisy, four.name, speed=0.8)
+    assert scaling_table(equal).rows[-1][-1] == "1.0 x step 2: no clear change"
+
+
 def test_scaling_table_fits_a_terminal_in_one_piece(result):
     lines = as_terminal_lines([scaling_table(result)])
     assert max(map(len, lines)) <= 100
