@@ -62,7 +62,6 @@ from chandlery.bench.results.document import (
     format_milliseconds,
     format_number,
     join_with_and,
-    quantile_name,
 )
 from chandlery.bench.results.folder import RunFolder, read_json
 from tools.contract_figures import comparison_blocks
@@ -232,11 +231,10 @@ def findings_picture(run: RunResult) -> str:
 def readme_result_blocks(run: RunResult) -> list[ReportBlock]:
     """Return the README's table, which adds to the findings, and their conditions."""
     folder = "docs/results/standard"
-    throughput_kind = "Peak" if _has_peaks(run) else "Maximum sustained"
     slo = format_milliseconds(run.scenario.objective.order_latency_ms)
     header = (
         "Setup",
-        f"{throughput_kind} throughput, orders/s",
+        "Peak throughput, orders/s",
         f"Order latency {_tail_latency_percentile_label(run)}, ms",
         "Buyers not served after the failure",
         f"Buyers delayed over {slo}",
@@ -332,7 +330,10 @@ def _readme_results_row(run: RunResult, target: TargetResult) -> ReportRow:
 
 def _run_condition_lines(run: RunResult) -> list[str]:
     allowance = describe_cpu_allowance(run.cpu_allowance)
-    lines = [f"{_throughput_definition(run)} {allowance}"]
+    lines = [
+        "Peak throughput is the median of several rounds at saturation, followed by "
+        f"the lowest and the highest round. {allowance}"
+    ]
     trials = [
         t
         for target in run.measured_targets
@@ -351,23 +352,6 @@ def _run_condition_lines(run: RunResult) -> list[str]:
             "orders are counted over all trials."
         )
     return lines
-
-
-def _throughput_definition(run: RunResult) -> str:
-    if _has_peaks(run):
-        return (
-            "Peak throughput is the median of several rounds at saturation, followed "
-            "by the lowest and the highest round."
-        )
-    slo = run.scenario.slo_for_load_sweep
-    return (
-        "Throughput ranges from the highest tested rate at which orders and reads had "
-        f"a {quantile_name(slo.order_quantile)} latency within "
-        f"{format_milliseconds(slo.order_latency_ms)} to the first rate that missed "
-        "it. It was measured on cold targets without an audit, and is not comparable "
-        "with the [peak throughput](docs/methodology.md#peak-throughput) that "
-        "`make compare` reports."
-    )
 
 
 # The figures of docs/performance.md

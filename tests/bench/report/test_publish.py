@@ -14,7 +14,12 @@ from chandlery.bench.report.caveats import all_caveats
 from chandlery.bench.report.charts import daily_load_chart
 from chandlery.bench.report.figures import medians_as_json
 from chandlery.bench.report.markdown import escape_markdown
-from chandlery.bench.report.page import headline_charts, markdown_report, publish_report
+from chandlery.bench.report.page import (
+    headline_charts,
+    html_report,
+    markdown_report,
+    publish_report,
+)
 from chandlery.bench.report.summary import MEDIANS_ONLY_NOTE
 from chandlery.bench.results.document import Section, as_markdown
 from chandlery.bench.results.folder import RunFolder, read_json
@@ -183,6 +188,17 @@ def test_run_published_by_an_older_release_is_republished_with_its_medians(
     page = publish_report(read_run(RunFolder.open(folder)), folder).read_text()
     assert MEDIANS_ONLY_NOTE in page
     assert re.search(r"p50, ms \| 10 \[10, 10\] \| 80(\.1)? \[", page)
+
+
+@pytest.mark.slow
+def test_released_results_keep_their_sustained_rates_and_longest_stalls(tmp_path):
+    """The archive holds the data of docs/results/standard at the release b02a520."""
+    shutil.unpack_archive(Path(__file__).with_name("released_results.zip"), tmp_path)
+    result = read_run(RunFolder.open(tmp_path))
+    for page in (markdown_report(result), html_report(result)):
+        for text in ("Maximum sustained", "90.1 to 100", "Longest stall", "22.5 s"):
+            assert text in page
+    assert bench("gate", str(tmp_path)).returncode == 0
 
 
 @pytest.mark.slow
