@@ -170,7 +170,7 @@ def render_index_page(runs: RunsByScenario) -> str:
         for name, run in runs.items()
     ]
     caveats = [
-        line if len(names) == len(runs) else f"{line} (Only {join_with_and(names)}.)"
+        line if len(names) == len(runs) else f"{line} (In {join_with_and(names)}.)"
         for line, names in caveats_shared_by_runs(runs).items()
     ]
     trust = [trust_table(run) for run in runs.values()]
@@ -342,14 +342,15 @@ def _run_condition_lines(run: RunResult) -> list[str]:
     if trials:
         lines.append(
             "Latencies are medians over trials at "
-            f"{format_number(median_offered_orders_per_s(trials))} orders/s, with "
-            "confidence intervals in brackets."
+            f"{format_number(median_offered_orders_per_s(trials))} orders/s without a "
+            "CPU limit, with confidence intervals in brackets."
         )
     if experiments := group_fault_experiments(run)[:1]:
         lines.append(
             f"The failure is a {FAULT_LABEL_BY_KIND[experiments[0].kind]} "
             f"({describe_fault_conditions(experiments)}). {downtime_note(run)} Lost "
-            "orders are counted over all trials."
+            "orders are counted over all trials, after the machine has returned with "
+            "its disk."
         )
     return lines
 

@@ -23,6 +23,7 @@ from chandlery.bench.analysis.sweep import (
     validity_limits_for_sweep,
 )
 from chandlery.bench.analysis.validity import (
+    measure_machine_load,
     observer_lag_checks,
     trial_disturbance_checks,
     validity_checks,
@@ -60,6 +61,8 @@ class PeakRound:
     failed_requests_per_s: float = 0.0
     invalid_reason: str = ""
     limits_hit: list[LimitHitCount] = field(default_factory=list)
+    competing_cpu_fraction: float | None = None
+    """The fraction of the machine's CPU that other programs or a hypervisor took."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,6 +182,7 @@ def count_peak_round(
     ]
     if not (completed.orders and completed.sessions):
         errors.append(f"no session with {scenario.workload.plural} succeeded")
+    machine_load = measure_machine_load(raw, measured, phases)
     return PeakRound(
         number=number,
         mix=loop.mix,
@@ -195,6 +199,7 @@ def count_peak_round(
         failed_requests_per_s=completed.failed_requests / seconds,
         invalid_reason="; ".join(errors),
         limits_hit=limits_hit_in_trial(raw),
+        competing_cpu_fraction=machine_load.competing_cpu_fraction,
     )
 
 

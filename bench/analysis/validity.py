@@ -324,19 +324,23 @@ class MachineLoad:
         return sum(filter(None, used)) / self.total_cores if self.total_cores else None
 
     @property
+    def competing_cpu_fraction(self) -> float | None:
+        """The fraction of the machine's CPU that other programs used. In a cluster,
+        this describes the most affected host.
+        """
+        if self.total_cores is None or self.cores_used_by_other_programs is None:
+            return None
+        return max(
+            self.cores_used_by_other_programs / self.total_cores,
+            self.max_competing_cpu_fraction,
+        )
+
+    @property
     def has_competing_load(self) -> bool:
         """True if other programs used at least COMPETING_LOAD_CPU_SHARE_MIN of the
         machine's cores.
         """
-        if self.total_cores is None or self.cores_used_by_other_programs is None:
-            return False
-        return (
-            max(
-                self.cores_used_by_other_programs / self.total_cores,
-                self.max_competing_cpu_fraction,
-            )
-            >= COMPETING_LOAD_CPU_SHARE_MIN
-        )
+        return (self.competing_cpu_fraction or 0) >= COMPETING_LOAD_CPU_SHARE_MIN
 
     @property
     def is_busy(self) -> bool:

@@ -28,7 +28,7 @@ from chandlery.bench.report.machine import (
     hybrid_cpu_caveats,
     storage_caveats,
 )
-from chandlery.bench.report.peak import machine_drift
+from chandlery.bench.report.peak import disturbed_round_caveats, machine_drift
 from chandlery.bench.report.ratios import pairwise_comparisons
 from chandlery.bench.report.scaling import is_scaling_run
 from chandlery.bench.report.throughput import cpu_allowance_caveat
@@ -86,6 +86,7 @@ def _serious_caveats(result: RunResult) -> Iterator[str]:
         yield (
             f"The machine was busy while {join_with_and(busy)} ran, which adds latency."
         )
+    yield from disturbed_round_caveats(result)
     if slow := [
         t.name for t in result.measured_targets if PY_EVM_LABEL in executor_names(t)
     ]:
@@ -225,7 +226,9 @@ def measurement_precision_caveat(result: RunResult) -> str:
         count = result.wording.count(sweep.orders)
         sentences.append(f"A step of the load sweep may rest on only {count}.")
     if (drift := machine_drift(result)) is not None:
-        sentences.append(f"The machine's speed drifted by {drift * 100:.0f} %.")
+        sentences.append(
+            f"The machine's speed drifted by {drift * 100:.0f} % between brief samples."
+        )
     return " ".join(sentences)
 
 
@@ -520,7 +523,7 @@ def describe_generator_calibration(result: RunResult) -> str:
         f"{format_number(calibration.requests_per_cpu_s)} requests per CPU second, "
         f"with a latency of {format_milliseconds(calibration.overhead_p50_ms)} (p99 "
         f"{format_milliseconds(calibration.overhead_p99_ms)}). The busiest second of "
-        f"any trial had {format_number(peak_rate)} requests, "
+        f"any trial outside the load sweep had {format_number(peak_rate)} requests, "
         f"{format_percent(peak_rate / (count * calibration.requests_per_cpu_s))} of "
         f"that rate on {format_count(count, 'core')}."
     )

@@ -274,7 +274,8 @@ def _latency_finding_at(result: RunResult, load: str, metric: Metric) -> Finding
             if reads.winners() and reads.winners().isdisjoint(standings.winners()):
                 rest += f" {capitalized(reads.clauses()[0])}."
     count = max(len(target.valid_trials_at(load)) for target in result.targets)
-    notes = [f"Measured without faults, in {format_count(count, 'trial')}."]
+    absent = "faults or CPU limits" if result.cpu_allowance.limit_method else "faults"
+    notes = [f"Measured without {absent}, in {format_count(count, 'trial')}."]
     if sites := result.scenario.sites:
         notes.append(f"The clients were in {format_count(len(sites), 'region')}.")
         if len(sites) > 1:

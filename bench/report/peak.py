@@ -1,10 +1,12 @@
 """Shows the rounds in which each target's peak throughput was counted."""
 
+from collections.abc import Iterator
 from statistics import median
 from typing import Any
 
 from chandlery.bench.analysis.peak import Peak, PeakRound
 from chandlery.bench.analysis.run import RunResult, TargetResult
+from chandlery.bench.analysis.validity import COMPETING_LOAD_CPU_SHARE_MIN
 from chandlery.bench.report.cells import percent_cell
 from chandlery.bench.report.throughput import peak_limit_text
 from chandlery.bench.results.document import (
@@ -15,6 +17,8 @@ from chandlery.bench.results.document import (
     ReportRow,
     ReportTable,
     Section,
+    format_count,
+    join_with_and,
     number_cell,
 )
 from chandlery.bench.results.folder import to_json_data
@@ -24,6 +28,33 @@ def machine_drift(result: RunResult) -> float | None:
     """Return the fraction by which the machine's highest speed exceeded its lowest."""
     speeds = result.machine_speeds
     return max(speeds) / min(speeds) - 1 if len(speeds) > 1 else None
+
+
+def disturbed_round_caveats(result: RunResult) -> Iterator[str]:
+    """Yield a warning if other programs competed with a target for the machine while
+    its peak was counted.
+    """
+    disturbed = []
+    for target in result.targets:
+        rounds = [one for one in target.peak_rounds if not one.invalid_reason]
+        count = sum(
+            (_competing_cpu_fraction(target, one) or 0) >= COMPETING_LOAD_CPU_SHARE_MIN
+            for one in rounds
+        )
+        if count and not target.no_throughput_reason:
+            total = format_count(len(rounds), "round")
+            disturbed.append(f"{count} of {total} on {target.name}")
+    if disturbed:
+        yield (
+            "Other programs or a hypervisor took at least "
+            f"{COMPETING_LOAD_CPU_SHARE_MIN * 100:.0f} % of the machine's CPU in "
+            f"{join_with_and(disturbed)}, which may have lowered the peak throughput."
+        )
+
+
+def _competing_cpu_fraction(target: TargetResult, counted: PeakRound) -> float | None:
+    # An unmetered database on this machine would look like another program.
+    return None if target.unmetered_components_text else counted.competing_cpu_fraction
 
 
 def peak_section(result: RunResult) -> Section:
@@ -48,14 +79,17 @@ def peak_section(result: RunResult) -> Section:
         result.wording.rate_unit,
         "requests/s",
         "failed/s",
+        "other programs",
         "machine speed",
         "limited by",
     )
     explanation = (
         "Each round warms the target up, saturates it with a closed loop of clients, "
-        "and counts what succeeds. Rounds alternate between the targets. The machine "
-        "speed is that of a fixed task before the round, relative to the run's median. "
-        "No figure is rescaled by it."
+        "and counts what succeeds. Rounds alternate between the targets. The other "
+        "programs' share of the machine's CPU is an estimate, and includes time stolen "
+        "by a hypervisor. The machine speed is a brief sample before the round, "
+        "relative to the run's median. It may differ during the count, and no figure "
+        "is rescaled by it."
     )
     table = ReportTable(header, rows)
     return Section(
@@ -71,6 +105,7 @@ def _round_row(
     speed = None
     if counted.machine_speed:
         speed = round(counted.machine_speed / median(result.machine_speeds), 2)
+    competing = _competing_cpu_fraction(target, counted)
     limit = ReportCell(peak_limit_text(Peak([counted])) or NOT_AVAILABLE)
     if counted.invalid_reason:
         limit = ReportCell(f"invalid: {counted.invalid_reason}", None, "note")
@@ -81,6 +116,7 @@ def _round_row(
         number_cell(counted.orders_per_s),
         number_cell(counted.requests_per_s),
         number_cell(counted.failed_requests_per_s),
+        percent_cell(None if competing is None else round(competing, 2)),
         percent_cell(speed),
         limit,
     ]

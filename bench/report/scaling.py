@@ -58,7 +58,8 @@ BACKEND_HEADINGS = {"centralized": "Centralized", "chain": "Blockchain"}
 BACKEND_PHRASES = {"centralized": "the centralized backend", "chain": "the blockchain"}
 VISITS_PER_DAY_NOTE = (
     "Visits per day are those of a holiday whose busiest hour, at "
-    f"{BUSIEST_HOUR_TO_MEAN_RATIO:.1f} times the day's mean, just reaches the peak."
+    f"{BUSIEST_HOUR_TO_MEAN_RATIO:.1f} times the day's mean, just reaches the peak. "
+    "The gain compares visits."
 )
 
 

@@ -172,13 +172,14 @@ def _cpu_cores_table(result: RunResult) -> ReportTable:
     """Return a table of the CPU cores available to and used by each deployment. Usage
     is the median over the trials at the first load level.
     """
+    all_cores = f"all {result.typed_manifest.machine.cores}"
     rows: list[ReportRow] = []
     for target in result.measured_targets:
         trials = target.valid_trials_at(result.load_level_names[0]) or [
             target.representative_trial
         ]
         descriptor = target.descriptor
-        cores = f"all {result.typed_manifest.machine.cores}"
+        cores = all_cores
         if descriptor is not None:
             is_remote = target.name in result.typed_manifest.external_targets
             default_cores = (
@@ -187,6 +188,9 @@ def _cpu_cores_table(result: RunResult) -> ReportTable:
                 else DEFAULT_CORE_COUNT_LABELS.get(descriptor.rung, cores)
             )
             cores = descriptor.software.get(AVAILABLE_CPU_CORES_KEY, default_cores)
+            if cores.startswith("sized for") and not is_remote:
+                # The allowance sets the number of workers, but limits only the sweep.
+                cores = f"{all_cores}; workers {cores}"
         roles = {c.role for c in descriptor.components} if descriptor else set()
         intervals = [
             t.block_statistics.median_interval_s

@@ -127,7 +127,11 @@ def _slo_sentence(result: RunResult) -> str:
         met_slo = ["every target"]
     if not result.passes_all_checks and not met_slo:
         return "In this run, no target both met the SLO and passed the audit."
-    when = "Before any fault" if group_fault_experiments(result) else "In this run"
+    when = "In this run"
+    if group_fault_experiments(result):
+        when = "Before any fault"
+    elif any(target.has_sweep for target in result.targets):
+        when = "Outside the throughput measurement"
     if not met_slo:
         return f"{when}, no target met {_slo_text(result)} in a valid trial."
     return f"{when}, {join_with_and(met_slo)} met {_slo_text(result)}."
@@ -241,7 +245,8 @@ def audit_summary(result: RunResult) -> str:
     invalid_count = sum(t.order_verdict is not None and not t.is_valid for t in trials)
     if invalid_count:
         sentences.append(
-            f"This count includes {format_count(invalid_count, 'invalid trial')}."
+            f"The audit also covers {format_count(invalid_count, 'invalid trial')}, "
+            "which the rankings leave out."
         )
     if unread_count := sum(
         t.order_verdict is None and not t.unaudited_reason for t in trials

@@ -1,11 +1,17 @@
 """Tests of the report's notes on the executor and on other load on the machine."""
 
 import json
+from dataclasses import asdict, replace
 from pathlib import Path
 
 import pytest
 
-from chandlery.bench.analysis.run import analyse_run
+from chandlery.bench.analysis.peak import count_peak_round
+from chandlery.bench.analysis.run import (
+    EXTERNAL_DATABASE_LABEL,
+    TargetResult,
+    analyse_run,
+)
 from chandlery.bench.report.caveats import (
     all_caveats,
     cpu_caveats,
@@ -15,6 +21,8 @@ from chandlery.bench.report.caveats import (
 from chandlery.bench.report.figures import run_as_json
 from chandlery.bench.report.page import summary_lines, write_html_report
 from chandlery.bench.results.folder import RunFolder, read_json, write_json
+from chandlery.bench.results.history import read_trial
+from chandlery.bench.results.records import ClosedLoopMetadata
 from tests.bench.made_run import QUICK, SCENARIO, make_run, make_series
 from tests.common.wording import figures_in, mentions
 
@@ -100,6 +108,36 @@ def test_caveat_reports_cpu_used_by_other_programs(
     assert any(mentions(x, "busy", "single") for x in summary_lines(analyse_run(run)))
     machine = run_as_json(analyse_run(run))["targets"][0]["trials"][0]["machine"]
     assert machine["other_cores"] == pytest.approx(0.9)
+
+
+def with_peak_rounds(run, *other_cores):
+    """Count the baseline of `single` as one round per amount of unrelated load."""
+    result = analyse_run(run)
+    trial = "targets/single/trial-1"
+    phases = SCENARIO.phases
+    period_s = (phases.warmup_s, phases.warmup_s + phases.baseline_s)
+    loop = ClosedLoopMetadata("default", 1, 8, None, period_s, "")
+    metadata = run.path / trial / "trial.json"
+    write_json(metadata, read_json(metadata) | {"closed_loop": asdict(loop)})
+    rounds = []
+    for cores in other_cores:
+        others_take(run, trial, cores)
+        rounds.append(count_peak_round(read_trial(run.path / trial), SCENARIO, 1))
+    return replace(result, targets=[replace(result.targets[0], peak_rounds=rounds)])
+
+
+def test_disturbed_peak_round_is_reported_and_stays_in_the_median(run):
+    result = with_peak_rounds(run, 0.0, 0.3, 0.9)
+    shares = [one.competing_cpu_fraction for one in result.targets[0].peak().rounds]
+    assert shares == pytest.approx([0, 0.15, 0.45], abs=0.001)
+    assert mentions(main_caveats(result)[0], "1 of 3 rounds on single", "programs")
+
+
+def test_external_database_is_not_taken_for_a_disturbance_of_the_peak(run, monkeypatch):
+    result = with_peak_rounds(run, 0.9)
+    label = EXTERNAL_DATABASE_LABEL
+    monkeypatch.setattr(TargetResult, "unmetered_components_text", label)
+    assert not any(mentions(line, "other programs") for line in all_caveats(result))
 
 
 def test_generator_saturated_after_a_fault_produces_a_caveat(run: RunFolder) -> None:

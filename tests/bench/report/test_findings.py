@@ -112,6 +112,17 @@ def test_throughput_without_equal_allowances_is_stated_but_not_ranked(result):
     assert mentions(finding.sentence, "not ranked", "allowance", "100", "200")
 
 
+def test_report_says_that_the_cpu_limit_does_not_apply_to_latency():
+    result = read_run(RunFolder.open(RESULTS_DIR / "standard"))
+    assert "without faults or CPU limits" in latency_finding(result).note
+    assert "; workers sized for" in markdown_report(result)
+
+
+def test_slo_is_not_claimed_for_the_peaks_of_a_scaling_run():
+    overview = build_overview(read_run(RunFolder.open(RESULTS_DIR / "scaling")))
+    assert overview.conclusion.startswith("Outside the throughput measurement")
+
+
 def test_latency_on_a_busy_machine_is_stated_but_not_ranked(result, monkeypatch):
     monkeypatch.setattr(RunResult, "is_machine_busy", lambda *_: True)
     finding = latency_finding(result)

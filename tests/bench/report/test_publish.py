@@ -198,6 +198,8 @@ def test_released_results_keep_their_sustained_rates_and_longest_stalls(tmp_path
     for page in (markdown_report(result), html_report(result)):
         for text in ("Maximum sustained", "90.1 to 100", "Longest stall", "22.5 s"):
             assert text in page
+    stalls = "| Longest stall | no recovery within 42 s | 22.5 s | 0.6 s |"
+    assert stalls in markdown_report(result)
     assert bench("gate", str(tmp_path)).returncode == 0
 
 
