@@ -381,9 +381,8 @@ def measure_machine_load(
     start_s = phases.warmup_s
     end_s = phases.warmup_s + phases.baseline_s
     generator_s = sum(
-        line["generator_cpu_ms"] / 1000
+        line["generator_cpu_ms"] / 1000 * _overlap_s(line["second"], start_s, end_s)
         for line in raw.generator_lag_samples
-        if start_s <= line["second"] < end_s
     )
     machine_s = last["machine"]["cpu_s"] - first["machine"]["cpu_s"]
     others = zip(*(s["machine"].get("others_s", ()) for s in samples), strict=True)
@@ -396,3 +395,8 @@ def measure_machine_load(
         len(busy_seconds),
         max(((after - before) / seconds for before, after in others), default=0.0),
     )
+
+
+def _overlap_s(second: int, start_s: float, end_s: float) -> float:
+    """Return how much of one second of the load lies within a period."""
+    return max(0.0, min(end_s, second + 1) - max(start_s, second))

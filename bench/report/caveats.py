@@ -86,7 +86,6 @@ def _serious_caveats(result: RunResult) -> Iterator[str]:
         yield (
             f"The machine was busy while {join_with_and(busy)} ran, which adds latency."
         )
-    yield from disturbed_round_caveats(result)
     if slow := [
         t.name for t in result.measured_targets if PY_EVM_LABEL in executor_names(t)
     ]:
@@ -105,6 +104,7 @@ def _serious_caveats(result: RunResult) -> Iterator[str]:
             yield cpu_allowance_caveat(result.cpu_allowance)
         yield _shared_machine_caveat(result)
         yield from hybrid_cpu_caveats(result)
+    yield from disturbed_round_caveats(result)
     if caveat := measurement_precision_caveat(result):
         yield caveat
     experiments = group_fault_experiments(result)

@@ -314,7 +314,7 @@ def _downtime_blocks(
         "A fault is observed until the next one or the end of the load. A lost machine "
         "is silent, whereas a killed process refuses connections, which clients notice "
         "sooner. Both stay down unless the scenario restarts them; a crashed process "
-        "restarts. Faults are undone before the audit, and no disk is destroyed."
+        "restarts. Built-in faults are undone after the load, and destroy no disk."
     )
     return [
         _table_of_trials(result, experiments, columns),

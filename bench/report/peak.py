@@ -47,14 +47,16 @@ def disturbed_round_caveats(result: RunResult) -> Iterator[str]:
     if disturbed:
         yield (
             "Other programs or a hypervisor took at least "
-            f"{COMPETING_LOAD_CPU_SHARE_MIN * 100:.0f} % of the machine's CPU in "
+            f"{COMPETING_LOAD_CPU_SHARE_MIN * 100:.0f} % of a machine's CPU in "
             f"{join_with_and(disturbed)}, which may have lowered the peak throughput."
         )
 
 
 def _competing_cpu_fraction(target: TargetResult, counted: PeakRound) -> float | None:
     # An unmetered database on this machine would look like another program.
-    return None if target.unmetered_components_text else counted.competing_cpu_fraction
+    if target.descriptor is not None and target.descriptor.has_external_database:
+        return None
+    return counted.competing_cpu_fraction
 
 
 def peak_section(result: RunResult) -> Section:
@@ -86,10 +88,10 @@ def peak_section(result: RunResult) -> Section:
     explanation = (
         "Each round warms the target up, saturates it with a closed loop of clients, "
         "and counts what succeeds. Rounds alternate between the targets. The other "
-        "programs' share of the machine's CPU is an estimate, and includes time stolen "
-        "by a hypervisor. The machine speed is a brief sample before the round, "
-        "relative to the run's median. It may differ during the count, and no figure "
-        "is rescaled by it."
+        "programs' share of the CPU is an estimate, and can include waiting targets "
+        "and time stolen by a hypervisor. The machine speed is a brief sample before "
+        "the round, relative to the run's median. It may differ during the count, and "
+        "no figure is rescaled by it."
     )
     table = ReportTable(header, rows)
     return Section(

@@ -7,11 +7,8 @@ from pathlib import Path
 import pytest
 
 from chandlery.bench.analysis.peak import count_peak_round
-from chandlery.bench.analysis.run import (
-    EXTERNAL_DATABASE_LABEL,
-    TargetResult,
-    analyse_run,
-)
+from chandlery.bench.analysis.run import analyse_run
+from chandlery.bench.analysis.validity import measure_machine_load
 from chandlery.bench.report.caveats import (
     all_caveats,
     cpu_caveats,
@@ -20,6 +17,7 @@ from chandlery.bench.report.caveats import (
 )
 from chandlery.bench.report.figures import run_as_json
 from chandlery.bench.report.page import summary_lines, write_html_report
+from chandlery.bench.results.descriptor import TargetDescriptor
 from chandlery.bench.results.folder import RunFolder, read_json, write_json
 from chandlery.bench.results.history import read_trial
 from chandlery.bench.results.records import ClosedLoopMetadata
@@ -130,13 +128,27 @@ def test_disturbed_peak_round_is_reported_and_stays_in_the_median(run):
     result = with_peak_rounds(run, 0.0, 0.3, 0.9)
     shares = [one.competing_cpu_fraction for one in result.targets[0].peak().rounds]
     assert shares == pytest.approx([0, 0.15, 0.45], abs=0.001)
-    assert mentions(main_caveats(result)[0], "1 of 3 rounds on single", "programs")
+    assert mentions(
+        " ".join(main_caveats(result)), "1 of 3 rounds on single", "programs"
+    )
+
+
+@pytest.mark.parametrize(("start_s", "seconds"), [(2.1, 3.8), (2.9, 3.15), (2.2, 0.5)])
+def test_generator_cpu_is_prorated_at_the_edges_of_a_count(run, start_s, seconds):
+    others_take(run, "targets/single/trial-1", 0)
+    raw = read_trial(run.path / "targets/single/trial-1")
+    edges_s = {"baseline_start": start_s, "baseline_end": start_s + seconds}
+    for sample in raw.component_samples:
+        if sample["label"] in edges_s:
+            sample["at_ns"] = edges_s[sample["label"]] * 1e9
+    phases = replace(SCENARIO.phases, warmup_s=start_s, baseline_s=seconds)
+    load = measure_machine_load(raw, raw.records, phases)
+    assert load.cores_used_by_load_generator == pytest.approx(0.05)
 
 
 def test_external_database_is_not_taken_for_a_disturbance_of_the_peak(run, monkeypatch):
     result = with_peak_rounds(run, 0.9)
-    label = EXTERNAL_DATABASE_LABEL
-    monkeypatch.setattr(TargetResult, "unmetered_components_text", label)
+    monkeypatch.setattr(TargetDescriptor, "has_external_database", True)
     assert not any(mentions(line, "other programs") for line in all_caveats(result))
 
 
