@@ -13,6 +13,7 @@ import os
 import shutil
 import subprocess
 import sys
+import threading
 import venv
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -23,6 +24,7 @@ from typing import NoReturn
 import pytest
 
 from chandlery.bench.errors import BenchError
+from tests.installers import failure_of, run_installer
 
 FOLDER = Path(sys.prefix) / "programs"
 DEBIAN = {
@@ -75,6 +77,10 @@ CONDA = {
     "postgres14": ("postgresql=14.23",),
 }
 """Packages from conda-forge."""
+MICROMAMBA_LOCK = threading.Lock()
+"""Only one micromamba runs at a time. Concurrent ones share a package cache, and wait
+for each other's file locks without a timeout.
+"""
 GO = {
     "geth": ("github.com/ethereum/go-ethereum/cmd/geth@v1.17.10",),
     # This version lacks eth_getBlockReceipts, and uses internals of Go's runtime.
@@ -252,7 +258,7 @@ def main(names: Sequence[str] = ()) -> int:
     """
     FOLDER.mkdir(exist_ok=True)
     if names:
-        faults = [_fault_of(partial(_install, name)) for name in names]
+        faults = [failure_of(partial(_install, name)) for name in names]
         sys.stderr.writelines(f"{fault}\n" for fault in faults if fault)
         return int(any(faults))
     steps: list[Callable[[], None]] = [_all_of_debian, _install_clippy]
@@ -260,7 +266,7 @@ def main(names: Sequence[str] = ()) -> int:
     steps += [lambda name=name: _from_pypi(name) for name in PYPI]
     steps += [lambda name=name: _from_conda(name) for name in CONDA]
     with ThreadPoolExecutor(3) as pool:
-        faults = [*filter(None, pool.map(_fault_of, steps))]
+        faults = [*filter(None, pool.map(failure_of, steps))]
     print("\n".join(faults) or "all programs that tests run are here")
     return int(bool(faults))
 
@@ -281,17 +287,7 @@ def _install_clippy() -> None:
         raise OSError(f"installing the clippy of Rust {RUST_VERSION} needs rustup")
     print(f"getting the clippy of Rust {RUST_VERSION}", flush=True)
     options = ("--profile", "minimal", "--component", "clippy", "--no-self-update")
-    _run("rustup", "toolchain", "install", RUST_VERSION, *options)
-
-
-def _fault_of(step: Callable[[], None]) -> str:
-    try:
-        step()
-    except subprocess.CalledProcessError as error:
-        return f"`{' '.join(map(str, error.cmd))}` failed:\n{error.output}"
-    except OSError as error:
-        return str(error)
-    return ""
+    run_installer("rustup", "toolchain", "install", RUST_VERSION, *options)
 
 
 def _all_of_debian() -> None:
@@ -299,6 +295,7 @@ def _all_of_debian() -> None:
     _debian()
     for name in UNPACKED:
         _unpack(name)
+    print("the Debian packages are here", flush=True)
 
 
 def _debian() -> None:
@@ -316,8 +313,10 @@ def _debian() -> None:
     install = ("apt-get", "install", "--yes", "--no-install-recommends", *missing)
     if os.geteuid() or not shutil.which("apt-get"):
         raise OSError(f"this takes root: {' '.join(install)}")
-    _run("apt-get", "update")
-    _run(*install)
+    run_installer("apt-get", "update")
+    # A slow download must not use up the timeout while dpkg is changing the system.
+    run_installer(*install, "--download-only")
+    run_installer(*install, timeout_factor=3)
 
 
 def _unpack(name: str) -> None:
@@ -327,18 +326,19 @@ def _unpack(name: str) -> None:
             '{ apt-get update && apt-get download "$@"; }; } && '
             'for package; do dpkg -x "$package"_*.deb "$1" && rm "$package"_*.deb; done'
         )
-        _run("sh", "-c", script, str(FOLDER), *UNPACKED[name])
+        run_installer("sh", "-c", script, str(FOLDER), *UNPACKED[name])
 
 
 def _from_npm(name: str) -> None:
     def install() -> None:
         if (node := node_for(name)) is None:
-            where = ("--prefix", str(FOLDER / "node"), "--channel", "conda-forge")
-            _run("micromamba", "create", "--yes", *where, f"nodejs>={NODE_VERSION}")
+            _create_conda_environment("node", [f"nodejs>={NODE_VERSION}"])
             node = str(FOLDER / "node/bin/node")
         npm = ("npm", "install", "--no-audit", "--no-fund", "--prefix")
         # npm omits packages that the Node.js running it does not support.
-        _run(*npm, str(FOLDER / name), *NPM[name], first=str(Path(node).parent))
+        run_installer(
+            *npm, str(FOLDER / name), *NPM[name], first=str(Path(node).parent)
+        )
 
     _once(name, NPM[name], install)
 
@@ -348,23 +348,27 @@ def _from_pypi(name: str) -> None:
         venv.create(FOLDER / name, clear=True, with_pip=True)
         interpreter = str(FOLDER / name / "bin/python")
         pip = (interpreter, "-m", "pip", "install", "--disable-pip-version-check")
-        _run(*pip, "uv")  # pip takes half an hour to resolve ape.
-        _run(interpreter, "-m", "uv", "pip", "install", *PYPI[name])
+        run_installer(*pip, "uv")  # pip takes half an hour to resolve ape.
+        run_installer(interpreter, "-m", "uv", "pip", "install", *PYPI[name])
 
     _once(name, PYPI[name], install)
 
 
 def _from_conda(name: str) -> None:
-    def install() -> None:
-        where = ("--prefix", str(FOLDER / name), "--channel", "conda-forge")
-        _run("micromamba", "create", "--yes", *where, *CONDA[name])
+    _once(name, CONDA[name], partial(_create_conda_environment, name, CONDA[name]))
 
-    _once(name, CONDA[name], install)
+
+def _create_conda_environment(name: str, packages: Sequence[str]) -> None:
+    where = ("--prefix", str(FOLDER / name), "--channel", "conda-forge")
+    with MICROMAMBA_LOCK:
+        run_installer("micromamba", "create", "--yes", *where, *packages)
 
 
 def _from_go(name: str) -> None:
     where = ("env", f"GOBIN={FOLDER / name / 'bin'}", "CGO_ENABLED=0")
-    _once(name, GO[name], lambda: _run(*where, "go", "install", *GO[name]))
+    command = (*where, "go", "install", *GO[name])
+    # Compiling takes much longer than downloading.
+    _once(name, GO[name], lambda: run_installer(*command, timeout_factor=10))
 
 
 def _once(name: str, packages: Sequence[str], install: Callable[[], None]) -> None:
@@ -375,24 +379,12 @@ def _once(name: str, packages: Sequence[str], install: Callable[[], None]) -> No
     if record.exists() and json.loads(record.read_text()) == list(packages):
         return
     print(f"getting {', '.join(packages)}", flush=True)
+    record.unlink(missing_ok=True)
+    if (FOLDER / name).exists():  # An interrupted installer leaves incomplete files.
+        shutil.rmtree(FOLDER / name)
     install()
     record.write_text(json.dumps(packages))
-
-
-def _run(*command: str, first: str = "") -> None:
-    """Run a command, attaching its output to any error. `first` is prepended
-    to PATH.
-    """
-    path = os.pathsep.join(filter(None, (first, os.environ["PATH"])))
-    subprocess.run(
-        command,
-        check=True,
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-        env={**os.environ, "PATH": path},
-    )
+    print(f"installed {name}", flush=True)
 
 
 if __name__ == "__main__":
