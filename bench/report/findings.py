@@ -68,11 +68,13 @@ class Finding:
     """The conditions under which the figures hold."""
     spread_note: str = ""
     """What the lines on the bars mean."""
+    caveat: str = ""
+    """A second sentence, which matters as much as the main clause."""
 
     @property
     def sentence(self) -> str:
-        """The whole sentence."""
-        return self.main_clause + self.further_clauses
+        """The whole sentence, followed by any caveat."""
+        return f"{self.main_clause}{self.further_clauses} {self.caveat}".rstrip()
 
 
 def findings(result: RunResult) -> list[Finding]:
@@ -151,6 +153,7 @@ def throughput_finding(result: RunResult) -> Finding | None:
     ]
     allowance = result.cpu_allowance
     obstacle = ""
+    condition = ""
     notes = []
     if allowance.limit_method:
         cores = format_core_count(allowance.cores_per_server)
@@ -160,6 +163,7 @@ def throughput_finding(result: RunResult) -> Finding | None:
         servers = "A server of the standard size"
         if sizes == {allowance.cores_per_server}:
             servers = "Each server"
+            condition = f"with {cores} per server, "
         notes.append(f"{servers} was limited to {cores}.")
     else:
         obstacle = "the servers had no equal CPU allowance"
@@ -176,7 +180,7 @@ def throughput_finding(result: RunResult) -> Finding | None:
     return Finding(
         key="throughput",
         title="Throughput",
-        main_clause=capitalized(main),
+        main_clause=capitalized(condition + main),
         further_clauses=rest,
         measure=f"{capitalized(quantity)}; higher is better",
         bars=standings.bars(),
@@ -357,7 +361,8 @@ def failure_finding(result: RunResult) -> Finding | None:
         key="failure",
         title="Failure tolerance",
         main_clause=f"After {article} {fault}, {main}",
-        further_clauses=rest + _equal_timeouts_sentence(result, experiment),
+        further_clauses=rest,
+        caveat=_equal_timeouts_sentence(result, experiment),
         measure=f"{label} (no completed {result.wording.plural_noun}); lower is better",
         bars=standings.bars(),
         note=_failure_note(result, experiment),
@@ -449,11 +454,13 @@ def _equal_timeouts_sentence(result: RunResult, main: FaultExperiment) -> str:
                 worst.fault.role,
             ) in victims and worst.downtime_s is not None:
                 timeouts_s.add(worst.detection_timeout.seconds)
-                figures.append(f"{setup_phrase(setup)} had {downtime_cell(worst).text}")
+                verb = "" if figures else "had "
+                downtime = downtime_cell(worst).text
+                figures.append(f"{setup_phrase(setup)} {verb}{downtime}")
         is_repeat = (
             experiment.kind == main.kind and experiment.load_name != main.load_name
         )
         are_equal = len(timeouts_s) == 1 and None not in timeouts_s
         if is_repeat and are_equal and len(figures) > 1:
-            return f" With equal detection timeouts, {join_with_and(figures)}."
+            return f"With equal detection timeouts, {join_with_and(figures)}."
     return ""

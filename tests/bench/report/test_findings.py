@@ -1,5 +1,6 @@
 """Tests of the sentences and bars that open a report, on runs with known figures."""
 
+import re
 from dataclasses import replace
 
 import pytest
@@ -179,6 +180,23 @@ def test_downtime_under_equal_timeouts_is_quoted_only_if_it_was_measured():
         finding = failure_finding(read_run(RunFolder.open(RESULTS_DIR / name)))
         assert mentions(finding.note, "lease", "round timer")
         assert ("equal detection timeouts" in finding.sentence) is is_quoted
+
+
+def test_cpu_limit_and_equal_timeouts_are_as_prominent_as_the_rankings():
+    result = read_run(RunFolder.open(RESULTS_DIR / "standard"))
+    bold = " ".join(re.findall("<b>(.*?)</b>", html_report(result)))
+    assert mentions(bold, "core per server", "equal detection timeouts")
+
+
+def test_throughput_claims_no_common_cpu_limit_if_one_setup_has_larger_servers():
+    result = read_run(RunFolder.open(RESULTS_DIR / "standard"))
+    first, *others = result.targets
+    cores = 2 * result.cpu_allowance.cores_per_server
+    larger = [ServerLoad("server", "server", cores, cores)]
+    rounds = [replace(counted, server_loads=larger) for counted in first.peak_rounds]
+    first = replace(first, peak_rounds=rounds, probes=[])
+    finding = throughput_finding(replace(result, targets=[first, *others]))
+    assert not mentions(finding.sentence, "per server")
 
 
 def test_read_latency_is_mentioned_if_another_setup_wins_it(tmp_path):
