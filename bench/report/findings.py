@@ -110,12 +110,17 @@ def _entry(target: TargetResult, setup: Setup, estimate: Estimate, text: str) ->
         is_lower_bound=estimate.is_lower_bound,
     )
     entry = Entry(setup_phrase(setup), bar, estimate)
+    reason = _audit_failure(target)
+    return _unranked(entry, reason) if reason else entry
+
+
+def _audit_failure(target: TargetResult) -> str:
     verdicts = [load.order_verdict for load in target.audited_loads]
     if any(verdict is not None and verdict.lost for verdict in verdicts):
-        return _unranked(entry, "lost acknowledged writes")
+        return "lost acknowledged writes"
     if any(verdict is not None and not verdict.passes for verdict in verdicts):
-        return _unranked(entry, "failed the audit")
-    return entry
+        return "failed the audit"
+    return ""
 
 
 def _unranked(entry: Entry, reason: str) -> Entry:
@@ -439,13 +444,17 @@ def _failure_note(result: RunResult, experiment: FaultExperiment) -> str:
 
 def _equal_timeouts_sentence(result: RunResult, main: FaultExperiment) -> str:
     """Quote the downtimes of the same failure under equal timeouts, if it was run."""
+    main_timeouts = [outage.detection_timeout for outage in all_outages([main])]
+    if len({timeout.seconds for timeout in main_timeouts if timeout}) < 2:
+        return ""
+    credited = [pair for pair in _setups(result) if not _audit_failure(pair[0])]
     victims = {
         (outage.target.name, outage.fault.role) for outage in all_outages([main])
     }
     for experiment in group_fault_experiments(result):
         timeouts_s = set()
         figures = []
-        for target, setup in _setups(result):
+        for target, setup in credited:
             worst = experiment.worst_outage(target.name)
             if worst is None or worst.detection_timeout is None:
                 continue

@@ -182,6 +182,21 @@ def test_downtime_under_equal_timeouts_is_quoted_only_if_it_was_measured():
         assert ("equal detection timeouts" in finding.sentence) is is_quoted
 
 
+def test_equal_timeouts_are_not_quoted_if_the_timeouts_never_differed():
+    result = read_run(RunFolder.open(RESULTS_DIR / "standard"))
+    chain = result.targets[-1]
+    chains = replace(result, targets=[chain, replace(chain, name="other")])
+    assert not failure_finding(chains).caveat
+
+
+def test_setup_that_lost_an_order_gets_no_credit_under_equal_timeouts(tmp_path):
+    [lossy] = make(tmp_path, {"single": Shop(spoil=loses_an_order)}).targets
+    result = read_run(RunFolder.open(RESULTS_DIR / "standard"))
+    *others, chain = result.targets
+    chain = replace(chain, trials=[*chain.trials, *lossy.trials])
+    assert not failure_finding(replace(result, targets=[*others, chain])).caveat
+
+
 def test_cpu_limit_and_equal_timeouts_are_as_prominent_as_the_rankings():
     result = read_run(RunFolder.open(RESULTS_DIR / "standard"))
     bold = " ".join(re.findall("<b>(.*?)</b>", html_report(result)))
