@@ -7,7 +7,9 @@ import os
 import shlex
 import subprocess
 import tempfile
-from collections.abc import Callable
+import threading
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import psutil
@@ -15,6 +17,18 @@ import psutil
 TIMEOUT_VARIABLE = "TESTS_INSTALL_TIMEOUT_S"
 DEFAULT_TIMEOUT_S = 420
 """On a fast network, the slowest command takes less than two minutes."""
+CANCELLED = threading.Event()
+"""No further command starts after Ctrl-C, or after a step has timed out twice."""
+
+
+def run_steps(steps: Sequence[Callable[[], None]], workers: int) -> list[str]:
+    """Run installation steps, `workers` at a time, and return why any failed."""
+    with ThreadPoolExecutor(workers) as pool:
+        try:
+            return [reason for reason in pool.map(_failure_of, steps) if reason]
+        except KeyboardInterrupt:
+            CANCELLED.set()
+            raise
 
 
 def run_installer(*command: str, first: str = "", timeout_factor: int = 1) -> None:
@@ -22,6 +36,8 @@ def run_installer(*command: str, first: str = "", timeout_factor: int = 1) -> No
 
     After the timeout, kill the command and its descendants, and raise TimeoutExpired.
     """
+    if CANCELLED.is_set():
+        raise InterruptedError(f"`{shlex.join(command)}` was cancelled")
     timeout_s = _timeout_s() * timeout_factor
     path = os.pathsep.join(filter(None, (first, os.environ["PATH"])))
     # Reading from a pipe would also wait for any daemon that inherits the pipe.
@@ -45,7 +61,7 @@ def run_installer(*command: str, first: str = "", timeout_factor: int = 1) -> No
             raise subprocess.CalledProcessError(process.returncode, command, log.read())
 
 
-def failure_of(step: Callable[[], None]) -> str:
+def _failure_of(step: Callable[[], None]) -> str:
     """Run an installation step, and run it once more if it times out.
 
     Return the reason why it failed, or an empty string if it succeeded.
@@ -57,6 +73,7 @@ def failure_of(step: Callable[[], None]) -> str:
             print(f"{_describe_timeout(error)}\nTrying once more.", flush=True)
             step()
     except subprocess.TimeoutExpired as error:
+        CANCELLED.set()
         advice = f"On a slow network, set {TIMEOUT_VARIABLE} to a longer time."
         return f"{_describe_timeout(error)}\n{advice}"
     except subprocess.CalledProcessError as error:

@@ -16,7 +16,6 @@ import sys
 import threading
 import venv
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from typing import NoReturn
@@ -24,7 +23,7 @@ from typing import NoReturn
 import pytest
 
 from chandlery.bench.errors import BenchError
-from tests.installers import failure_of, run_installer
+from tests.installers import run_installer, run_steps
 
 FOLDER = Path(sys.prefix) / "programs"
 DEBIAN = {
@@ -77,7 +76,7 @@ CONDA = {
     "postgres14": ("postgresql=14.23",),
 }
 """Packages from conda-forge."""
-MICROMAMBA_LOCK = threading.Lock()
+MICROMAMBA_LOCK = threading.RLock()
 """Only one micromamba runs at a time. Concurrent ones share a package cache, and wait
 for each other's file locks without a timeout.
 """
@@ -258,15 +257,14 @@ def main(names: Sequence[str] = ()) -> int:
     """
     FOLDER.mkdir(exist_ok=True)
     if names:
-        faults = [failure_of(partial(_install, name)) for name in names]
-        sys.stderr.writelines(f"{fault}\n" for fault in faults if fault)
+        faults = run_steps([partial(_install, name) for name in names], workers=1)
+        sys.stderr.writelines(f"{fault}\n" for fault in faults)
         return int(any(faults))
     steps: list[Callable[[], None]] = [_all_of_debian, _install_clippy]
     steps += [lambda name=name: _from_npm(name) for name in NPM]
     steps += [lambda name=name: _from_pypi(name) for name in PYPI]
     steps += [lambda name=name: _from_conda(name) for name in CONDA]
-    with ThreadPoolExecutor(3) as pool:
-        faults = [*filter(None, pool.map(failure_of, steps))]
+    faults = run_steps(steps, workers=3)
     print("\n".join(faults) or "all programs that tests run are here")
     return int(bool(faults))
 
@@ -316,11 +314,16 @@ def _debian() -> None:
     run_installer("apt-get", "update")
     # A slow download must not use up the timeout while dpkg is changing the system.
     run_installer(*install, "--download-only")
-    run_installer(*install, timeout_factor=3)
+    try:
+        run_installer(*install, timeout_factor=3)
+    except subprocess.TimeoutExpired as error:
+        # A retry would find the programs, although their packages are not configured.
+        advice = "run `dpkg --configure -a`"
+        raise OSError(f"{error}; {advice}:\n{error.output}") from error
 
 
 def _unpack(name: str) -> None:
-    if not (FOLDER / name).exists():
+    def install() -> None:
         script = (
             'cd "$0" && { apt-get download "$@" || '
             '{ apt-get update && apt-get download "$@"; }; } && '
@@ -328,12 +331,15 @@ def _unpack(name: str) -> None:
         )
         run_installer("sh", "-c", script, str(FOLDER), *UNPACKED[name])
 
+    _once(name, UNPACKED[name], install)
+
 
 def _from_npm(name: str) -> None:
     def install() -> None:
-        if (node := node_for(name)) is None:
-            _create_conda_environment("node", [f"nodejs>={NODE_VERSION}"])
-            node = str(FOLDER / "node/bin/node")
+        with MICROMAMBA_LOCK:  # Another thread may be installing Node.js.
+            if (node := node_for(name)) is None:
+                _create_conda_environment("node", [f"nodejs>={NODE_VERSION}"])
+                node = str(FOLDER / "node/bin/node")
         npm = ("npm", "install", "--no-audit", "--no-fund", "--prefix")
         # npm omits packages that the Node.js running it does not support.
         run_installer(
@@ -361,7 +367,11 @@ def _from_conda(name: str) -> None:
 def _create_conda_environment(name: str, packages: Sequence[str]) -> None:
     where = ("--prefix", str(FOLDER / name), "--channel", "conda-forge")
     with MICROMAMBA_LOCK:
-        run_installer("micromamba", "create", "--yes", *where, *packages)
+        try:
+            run_installer("micromamba", "create", "--yes", *where, *packages)
+        except subprocess.SubprocessError:
+            _remove(name)
+            raise
 
 
 def _from_go(name: str) -> None:
@@ -380,11 +390,16 @@ def _once(name: str, packages: Sequence[str], install: Callable[[], None]) -> No
         return
     print(f"getting {', '.join(packages)}", flush=True)
     record.unlink(missing_ok=True)
-    if (FOLDER / name).exists():  # An interrupted installer leaves incomplete files.
-        shutil.rmtree(FOLDER / name)
+    _remove(name)
     install()
     record.write_text(json.dumps(packages))
     print(f"installed {name}", flush=True)
+
+
+def _remove(name: str) -> None:
+    """Remove a program's folder, which an interrupted installer leaves incomplete."""
+    if (FOLDER / name).exists():
+        shutil.rmtree(FOLDER / name)
 
 
 if __name__ == "__main__":

@@ -2,13 +2,14 @@
 
 import os
 import signal
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import psutil
 import pytest
 
 from chandlery.common.timing import wait_until
-from tests import programs
+from tests import installers, programs
 from tests.installers import TIMEOUT_VARIABLE, run_installer
 
 
@@ -24,6 +25,7 @@ def fake_program(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
     monkeypatch.setattr(programs, "FOLDER", tmp_path / "programs")
+    monkeypatch.setattr(installers, "CANCELLED", threading.Event())
     programs.FOLDER.mkdir()
     write("node", "echo v22.0.0")
     return write
@@ -57,12 +59,12 @@ def test_installer_that_hangs_twice_is_named_and_killed_with_its_children(
 ):
     monkeypatch.setenv(TIMEOUT_VARIABLE, "5")
     fake_program("npm", "sleep 600 & echo $! >> children; wait")
-    assert programs.main(["biome"]) == 1
+    assert programs.main(["biome", "typescript"]) == 1
     message = capsys.readouterr().err
     assert "npm install" in message
     assert TIMEOUT_VARIABLE in message
     children = [int(pid) for pid in (tmp_path / "children").read_text().split()]
-    assert len(children) == 2
+    assert len(children) == 2  # The second program was not attempted.
     wait_until(lambda: all(map(has_ended, children)), "the children end", 60)
 
 
@@ -89,6 +91,39 @@ def test_micromamba_processes_do_not_overlap(fake_program):
     with ThreadPoolExecutor() as pool:
         list(pool.map(programs._from_conda, programs.CONDA))
     assert {path.stem for path in programs.FOLDER.glob("*.json")} == set(programs.CONDA)
+
+
+def test_no_installer_starts_after_ctrl_c(fake_program, tmp_path):
+    fake_program("npm", "touch started")
+    is_waiting = threading.Event()
+
+    def interrupted_step():
+        is_waiting.wait(60)
+        raise KeyboardInterrupt
+
+    def waiting_step():
+        is_waiting.set()
+        installers.CANCELLED.wait(60)
+        run_installer("npm")
+
+    with pytest.raises(KeyboardInterrupt):
+        installers.run_steps([interrupted_step, waiting_step], workers=2)
+    assert not (tmp_path / "started").exists()
+
+
+def test_incomplete_node_environment_is_removed(fake_program):
+    fake_program("node", "echo v20.0.0")
+    fake_program("micromamba", "mkdir -p programs/node/bin; exit 1")
+    assert programs.main(["hardhat3"]) == 1
+    assert not (programs.FOLDER / "node").exists()
+
+
+def test_incompletely_unpacked_package_is_unpacked_again(fake_program):
+    (programs.FOLDER / "nginx").mkdir()
+    fake_program("apt-get", "touch nginx_1.deb")
+    fake_program("dpkg", "mkdir -p nginx/usr")
+    programs._unpack("nginx")
+    assert (programs.FOLDER / "nginx/usr").exists()
 
 
 @pytest.mark.parametrize("text", ["10m", "0", "-1"])
