@@ -453,7 +453,7 @@ def _equal_timeouts_sentence(result: RunResult, main: FaultExperiment) -> str:
     }
     for experiment in group_fault_experiments(result):
         timeouts_s = set()
-        figures = []
+        figures: list[str] = []
         for target, setup in credited:
             worst = experiment.worst_outage(target.name)
             if worst is None or worst.detection_timeout is None:
