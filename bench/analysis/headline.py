@@ -1,0 +1,267 @@
+"""Collects each target's headline figures: throughput, latency, downtime, lost writes.
+
+    for key, headline in headline_figures(result, target).items():
+        print(headline.label, headline.figure.value, headline.unit)
+
+The same figure has the same key in every run. Its conditions hold the settings that
+change what is measured, under their names in a scenario file. They leave out what only
+changes the precision, such as durations, seeds and the number of trials.
+"""
+
+import math
+from collections.abc import Iterator
+from dataclasses import asdict, dataclass
+from enum import StrEnum
+
+from chandlery.bench.analysis.comparison import Figure
+from chandlery.bench.analysis.failover import FaultExperiment, group_fault_experiments
+from chandlery.bench.analysis.metrics import Metric, metric_values
+from chandlery.bench.analysis.peak import Peak
+from chandlery.bench.analysis.run import RunResult, TargetResult, target_capacity
+from chandlery.bench.workload.scenario import (
+    Scenario,
+    derive_scenario_for_trial,
+    get_load_levels,
+    session_rate_for_load,
+)
+
+DOWNTIME_RESOLUTION_S_MIN = 1.0
+"""Downtime varies by this much with the phase of health checks and of retries."""
+DETECTION_TIMEOUT_KEY = "fault.detection_s"
+
+
+class Quantity(StrEnum):
+    """What a headline figure measures."""
+
+    THROUGHPUT = "throughput"
+    LATENCY = "latency"
+    DOWNTIME = "downtime"
+    LOST_WRITES = "lost writes"
+
+
+@dataclass(frozen=True, slots=True)
+class HeadlineFigure:
+    """A figure with its name. `key` identifies it across targets and runs."""
+
+    key: str
+    quantity: Quantity
+    label: str
+    unit: str
+    figure: Figure
+
+
+def headline_figures(
+    result: RunResult, target: TargetResult
+) -> dict[str, HeadlineFigure]:
+    """Return the figures that were measured for a target, by key.
+
+    These are the peak under each mix, the median latency at the main load, the downtime
+    after each fault, and the number of lost writes.
+    """
+    headlines = [
+        *_throughput_headlines(result, target),
+        *_latency_headlines(result, target),
+        *_downtime_headlines(result, target),
+    ]
+    if lost := lost_writes_figure(target):
+        label = f"lost {result.wording.plural_noun}"
+        headlines.append(HeadlineFigure("lost", Quantity.LOST_WRITES, label, "", lost))
+    return {headline.key: headline for headline in headlines}
+
+
+def _throughput_headlines(
+    result: RunResult, target: TargetResult
+) -> Iterator[HeadlineFigure]:
+    unit = result.wording.rate_unit
+    for mix in [None, *result.scenario.mix_names[1:]]:
+        if figure := peak_figure(result, target, mix):
+            key = f"peak/{mix}" if mix else "peak"
+            label = f"peak throughput, {mix}" if mix else "peak throughput"
+            yield HeadlineFigure(key, Quantity.THROUGHPUT, label, unit, figure)
+    if not target.peak_rounds and (figure := sustained_rate_figure(result, target)):
+        label = "sustained throughput"
+        yield HeadlineFigure("sustained", Quantity.THROUGHPUT, label, unit, figure)
+
+
+def _latency_headlines(
+    result: RunResult, target: TargetResult
+) -> Iterator[HeadlineFigure]:
+    if (main := main_latency(result)) is None:
+        return
+    load, metric = main
+    if figure := metric_figure(result, target, load, metric):
+        label = median_latency_label(result, metric)
+        yield HeadlineFigure(metric.name, Quantity.LATENCY, label, metric.unit, figure)
+
+
+def _downtime_headlines(
+    result: RunResult, target: TargetResult
+) -> Iterator[HeadlineFigure]:
+    for experiment in group_fault_experiments(result):
+        if (figure := downtime_figure(result, target, experiment)) is None:
+            continue
+        load = experiment.load_name
+        number = experiment.occurrence_number
+        fault = experiment.kind if number == 1 else f"{experiment.kind} {number}"
+        label = f"downtime, {fault}"
+        if load in result.scenario.fault_trial_names or result.scenario.loads:
+            label += f" ({load})"
+        key = f"downtime/{load}/{experiment.kind}/{number}"
+        yield HeadlineFigure(key, Quantity.DOWNTIME, label, "s", figure)
+
+
+def figure_of_peak(peak: Peak, conditions: dict[str, object] | None = None) -> Figure:
+    """Return the rate of the counted operations in a peak's rounds."""
+    return Figure(
+        [counted.orders_per_s for counted in peak.rounds],
+        more_is_better=True,
+        conditions=conditions or {},
+        is_lower_bound=bool(peak.lower_bound_reason),
+    )
+
+
+def peak_figure(
+    result: RunResult, target: TargetResult, mix: str | None = None
+) -> Figure | None:
+    """Return the peak throughput under a mix, by default the scenario's own."""
+    if (peak := target.peak(mix)) is None:
+        return None
+    return figure_of_peak(peak, _sweep_conditions(result, peak.mix))
+
+
+def sustained_rate_figure(result: RunResult, target: TargetResult) -> Figure | None:
+    """Return the highest rate within the SLO, for a stored sweep that has no peak."""
+    if (capacity := target_capacity(result, target)) is None:
+        return None
+    slo = result.scenario.slo_for_load_sweep
+    return Figure(
+        [capacity.orders_per_s],
+        more_is_better=True,
+        conditions=_sweep_conditions(result) | _table("objective", asdict(slo)),
+        is_lower_bound=capacity.unsustained_orders_per_s is None,
+    )
+
+
+def main_latency(result: RunResult) -> tuple[str, Metric] | None:
+    """Return the load and the metric of the headline latency. That is the median of the
+    counted operations at the first load that has one, or else of another operation.
+    """
+    metrics = [m for m in result.metrics.values() if m.name.endswith("latency_ms_p50")]
+    for metric in metrics:
+        for load in [*result.equal_rate_load_names, *result.load_level_names]:
+            if any(
+                metric_values(target.valid_trials_at(load), metric)
+                for target in result.targets
+            ):
+                return load, metric
+    return None
+
+
+def median_latency_label(result: RunResult, metric: Metric) -> str:
+    """Return a median latency's name within a sentence."""
+    noun = result.wording.singular_noun
+    if metric.operation_name:
+        label = metric.label.removesuffix(" latency p50")
+        noun = label if label == metric.operation_name else label.lower()
+    return f"median {noun} latency"
+
+
+def metric_figure(
+    result: RunResult, target: TargetResult, load: str, metric: Metric
+) -> Figure | None:
+    """Return a metric's values in the valid trials at a load."""
+    if not (values := metric_values(target.valid_trials_at(load), metric)):
+        return None
+    conditions = _trial_conditions(_trial_scenario(result, target, load))
+    return Figure(values, metric.more_is_better, conditions)
+
+
+def downtime_figure(
+    result: RunResult, target: TargetResult, experiment: FaultExperiment
+) -> Figure | None:
+    """Return the downtime after one fault in the worst valid trial."""
+    worst = experiment.worst_outage(target.name)
+    if worst is None or not (downtimes_s := experiment.downtimes_s(target.name)):
+        return None
+    scenario = _trial_scenario(result, target, experiment.load_name)
+    faults = [fault for fault in scenario.faults if fault.kind == experiment.kind]
+    conditions = _trial_conditions(scenario) | _table("retry", asdict(scenario.retry))
+    conditions |= {
+        "patience_ms": scenario.patience_ms,
+        "fault.roles": worst.fault.role,
+        "fault.site": [fault.site for fault in faults],
+        "fault.duration_s": [fault.duration_s for fault in faults],
+        "definition of downtime": (
+            "longest stall" if worst.has_only_longest_stall else "all stalls"
+        ),
+    }
+    if (timeout := worst.detection_timeout) and timeout.seconds is not None:
+        conditions[DETECTION_TIMEOUT_KEY] = timeout.seconds
+    outages = experiment.valid_outages(target.name)
+    resolutions_s = [outage.downtime_resolution_s for outage in outages]
+    return Figure(
+        downtimes_s,
+        conditions=conditions,
+        uses_maximum=True,
+        resolution=max(DOWNTIME_RESOLUTION_S_MIN, *resolutions_s),
+        observed_up_to=(
+            math.inf if worst.has_recovered else worst.observation_duration_s
+        ),
+    )
+
+
+def lost_writes_figure(target: TargetResult) -> Figure | None:
+    """Return the number of acknowledged writes that all audits found to be lost."""
+    verdicts = [load.order_verdict for load in target.audited_loads]
+    counts = [len(verdict.lost) for verdict in verdicts if verdict is not None]
+    return Figure([sum(counts)], is_exact=True) if counts else None
+
+
+def _trial_scenario(result: RunResult, target: TargetResult, load: str) -> Scenario:
+    rate = None
+    for level in get_load_levels(result.scenario):
+        if level.name == load:
+            knee = target.max_sustained_sessions_per_s or 0.0
+            rate = session_rate_for_load(level, knee)
+    return derive_scenario_for_trial(
+        result.scenario, target.name, rate, with_fault=True, load_name=load
+    )
+
+
+def _sweep_conditions(result: RunResult, mix: str = "") -> dict[str, object]:
+    allowance = result.cpu_allowance
+    cores = allowance.cores_per_server if allowance.limit_method else 0
+    conditions = _session_conditions(result.scenario.with_mix(mix))
+    return conditions | {"knee.server_cores": cores}
+
+
+def _trial_conditions(scenario: Scenario) -> dict[str, object]:
+    curve = [(point.at_s, point.sessions_per_s) for point in scenario.arrivals]
+    rates = {rate for _, rate in curve}
+    return {
+        **_session_conditions(scenario),
+        "arrivals.sessions_per_s": rates.pop() if len(rates) == 1 else curve,
+        **_table("think", asdict(scenario.think)),
+    }
+
+
+def _session_conditions(scenario: Scenario) -> dict[str, object]:
+    total = sum(kind.weight for kind in scenario.sessions)
+    sessions = [
+        f"{100 * kind.weight / total:.4g} % {' + '.join(kind.steps)}"
+        for kind in scenario.sessions
+    ]
+    return {
+        "counted operations": ", ".join(sorted(scenario.workload.counted)),
+        "session": ", ".join(sorted(sessions)),
+        "customers": scenario.customers,
+        "past_orders": scenario.past_orders,
+        "designs.zipf_exponent": scenario.zipf_exponent,
+        "designs.quantity_max": scenario.quantity_max,
+        "client": scenario.client,
+        "site": scenario.sites,
+    }
+
+
+def _table(name: str, settings: dict[str, object]) -> dict[str, object]:
+    return {f"{name}.{key}": value for key, value in settings.items()}
