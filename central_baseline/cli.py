@@ -92,7 +92,8 @@ def _add_up_command(commands: Subparsers) -> None:
         type=float,
         metavar="SECONDS",
         help="failure detection timeout for unresponsive components, 1 to 600 "
-        "seconds; needs a load balancer, and must be at least 20 with standbys",
+        "seconds; needs a load balancer. With standbys it must be at least 3, and "
+        "less than 20 is an experiment that lifts Patroni's minimum",
     )
     up.add_argument(
         "--foreground",
@@ -409,7 +410,14 @@ def run_up(arguments: argparse.Namespace) -> int:
         service_health=getattr(arguments, "service_health", None),
     )
     settings.validate()
-    derive_detection_timeouts(find_topology(settings.rung), settings.detection_s)
+    topology = find_topology(settings.rung)
+    detection = derive_detection_timeouts(topology, settings.detection_s)
+    if detection.has_experimental_lease(topology):
+        print(
+            f"chandlery: a lease of {detection.leader_lease_duration_s} s is an "
+            "experiment that lifts Patroni's minimum; do not use it in production",
+            file=sys.stderr,
+        )
     if arguments.foreground:
         return daemon.run_in_foreground(settings, arguments.json)
     timeout_s = (

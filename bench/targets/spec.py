@@ -12,6 +12,7 @@
     validators-4-proven            the chain with clients that verify responses
     validators-4-detect-20s        the chain with a failure detection timeout of 20 s
     replicated-detect-20s          a topology with that timeout
+    replicated-detect-3s           an experiment that lifts Patroni's minimum of 20 s
     synthetic                      a test target with known latencies and errors
     chain=URL                      any JSON-RPC endpoint: anvil, geth, Besu, chandlery
     chain=URL,URL,...              several nodes of one chain
@@ -89,7 +90,7 @@ DETECTION_TIMEOUT_SUFFIX_PATTERN = re.compile(r"(.+)-detect-([1-9][0-9]{0,3})s")
 # Topologies without health checks are not listed.
 MIN_DETECTION_TIMEOUT_S_BY_TOPOLOGY = {
     "horizontal": 1,
-    **dict.fromkeys(("replicated", "cached", "cdn", "redundant", "multi-region"), 20),
+    **dict.fromkeys(("replicated", "cached", "cdn", "redundant", "multi-region"), 3),
 }
 DETECTION_TIMEOUT_S_MAX = 600
 REMOTE_TARGET_PATTERN = re.compile(

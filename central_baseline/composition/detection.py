@@ -4,8 +4,10 @@ Two systems can be compared under failures only if their timeouts are equal. Wit
 `--detection-s N`, a component that stops responding (a dead machine or a network
 partition) is detected within N seconds. The option sets the cluster's leader lease, the
 replication timeout, and the health checks of load balancers and name servers. Explicit
-errors, such as a refused connection, are still detected immediately. Leases below 20 s
-are rejected, because Patroni does not allow them.
+errors, such as a refused connection, are still detected immediately.
+
+A lease below 20 s is an experiment, because it needs a patch that lifts Patroni's
+minimum. The experiment changes only the lease and the replication timeout.
 """
 
 from dataclasses import dataclass
@@ -19,6 +21,7 @@ from chandlery.central_baseline.servers.haproxy import (
 )
 from chandlery.central_baseline.servers.patroni import (
     LEADER_LEASE_S,
+    MIN_EXPERIMENTAL_LEASE_S,
     REPLICATION_TIMEOUT_S,
 )
 
@@ -49,6 +52,10 @@ class DetectionTimeouts:
     dns_health_check_interval_s: float = 0.5
     dns_health_check_timeout_s: float = 1.0
 
+    def has_experimental_lease(self, rung: Topology) -> bool:
+        """Return True if the topology's lease is shorter than Patroni supports."""
+        return rung.replica_count > 0 and self.leader_lease_duration_s < LEADER_LEASE_S
+
     def describe(self, rung: Topology) -> str:
         """Describe the failure detection timeouts as text for a benchmark report.
 
@@ -56,8 +63,9 @@ class DetectionTimeouts:
         """
         phrases = []
         if rung.replica_count:
+            label = " (experimental)" if self.has_experimental_lease(rung) else ""
             phrases.append(
-                f"lease {self.leader_lease_duration_s} s, standbys "
+                f"lease {self.leader_lease_duration_s} s{label}, standbys "
                 f"{self.replication_timeout_s:g} s"
             )
         if rung.has_load_balancer:
@@ -94,13 +102,16 @@ def derive_detection_timeouts(
             f"--detection-s must be between {MIN_DETECTION_TIMEOUT_S:g} and "
             f"{MAX_DETECTION_TIMEOUT_S:g}"
         )
-    if rung.replica_count and seconds < LEADER_LEASE_S:
+    if rung.replica_count and seconds < MIN_EXPERIMENTAL_LEASE_S:
         raise UsageError(
-            f"--detection-s {seconds:g}: Patroni allows no lease below "
-            f"{LEADER_LEASE_S} s; "
-            f"use --detection-s {LEADER_LEASE_S} for both {rung.name} and the system "
-            "that you compare it with"
+            f"--detection-s {seconds:g}: {rung.name} needs at least "
+            f"{MIN_EXPERIMENTAL_LEASE_S} s, because Patroni cannot renew a shorter "
+            "lease in time"
         )
+    database_only = DetectionTimeouts(int(seconds), seconds)
+    if database_only.has_experimental_lease(rung):
+        # Shorter health checks would take busy app servers out of service.
+        return database_only
     checks = HealthCheckTiming.from_failure_detection_time(
         seconds, DETECTION_TIME_IN_CHECK_INTERVALS
     )

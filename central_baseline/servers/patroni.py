@@ -59,6 +59,10 @@ CLUSTER_NAME = "shop"
 # This is the shortest leader lease that Patroni allows. A primary whose machine fails
 # is replaced when its lease expires.
 LEADER_LEASE_S = 20
+MIN_EXPERIMENTAL_LEASE_S = 3
+"""The shortest lease once Patroni's minimum is lifted. Patroni counts in whole seconds,
+and requires `loop_wait + 2 * retry_timeout <= ttl`.
+"""
 # Seconds of silence before a replication connection between the primary and a standby
 # is considered dead.
 REPLICATION_TIMEOUT_S = 5.0
@@ -430,10 +434,11 @@ def _dcs_config(
 
 def patroni_dynamic_config(cluster: PatroniClusterConfig) -> Mapping[str, Any]:
     """Return Patroni's dynamic configuration, which is shared by all nodes."""
+    longest_retry_timeout_s = (cluster.leader_lease_s - PATRONI_LOOP_WAIT_S) // 2
     return {
         "ttl": cluster.leader_lease_s,
         "loop_wait": PATRONI_LOOP_WAIT_S,
-        "retry_timeout": PATRONI_RETRY_TIMEOUT_S,
+        "retry_timeout": min(PATRONI_RETRY_TIMEOUT_S, longest_retry_timeout_s),
         "maximum_lag_on_failover": 16 * 2**20,
         # Never elect a node that is on an older PostgreSQL timeline, even if its WAL is
         # longer. Such a node is a former primary, and lacks the writes that a later
@@ -442,7 +447,8 @@ def patroni_dynamic_config(cluster: PatroniClusterConfig) -> Mapping[str, Any]:
         # Fail over immediately instead of waiting for a crashed primary to restart.
         "primary_start_timeout": 0,
         # Kill a primary that does not shut down, so that a switchover can finish.
-        "primary_stop_timeout": cluster.leader_lease_s,
+        # A short lease does not make a clean shutdown any faster.
+        "primary_stop_timeout": max(cluster.leader_lease_s, LEADER_LEASE_S),
         # While the lease store is unavailable, keep a primary that reaches all nodes.
         "failsafe_mode": True,
         "synchronous_mode": "quorum",

@@ -37,6 +37,9 @@ renews its lease nor steps down. The patch gives Patroni a clock that never jump
 Patroni also recognizes PostgreSQL by its start time, which a jump invalidates, so the
 patch recognizes it by its working directory too.
 
+A seventh patch, `lift_minimum_timeouts`, is applied only in experiments with a short
+lease.
+
 The rest of Patroni is unchanged. Source: patroni/postgresql/rewind.py (execute),
 patroni/ha.py (_is_healthiest_node, shutdown), patroni/dcs/raft.py (KVStoreTTL.set,
 __expire_keys), PostgreSQL manual, pg_rewind ("Warning").
@@ -58,6 +61,7 @@ from typing import Any
 import patroni.postgresql.rewind  # Must precede patroni.ha to avoid a circular import.
 import psutil
 from patroni import __main__ as program
+from patroni.config import Config
 from patroni.dcs.raft import KVStoreTTL
 from patroni.ha import Ha
 from patroni.postgresql.postmaster import PostmasterProcess
@@ -74,6 +78,9 @@ _ORIGINAL_FETCH_STATUSES = Ha.fetch_nodes_statuses
 _ORIGINAL_SET_STANDBY_NAMES = SyncHandler.set_synchronous_standby_names
 _ORIGINAL_ON_RAFT_TICK = KVStoreTTL._onTick
 _ORIGINAL_FROM_PIDFILE = PostmasterProcess.from_pidfile
+_ORIGINAL_RAISE_TO_MINIMUM = Config._Config__get_and_maybe_adjust_int_value
+PATRONI_MIN_TTL_S = 20
+LIFTED_MINIMUMS_S = {"ttl": 3, "retry_timeout": 1}
 PRIMARY_NODE_ROLE_NAMES = {"primary", "promoted"}
 # Artificial WAL positions that sort below and above all real ones. The low value is not
 # 0, because Patroni takes 0 to mean that the node is not running.
@@ -266,8 +273,24 @@ def use_steady_clock() -> None:
     time.time = lambda: offset_s + time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
-def apply_patches() -> None:
-    """Apply all patches to Patroni in this process."""
+def lift_minimum_timeouts() -> None:
+    """Stop Patroni from raising `ttl` to 20 s and `retry_timeout` to 3 s.
+
+    Patroni still enforces `loop_wait + 2 * retry_timeout <= ttl`. Source:
+    patroni/config.py (_validate_and_adjust_timeouts).
+    """
+
+    def raise_to_minimum(config: Any, settings: Any, name: str, minimum: int) -> Any:
+        lifted = LIFTED_MINIMUMS_S.get(name, minimum)
+        return _ORIGINAL_RAISE_TO_MINIMUM(config, settings, name, lifted)
+
+    Config._Config__get_and_maybe_adjust_int_value = raise_to_minimum
+
+
+def apply_patches(lease_s: int = PATRONI_MIN_TTL_S) -> None:
+    """Patch Patroni in this process, for a node that is configured with this lease."""
+    if lease_s < PATRONI_MIN_TTL_S:
+        lift_minimum_timeouts()
     signal.signal(signal.SIGQUIT, on_sigquit)
     PatroniRewind.pg_rewind = run_pg_rewind
     Ha.fetch_nodes_statuses = fetch_node_statuses

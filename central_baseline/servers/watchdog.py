@@ -24,7 +24,10 @@ from pathlib import Path
 from patroni.__main__ import main as run_patroni
 from patroni.postgresql.postmaster import PostmasterProcess
 
-from chandlery.central_baseline.servers.patroni_patches import apply_patches
+from chandlery.central_baseline.servers.patroni_patches import (
+    PATRONI_MIN_TTL_S,
+    apply_patches,
+)
 from chandlery.common.documents import read_json
 
 LOG = logging.getLogger("chandlery.watchdog")
@@ -79,13 +82,15 @@ def kill_postgres_on_hang(listen: str, data_dir: str, timeout_s: float) -> None:
 
 
 def main(path: Path) -> None:
-    """Run a node with this Patroni configuration. The timeout is the leader lease."""
+    """Run a node with this Patroni configuration. The timeout is the leader lease, but
+    at least 20 s, so that a short lease does not kill a server that is merely busy.
+    """
     config = read_json(path)
     server = config["postgresql"]
     lease_s = config["bootstrap"]["dcs"]["ttl"]
-    arguments = server["listen"], server["data_dir"], lease_s
+    arguments = server["listen"], server["data_dir"], max(lease_s, PATRONI_MIN_TTL_S)
     threading.Thread(target=kill_postgres_on_hang, args=arguments, daemon=True).start()
-    apply_patches()
+    apply_patches(lease_s)
     run_patroni()
 
 

@@ -5,9 +5,11 @@ from pathlib import Path
 
 import pytest
 
+from chandlery.bench.results.records import parse_detection_timeouts
 from chandlery.central_baseline.composition.compose import build_deployment_plan
 from chandlery.central_baseline.composition.detection import (
     DEFAULT_DETECTION_TIMEOUTS,
+    DetectionTimeouts,
     derive_detection_timeouts,
 )
 from chandlery.central_baseline.composition.web_tier import (
@@ -146,7 +148,7 @@ def test_lease_and_health_check_timeouts_fit_within_the_failure_detection_time(
     [
         ("single", 20.0, "has no failure detection"),
         ("vertical", 20.0, "has no failure detection"),
-        ("replicated", 19.9, "no lease below 20 s"),
+        ("replicated", 2.9, "at least 3 s"),
         ("horizontal", 0.5, "between 1 and 600"),
         ("cdn", 601.0, "between 1 and 600"),
     ],
@@ -156,6 +158,22 @@ def test_invalid_failure_detection_time_raises_usage_error(
 ) -> None:
     with pytest.raises(UsageError, match=sentence):
         derive_detection_timeouts(RUNGS[rung], seconds)
+
+
+@pytest.mark.parametrize("seconds", [3, 19])
+def test_short_lease_is_labelled_and_keeps_the_default_health_checks(seconds) -> None:
+    found = derive_detection_timeouts(RUNGS["cdn"], seconds)
+    assert found == DetectionTimeouts(seconds, seconds)
+    lease, *others = parse_detection_timeouts(found.describe(RUNGS["cdn"]))
+    assert (lease.name, lease.seconds) == ("lease", seconds)
+    assert lease.is_experimental
+    assert not any(timeout.is_experimental for timeout in others)
+
+
+@pytest.mark.parametrize(("rung", "seconds"), [("cdn", 20), ("horizontal", 3)])
+def test_supported_timeout_is_not_an_experiment(rung: str, seconds: int) -> None:
+    found = derive_detection_timeouts(RUNGS[rung], seconds)
+    assert not found.has_experimental_lease(RUNGS[rung])
 
 
 def test_failure_detection_time_sets_the_patroni_ttl_and_replication_timeouts(

@@ -110,7 +110,7 @@ def test_follower_count_in_a_target_name_adds_follower_nodes() -> None:
         ("horizontal-web-2-web-3", "twice"),
         ("horizontal-detect-5s-web-2", "must come last"),
         ("single-size-2-detect-5s", "no detection timer"),
-        ("replicated-web-4-detect-5s", "from 20"),
+        ("replicated-web-4-detect-2s", "from 3"),
         ("horizontal-servers-4", "-web-N"),
     ],
 )

@@ -31,7 +31,7 @@ from chandlery.central_baseline.rungs import RUNGS
         ("validators-65", "at most 64"),
         ("validators-4-pyevm-native", "two executors"),
         ("single-detect-20s", "no detection timer"),
-        ("replicated-detect-5s", "from 20 to 600 s"),
+        ("replicated-detect-2s", "from 3 to 600 s"),
         ("chain=127.0.0.1:8545", "use a URL like http://127.0.0.1:8545"),
         ("chain=ws://localhost:8546", "use a URL like http://localhost:8546"),
         ("chain=http://localhost:99999", "invalid endpoint"),

@@ -152,6 +152,24 @@ def test_patched_shutdown_stops_postgres_without_contacting_other_nodes() -> Non
     assert done == ["cancel", "stop, at most 7 s"]
 
 
+TIMEOUTS_IN_EFFECT = """
+import sys
+from chandlery.central_baseline.servers.patroni_patches import Config, apply_patches
+apply_patches(int(sys.argv[1]))
+config = Config("", validator=None)
+config.set_dynamic_configuration({"ttl": 3, "loop_wait": 1, "retry_timeout": 3})
+print(config["ttl"], config["retry_timeout"])
+"""
+
+
+@pytest.mark.parametrize(("lease_s", "expected"), [("3", "3 1"), ("20", "20 3")])
+def test_patroni_minimum_is_lifted_only_on_a_node_with_a_short_lease(
+    lease_s: str, expected: str
+) -> None:
+    command = [sys.executable, "-c", TIMEOUTS_IN_EFFECT, lease_s]
+    assert subprocess.check_output(command, text=True).strip() == expected
+
+
 NAP_AFTER_CLOCK_STEP = """
 import logging, time, types
 wall = [1e9]
