@@ -55,7 +55,7 @@ class AttemptResult:
     `retryable` says whether retrying with the same idempotency key could succeed.
     `order_id` and `order_amount` are the id and value of a stored write.
     `acknowledged_at_ns` is when the target's acknowledgement arrived; None means that
-    it arrived just now.
+    it arrived just now. `retry_after_s` is the delay that the target has asked for.
     """
 
     outcome: RequestOutcome
@@ -64,6 +64,7 @@ class AttemptResult:
     order_amount: int | None = None
     error: str | None = None
     acknowledged_at_ns: int | None = None
+    retry_after_s: float | None = None
 
 
 EMPTY_SUCCESS_RESULT = AttemptResult(RequestOutcome.OK)
@@ -88,6 +89,7 @@ class RequestError(BenchError):
         super().__init__(text or answer.error or answer.outcome.value)
         self.answer = answer
         self.status = status
+        self.retry_after_s = answer.retry_after_s
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,6 @@ tries again.
 """
 
 import asyncio
-import random
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
@@ -20,6 +19,7 @@ from typing import Any
 from chandlery.bench.clients.failover import FailoverEndpoints
 from chandlery.bench.clients.http import HttpClient, JsonResponse, RequestFailed
 from chandlery.bench.clients.limits import LimitHitCounter, NodeLimits
+from chandlery.bench.clients.retries import jittered_retry_after_s
 from chandlery.bench.errors import BenchError
 from chandlery.bench.workload.chain_settings import NO_NODE_LIMITS, DeclaredNodeLimits
 from chandlery.bench.workload.scenario import HTTP_CLIENT_LIBRARIES
@@ -360,8 +360,7 @@ class NodeClient(FailoverEndpoints):
             # The caller counts the last refusal.
             if attempt < BUSY_NODE_ATTEMPTS_MAX:
                 self._record_limit_hit(node, _refusal_from_first_response(payload))
-            # The jitter keeps clients from retrying at the same moment.
-            await asyncio.sleep(wait_s * random.uniform(1, 2))
+            await asyncio.sleep(jittered_retry_after_s(wait_s))
             if attempt > 1 and len(calls) > 1 and self._limit_retry_timeout_s:
                 break  # The caller tries a smaller batch.
         return payload

@@ -1,14 +1,19 @@
-"""Retries the single requests of an operation in a user's workload.
+"""The retry rule of the shop and of users' workloads, on both backends.
 
-The workload's method runs only once, so a request that was acknowledged is never sent
-again. The load generator gives each operation a `RequestJournal`, and stores its
-contents however the operation ends.
+After a failed attempt, a client waits for the scenario's backoff. If the response has a
+`Retry-After` header, it waits between one and two times that long instead, unless the
+backoff is longer. The reason for the refusal makes no difference.
+
+The shop retries a whole operation. The method of a user's workload runs only once, and
+its single requests are retried, so that an acknowledged request is never sent again.
+The load generator gives each such operation a `RequestJournal`, and stores its contents
+however the operation ends.
 """
 
 from dataclasses import dataclass, field
 from random import Random
 
-from chandlery.bench.results.samples import RequestAttempt, WriteRecord
+from chandlery.bench.results.samples import NS_PER_MS, RequestAttempt, WriteRecord
 from chandlery.bench.workload.scenario import ClientRetryPolicy
 
 
@@ -25,6 +30,28 @@ class RequestJournal:
     """The start of the operation, or of its latest retry."""
     retried_attempts: list[RequestAttempt] = field(default_factory=list)
     writes: list[WriteRecord] = field(default_factory=list)
+
+
+def retry_delay_ns(
+    rule: ClientRetryPolicy, key: str, attempt: int, retry_after_s: float | None
+) -> int | None:
+    """Return the delay after a failed attempt, or None if it was the last one allowed.
+    `key` identifies the operation, and attempts are counted from 1.
+    """
+    if attempt >= rule.attempts_max:
+        return None
+    delay_ms = backoff_ms(rule, key, attempt)
+    if retry_after_s:
+        requested_s = jittered_retry_after_s(retry_after_s, f"{key}/{attempt}")
+        delay_ms = max(delay_ms, 1000 * requested_s)
+    return int(delay_ms * NS_PER_MS)
+
+
+def jittered_retry_after_s(retry_after_s: float, seed: str | None = None) -> float:
+    """Return the wait after a `Retry-After` header. The jitter keeps clients from
+    retrying at the same moment.
+    """
+    return retry_after_s * Random(seed).uniform(1, 2)
 
 
 def backoff_ms(rule: ClientRetryPolicy, key: str, attempt: int) -> float:

@@ -14,10 +14,9 @@ from chandlery.bench.clients.interface import (
     Operation,
     RequestError,
 )
-from chandlery.bench.clients.retries import backoff_ms
+from chandlery.bench.clients.retries import retry_delay_ns
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.samples import (
-    NS_PER_MS,
     NS_PER_S,
     RequestAttempt,
     RequestOutcome,
@@ -193,15 +192,12 @@ class User:
         assert journal is not None, "a request without a journal is not retried"
         result = error.answer
         is_safe = is_idempotent or result.outcome is RequestOutcome.FAILED
-        has_attempts = attempts < journal.policy.attempts_max and not self._has_ended
-        if not (result.retryable and is_safe and has_attempts):
+        may_retry = result.retryable and is_safe and not self._has_ended
+        key = self.operation.step.idempotency_key
+        delay_ns = retry_delay_ns(journal.policy, key, attempts, error.retry_after_s)
+        if delay_ns is None or not may_retry:
             error.answer = replace(result, retryable=False)
             raise error
-        key = self.operation.step.idempotency_key
-        delay_ns = int(backoff_ms(journal.policy, key, attempts) * NS_PER_MS)
-        if error.retry_after_s:
-            # The jitter keeps users from retrying at the same moment.
-            delay_ns += int(error.retry_after_s * Random(key).uniform(1, 2) * NS_PER_S)
         began_ns = journal.attempt_began_ns
         failed_ns = time.monotonic_ns() - journal.origin_ns
         if failed_ns + delay_ns >= journal.deadline_ns:

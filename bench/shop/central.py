@@ -9,8 +9,7 @@ reads its own writes from any web server.
 
 In topologies with edge servers, customers belong to regions and find the nearest edge
 server through DNS. Customers fail over between edge servers or load balancers by the
-rule in `failover`. A request that an overloaded shop rejects is resent after its
-`Retry-After` delay, as the chain's client does too.
+rule in `failover`, and retry by the rule in `retries`.
 
 A remote shop may already hold orders. Every trial therefore creates new accounts, and
 the final check of the stored orders ignores older orders.
@@ -18,14 +17,12 @@ the final check of the stored orders ignores older orders.
 
 import asyncio
 import ipaddress
-import random
 import secrets
 import time
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
-from functools import partial
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -39,11 +36,7 @@ from chandlery.bench.clients.interface import (
     RequestError,
     SetupResult,
 )
-from chandlery.bench.clients.nodes import (
-    BUSY_NODE_ATTEMPTS_MAX,
-    NODE_STALL_TIMEOUT_S,
-    CatchUpDeadline,
-)
+from chandlery.bench.clients.nodes import NODE_STALL_TIMEOUT_S, CatchUpDeadline
 from chandlery.bench.clients.service import ServiceClient
 from chandlery.bench.errors import BenchError
 from chandlery.bench.harness.definition import read, write
@@ -89,13 +82,13 @@ AUDIT_PAGE_SIZE = 5_000
 # Seconds to wait for a cached catalogue to expire; the shop caches it for at most 2 s.
 CATALOGUE_EXPIRY_WAIT_S = 2.5
 SIGNED_OUT_REASON = "not_signed_in"
+OVERLOADED_REASON = "overloaded"
 # Error reasons that guarantee that the refused request had no effect, so it may be
 # resent. They say nothing about earlier attempts at the same operation.
-SAFE_TO_RESEND_ERRORS = {"overloaded", "database_unavailable", "too_many_attempts"}
+SAFE_TO_RESEND_ERRORS = {OVERLOADED_REASON, "database_unavailable", "too_many_attempts"}
 # Statuses with which a proxy reports that its backend did not answer properly. The
 # request may still have had an effect.
 GATEWAY_ERROR_STATUSES = {502, 504}
-OVERLOADED_REASON = "overloaded"
 LAST_WRITE_TIME_HEADER = "X-Written"
 SESSIONS_WITH_WRITES_MAX = 50_000
 """Maximum number of sessions whose last write is remembered. The oldest is dropped."""
@@ -337,14 +330,13 @@ class CentralShopWorkload(ServiceWorkload):
     @read
     async def browse(self, user: ServiceUser) -> None:
         """Read the whole catalogue, without decoding it."""
-        send = partial(
-            user.send,
+        reply = await user.send(
             "GET",
             "/api/catalogue",
             headers=self._last_write_headers(user),
             expected_key=b'"skus"',
         )
-        await _send_with_overload_retries(send, is_write=False)
+        _body_of_successful_attempt(reply, is_write=False)
 
     @write
     async def place_order(self, user: ServiceUser) -> AttemptResult:
@@ -393,11 +385,11 @@ class CentralShopWorkload(ServiceWorkload):
         body = {"delivery": "0x" + delivery.hex()}
         await self._fetch_json_as_customer(user, "PUT", "/api/profile/delivery", body)
 
-    def _fetch_json_as_customer(
+    async def _fetch_json_as_customer(
         self, user: ServiceUser, method: str, path: str, body: object = None
-    ) -> Awaitable[Any]:
-        send = partial(self._send_as_customer, user, method, path, body)
-        return _send_with_overload_retries(send, is_write=body is not None)
+    ) -> Any:
+        reply = await self._send_as_customer(user, method, path, body)
+        return _body_of_successful_attempt(reply, is_write=body is not None)
 
     async def _send_as_customer(
         self, user: ServiceUser, method: str, path: str, body: object
@@ -437,21 +429,12 @@ class CentralShopWorkload(ServiceWorkload):
         return {LAST_WRITE_TIME_HEADER: written} if written else {}
 
 
-async def _send_with_overload_retries(
-    send: Callable[[], Awaitable[JsonResponse]], is_write: bool
-) -> Any:
-    """Return the body of a successful response, or raise RequestError. A request that
-    the shop sheds is sent again after its `Retry-After` delay.
-    """
-    for _ in range(BUSY_NODE_ATTEMPTS_MAX):
-        reply = await send()
-        if reply.retry_after_s is None or reply.error_reason != OVERLOADED_REASON:
-            break
-        # Add random jitter, so that clients do not all retry at the same moment.
-        await asyncio.sleep(reply.retry_after_s * random.uniform(1, 2))
+def _body_of_successful_attempt(reply: JsonResponse, is_write: bool) -> Any:
+    """Return the body of a successful response, or raise RequestError."""
     if reply.status < 300 and reply.body is not None:
         return reply.body
-    raise RequestError(_classify_error_response(reply, is_write))
+    result = _classify_error_response(reply, is_write)
+    raise RequestError(replace(result, retry_after_s=reply.retry_after_s))
 
 
 class CentralAdapter(ServiceWorkloadAdapter):
