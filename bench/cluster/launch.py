@@ -183,24 +183,24 @@ class RemoteComponents:
             row["name"]: row for listing in listings for row in listing["components"]
         }
         total = {key: sum(usage[key] for usage in machines) for key in machines[0]}
+        per_machine = []
         # For each machine without a load generator: the CPU seconds per core that other
         # programs have used.
-        target_cpu_s = dict.fromkeys(self._cpu_sample_host_by_machine, 0.0)
-        for name, host in self.host_of.items():
-            target_cpu_s[self._machine_number_of_host(host)] += rows[name][
-                "cpu_seconds"
-            ]
-        other_cpu_s = [
-            (use["cpu_s"] - target_cpu_s[machine]) / use["cores"]
-            for machine, use in zip(
-                self._cpu_sample_host_by_machine, machines, strict=True
-            )
-            if machine not in self._generator_machines
-        ]
+        other_cpu_s = []
+        for number, use in zip(self._cpu_sample_host_by_machine, machines, strict=True):
+            host_of = {
+                name: host
+                for name, host in self.host_of.items()
+                if self._machine_number_of_host(host) == number
+            }
+            per_machine.append({**use, "host_of": host_of})
+            if number not in self._generator_machines:
+                target_cpu_s = sum(rows[name]["cpu_seconds"] for name in host_of)
+                other_cpu_s.append((use["cpu_s"] - target_cpu_s) / use["cores"])
         return {
             # Leave out the process ids, which would be mistaken for local ones.
             "components": [rows[n] | {"pid": None, "pids": []} for n in self.host_of],
-            "machine": {**total, "others_s": other_cpu_s},
+            "machine": {**total, "others_s": other_cpu_s, "machines": per_machine},
         }
 
     async def drop(self, kind: str, component: str, fault: int) -> None:

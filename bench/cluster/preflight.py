@@ -19,6 +19,7 @@ from urllib.parse import urlsplit
 
 import psutil
 
+from chandlery.bench.analysis.hosts import HOST_CPU_KEY
 from chandlery.bench.cluster import placement
 from chandlery.bench.cluster.host import HostAgent, HostReachability, check_routes
 from chandlery.bench.errors import BenchError, suggest_closest_name
@@ -117,6 +118,7 @@ class ClusterPlan:
             "generators": self.generator_hosts,
             "placements": self.placements,
             "why": self.placement_summary_lines,
+            HOST_CPU_KEY: True,
         }
 
     def check_matches_manifest(self, recorded: Mapping[str, Any]) -> None:

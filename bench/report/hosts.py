@@ -4,6 +4,7 @@ from collections.abc import Iterator, Mapping
 from statistics import median
 from typing import Any
 
+from chandlery.bench.analysis.hosts import cluster_ranking_obstacle, have_equal_hardware
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.results.document import (
     BulletList,
@@ -28,6 +29,17 @@ HostInfoByName = Mapping[str, Mapping[str, Any]]
 def cluster_manifest_entry(result: RunResult) -> dict[str, Any] | None:
     """Return the manifest's description of the cluster, or None if there was none."""
     return result.typed_manifest.cluster
+
+
+def throughput_ranking_obstacle(result: RunResult) -> str:
+    """Return why a run's throughput is not ranked, or "" if its servers had equal CPU
+    allowances or equal hosts.
+    """
+    if (cluster := cluster_manifest_entry(result)) is not None:
+        return cluster_ranking_obstacle(cluster, (t.name for t in result.targets))
+    if result.cpu_allowance.limit_method:
+        return ""
+    return "the servers had no equal CPU allowance"
 
 
 def hardware_summary(cluster: Mapping[str, Any]) -> str:
@@ -56,8 +68,7 @@ def cluster_caveats(result: RunResult, cluster: Mapping[str, Any]) -> Iterator[s
     if external_names := [t.name for t in result.targets if t.name not in placements]:
         parts.append(f"{join_with_and(external_names)} ran on unknown hardware")
     yield f"{'; '.join(parts)}."
-    hosts = [cluster["hosts"][name] for name in used_hosts]
-    if len({(host["cpu"], host["cores"]) for host in hosts}) > 1:
+    if not have_equal_hardware(cluster):
         yield "The hosts' hardware differs, so the placement affects the comparison."
 
 
