@@ -7,7 +7,7 @@ compatibility mode it takes milliseconds, and the two mining modes are independe
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import Any
 
@@ -28,14 +28,14 @@ from chandlery.node.devchain.fork_settings import (
 from chandlery.node.devchain.history import Snapshots
 from chandlery.node.devchain.wallet import WalletMethods
 from chandlery.node.driver.heads import PubSubTopic
+from chandlery.node.devchain.token_storage import override_for_getter
 from chandlery.node.execution.dev import RemoteChainError
 from chandlery.node.execution.executor import (
     AccountOverride,
     BlockEnv,
-    Call,
     TxError,
 )
-from chandlery.node.primitives.types import ZERO_ADDRESS, Address, Hash32
+from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.rpc.dispatch import HandlersByMethod, RpcMethodHandler
 from chandlery.node.rpc.errors import (
     invalid_params,
@@ -469,23 +469,9 @@ class CheatMethods:
         """
         header, view = await self._chain.state_at(LATEST_BLOCK)
         env = BlockEnv.from_header(header)
-        call = Call(ZERO_ADDRESS, token, data)
-        expected = value.to_bytes(32, "big")
-
-        def find_override() -> Mapping[Address, AccountOverride] | None:
-            result, touched = view.access_list(call, env, {})
-            if result.output == expected:
-                return {}
-            candidates = (
-                (account, slot) for account, slots in touched for slot in slots
-            )
-            for address, slot in candidates:
-                change = {address: AccountOverride(state_diff={slot: value})}
-                if view.call(call, env, change).output == expected:
-                    return change
-            return None
-
-        change = await self._chain.run_blocking(find_override)
+        change = await self._chain.run_blocking(
+            lambda: override_for_getter(view, env, token, data, value)
+        )
         if change is None:
             raise server_error(
                 f"0x{token.hex()} does not store this value in a single slot"

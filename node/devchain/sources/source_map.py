@@ -12,6 +12,7 @@ from functools import cached_property, lru_cache
 from pathlib import Path
 from typing import Any
 
+from chandlery.node.devchain.sources.build_details import SolidityDetails, VyperDetails
 from chandlery.node.devchain.sources.files import NPM_PACKAGES_FOLDER
 
 MAX_REVERT_LOOKBACK_STEPS = 16
@@ -335,6 +336,10 @@ class CompiledContract:
         default_factory=dict, compare=False
     )
     """Maps link placeholders to the libraries' full names, if the output has them."""
+    load_build_details: Callable[[], SolidityDetails | VyperDetails | None] = field(
+        default=lambda: None, repr=False, compare=False
+    )
+    """Returns what the build records about the contract's variables."""
 
     @classmethod
     def from_source_map(cls, known: SourceMap) -> "CompiledContract":

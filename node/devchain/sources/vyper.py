@@ -24,6 +24,7 @@ from chandlery.common.documents import (
     read_text,
     user_cache_subfolder,
 )
+from chandlery.node.devchain.sources.build_details import VyperDetails, VyperSource
 from chandlery.node.devchain.sources.compilers import VyperCompiler, select_vyper
 from chandlery.node.devchain.sources.files import (
     is_source_newer_than_output,
@@ -75,7 +76,12 @@ def contracts_from_vyper_output(
         find_changed = partial(_changed_sources, name, near)
         contracts.append(
             replace(
-                contract, creation_code_hex=creation, find_changed_sources=find_changed
+                contract,
+                creation_code_hex=creation,
+                find_changed_sources=find_changed,
+                load_build_details=partial(
+                    VyperDetails, entry.get("layout"), modules.contract_source(name)
+                ),
             )
         )
     return contracts
@@ -111,6 +117,12 @@ class _SourceIdRegistry:
         self._compiler_output_path = artifact_path
         self._source_ids_by_path: dict[Path, int] = {}
         self._files_by_source_id: dict[int, SourceFile] = {}
+        self._sources_by_path: dict[Path, VyperSource] = {}
+
+    def contract_source(self, name: str) -> VyperSource | None:
+        """Return a registered contract's source with its imports, if it was found."""
+        path = find_source(name, self._compiler_output_path)
+        return self._sources_by_path.get(path.resolve()) if path else None
 
     def register_contract(self, name: str) -> int:
         """Assign numbers to the contract file `name` and then to the files it imports.
@@ -148,13 +160,15 @@ class _SourceIdRegistry:
         )
         if not is_known and path.suffix != ".json":
             text = "\n".join(self._files_by_source_id[source_id].lines)
+            source = self._sources_by_path[resolved] = VyperSource(resolved, text, {})
             for module in _parse_imports(text):
-                self._follow_import(path.parent, contract_dir, *module)
+                if imported := self._follow_import(path.parent, contract_dir, *module):
+                    source.imports[module] = imported
         return source_id
 
     def _follow_import(
         self, folder: Path, contract_dir: Path, dots: int, module: str
-    ) -> None:
+    ) -> VyperSource | None:
         module_path = module.replace(".", "/")
         output_dir = self._compiler_output_path.parent
         search_dirs = [contract_dir, output_dir, Path(), *map(Path, sys.path)]
@@ -167,7 +181,8 @@ class _SourceIdRegistry:
                     self._register_file_and_imports(
                         path, _path_relative_to_cwd(path), contract_dir
                     )
-                    return
+                    return self._sources_by_path.get(path.resolve())
+        return None
 
 
 def _parse_imports(text: str) -> Iterator[tuple[int, str]]:
@@ -356,7 +371,7 @@ def compile_vyper(
     version = str(compiler.version)
     cache_path = _cache_file_path(root, name)
     cached = _read_cached_compiler_output(cache_path, inputs, version)
-    document = cached or _run_vyper(compiler, name, root)
+    document = cached or run_vyper(compiler, name, root)
     hashes = _source_file_hashes(
         inputs
         | {str(path) for path in source_and_import_paths(document, artifact_path)}
@@ -384,7 +399,7 @@ def make_abi_only_contract(
     )
 
 
-def _run_vyper(compiler: VyperCompiler, name: str, root: Path) -> dict[str, Any]:
+def run_vyper(compiler: VyperCompiler, name: str, root: Path) -> dict[str, Any]:
     is_interface = name.endswith(".vyi")
     command = [
         *compiler.command,
