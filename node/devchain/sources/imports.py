@@ -63,6 +63,11 @@ def _scan_solidity_file(path: Path, _revision: FileRevision) -> SolidityFile:
         text = raw.decode("utf-16", errors="replace")
     else:
         text = raw.decode("utf-8-sig", errors="surrogateescape")
+    return scan_solidity(text)
+
+
+def scan_solidity(text: str) -> SolidityFile:
+    """Return what source text defines and imports."""
     statements = list(
         IMPORT_OR_CONTRACT_PATTERN.finditer(
             COMMENT_PATTERN.sub(lambda match: match[1] or " ", text)

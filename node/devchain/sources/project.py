@@ -113,7 +113,7 @@ class SmartContractProject:
         self.root = root.absolute()
         self.contract_registry = ContractRegistry() if sources is None else sources
         self._file_index = FileIndex(self.root)
-        self._may_install_compilers = install_compilers
+        self.may_install_compilers = install_compilers
         self._dependency_prefixes: tuple[str, ...] = ()
 
     def find_contract(self, name: str) -> CompiledContract:
@@ -333,7 +333,7 @@ class SmartContractProject:
         for folder in source.parents[: source.parents.index(self.root)]:
             if detect_build_tools(folder):
                 return SmartContractProject(
-                    folder, self.contract_registry, self._may_install_compilers
+                    folder, self.contract_registry, self.may_install_compilers
                 )
         return None
 
@@ -378,14 +378,14 @@ class SmartContractProject:
         self, path: str, contract_name: str
     ) -> list[CompiledContract]:
         """Return the contract in a list, which is empty if there is no compiler."""
-        if not (self._may_install_compilers or installed_compilers(self.root)):
+        if not (self.may_install_compilers or installed_compilers(self.root)):
             return []
-        contracts = compile_solidity(path, self.root, self._may_install_compilers)
+        contracts = compile_solidity(path, self.root, self.may_install_compilers)
         return _select_contracts_by_name(contracts, path, contract_name)
 
     def _compile_vyper(self, source: Path) -> CompiledContract:
         modules = self._file_index[".vy"] + self._file_index[".vyi"]
-        return compile_vyper(source, self.root, modules, self._may_install_compilers)[0]
+        return compile_vyper(source, self.root, modules, self.may_install_compilers)[0]
 
     def _find_prebuilt(
         self, path: str, contract_name: str, tools: Sequence[BuildTool]
