@@ -22,7 +22,7 @@ def override_for_getter(
     slots = [(address, slot) for address, slots in touched for slot in slots]
     for shift in range(0, WORD_BITS, 8):
         for address, slot in slots:
-            word = view.storage(address, slot) + (difference << shift)
+            word = view.slot(address, slot) + (difference << shift)
             if not 0 <= word < 2**WORD_BITS:
                 continue
             change = {address: AccountOverride(state_diff={slot: word})}
