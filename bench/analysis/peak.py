@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from statistics import median
 
+from chandlery.bench.analysis.hosts import shared_host_limit
 from chandlery.bench.analysis.observations import LimitHitCount, limits_hit_in_trial
 from chandlery.bench.analysis.sweep import (
     SATURATED_CPU_FRACTION,
@@ -183,6 +184,7 @@ def count_peak_round(
     if not (completed.orders and completed.sessions):
         errors.append(f"no session with {scenario.workload.plural} succeeded")
     machine_load = measure_machine_load(raw, measured, phases)
+    host_limit = shared_host_limit(raw.component_samples, start_ns, end_ns)
     return PeakRound(
         number=number,
         mix=loop.mix,
@@ -194,7 +196,7 @@ def count_peak_round(
         server_loads=servers,
         machine_cpu_fraction=machine_fraction,
         blocks_per_s=blocks_per_s_between(raw, start_ns, end_ns),
-        lower_bound_reason=limited_by or disturbance,
+        lower_bound_reason=limited_by or host_limit or disturbance,
         machine_speed=loop.machine_speed,
         failed_requests_per_s=completed.failed_requests / seconds,
         invalid_reason="; ".join(errors),

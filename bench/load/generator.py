@@ -51,7 +51,7 @@ from chandlery.bench.clients.interface import (
     ProgressCallback,
     TargetAdapter,
 )
-from chandlery.bench.clients.retries import RequestJournal, backoff_ms
+from chandlery.bench.clients.retries import RequestJournal, retry_delay_ns
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.samples import (
     INTERRUPTED_ERROR_TEXT,
@@ -611,12 +611,15 @@ class LoadGenerator:
         """Return whether to retry an operation, after waiting for the backoff."""
         if result.outcome is RequestOutcome.OK or not result.retryable:
             return False
-        rule = self._scenario.retry
-        if operation.attempt_number >= rule.attempts_max:
+        delay_ns = retry_delay_ns(
+            self._scenario.retry,
+            operation.step.idempotency_key,
+            operation.attempt_number,
+            result.retry_after_s,
+        )
+        if delay_ns is None:
             return False
-        key = operation.step.idempotency_key
-        delay_ms = backoff_ms(rule, key, operation.attempt_number)
-        retry_ns = self._clock.now_ns() + int(delay_ms * NS_PER_MS)
+        retry_ns = self._clock.now_ns() + delay_ns
         if retry_ns >= deadline_ns:
             # The next retry would start after the operation's deadline. Wait until that
             # deadline anyway, so that the recorded latency covers the client's whole

@@ -162,7 +162,8 @@ class FaultSchedule:
         tools = self._session.running_target.fault_tools
         if fault.site and tools.sites is not None:
             return tuple(tools.sites.components_by_site[name])
-        if not fault.whole_host or tools.cluster_fault_injector is None:
+        hits_host = fault.whole_host or fault.kind == MACHINE_LOSS_FAULT
+        if not hits_host or tools.cluster_fault_injector is None:
             return (name,)
         host_of = tools.cluster_fault_injector.host_of
         return name, *(n for n in host_of if host_of[n] == host_of[name] and n != name)

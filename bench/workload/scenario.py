@@ -345,7 +345,7 @@ class Fault:
     """
     whole_host: bool = False
     """With `--cluster`: whether the fault also hits every other component on the host
-    of the component that `roles` selects.
+    of the component that `roles` selects. A `machine-loss` always does.
     """
     inject: str = field(default="", repr=False)
     """A shell command that injects the fault into the external targets in `targets`.

@@ -121,6 +121,9 @@ def test_documented_cluster_command_measures_latency_cost_and_fault_impact(
         assert trial["cost"]["written_bytes_per_order"] > 0
         (fault,) = trial["faults"]
         assert fault["not_run"] is None
+        hit = fault["component"].split("+")
+        host_of = placed[name]
+        assert {*hit} == {part for part in host_of if host_of[part] == host_of[hit[0]]}
         assert fault["impact"]["buyers"] > 0
         assert trial["orders"]["lost"] == 0 < trial["orders"]["acknowledged"]
         for component, host in placed[name].items():
