@@ -439,6 +439,11 @@ class HaproxyRuntimeClient:
 PRIMARY_HEALTH_CHECK_TIMING = HealthCheckTiming(
     response_timeout_ms=1000, connect_timeout_ms=300
 )
+BLOCKED_SEND_TIMEOUT_MS = 20_000
+"""The proxy resets a connection whose database accepts no data for this long. HAProxy
+only half-closes a connection with unsent data when it marks a server down, which a
+client that is blocked in a large write does not notice.
+"""
 
 
 class DatabaseProxy(ThirdPartyServer):
@@ -523,8 +528,12 @@ def database_proxy_config(
     resolvers, options = (
         (RESOLVERS_SECTION, RESOLVER_OPTIONS) if names_move else ("", "")
     )
+    # A longer failure detection timeout, which sets the connect timeout, also applies.
+    send_timeout_ms = max(BLOCKED_SEND_TIMEOUT_MS, checks.connect_timeout_ms)
+    # HAProxy 2.8 ignores `tcp-ut` on a `default-server` line.
     servers = "".join(
-        f"    server {node.name} {node.postgres_address} port {node.rest_port}\n"
+        f"    server {node.name} {node.postgres_address} port {node.rest_port} "
+        f"tcp-ut {send_timeout_ms}ms\n"
         for node in nodes
     )
     return f"""\
@@ -549,6 +558,8 @@ listen primary
     mode tcp
     bind {LOOPBACK_HOST}:{port}
     retries 0
+    # Without this, shutdown-sessions leaves a connection hanging that is still opening.
+    option abortonclose
     option clitcpka
     option srvtcpka
     option httpchk OPTIONS /primary

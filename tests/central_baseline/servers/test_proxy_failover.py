@@ -1,0 +1,106 @@
+"""Tests that a real HAProxy ends every connection to a server that it marks down."""
+
+import asyncio
+import socket
+from collections.abc import AsyncIterator
+from contextlib import ExitStack, asynccontextmanager, closing, suppress
+from pathlib import Path
+
+import pytest
+
+from chandlery.central_baseline.servers import haproxy
+from chandlery.central_baseline.servers.binaries import HAPROXY, find_executable
+from chandlery.central_baseline.servers.haproxy import (
+    BalancerSettings,
+    HealthCheckTiming,
+    balancer_config,
+    database_proxy_config,
+)
+from chandlery.central_baseline.servers.patroni import DatabaseNodeConfig
+from chandlery.common.ports import LOOPBACK_HOST, find_free_ports
+from tests.central_baseline.waiting import DEADLINE_S, until
+
+pytestmark = pytest.mark.system
+CHECKS = HealthCheckTiming(50, 50, response_timeout_ms=60_000, connect_timeout_ms=1500)
+BODY_BYTES = {"connecting": 8, "waiting": 8, "sending": 32 * 2**20}
+
+
+class HealthEndpoint:
+    """Answers health checks with `status`, and counts them."""
+
+    def __init__(self) -> None:
+        self.status = 200
+        self.checks = 0
+
+    async def serve(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        with closing(writer), suppress(OSError, asyncio.IncompleteReadError):
+            await reader.readuntil(b"\r\n\r\n")
+            writer.write(b"HTTP/1.0 %d X\r\nContent-Length: 0\r\n\r\n" % self.status)
+            self.checks += 1
+
+    async def until_checked(self, times: int) -> None:
+        goal = self.checks + times
+        await until(lambda: self.checks >= goal)
+
+
+def silent_port(sockets: ExitStack, completes_handshakes: bool) -> int:
+    """Return a port whose server reads nothing. A full listen queue drops SYNs."""
+    listener = sockets.enter_context(socket.create_server((LOOPBACK_HOST, 0)))
+    if not completes_handshakes:
+        listener.listen(0)
+        sockets.enter_context(socket.create_connection(listener.getsockname()))
+    return listener.getsockname()[1]
+
+
+@asynccontextmanager
+async def proxy(
+    role: str, folder: Path, behind: int, health: HealthEndpoint
+) -> AsyncIterator[int]:
+    port, own_health, checked = find_free_ports(3)
+    if role == "database":
+        node = DatabaseNodeConfig(
+            "db1", folder, folder, LOOPBACK_HOST, behind, checked, 0
+        )
+        text = database_proxy_config((port, own_health), [node], CHECKS)
+    else:
+        settings = BalancerSettings(LOOPBACK_HOST, port, folder, folder, CHECKS)
+        members = {"app1": f"{LOOPBACK_HOST}:{behind} port {checked}"}
+        text = balancer_config(settings, members)
+    (file := folder / "haproxy.cfg").write_text(text)
+    async with await asyncio.start_server(health.serve, LOOPBACK_HOST, checked):
+        process = await asyncio.create_subprocess_exec(
+            find_executable(HAPROXY), "-db", "-f", file
+        )
+        try:
+            await health.until_checked(2)
+            yield port
+        finally:
+            process.kill()
+            await process.wait()
+
+
+@pytest.mark.parametrize("state", BODY_BYTES)
+@pytest.mark.parametrize("role", ["database", "balancer"])
+async def test_connection_to_a_silent_server_ends_when_it_is_marked_down(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, role: str, state: str
+) -> None:
+    if state == "sending":
+        monkeypatch.setattr(haproxy, "BLOCKED_SEND_TIMEOUT_MS", 1500)
+    health = HealthEndpoint()
+    size = BODY_BYTES[state]
+    head = b"POST / HTTP/1.1\r\nHost: shop\r\nContent-Length: %d\r\n\r\n" % size
+    with ExitStack() as sockets:
+        behind = silent_port(sockets, completes_handshakes=state != "connecting")
+        async with proxy(role, tmp_path, behind, health) as port:
+            reader, writer = await asyncio.open_connection(LOOPBACK_HOST, port)
+            sockets.callback(writer.transport.abort)
+            writer.write(head + bytes(size))
+            await health.until_checked(4)
+            health.status = 503
+            # Like a blocking driver, the client reads only after it has sent all.
+            with suppress(ConnectionError):
+                async with asyncio.timeout(DEADLINE_S):
+                    await writer.drain()
+                    assert await reader.read(10) in (b"", b"HTTP/1.1 5")
