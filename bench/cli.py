@@ -36,7 +36,8 @@ def _lazy_command(
 def configure_compare(parser: argparse.ArgumentParser) -> None:
     """Define the arguments of `chandlery compare`."""
     parser.description = (
-        "Benchmark the shop on PostgreSQL and on a chain, and write a report."
+        "Benchmark the shop or your own application on PostgreSQL and on a chain, and "
+        "write a report."
     )
     parser.add_argument(
         "--scenario",
@@ -56,8 +57,9 @@ def configure_compare(parser: argparse.ArgumentParser) -> None:
         type=int,
         default=0,
         metavar="PID",
-        help="the process group of an installation that is still running; it is "
-        "paused during measurements, and must finish before a chain starts",
+        # The Makefile passes the process group of an installation that still runs. It
+        # is paused during measurements, and must finish before a chain starts.
+        help=argparse.SUPPRESS,
     )
     parser.set_defaults(
         run=_lazy_command("commands.compare"), extras=REQUIRED_PIP_EXTRAS
@@ -178,9 +180,11 @@ def _add_example_command(commands: "argparse._SubParsersAction[Any]") -> None:
 
 def _add_stored_run_commands(commands: "argparse._SubParsersAction[Any]") -> None:
     """Define the subcommands that work on existing runs."""
-    diff = commands.add_parser("diff", help="compare two runs")
-    diff.add_argument("a", type=Path, help="the earlier run's directory")
-    diff.add_argument("b", type=Path, help="the later run's directory")
+    diff = commands.add_parser("diff", help="compare two runs, or two variants")
+    diff.add_argument(
+        "a", type=Path, help="the earlier run's directory, or DIR@VARIANT"
+    )
+    diff.add_argument("b", type=Path, help="the later run's directory, or DIR@VARIANT")
     diff.add_argument("--json", action="store_true", help="print one JSON document")
     diff.set_defaults(run=_lazy_command("commands.runs", "diff"))
     gate = commands.add_parser(
@@ -191,13 +195,14 @@ def _add_stored_run_commands(commands: "argparse._SubParsersAction[Any]") -> Non
         type=Path,
         nargs="?",
         default=Path("runs/latest"),
-        help="the run's directory (default: runs/latest)",
+        help="the run's directory, or DIR@VARIANT (default: runs/latest)",
     )
     gate.add_argument(
         "--against",
         type=Path,
         metavar="DIR",
-        help="also fail if the results are worse than those of this earlier run",
+        help="also fail if throughput, latency or downtime is worse than in this "
+        "earlier run, or in the variant DIR@VARIANT",
     )
     gate.add_argument(
         "--allow-unaudited",
@@ -272,6 +277,13 @@ def _add_workload_arguments(parser: argparse.ArgumentParser, help_text: str) -> 
         metavar="COMMAND",
         help="start the workload's service with this command instead of its own",
     )
+    parser.add_argument(
+        "--variant",
+        action="append",
+        metavar="NAME=VALUE",
+        help="a version of the service to measure on each topology: VALUE is the "
+        "folder in which it runs, or the command that starts it (give two or more)",
+    )
 
 
 def _add_run_arguments(parser: argparse.ArgumentParser) -> None:
@@ -284,9 +296,11 @@ def _add_run_arguments(parser: argparse.ArgumentParser) -> None:
         "--target",
         action="append",
         metavar="NAME",
-        help="a topology, validators-N[-pyevm|-native][-plain], chain=URL, "
-        "service=URL, chain=DESCRIPTOR or central=DESCRIPTOR (repeatable; default: the "
-        "scenario's targets)",
+        help="a topology, validators-N, chain=URL, service=URL, chain=DESCRIPTOR or "
+        "central=DESCRIPTOR; a topology takes the suffixes -web-N and -replicas-N, "
+        "validators-N takes -pyevm, -native, -plain, -proven, -followers-N and "
+        "-blocks-Nms, and both take -size-N, -detect-Ns and @VARIANT (repeatable; "
+        "default: the scenario's targets)",
     )
     parser.add_argument(
         "--out", default="runs", help="parent directory for the run (default: runs)"

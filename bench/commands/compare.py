@@ -35,17 +35,20 @@ from chandlery.bench.commands.machine_plan import (
 )
 from chandlery.bench.commands.runs import (
     format_list_with_heading,
+    print_headline_changes,
     read_run_result,
     write_report,
 )
 from chandlery.bench.commands.workload_options import (
     NO_WORKLOAD_OPTIONS,
     SERVICE_DIGEST_KEY,
+    VARIANTS_DIGEST_KEY,
     ChosenWorkload,
     WorkloadOptions,
     apply_workload_to_targets,
     load_chosen_workload,
     load_stored_workload,
+    targets_for_variants,
 )
 from chandlery.bench.errors import (
     BenchError,
@@ -71,7 +74,7 @@ from chandlery.bench.load.workers import (
     worker_settings_for_resume,
 )
 from chandlery.bench.progress import Terminal
-from chandlery.bench.report.difference import manifest_differences, metric_differences
+from chandlery.bench.report.difference import manifest_differences
 from chandlery.bench.report.throughput import describe_cpu_allowance
 from chandlery.bench.results.allowance import (
     CPU_ALLOWANCE_KEY,
@@ -100,6 +103,7 @@ from chandlery.bench.running.campaign import (
 )
 from chandlery.bench.running.session import run_event_loop
 from chandlery.bench.targets.remote import apply_accounts_file_to_targets
+from chandlery.bench.targets.service_record import record_service
 from chandlery.bench.targets.spec import (
     CENTRAL_RUNGS,
     TargetSpec,
@@ -160,7 +164,8 @@ def run(arguments: argparse.Namespace) -> int:
     workload = load_chosen_workload(_workload_options(arguments))
     scenario, targets = _scenario_and_targets(arguments, workload)
     specs = apply_workload_to_targets(parse_targets(targets), workload)
-    if not arguments.target and len(targets) < len(scenario.targets) and workload:
+    defaults = targets_for_variants(scenario.targets, _workload_options(arguments))
+    if not arguments.target and len(targets) < len(defaults) and workload:
         terminal.print_line(
             f"of the scenario's targets, {', '.join(targets)} can run the workload"
         )
@@ -214,7 +219,9 @@ def _require_report_libraries() -> None:
 
 def _workload_options(arguments: argparse.Namespace) -> WorkloadOptions:
     return WorkloadOptions(
-        getattr(arguments, "workload", None), getattr(arguments, "service", "")
+        getattr(arguments, "workload", None),
+        getattr(arguments, "service", ""),
+        tuple(getattr(arguments, "variant", None) or ()),
     )
 
 
@@ -231,9 +238,12 @@ def _scenario_and_targets(
             if sites
             else scenario.targets
         )
+        targets = targets_for_variants(
+            arguments.target or defaults, _workload_options(arguments)
+        )
         if workload is not None and not arguments.target:
-            return workload.supported_targets(defaults)
-        return tuple(arguments.target or defaults)
+            return workload.supported_targets(targets)
+        return targets
 
     scenario = load_scenario(
         path,
@@ -342,16 +352,16 @@ def _check_resume_options_unchanged(
     """
     run: Path = RunFolder.open(arguments.resume).path
     manifest = read_json(run / MANIFEST_FILE)
-    stored_targets = None
+    targets = stored_targets = None
     if arguments.target:
-        stored_targets = [
-            *stored_target_arguments(run, BenchFieldReader(manifest, MANIFEST_FILE))
-        ]
+        targets = targets_for_variants(arguments.target, _workload_options(arguments))
+        fields = BenchFieldReader(manifest, MANIFEST_FILE)
+        stored_targets = stored_target_arguments(run, fields)
     cities = getattr(arguments, "sites", "")
     sites = manifest.get("scenario", {}).get("sites", ())
     options: dict[str, tuple[object, object]] = {
         "--sites": (cities or None, ",".join(site["name"] for site in sites)),
-        "--target": (arguments.target, stored_targets),
+        "--target": (targets, stored_targets),
         "--seed": (arguments.seed, manifest.get("seed")),
         "--accounts": (arguments.accounts or None, manifest.get("accounts")),
         "--server-cores": (
@@ -434,18 +444,12 @@ def reproduce(arguments: argparse.Namespace) -> int:
     code = measure_and_report(work, folder.path, arguments.json)
     is_complete = code < SIGNAL_EXIT_BASE
     if is_complete and (path.parent / "targets").is_dir() and not arguments.json:
-        _print_metric_changes(path.parent, folder.path)
+        print_headline_changes(
+            read_run_result(path.parent),
+            read_run_result(folder.path),
+            "New results relative to the original run",
+        )
     return code
-
-
-def _print_metric_changes(original_folder: Path, new_folder: Path) -> None:
-    """Print how a reproduced run's metrics differ from those of the original run."""
-    metric_changes = metric_differences(
-        read_run_result(original_folder), read_run_result(new_folder)
-    )
-    sentences = [change.summary_sentence for change in metric_changes]
-    heading = "New results relative to the original run"
-    print(format_list_with_heading(heading, sentences, "no metric is in both runs"))
 
 
 @dataclass(frozen=True, slots=True)
@@ -505,6 +509,8 @@ async def measure_all_targets(
     manifest["accounts"] = request.accounts_file
     if request.workload is not None and request.workload.service_digest:
         manifest[SERVICE_DIGEST_KEY] = request.workload.service_digest
+    if request.workload is not None and request.workload.variants_digest:
+        manifest[VARIANTS_DIGEST_KEY] = request.workload.variants_digest
     if request.scenario.knee is not None:
         allowance = choose_run_cpu_allowance(
             request.scenario,
@@ -513,7 +519,8 @@ async def measure_all_targets(
             request.server_cores,
         )
         manifest[CPU_ALLOWANCE_KEY] = as_json_dict(allowance)
-        terminal.print_line(describe_cpu_allowance(allowance))
+        if request.cluster_plan is None:
+            terminal.print_line(describe_cpu_allowance(allowance))
     allowance = cpu_allowance_from_manifest(manifest)
     workers = request.workers
     for warning in server_size_warnings(specs, allowance):
@@ -612,11 +619,16 @@ def new_manifest(
     data = dataclasses.asdict(scenario)
     source = data.pop("source")
     return {
-        "schema": 2,
+        "schema": 3,
         "run": folder.path.name,
         "started_at": time.time(),
         "targets": [spec.name for spec in specs],
         "target_texts": [spec.redacted_text for spec in specs],
+        "services": {
+            spec.name: as_json_dict(record_service(spec.application))
+            for spec in specs
+            if spec.kind == "central" and spec.application is not None
+        },
         "seed": seed,
         "machine": collect_machine_info(find_data_root()),
         "packages": package_versions(),

@@ -30,6 +30,7 @@ from chandlery.bench.results.allowance import CPU_LIMITED_BY_QUOTA, CpuAllowance
 from chandlery.bench.results.descriptor import PRIMARY, VERTICAL_SCALING_TOPOLOGY
 from chandlery.bench.targets.spec import TargetSpec, target_roles_by_component
 from chandlery.bench.workload.scenario import SERVER_CORES_MIN, Scenario
+from chandlery.bench.workload.variants import base_target_name
 from chandlery.common.disks import (
     MEMORY_FILESYSTEMS,
     TEMP_ROOT_PATH_BYTES_MAX,
@@ -167,7 +168,7 @@ def server_size_warnings(
     if not allowance.limit_method and any(spec.size > 1 for spec in specs):
         yield "-size-N has no effect, because no server's CPU is limited"
     if allowance.limit_method and any(
-        spec.text == VERTICAL_SCALING_TOPOLOGY for spec in specs
+        base_target_name(spec.text) == VERTICAL_SCALING_TOPOLOGY for spec in specs
     ):
         yield (
             f"{VERTICAL_SCALING_TOPOLOGY} gets the same CPU allowance as the other "

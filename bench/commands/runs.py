@@ -4,24 +4,36 @@ import argparse
 import dataclasses
 import json
 import math
+import os
 import sys
 from pathlib import Path
 from typing import Any
 
 from chandlery.bench.analysis.published import is_published, read_run
-from chandlery.bench.analysis.run import RunResult, analyse_run
+from chandlery.bench.analysis.run import RunResult, TargetResult, analyse_run
 from chandlery.bench.analysis.verdict import judge_run
 from chandlery.bench.errors import BenchError, ExitCode, StorageError
+from chandlery.bench.report.changes import (
+    change_as_json,
+    change_table_lines,
+    figure_changes,
+    not_compared_lines,
+    unpaired_targets,
+)
 from chandlery.bench.report.difference import (
     fault_differences,
     manifest_differences,
     metric_differences,
+    service_differences,
 )
 from chandlery.bench.report.figures import run_as_json, worst_figures_as_json
 from chandlery.bench.report.gate import evaluate_gate_conditions, gate_exit_code
 from chandlery.bench.report.page import publish_report as publish_page
 from chandlery.bench.report.page import summary_lines, write_html_report
+from chandlery.bench.report.regression import requires_equivalence, skipped_comparisons
 from chandlery.bench.results.folder import RunFolder, write_json
+from chandlery.bench.workload.variants import VARIANT_SEPARATOR, variant_name
+from chandlery.bench.workload.wording import replace_control_characters
 
 
 def report(arguments: argparse.Namespace) -> int:
@@ -63,16 +75,65 @@ def write_report(path: Path, as_json: bool) -> int:
 
 def diff(arguments: argparse.Namespace) -> int:
     """Print the differences between two runs; the exit code is always 0."""
-    a = read_run_result(arguments.a)
-    b = read_run_result(arguments.b)
-    run_changes = manifest_differences(a.manifest, b.manifest)
-    metric_changes = metric_differences(a, b)
-    fault_changes = fault_differences(a, b)
-    unshared = sorted({t.name for t in a.targets} ^ {t.name for t in b.targets})
-    runs = {"first": a, "second": b}
-    unaudited = [name for name, run in runs.items() if not run.workload.audited]
+    a = read_run_or_variant(arguments.a)
+    b = read_run_or_variant(arguments.b)
     if arguments.json:
-        lines: list[dict[str, Any]] = [
+        print(json.dumps(_diff_as_json(a, b), indent=2))
+        return ExitCode.OK
+    print_headline_changes(a, b, "Headline figures")
+    if unpaired := unpaired_targets(a, b):
+        print(f"Only one of them has: {', '.join(unpaired)}\n")
+    for name in _unaudited_runs(a, b):
+        print(f"The {name} run was not audited.\n")
+    settings = _setting_differences(a, b)
+    _print_list("The runs differ in", settings or ["nothing that is recorded"])
+    if requires_equivalence(b.scenario):
+        sentences = [d.summary_sentence for d in metric_differences(a, b)]
+        _print_list("The gate's test of equivalence, second over first", sentences)
+    elif others := [c for c in figure_changes(a, b) if c.outcome and not c.quantity]:
+        print("Other figures:", *change_table_lines(others), "", sep="\n")
+    _print_list(
+        "Faults in the first run, then the second (worst of each figure)",
+        [change.summary_sentence for change in fault_differences(a, b)],
+    )
+    return ExitCode.OK
+
+
+def print_headline_changes(before: RunResult, after: RunResult, heading: str) -> None:
+    """Print the headline figures of two runs, and why any were not compared."""
+    changes = [change for change in figure_changes(before, after) if change.quantity]
+    if not changes:
+        _print_list(heading, ["no target was measured in both runs"])
+        return
+    print(f"{heading}:", *change_table_lines(changes), "", sep="\n")
+    in_both = [change for change in changes if change.before and change.after]
+    _print_list("Not compared", not_compared_lines(in_both))
+
+
+def _print_list(heading: str, lines: list[str]) -> None:
+    if lines:
+        print(format_list_with_heading(heading, lines, ""))
+
+
+def _setting_differences(a: RunResult, b: RunResult) -> list[str]:
+    return service_differences(a, b) + manifest_differences(a.manifest, b.manifest)
+
+
+def _unaudited_runs(a: RunResult, b: RunResult) -> list[str]:
+    runs = {"first": a, "second": b}
+    return [name for name, run in runs.items() if not run.workload.audited]
+
+
+def _headline_as_json(a: RunResult, b: RunResult) -> list[dict[str, Any]]:
+    return [change_as_json(c) for c in figure_changes(a, b) if c.quantity]
+
+
+def _diff_as_json(a: RunResult, b: RunResult) -> dict[str, Any]:
+    document: dict[str, Any] = {
+        "headline": _headline_as_json(a, b),
+        "conditions": _setting_differences(a, b),
+        "only_in_one": unpaired_targets(a, b),
+        "figures": [
             {
                 "target": d.target,
                 "load": d.load_name,
@@ -83,45 +144,21 @@ def diff(arguments: argparse.Namespace) -> int:
                 if d.verdict.interval is None
                 else [d.verdict.interval.low, d.verdict.interval.high],
             }
-            for d in metric_changes
-        ]
-        document = {
-            "conditions": run_changes,
-            "only_in_one": unshared,
-            "figures": lines,
-            "worst_outages": [
-                {
-                    "target": change.target,
-                    "fault": change.title,
-                    "first": worst_figures_as_json(change.first),
-                    "second": worst_figures_as_json(change.second),
-                }
-                for change in fault_changes
-            ],
-        }
-        notes = {"not_audited": unaudited} if unaudited else {}
-        print(json.dumps(document | notes, indent=2))
-        return ExitCode.OK
-    print(
-        format_list_with_heading(
-            "The runs differ in", run_changes, "nothing that is recorded"
-        )
-    )
-    if unshared:
-        print(f"Only one of them has: {', '.join(unshared)}\n")
-    for name in unaudited:
-        print(f"The {name} run was not audited.\n")
-    print(
-        format_list_with_heading(
-            "Second over first",
-            [d.summary_sentence for d in metric_changes],
-            "nothing in both",
-        )
-    )
-    if sentences := [change.summary_sentence for change in fault_changes]:
-        heading = "Faults in the first run, then the second (worst of each figure)"
-        print(format_list_with_heading(heading, sentences, ""))
-    return ExitCode.OK
+            for d in metric_differences(a, b)
+        ],
+        "worst_outages": [
+            {
+                "target": change.target,
+                "fault": change.title,
+                "first": worst_figures_as_json(change.first),
+                "second": worst_figures_as_json(change.second),
+            }
+            for change in fault_differences(a, b)
+        ],
+    }
+    if unaudited := _unaudited_runs(a, b):
+        document["not_audited"] = unaudited
+    return document
 
 
 def gate(arguments: argparse.Namespace) -> int:
@@ -131,22 +168,30 @@ def gate(arguments: argparse.Namespace) -> int:
     max_downtime_s = getattr(arguments, "max_downtime", None)
     if max_downtime_s is not None and not 0 <= max_downtime_s < math.inf:
         raise BenchError("--max-downtime must be a number of seconds, 0 or more")
-    result = read_run_result(arguments.folder)
-    baseline = None if arguments.against is None else read_run_result(arguments.against)
+    result = read_run_or_variant(arguments.folder)
+    against = arguments.against
+    baseline = None if against is None else read_run_or_variant(against)
     gate_conditions = evaluate_gate_conditions(
         result, baseline, getattr(arguments, "allow_unaudited", False), max_downtime_s
     )
+    skipped = skipped_comparisons(result, baseline) if baseline else []
     code = gate_exit_code(gate_conditions)
     if arguments.json:
         rows = [
             {**dataclasses.asdict(c), "failure": int(c.failure)}
             for c in gate_conditions
         ]
-        print(json.dumps({"passes": code is ExitCode.OK, "conditions": rows}, indent=2))
+        document = {"passes": code is ExitCode.OK, "conditions": rows}
+        if baseline:
+            document["headline"] = _headline_as_json(baseline, result)
+            document["not_compared"] = skipped
+        print(json.dumps(document, indent=2))
         return int(code)
     for condition in gate_conditions:
         label = {True: "holds ", False: "FAILS ", None: "UNDECIDED"}[condition.holds]
         print(f"{label} {condition.name}: {condition.detail}")
+    for line in skipped:
+        print(f"NOT COMPARED {replace_control_characters(line)}")
     has_passed = code is ExitCode.OK
     print("the gate is open" if has_passed else f"the gate is shut ({int(code)})")
     if any(condition.needs_more_trials for condition in gate_conditions):
@@ -165,8 +210,27 @@ def read_run_result(path: Path) -> RunResult:
     return read_run(RunFolder.open(path))
 
 
+def read_run_or_variant(path: Path) -> RunResult:
+    """Return a run's results. `RUN@NAME` selects one of its variants or targets."""
+    folder, _, name = str(path).rpartition(VARIANT_SEPARATOR)
+    if os.path.exists(path) or not os.path.isdir(folder):
+        return read_run_result(path)
+    result = read_run_result(Path(folder))
+    targets_by_name: dict[str, list[TargetResult]] = {}
+    for target in result.targets:
+        selector = variant_name(target.name) or target.name
+        targets_by_name.setdefault(selector, []).append(target)
+    if name not in targets_by_name:
+        raise BenchError(
+            f"{folder} has no such variant or target; after {VARIANT_SEPARATOR}, name "
+            f"one of: {', '.join(targets_by_name)}"
+        )
+    return dataclasses.replace(result, targets=targets_by_name[name])
+
+
 def format_list_with_heading(head: str, lines: list[str], none: str) -> str:
     """Format a heading and a bulleted list. If `lines` is empty, the text in `none` is
     the only bullet.
     """
-    return f"{head}:\n" + "".join(f"- {line}\n" for line in lines or [none])
+    bullets = map(replace_control_characters, lines or [none])
+    return f"{head}:\n" + "".join(f"- {line}\n" for line in bullets)

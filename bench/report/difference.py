@@ -1,22 +1,24 @@
-"""Compares two runs, for `chandlery bench diff` and `reproduce`.
+"""Describes how two runs differ beyond the figures that `changes.py` compares.
 
-Two runs are compared by the ratio of their medians. A difference is significant only if
-the ratio's confidence interval excludes 1. Differences in workload, scenario, seed,
-versions or machine are listed too, because they may explain a different result.
+Differences in the service, workload, scenario, seed, versions or machine may explain a
+different result. The confidence intervals of the trials' metrics serve the gate's test
+of equivalence.
 """
 
+import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
 from chandlery.bench.analysis.failover import WorstFigures, group_fault_experiments
-from chandlery.bench.analysis.metrics import Metric, metric_values
+from chandlery.bench.analysis.metrics import Metric
 from chandlery.bench.analysis.run import RunResult
 from chandlery.bench.analysis.statistics import (
     ComparisonOutcome,
     MedianComparison,
     compare_medians,
 )
+from chandlery.bench.report.changes import FigureChange, figure_changes, pair_targets
 from chandlery.bench.report.fault_cells import (
     downtime_cell,
     downtime_label,
@@ -28,6 +30,7 @@ from chandlery.bench.results.document import (
     format_number,
 )
 from chandlery.bench.results.folder import from_json_data
+from chandlery.bench.results.records import ServiceRecord
 from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.shop import SHOP_WORKLOAD
 
@@ -63,54 +66,49 @@ class MetricDifference:
     def summary_sentence(self) -> str:
         """A one-line description of the comparison."""
         label = self.metric_label or self.metric.name.replace("_", " ")
-        subject = f"{self.target}, {self.load_name} load, {label}"
+        return f"{self.target}, {self.load_name} load, {label}: {self.verdict_text}"
+
+    @property
+    def verdict_text(self) -> str:
+        """The ratio, its confidence interval and what they show."""
         ratio = format_number(self.verdict.ratio)
         interval = self.verdict.interval
         if interval is None:
-            return f"{subject}: {ratio} times; too few trials for a confidence interval"
+            return f"{ratio} times; too few trials for a confidence interval"
         bounds = f"[{format_number(interval.low)}, {format_number(interval.high)}]"
         if not self.verdict.is_significant:
             outcome_label = COMPARISON_OUTCOME_LABELS[self.verdict.outcome]
-            return f"{subject}: {outcome_label}; ratio in {bounds}"
+            return f"{outcome_label}; ratio in {bounds}"
         direction = "worse" if self.is_worse else "better"
-        return f"{subject}: {ratio} times, {direction}; ratio in {bounds}"
+        return f"{ratio} times, {direction}; ratio in {bounds}"
 
 
 def metric_differences(a: RunResult, b: RunResult) -> list[MetricDifference]:
-    """Compute the ratio b/a of each metric that both runs have at the same load. Runs
-    that measured different operations have no metric in common.
+    """Compute the ratio b/a of each metric that both runs measured under the same
+    conditions.
     """
-    if _workload_comparison_key(a.workload) != _workload_comparison_key(b.workload):
-        return []
-    results = []
-    margin = a.scenario.trials.equivalence_ratio
-    later_targets = {target.name: target for target in b.targets}
-    for target in a.targets:
-        other = later_targets.get(target.name)
-        if other is None:
-            continue
-        for load in a.load_level_names:
-            # A load defined as a fraction of the maximum throughput is comparable only
-            # if both runs found the same maximum.
-            max_rates = (
-                target.max_sustained_sessions_per_s,
-                other.max_sustained_sessions_per_s,
-            )
-            if load not in a.equal_rate_load_names and max_rates[0] != max_rates[1]:
-                continue
-            for metric in a.compared_metrics:
-                before = metric_values(target.valid_trials_at(load), metric)
-                after = metric_values(other.valid_trials_at(load), metric)
-                if before and after:
-                    verdict = compare_medians(after, before, margin)
-                    trials = min(len(before), len(after))
-                    label = metric_label(a.workload, metric)
-                    results.append(
-                        MetricDifference(
-                            target.name, load, metric, verdict, trials, label
-                        )
-                    )
-    return results
+    differences = (metric_difference(b, change) for change in figure_changes(a, b))
+    return [difference for difference in differences if difference is not None]
+
+
+def metric_difference(
+    result: RunResult, change: FigureChange
+) -> MetricDifference | None:
+    """Return the confidence interval of a change in the run `result`. Return None
+    unless the figure is a comparable metric of the trials.
+    """
+    if not (change.metric and change.outcome and change.before and change.after):
+        return None
+    before = change.before.measurements
+    after = change.after.measurements
+    return MetricDifference(
+        change.target,
+        change.load_name,
+        change.metric,
+        compare_medians(after, before, result.scenario.trials.equivalence_ratio),
+        min(len(before), len(after)),
+        metric_label(result.workload, change.metric),
+    )
 
 
 def metric_label(workload: WorkloadProfile, metric: Metric) -> str:
@@ -151,7 +149,7 @@ def _describe_worst(worst: WorstFigures) -> str:
 
 def fault_differences(a: RunResult, b: RunResult) -> list[FaultDifference]:
     """Pair the faults that both runs injected into the same target in valid trials."""
-    if _workload_comparison_key(a.workload) != _workload_comparison_key(b.workload):
+    if not have_same_workload(a, b):
         return []
     later = {fault_experiment_title(b, e): e for e in group_fault_experiments(b)}
     differences = []
@@ -159,27 +157,58 @@ def fault_differences(a: RunResult, b: RunResult) -> list[FaultDifference]:
         title = fault_experiment_title(a, experiment)
         if title not in later:
             continue
-        for target in experiment.outages_by_target:
-            first = experiment.worst_figures(target)
-            second = later[title].worst_figures(target)
+        for earlier, target in pair_targets(a, b):
+            first = experiment.worst_figures(earlier.name)
+            second = later[title].worst_figures(target.name)
             if first and second:
-                differences.append(FaultDifference(target, title, first, second))
+                differences.append(FaultDifference(target.name, title, first, second))
     return differences
 
 
-def _workload_comparison_key(workload: WorkloadProfile) -> tuple[bool, set[str]]:
-    return bool(workload.file), {*workload.counted}
+def have_same_workload(a: RunResult, b: RunResult) -> bool:
+    """Return whether two runs count the same operations. Their code may differ."""
+    is_same_kind = a.workload.is_builtin == b.workload.is_builtin
+    return is_same_kind and {*a.workload.counted} == {*b.workload.counted}
+
+
+def service_differences(a: RunResult, b: RunResult) -> list[str]:
+    """Describe each difference between the services that two runs measured."""
+    first, second = a.typed_manifest, b.typed_manifest
+    lines = []
+    for earlier, target in pair_targets(a, b):
+        old = first.services.get(earlier.name)
+        new = second.services.get(target.name)
+        if old and new:
+            lines += _field_differences("service", *map(_service_identity, (old, new)))
+            if old.command == new.command and old.command_sha256 != new.command_sha256:
+                lines.append(f"service command: a hidden part of {new.command}")
+        elif a.manifest.get("service_sha256") != b.manifest.get("service_sha256"):
+            # Earlier releases stored only this digest.
+            lines.append("service command: another --service")
+        old_address = first.target_as_requested(earlier.name).partition("=")[2]
+        new_address = second.target_as_requested(target.name).partition("=")[2]
+        if old_address != new_address:
+            addresses = f"{old_address or 'local'} and {new_address or 'local'}"
+            lines.append(f"address of {target.name}: {addresses}")
+    return list(dict.fromkeys(lines))
+
+
+def _service_identity(service: ServiceRecord) -> dict[str, str]:
+    digests = service.sha256_by_file.items()
+    return {
+        "command": service.command,
+        "commit": service.commit or "none",
+        **{f"file {path}, SHA-256": digest[:12] for path, digest in digests},
+    }
 
 
 def manifest_differences(a: Mapping[str, Any], b: Mapping[str, Any]) -> list[str]:
     """Describe each difference between two manifests in one line."""
     lines = []
     if a.get("scenario_source") != b.get("scenario_source"):
-        settings = [dict(manifest.get("scenario", {})) for manifest in (a, b)]
-        workloads = [_workload_identity(s.pop("workload", None)) for s in settings]
-        lines += _field_differences("workload", *workloads) + _field_differences(
-            "scenario", *settings
-        )
+        stored = [manifest.get("scenario", {}).get("workload") for manifest in (a, b)]
+        lines += _field_differences("workload", *map(_workload_identity, stored))
+        lines += _field_differences("scenario", *map(_scenario_settings, (a, b)))
         lines = lines or ["scenario: the same settings in another text"]
     for name in ("seed", "targets"):
         if a.get(name) != b.get(name):
@@ -190,6 +219,33 @@ def manifest_differences(a: Mapping[str, Any], b: Mapping[str, Any]) -> list[str
     machines = [manifest.get("machine", {}) for manifest in (a, b)]
     lines += _field_differences("machine", *_shared_fields(*machines))
     return lines
+
+
+def _scenario_settings(manifest: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a run's settings under their keys in a scenario, such as `knee.rounds`."""
+    settings = {}
+    for name, value in tomllib.loads(manifest.get("scenario_source", "")).items():
+        if name not in ("workload", "summary", "targets", "seed"):
+            settings |= _flatten(name, value)
+    return settings
+
+
+def _flatten(key: str, value: Any) -> dict[str, Any]:
+    if isinstance(value, dict):
+        parts = {f"{key}.{name}": item for name, item in value.items()}
+    elif isinstance(value, list) and value and isinstance(value[0], dict):
+        # A name still finds its table after another one was inserted before it.
+        names = [table.get("name") or table.get("trial") for table in value]
+        labels = (
+            names if all(names) and len({*names}) == len(names) else range(len(names))
+        )
+        parts = {f"{key}[{n}]": item for n, item in zip(labels, value, strict=True)}
+    else:
+        return {key: value}
+    settings = {}
+    for name, item in parts.items():
+        settings |= _flatten(name, item)
+    return settings
 
 
 def _shared_fields(a: Mapping[str, Any], b: Mapping[str, Any]) -> list[dict[str, Any]]:

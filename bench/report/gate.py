@@ -1,14 +1,11 @@
 """Words a run's verdict as the conditions of `chandlery bench gate`, a check for CI.
 
-`analysis/verdict.py` decides the conditions on the run itself. Against an earlier run,
-no metric may be significantly worse, and the scenario's primary metrics must be shown
-to be no worse. If the data cannot decide a condition, the exit code is 5, and the
-output states what is missing.
+`analysis/verdict.py` decides the conditions on the run itself. `regression.py` adds
+those against a baseline. If the data cannot decide a condition, the exit code is 5, and
+the output states what is missing.
 """
 
-import dataclasses
 import math
-from dataclasses import dataclass
 
 from chandlery.bench.analysis.failover import (
     coarse_resolution_s,
@@ -17,8 +14,6 @@ from chandlery.bench.analysis.failover import (
 from chandlery.bench.analysis.objective import SuccessAndLatencyStats
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.statistics import (
-    ComparisonOutcome,
-    estimate_trials_needed,
     samples_needed_for_quantile,
 )
 from chandlery.bench.analysis.terms import (
@@ -30,14 +25,16 @@ from chandlery.bench.analysis.verdict import (
     Criterion,
     Finding,
     judge_run,
-    most_severe_code,
 )
-from chandlery.bench.errors import BenchError, ExitCode
-from chandlery.bench.report.difference import (
-    MetricDifference,
-    metric_differences,
-    metric_label,
+from chandlery.bench.report.condition import (
+    TOO_FEW_TRIALS_PHRASE as TOO_FEW_TRIALS_PHRASE,
 )
+from chandlery.bench.report.condition import PassFailCondition as PassFailCondition
+from chandlery.bench.report.condition import gate_exit_code as gate_exit_code
+from chandlery.bench.report.regression import (
+    METRIC_NAME_BY_ALIAS as METRIC_NAME_BY_ALIAS,
+)
+from chandlery.bench.report.regression import regression_conditions
 from chandlery.bench.results.document import (
     format_count,
     format_milliseconds,
@@ -45,38 +42,7 @@ from chandlery.bench.results.document import (
     format_seconds,
     join_with_and,
 )
-from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.scenario import OperationThreshold
-from chandlery.bench.workload.shop import SHOP_WORKLOAD
-
-TOO_FEW_TRIALS_PHRASE = "cannot be decided with"
-
-
-METRIC_NAME_BY_ALIAS = {
-    "place_order_latency_ms": "order_latency_ms_p50",
-    "browse_latency_ms": "browse_latency_ms_p50",
-    "goodput_orders_per_s": "goodput_orders_per_s",
-    "cpu_ms_per_order": "cpu_ms_per_order",
-}
-"""The metric that corresponds to each name in a scenario's `primary` list."""
-
-
-@dataclass(frozen=True, slots=True)
-class PassFailCondition:
-    """One pass/fail condition of `chandlery bench gate`. `holds` is None if the data
-    cannot decide the condition. `failure` is the exit code to use if the condition
-    fails.
-    """
-
-    name: str
-    holds: bool | None
-    detail: str
-    failure: ExitCode
-
-    @property
-    def needs_more_trials(self) -> bool:
-        """Whether more trials would decide the condition."""
-        return self.holds is None and TOO_FEW_TRIALS_PHRASE in self.detail
 
 
 def evaluate_gate_conditions(
@@ -97,19 +63,8 @@ def evaluate_gate_conditions(
         code = finding.criterion.failure_code
         conditions.append(PassFailCondition(name, finding.holds, detail, code))
     if earlier is not None:
-        conditions += _regression_conditions(result, earlier)
+        conditions += regression_conditions(result, earlier)
     return conditions
-
-
-def gate_exit_code(conditions: list[PassFailCondition]) -> ExitCode:
-    """Return the exit code of `chandlery bench gate`, for which an undecided condition
-    is an invalid measurement.
-    """
-    return most_severe_code(
-        ExitCode.INVALID_MEASUREMENT if condition.holds is None else condition.failure
-        for condition in conditions
-        if not condition.holds
-    )
 
 
 def missed_threshold_lines(result: RunResult) -> list[str]:
@@ -253,109 +208,3 @@ def _describe_success_and_latency(
         if latency_ms is None
         else f"{text}, {quantile} {format_milliseconds(latency_ms)}"
     )
-
-
-def _settings_that_must_match(result: RunResult) -> object:
-    """Return what must be equal in two runs for `gate` to compare them. The code of a
-    user's workload may differ, because its changes are what the gate tests.
-    """
-    return dataclasses.replace(
-        result.scenario, source="", thresholds=(), workload=SHOP_WORKLOAD
-    )
-
-
-def _regression_conditions(
-    result: RunResult, baseline: RunResult
-) -> list[PassFailCondition]:
-    if _operation_mix(result.workload) != _operation_mix(baseline.workload):
-        raise BenchError(
-            "the two runs are of different workloads: their operations or weights "
-            "differ; compare them with: chandlery bench diff"
-        )
-    if _settings_that_must_match(result) != _settings_that_must_match(baseline):
-        raise BenchError(
-            "the two runs are of different scenarios: their figures are not "
-            "comparable; compare them with: chandlery bench diff"
-        )
-    changes = metric_differences(baseline, result)
-    declared = {METRIC_NAME_BY_ALIAS.get(name) for name in result.scenario.primary}
-    if METRIC_NAME_BY_ALIAS["browse_latency_ms"] in declared:
-        reads = {*result.workload.operation_names} - {
-            *result.workload.write_operation_names
-        }
-        declared |= {
-            m.name for m in result.compared_metrics if m.operation_name in reads
-        }
-    primary = declared & {d.metric.name for d in changes} or {
-        d.metric.name for d in changes
-    }
-    conditions = [
-        condition
-        for difference in changes
-        for condition in [_regression_condition(result, difference)]
-        if condition.holds is not None or difference.metric.name in primary
-    ]
-    for target in result.targets:
-        if target.unmetered_components_text and "cpu_ms_per_order" in declared:
-            cpu = result.metrics["cpu_ms_per_order"]
-            label = metric_label(result.workload, cpu) or cpu.name
-            name = f"{target.name} no worse: {label}"
-            detail = "not measured"
-            conditions.append(
-                PassFailCondition(name, None, detail, ExitCode.INVALID_MEASUREMENT)
-            )
-        if not any(difference.target == target.name for difference in changes):
-            conditions.append(
-                PassFailCondition(
-                    f"{target.name} no worse",
-                    None,
-                    "one of the two runs has no valid trial of it to compare",
-                    ExitCode.INVALID_MEASUREMENT,
-                )
-            )
-    return conditions
-
-
-def _operation_mix(workload: WorkloadProfile) -> tuple[object, ...]:
-    if not workload.file:
-        return ()  # Only a workload file can change between runs.
-    return tuple(sorted(workload.operations, key=lambda op: op.name))
-
-
-def _regression_condition(
-    result: RunResult, difference: MetricDifference
-) -> PassFailCondition:
-    """Return the condition that one metric did not get worse between two runs.
-
-    The condition fails if the metric is significantly worse. It holds if the metric is
-    shown to be better or within the scenario's equivalence margin. Otherwise it is
-    undecided.
-    """
-    verdict = difference.verdict
-    margin = result.scenario.trials.equivalence_ratio
-    name = (
-        f"{difference.target} no worse: "
-        f"{difference.metric_label or difference.metric.name}, "
-        f"{difference.load_name} load"
-    )
-    detail = difference.summary_sentence
-    holds = None
-    if difference.is_worse:
-        holds = False
-    elif verdict.interval is not None:
-        worst = verdict.interval.high
-        if difference.metric.more_is_better:
-            worst = 1 / verdict.interval.low if verdict.interval.low else margin + 1
-        if worst <= margin or verdict.outcome is not ComparisonOutcome.NOT_SIGNIFICANT:
-            holds = True
-    if holds is None:
-        trials_needed = estimate_trials_needed(
-            verdict, difference.min_trial_count, margin
-        )
-        detail += (
-            f"; {TOO_FEW_TRIALS_PHRASE} "
-            f"{format_count(difference.min_trial_count, 'trial')}, it takes "
-            f"{'about ' if verdict.interval is not None else ''}{trials_needed} "
-            "in both runs"
-        )
-    return PassFailCondition(name, holds, detail, ExitCode.CHECK_FAILED)

@@ -77,6 +77,18 @@ class RunResumption:
 
 
 @dataclass(frozen=True, slots=True)
+class ServiceRecord:
+    """The user's service that a target ran. `command` has `***` for possible secrets,
+    whereas its digest covers all of it.
+    """
+
+    command: str
+    command_sha256: str
+    sha256_by_file: dict[str, str]
+    commit: str
+
+
+@dataclass(frozen=True, slots=True)
 class Manifest:
     """A run's manifest.json: what was requested, on which machine and release."""
 
@@ -100,6 +112,8 @@ class Manifest:
         LoadGeneratorPoolInfo | None, JsonKey("generators")
     ] = None
     cluster: dict[str, Any] | None = None
+    services: dict[str, ServiceRecord] = field(default_factory=dict)
+    """The user's service on each target that started one, by the target's name."""
     skipped_trials: Annotated[tuple[SkippedTrial, ...], JsonKey("left_out")] = ()
     lost_workers: tuple[LostWorker, ...] = ()
     resumption_timestamps: Annotated[tuple[float, ...], JsonKey("resumed")] = ()

@@ -438,6 +438,8 @@ def resume_hint(run: Path) -> str:
         flag += " --scenario FILE"
     if manifest.get("service_sha256"):
         flag += " --service COMMAND"
+    if manifest.get("variants_sha256"):
+        flag += " --variant NAME=VALUE ..."
     return f"Resume with: chandlery compare --resume {quote(str(run))}{flag}"
 
 

@@ -13,6 +13,7 @@
     validators-4-detect-20s        the chain with a failure detection timeout of 20 s
     replicated-detect-20s          a topology with that timeout
     replicated-detect-3s           an experiment that lifts Patroni's minimum of 20 s
+    redundant@old                  a local target as a variant, so that it can run twice
     synthetic                      a test target with known latencies and errors
     chain=URL                      any JSON-RPC endpoint: anvil, geth, Besu, chandlery
     chain=URL,URL,...              several nodes of one chain
@@ -49,6 +50,13 @@ from chandlery.bench.results.descriptor import (
 )
 from chandlery.bench.workload.profile import UserApplication
 from chandlery.bench.workload.scenario import ExternalChain
+from chandlery.bench.workload.variants import (
+    VARIANT_NAME_PATTERN,
+    VARIANT_NAME_RULE,
+    VARIANT_SEPARATOR,
+    base_target_name,
+    variant_name,
+)
 from chandlery.common.documents import UnreadableInputError
 from chandlery.common.endpoints import parse_endpoint_url
 from chandlery.common.processes.children import explain_why_shell_is_needed
@@ -159,7 +167,13 @@ class TargetSpec(ReleasedFields):
     @property
     def topology(self) -> str:
         """The name of a local centralized topology, without counts or a timeout."""
-        return SCALING_SUFFIX_PATTERN.sub("", self.text.partition("-detect-")[0])
+        text = base_target_name(self.text)
+        return SCALING_SUFFIX_PATTERN.sub("", text.partition("-detect-")[0])
+
+    @property
+    def variant(self) -> str:
+        """The name after `@` in a local target's name, or ""."""
+        return variant_name(self.name)
 
     @property
     def redacted_text(self) -> str:
@@ -179,6 +193,9 @@ def parse_target(text: str) -> TargetSpec:
     """Parse a `--target` value. Raises BenchError, listing valid ones, if it is
     unknown.
     """
+    # In a URL, the same character follows the credentials.
+    if VARIANT_SEPARATOR in text and not re.search("[:=]", text):
+        return _parse_variant(text)
     if (
         match := DETECTION_TIMEOUT_SUFFIX_PATTERN.fullmatch(text)
     ) and not REMOTE_TARGET_PATTERN.fullmatch(text):
@@ -243,7 +260,8 @@ def upgrade_targets_to_multi_region(texts: Iterable[str]) -> tuple[str, ...]:
     with `--sites`, so that the centralized shop spans several sites as the chain does.
     """
     names = (
-        re.sub(r"^redundant(?=$|-[a-z]+-[0-9][^:]*$)", "multi-region", t) for t in texts
+        re.sub(r"^redundant(?=$|@|-[a-z]+-[0-9][^:]*$)", "multi-region", t)
+        for t in texts
     )
     return tuple(dict.fromkeys(names))
 
@@ -254,6 +272,16 @@ def is_local_target(text: str) -> bool:
         return not parse_target(text).is_remote
     except BenchError:
         return False
+
+
+def _parse_variant(text: str) -> TargetSpec:
+    """Parse a name such as `redundant@old`."""
+    spec = parse_target(base_target_name(text))
+    if not VARIANT_NAME_PATTERN.fullmatch(variant_name(text)):
+        raise BenchError(
+            f"{spec.name}@VARIANT: the variant comes last, and has {VARIANT_NAME_RULE}"
+        )
+    return replace(spec, text=text, name=text)
 
 
 def _apply_detection_timeout_suffix(
@@ -391,7 +419,8 @@ def parse_targets(texts: tuple[str, ...]) -> list[TargetSpec]:
     for name in names:
         if names.count(name) > 1:
             raise BenchError(
-                f"two targets are called '{name}'; name them: one:chain=URL"
+                f"two targets are called '{name}'; name them: one:chain=URL, "
+                "or single@one"
             )
     return specs
 
@@ -498,7 +527,7 @@ def spec_with_detection_timeout(spec: TargetSpec, seconds: int) -> TargetSpec | 
         return spec
     if spec.is_remote:
         return None
-    base_spec = parse_target(spec.text.partition("-detect-")[0])
+    base_spec = parse_target(base_target_name(spec.text).partition("-detect-")[0])
     if (
         base_spec.kind != "validators"
         and base_spec.topology not in MIN_DETECTION_TIMEOUT_S_BY_TOPOLOGY

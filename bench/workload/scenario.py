@@ -31,6 +31,7 @@ from chandlery.bench.workload.settings import (
     SHIPPED_SCENARIOS_DIR as SHIPPED_SCENARIOS_DIR,
 )
 from chandlery.bench.workload.shop import SHOP_WORKLOAD
+from chandlery.bench.workload.variants import base_target_name
 from chandlery.common.settings import FieldCheck, NumberRange, OneOf
 
 if TYPE_CHECKING:
@@ -694,7 +695,8 @@ def faults_for_target(
     faults with an empty `targets` field are returned.
     """
     faults = [fault for fault in scenario.faults if fault.trial == trial]
-    targeted = tuple(fault for fault in faults if target in fault.targets)
+    names = {target, base_target_name(target)}
+    targeted = tuple(fault for fault in faults if names & {*fault.targets})
     return targeted or tuple(fault for fault in faults if not fault.targets)
 
 

@@ -235,6 +235,7 @@ def make_series(root: Path, waits_ms: dict[str, list[float]]) -> RunFolder:
     """
     trials = max(len(waits) for waits in waits_ms.values())
     text = SCENARIO.source.replace('size = "quick"', 'size = "standard"')
+    text = text.replace('  "availability_rto_s",\n', "")
     text = text[: text.index("[[fault]]")] + text[text.index("[objective]") :]
     text += (
         f'\n[trials]\ncount = {trials}\n[[load]]\nname = "low"\nsessions_per_s = 9\n'

@@ -162,10 +162,10 @@ def test_errors_in_targets_faults_and_fields_are_reported_together(tmp_path) -> 
 
 
 def test_detection_timeout_outside_the_range_a_target_supports_is_rejected() -> None:
-    fault = "[[fault]]\nkind = 'kill'\ntrial = 'fast'\ndetection_s = 5\n"
+    fault = "[[fault]]\nkind = 'kill'\ntrial = 'fast'\ndetection_s = 2\n"
     check(fault, "validators-4")
     check(f"{fault}roles = ['validator']\n", "validators-4 redundant")
-    with pytest.raises(BenchError, match="20 to 600"):
+    with pytest.raises(BenchError, match="3 to 600"):
         check(fault, "validators-4 redundant")
     with pytest.raises(BenchError, match="nothing would be broken"):
         check(fault, "single")

@@ -15,7 +15,7 @@ from chandlery.bench.analysis.statistics import (
     MedianComparison,
     MedianInterval,
 )
-from chandlery.bench.errors import BenchError, ExitCode
+from chandlery.bench.errors import ExitCode
 from chandlery.bench.report.difference import (
     MetricDifference,
     manifest_differences,
@@ -149,13 +149,13 @@ def undecided(result: RunResult, earlier: RunResult) -> dict[str, str]:
 def test_inconclusive_gate_condition_estimates_the_trials_needed(
     tmp_path: Path,
 ) -> None:
-    one, slower = (series(tmp_path / str(ms), single=[ms]) for ms in (10.0, 200.0))
-    told = undecided(slower, one)
+    one = series(tmp_path / "one", single=[10.0])
+    steady = series(tmp_path / "steady", single=STEADY)
+    told = undecided(steady, one)
     name = "single no worse: order_latency_ms_p50, low load"
     assert mentions(told[name], "1 trial", "6")
-    assert code(slower, one) is ExitCode.INVALID_MEASUREMENT
+    assert code(steady, one) is ExitCode.INVALID_MEASUREMENT
     wild = series(tmp_path / "wild", single=[5.0, 30.0, 8.0, 25.0, 9.0, 40.0])
-    steady = series(tmp_path / "steady", single=STEADY)
     needed = re.search(r"about (\d+)", undecided(wild, steady)[name])
     assert needed is not None
     assert int(needed[1]) > 6
@@ -172,17 +172,6 @@ def test_regression_gate_is_inconclusive_if_the_baseline_has_no_valid_trials(
     )
     assert "no valid trial" in undecided(run, nothing)["single no worse"]
     assert code(run, nothing) is ExitCode.INVALID_MEASUREMENT
-
-
-def test_runs_of_different_scenarios_are_not_judged_against_each_other(
-    tmp_path: Path,
-) -> None:
-    run = series(tmp_path, single=STEADY)
-    reworded = dataclasses.replace(run.scenario, source="the same settings")
-    assert evaluate_gate_conditions(run, dataclasses.replace(run, scenario=reworded))
-    other = dataclasses.replace(run.scenario, patience_ms=1234)
-    with pytest.raises(BenchError, match="of different scenarios"):
-        evaluate_gate_conditions(run, dataclasses.replace(run, scenario=other))
 
 
 @pytest.mark.slow

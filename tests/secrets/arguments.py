@@ -78,7 +78,7 @@ TEXTS = {
     *("verify --continued", "gateway --continued", "dev --fork-transaction-hash"),
     *("snapshot --endpoint", "snapshot --blocks", "peers remove line"),
     *("init --fund", "init --hardfork", "init --mnemonic", "fault delay delay"),
-    "compare --service",
+    *("compare --service", "compare --variant"),
 }
 # These arguments are handled by the same code as one above.
 VERBS = ("vote", "remove", "retract", "accept", "leave", "drop")
@@ -91,6 +91,7 @@ ALIKE = {
     *(f"changes {verb} --node" for verb in ("propose", "vote", "withdraw")),
     *("changes list url", "bench reproduce --scenario"),
     *(f"bench {verb} --workload" for verb in ("run", "reproduce")),
+    *(f"bench {verb} --variant" for verb in ("run", "reproduce")),
     *(f"bench {verb} --service" for verb in ("run", "reproduce")),
     *(f"{words} --rpc" for words in ("status", "doctor")),
     *(f"{words} list --rpc" for words in ("validators", "changes")),
