@@ -17,7 +17,6 @@ from chandlery.bench.report.changes import (
     change_as_json,
     change_table_lines,
     figure_changes,
-    not_compared_lines,
     unpaired_targets,
 )
 from chandlery.bench.report.difference import (
@@ -107,7 +106,8 @@ def print_headline_changes(before: RunResult, after: RunResult, heading: str) ->
         return
     print(f"{heading}:", *change_table_lines(changes), "", sep="\n")
     in_both = [change for change in changes if change.before and change.after]
-    _print_list("Not compared", not_compared_lines(in_both))
+    reasons = [f"{c.quantity}: {c.why_not_compared}" for c in in_both if not c.outcome]
+    _print_list("Not compared", list(dict.fromkeys(reasons)))
 
 
 def _print_list(heading: str, lines: list[str]) -> None:

@@ -8,8 +8,9 @@ two variants from the same run.
 """
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import groupby
 from typing import Any
 
@@ -47,6 +48,8 @@ class FigureChange:
     before: Figure | None = None
     after: Figure | None = None
     comparison: Comparison | None = None
+    is_worse_at_face_value: bool = False
+    """Whether `after` is a lower bound that would be worse as an exact value."""
 
     @property
     def outcome(self) -> Outcome | None:
@@ -112,27 +115,43 @@ def unpaired_targets(before: RunResult, after: RunResult) -> list[str]:
 
 def figure_changes(before: RunResult, after: RunResult) -> list[FigureChange]:
     """Compare the headline figures and the trials' metrics of each pair of targets."""
+    compare_figures = partial(
+        compare,
+        between_runs=not is_same_run(before, after),
+        margin=after.scenario.trials.equivalence_ratio,
+    )
     changes = []
     for old_target, new_target in pair_targets(before, after):
         old = _measured_figures(before, old_target)
         new = _measured_figures(after, new_target)
         for key, change in new.items():
             reference = old[key].after if key in old else None
-            comparison = None
-            if reference and change.after:
-                comparison = compare(
-                    change.after,
-                    reference,
-                    between_runs=not is_same_run(before, after),
-                    margin=after.scenario.trials.equivalence_ratio,
-                )
-            changes.append(replace(change, before=reference, comparison=comparison))
+            changes.append(_compare_with(reference, change, compare_figures))
         changes += [
             replace(change, target=new_target.name, before=change.after, after=None)
             for key, change in old.items()
             if key not in new
         ]
     return changes
+
+
+def _compare_with(
+    reference: Figure | None,
+    change: FigureChange,
+    compare_figures: Callable[[Figure, Figure], Comparison],
+) -> FigureChange:
+    if reference is None or (figure := change.after) is None:
+        return change
+    is_worse = False
+    if figure.is_lower_bound:
+        exact = replace(figure, is_lower_bound=False)
+        is_worse = compare_figures(exact, reference).outcome is Outcome.WORSE
+    return replace(
+        change,
+        before=reference,
+        comparison=compare_figures(figure, reference),
+        is_worse_at_face_value=is_worse,
+    )
 
 
 def _measured_figures(
@@ -202,15 +221,6 @@ def _table_row(change: FigureChange) -> list[str]:
         format_figure(change.after, change.unit),
         "" if ratio is None else f"{ratio:.2f}",
         "" if change.is_tail_latency else change.outcome or "not compared",
-    ]
-
-
-def not_compared_lines(changes: Iterable[FigureChange]) -> list[str]:
-    """Say of each figure that was not compared why it was not."""
-    return [
-        f"{change.target}, {change.label}: {change.why_not_compared}"
-        for change in changes
-        if change.outcome is None
     ]
 
 

@@ -208,7 +208,9 @@ def manifest_differences(a: Mapping[str, Any], b: Mapping[str, Any]) -> list[str
     if a.get("scenario_source") != b.get("scenario_source"):
         stored = [manifest.get("scenario", {}).get("workload") for manifest in (a, b)]
         lines += _field_differences("workload", *map(_workload_identity, stored))
-        lines += _field_differences("scenario", *map(_scenario_settings, (a, b)))
+        old, new = map(_scenario_settings, (a, b))
+        unset = dict.fromkeys(old | new, "not set")
+        lines += _field_differences("scenario", unset | old, unset | new)
         lines = lines or ["scenario: the same settings in another text"]
     for name in ("seed", "targets"):
         if a.get(name) != b.get(name):

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 
 from chandlery.bench.analysis.comparison import Outcome
 from chandlery.bench.analysis.headline import Quantity
-from chandlery.bench.analysis.run import RunResult
+from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.statistics import (
     CONFIDENCE_INTERVAL_TRIALS_MIN,
     ComparisonOutcome,
@@ -21,7 +21,6 @@ from chandlery.bench.report.changes import (
     FigureChange,
     figure_changes,
     format_figure,
-    not_compared_lines,
     pair_targets,
     unpaired_targets,
 )
@@ -47,6 +46,12 @@ METRIC_NAME_BY_ALIAS = {
     "cpu_ms_per_order": "cpu_ms_per_order",
 }
 """The metric of the trials that a name in a scenario's `primary` list stands for."""
+NEED_BY_PRIMARY_METRIC = {
+    "place_order_latency_ms": "a trial with enough operations for a median",
+    "browse_latency_ms": "a trial with enough reads for a median",
+    "cpu_ms_per_order": "a target whose servers all run under chandlery",
+    "availability_rto_s": "a trial in which a [[fault]] was injected",
+}
 METRICS_OF_LOCAL_TARGETS = ("cpu_ms_per_order", "availability_rto_s")
 """The `primary` metrics that need control of the target's processes."""
 
@@ -76,32 +81,36 @@ def regression_conditions(
     conditions = []
     for earlier, target in pairs:
         own = [change for change in changes if change.target == target.name]
+        if not all(any(t.is_valid for t in one.trials) for one in (earlier, target)):
+            detail = "one of the two runs has no valid trial of it to compare"
+            conditions.append(_undecided(f"{target.name} no worse", detail))
+        elif not any(_could_show_regression(result, change) for change in own):
+            detail = "nothing was compared; record a new baseline"
+            conditions.append(_undecided(f"{target.name} no worse", detail))
         conditions += _figure_conditions(result, own)
         for metric in _unmeasured_primary_metrics(result, own):
-            if not _is_out_of_reach(result, target.name, metric):
-                detail = "not measured; measure it, or remove it from `primary`"
+            if target.trials and not _why_not_applicable(result, target, metric):
+                need = NEED_BY_PRIMARY_METRIC.get(metric, "a valid trial")
+                detail = f"not measured; this `primary` metric needs {need}"
                 name = f"{target.name} no worse: {metric}"
                 conditions.append(_undecided(name, detail))
-        if not any(_could_show_regression(result, change) for change in own):
-            detail = "nothing was compared; record a new baseline"
-            if not all(
-                any(t.is_valid for t in one.trials) for one in (earlier, target)
-            ):
-                detail = "one of the two runs has no valid trial of it to compare"
-            conditions.append(_undecided(f"{target.name} no worse", detail))
     return conditions
 
 
 def skipped_comparisons(result: RunResult, baseline: RunResult) -> list[str]:
     """Return a line for each target or figure that the gate could not compare."""
     changes = figure_changes(baseline, result)
-    lines = not_compared_lines(c for c in changes if _is_checked(result, c))
+    lines = [
+        f"{change.target}, {change.label}: {change.why_not_compared}"
+        for change in changes
+        if change.outcome is None and _is_checked(result, change)
+    ]
     for _, target in pair_targets(baseline, result):
         own = [change for change in changes if change.target == target.name]
         lines += [
-            f"{target.name}, {metric}: not measured on an external target"
+            f"{target.name}, {metric}: {reason}"
             for metric in _unmeasured_primary_metrics(result, own)
-            if _is_out_of_reach(result, target.name, metric)
+            if (reason := _why_not_applicable(result, target, metric))
         ]
     unpaired = unpaired_targets(baseline, result)
     return lines + [f"{name}: only one of the runs has it" for name in unpaired]
@@ -157,15 +166,18 @@ def _unmeasured_primary_metrics(
     return [name for name in result.scenario.primary if name not in measured]
 
 
-def _is_out_of_reach(result: RunResult, target: str, metric: str) -> bool:
-    """Return whether a shipped scenario, rather than the user, asks for a metric that
-    it cannot measure on an external target.
-    """
-    return (
+def _why_not_applicable(result: RunResult, target: TargetResult, metric: str) -> str:
+    """Return why an unmeasured `primary` metric was not meant for a target, or ""."""
+    if (
         metric in METRICS_OF_LOCAL_TARGETS
-        and target in result.typed_manifest.external_targets
+        and target.name in result.typed_manifest.external_targets
         and _has_shipped_primary_metrics(result.scenario)
-    )
+    ):
+        return "a shipped scenario cannot measure it on an external target"
+    has_faults = any(other.fault_trials for other in result.targets)
+    if metric == "availability_rto_s" and has_faults and not target.fault_trials:
+        return "the scenario's faults are for other targets"
+    return ""
 
 
 def _has_shipped_primary_metrics(scenario: Scenario) -> bool:
@@ -184,6 +196,11 @@ def _figure_conditions(
         is_checked = _is_checked(result, change)
         holds: bool | None = not (is_checked and change.outcome is Outcome.WORSE)
         verdict = _describe_outcome(change)
+        if holds and change.is_worse_at_face_value:
+            holds = None
+            verdict = (
+                "much lower, but something other than the target may have limited it"
+            )
         is_strict = holds and requires_equivalence(result.scenario)
         if is_strict and (difference := metric_difference(result, change)):
             is_no_worse, reason = _test_equivalence(result, difference)

@@ -167,8 +167,8 @@ class TopLevelScenarioSettings:
     """The time after which a client gives up on an operation, including its retries."""
     primary: tuple[str, ...]
     """The metrics that matter most, declared before the measurement. `bench gate
-    --against` passes only if the data shows that they are no worse than in the earlier
-    run. Choose from `place_order_latency_ms`, `browse_latency_ms`,
+    --against` checks them along with the headline figures, and does not pass if one was
+    not measured. Choose from `place_order_latency_ms`, `browse_latency_ms`,
     `goodput_orders_per_s`, `cpu_ms_per_order`, `availability_rto_s` or `orders_lost`.
     """
     targets: tuple[str, ...]

@@ -156,6 +156,24 @@ def test_default_scenario_gates_a_service_by_url_and_lists_what_it_cannot(genera
     assert code(own, own) is ExitCode.INVALID_MEASUREMENT
 
 
+def test_downtime_is_required_only_of_targets_that_get_a_fault(generate):
+    run = generate(QUICK)
+    run.targets.append(replace(with_trials(run, faults=[]).targets[0], name="spared"))
+    assert code(run, run) is ExitCode.OK
+    [line] = skipped_comparisons(run, run)
+    assert line.startswith("spared, availability_rto_s")
+
+
+@pytest.mark.parametrize(
+    ("throughput", "expected"), [(1, ExitCode.OK), (0.1, ExitCode.INVALID_MEASUREMENT)]
+)
+def test_peak_that_fell_to_a_lower_bound_is_undecided(generate, throughput, expected):
+    run = generate(QUICK, throughput=throughput)
+    rounds = run.targets[0].peak_rounds
+    rounds[:] = [replace(one, lower_bound_reason="machine") for one in rounds]
+    assert code(run, generate(QUICK)) is expected
+
+
 def test_changed_rate_is_named_and_leaves_the_peak_comparable(generate):
     before = generate(replace(QUICK, arrivals=(ArrivalRatePoint(0, 3.0),)))
     slower = generate(QUICK, latency=10)
