@@ -6,7 +6,7 @@ from dataclasses import fields, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from chandlery.node.chain.hardforks import HARDFORKS_FOR_NEW_NETWORKS
+from chandlery.node.chain.hardforks import HARDFORKS_FOR_NEW_NETWORKS, MAX_CODE_BYTES
 from chandlery.node.cli.arguments import flag_name
 
 if TYPE_CHECKING:
@@ -126,6 +126,13 @@ def _add_chain_arguments(parser: argparse.ArgumentParser) -> None:
         type=int,
         metavar="GAS",
         help="the block gas limit (default: chosen from this machine's speed)",
+    )
+    parser.add_argument(
+        "--code-size-limit",
+        type=int,
+        metavar="BYTES",
+        help="maximum size of a contract's code; creation code may be twice as large "
+        f"(default: {MAX_CODE_BYTES})",
     )
     parser.add_argument(
         "--round-timeout-ms",

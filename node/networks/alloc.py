@@ -12,6 +12,7 @@ import textwrap
 import zlib
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
+from datetime import UTC, datetime
 from difflib import get_close_matches
 from functools import lru_cache
 from pathlib import Path
@@ -46,7 +47,9 @@ _ANVIL_STATE_DUMP_PATTERN = re.compile(r'\s*"?0x(1f8b[0-9a-f]*)"?\s*')
 _DELEGATION_CODE_PATTERN = re.compile(b"\xef\x01\x00.{20}", re.DOTALL)
 CONSENSUS_SECTIONS = ("qbft", "ibft2", "istanbul", "clique")
 _INTEGER_PATTERN = re.compile(r"0|[1-9][0-9]{0,19}|0x[0-9a-fA-F]{1,64}")
+_SHORT_ADDRESS_PATTERN = re.compile(r"(?:0x)?([0-9a-fA-F]{1,39})")
 MAX_LISTED_SETTINGS = 40
+MAX_LISTED_ADDRESSES = 10
 
 
 class ImportedState(dict[Address, GenesisAccount]):
@@ -59,6 +62,8 @@ class ImportedState(dict[Address, GenesisAccount]):
         """The file's other values by key, such as `chainId` or `qbft.epochlength`."""
         self.ignored_system_contracts: list[Address] = []
         self.ignored_empty_accounts = 0
+        self.padded_addresses: list[str] = []
+        """The addresses that the file gave with fewer than 40 digits."""
 
 
 def read_alloc(path: Path) -> ImportedState:
@@ -74,6 +79,9 @@ def read_alloc(path: Path) -> ImportedState:
         system_codes.setdefault(entry.address, set()).add(entry.code)
     try:
         table, settings = _split_accounts_and_settings(document)
+        # Only a genesis can be Besu's. In any other file, a short address is a typo.
+        is_genesis = "config" in document or "genesis" in document
+        padded = _pad_short_addresses(table) if is_genesis else []
         accounts = parse_alloc(
             {address: _normalize_account(row) for address, row in table.items()}
         )
@@ -87,6 +95,7 @@ def read_alloc(path: Path) -> ImportedState:
         for name in filter(_is_annotation, row):
             settings[f"the accounts' {name}"] = None
     state = ImportedState(path, settings)
+    state.padded_addresses = padded
     for address, account in accounts.items():
         if address in system_codes:
             state.ignored_system_contracts.append(address)
@@ -102,7 +111,8 @@ def describe_import(
     state: ImportedState, chain_id: int, consensus: ConsensusConfig
 ) -> Iterator[str]:
     """Yield lines that say what a network with these settings takes from a file, what
-    it ignores, and which options would apply the ignored settings.
+    it ignores, which options would apply the ignored settings, and what will behave
+    differently.
     """
     contracts = sum(bool(account.code) for account in state.values())
     slots = sum(len(account.storage) for account in state.values())
@@ -111,6 +121,10 @@ def describe_import(
         f"  imported accounts: {len(state):,} (with code: {contracts:,}; "
         f"storage slots: {slots:,})"
     )
+    for padded in state.padded_addresses[:MAX_LISTED_ADDRESSES]:
+        yield f"  padded a short address with zeros, as Besu does: {padded}"
+    if unlisted := state.padded_addresses[MAX_LISTED_ADDRESSES:]:
+        yield f"  further padded addresses: {len(unlisted):,}"
     if state.ignored_empty_accounts:
         yield f"  ignored empty accounts: {state.ignored_empty_accounts:,}"
     for address in state.ignored_system_contracts:
@@ -122,8 +136,7 @@ def describe_import(
         if key.lower() == "zerobasefee" and value is True:
             if not consensus.zero_base_fee:
                 yield f"  ignored {key} (a new network takes --zero-base-fee)"
-        elif option and _INTEGER_PATTERN.fullmatch(str(value)) and int(str(value), 0):
-            number = int(str(value), 0)
+        elif option and (number := _integer_or_zero(value)):
             wanted = number * option.scale
             if wanted != option.value:
                 flag = f"{option.flag} {wanted}"
@@ -140,6 +153,37 @@ def describe_import(
     if state.ignored_settings:
         fork = consensus.initial_evm_rules.fork.lowercase_name
         yield f"The network has chain id {chain_id}, {fork} rules and new validators."
+    yield from textwrap.wrap(restart_warning(state), 88, subsequent_indent="  ")
+
+
+def restart_warning(state: ImportedState) -> str:
+    """Return a warning if the state was saved after block 0, or an empty string."""
+    settings = state.ignored_settings
+    # A dump describes its block in `block`, and a genesis at its top level.
+    block = settings["block"] if isinstance(settings.get("block"), dict) else settings
+    number = _integer_or_zero(settings.get("best_block_number") or block.get("number"))
+    if not number:
+        return ""
+    origin = f"block {number:,}"
+    if timestamp := _integer_or_zero(block.get("timestamp")):
+        origin += f" ({_format_timestamp(timestamp)})"
+    return (
+        f"Warning: this state was saved at {origin}, but the network starts at block 0 "
+        "and at the current time. Contracts that stored a block number or a time, such "
+        "as vote checkpoints and vesting schedules, may revert or give wrong results. "
+        "Deploy those contracts again on the network."
+    )
+
+
+def _format_timestamp(timestamp: int) -> str:
+    try:
+        return f"{datetime.fromtimestamp(timestamp, UTC):%Y-%m-%d %H:%M:%S} UTC"
+    except (OverflowError, OSError, ValueError):  # A test may have skipped millennia.
+        return f"Unix time {timestamp}"
+
+
+def _integer_or_zero(value: object) -> int:
+    return int(str(value), 0) if _INTEGER_PATTERN.fullmatch(str(value)) else 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,9 +201,12 @@ def _options_by_setting(
 ) -> dict[str, _Option]:
     """Return options by lower-case key, because Besu ignores the case of keys."""
     block_time = _Option("--block-time", consensus.min_block_interval_ms / 1000)
+    code_size = _Option("--code-size-limit", consensus.initial_evm_rules.max_code_bytes)
     return {
         "chainid": _Option("--chain-id", chain_id),
         "gaslimit": _Option("--gas-limit", consensus.gas_limit),
+        "contractsizelimit": code_size,
+        "max_code_bytes": code_size,
         "blockperiodseconds": block_time,
         "period": block_time,
         "requesttimeoutseconds": _Option(
@@ -210,6 +257,21 @@ def _split_accounts_and_settings(
             for name, value in settings.pop(section).items():
                 settings[f"{section}.{name}"] = value
     return document, settings
+
+
+def _pad_short_addresses(table: dict[str, Any]) -> list[str]:
+    """Pad the table's short addresses with leading zeros, like Besu's
+    `Address.fromHexString`, and return the results. Raises ValueError.
+    """
+    padded = []
+    for text in list(table):
+        if match := _SHORT_ADDRESS_PATTERN.fullmatch(text):
+            address = "0x" + match[1].zfill(40)
+            if address in table:
+                raise ValueError(f"alloc: {address} is listed twice")
+            table[address] = table.pop(text)
+            padded.append(address)
+    return padded
 
 
 @lru_cache

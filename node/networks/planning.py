@@ -97,6 +97,8 @@ def apply_consensus_settings(
         changes |= {"min_block_interval_ms": ms, "empty_block_period_ms": ms}
     if values.hardfork is not None:
         changes["fork_schedule"] = (ForkActivation(0, values.hardfork),)
+    if values.code_size_limit is not None:
+        changes["max_code_bytes"] = values.code_size_limit
     return replace(base, **changes)
 
 
@@ -237,6 +239,7 @@ def _chain_config_conflicts(
     actual |= {
         "chain_id": genesis.chain_id,
         "hardfork": consensus.initial_evm_rules.fork.lowercase_name,
+        "code_size_limit": consensus.initial_evm_rules.max_code_bytes,
     }
     yield from _find_conflicting_settings(values, actual)
     if (

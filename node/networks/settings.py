@@ -105,6 +105,8 @@ class NetworkSettings:
     """Sections of node.toml for one node, such as `[nodes.node2.storage]`, or for every
     node, such as `[nodes.all.rpc]`.
     """
+    code_size_limit: Annotated[int, NumberRange(1, 2**31 - 1)] | None = None
+    """Maximum size of a contract's code in bytes, like Besu's `contractSizeLimit`."""
 
 
 class NetworkSettingsWithSources(NamedTuple):

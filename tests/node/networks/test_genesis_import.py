@@ -5,10 +5,12 @@ from hashlib import sha256
 
 import pytest
 
+from chandlery.common.documents import UnreadableInputError
 from chandlery.node.chain import genesis as genesis_module
 from chandlery.node.chain import genesis_state
 from chandlery.node.chain.contracts import padded_predeploys, predeploys
 from chandlery.node.chain.genesis import ConsensusConfig, GenesisAccount, load_genesis
+from chandlery.node.networks.alloc import describe_import, read_alloc
 from chandlery.node.networks.founding import FoundingValidator, build_founding_genesis
 from chandlery.node.networks.layout import NetworkPlan, create_network
 from tests.commands import called
@@ -43,6 +45,7 @@ def import_genesis(folder, contracts, *options):
     alloc[DEVELOPER.hex()] = {"balance": hex(2**256 - 9), "privateKey": SECRET}
     alloc["56" * 20] = {"balance": "0"}
     config = {"chainId": 1337, "zeroBaseFee": True, "qbft": {"blockperiodseconds": 2}}
+    config["contractSizeLimit"] = 2**31 - 1
     path = folder / "besu.json"
     path.write_text(json.dumps({"config": config, "extraData": SECRET, "alloc": alloc}))
     options += ("--alloc", str(path), "--validators", "1", "--json")
@@ -57,7 +60,8 @@ def test_import_reports_what_it_took_and_what_it_ignored(tmp_path, contracts):
     report = import_genesis(tmp_path, contracts)
     assert mentions(report, "imported accounts: 1", "empty accounts: 1", "extraData")
     assert mentions(report, "--chain-id 1337", "--zero-base-fee", "--block-time 2")
-    assert SECRET not in report
+    assert "--code-size-limit 2147483647" in report
+    assert SECRET not in report and "Warning" not in report
     alloc = load_genesis(tmp_path / "net").alloc
     assert alloc[DEVELOPER].balance == 2**256 - 9
     for entry in predeploys():
@@ -67,9 +71,54 @@ def test_import_reports_what_it_took_and_what_it_ignored(tmp_path, contracts):
 
 def test_setting_that_an_option_applies_is_not_reported_as_ignored(tmp_path):
     options = ("--chain-id", "1337", "--zero-base-fee", "--block-time", "2")
-    report = import_genesis(tmp_path, (), *options)
-    for key in ("chainId", "zeroBaseFee", "blockperiodseconds"):
+    report = import_genesis(tmp_path, (), *options, "--code-size-limit", "2147483647")
+    for key in ("chainId", "zeroBaseFee", "blockperiodseconds", "contractSizeLimit"):
         assert key not in report
+    rules = load_genesis(tmp_path / "net").consensus.initial_evm_rules
+    assert rules.max_code_bytes == 2**31 - 1
+
+
+def read_and_describe(folder, document):
+    (folder / "state.json").write_text(json.dumps(document))
+    state = read_alloc(folder / "state.json")
+    lines = describe_import(state, 1, ConsensusConfig())
+    return state, " ".join(line.strip() for line in lines)
+
+
+@pytest.mark.parametrize(
+    ("fields", "origin"),
+    [
+        (
+            {"block": {"number": "0x10e1", "timestamp": hex(1_800_000_000)}},
+            "block 4,321 (2027-01-15 08:00:00 UTC)",
+        ),
+        ({"block": None, "best_block_number": "0x7"}, "block 7,"),
+        ({"block": {"timestamp": 2**63}, "best_block_number": 7}, f"time {2**63}"),
+    ],
+)
+def test_import_of_a_dump_warns_with_its_block_number_and_time(
+    tmp_path, fields, origin
+):
+    accounts = {DEVELOPER.hex(): {"code": "0x00"}}
+    _, report = read_and_describe(tmp_path, {"accounts": accounts, **fields})
+    assert origin in report and "block 0" in report
+
+
+@pytest.mark.parametrize("address", ["0x19999", "19999", "19999".zfill(39)])
+def test_short_address_is_padded_in_a_genesis_and_refused_elsewhere(tmp_path, address):
+    alloc = {address: {"balance": 1}}
+    state, report = read_and_describe(tmp_path, {"config": {}, "alloc": alloc})
+    assert list(state) == [0x19999.to_bytes(20)]
+    assert f"0x{0x19999:040x}" in report
+    with pytest.raises(UnreadableInputError, match="40 hex digits"):
+        read_and_describe(tmp_path, alloc)
+
+
+@pytest.mark.parametrize("other", ["0x0abc", "ABC".zfill(40), "0x" + "abc".zfill(40)])
+def test_short_address_that_repeats_another_account_is_refused(tmp_path, other):
+    alloc = {"0xabc": {"balance": 1}, other: {"balance": 2}}
+    with pytest.raises(UnreadableInputError, match="twice"):
+        read_and_describe(tmp_path, {"config": {}, "alloc": alloc})
 
 
 def test_state_root_is_computed_once_with_progress_and_again_after_an_edit(

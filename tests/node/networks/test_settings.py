@@ -91,6 +91,7 @@ def test_command_line_flags_override_the_network_config_file(config: Path) -> No
         ("accounts", 0),
         ("block_time", 1),
         ("hardfork", "prague"),
+        ("code_size_limit", 30_000),
         ("executor", "pyevm"),
         ("mnemonic", "abandon " * 11 + "about"),
         ("fund", {FRIEND: 2}),
