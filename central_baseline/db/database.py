@@ -821,6 +821,7 @@ class ReadRouter:
         self._was_standby_when_primary_seen = [False] * len(self._replicas)
         self._has_primary = True  # Assume that there is a primary until a check fails.
         self._fallback_nodes: list[Database] = []
+        self._position_queries: dict[Database, asyncio.Task[Row | None]] = {}
         self._round_robin_index = 0
         self._last_write_time_by_account: OrderedDict[int, float] = OrderedDict()
 
@@ -876,6 +877,8 @@ class ReadRouter:
         )
 
     async def close(self) -> None:
+        for query in self._position_queries.values():
+            query.cancel()
         for database in (*self._replicas, self._primary):
             await database.close()
 
@@ -1035,12 +1038,28 @@ class ReadRouter:
         return [self._replicas[index] for _, index in sorted(candidates, reverse=True)]
 
     async def _query_wal_position(self, database: Database, sql: str) -> Row | None:
-        started_s = time.monotonic()
+        """Return the row, or None if the database fails or is late.
+
+        A late query is left to finish, and the next one waits for it. Cancelling would
+        close its connection, and the logins of all web servers would then overload a
+        database that was merely busy.
+        """
         try:
             async with asyncio.timeout(WAL_POSITION_CHECK_TIMEOUT_S):
-                with prioritize_database_queries():
-                    row = await database.read_row(sql)
-            self._latency_samples_s[database].append(time.monotonic() - started_s)
-            return row
-        except (DatabaseUnavailable, DatabaseOverloaded, TimeoutError):
+                if earlier := self._position_queries.get(database):
+                    await asyncio.shield(earlier)
+                query = asyncio.create_task(self._read_and_time(database, sql))
+                self._position_queries[database] = query
+                return await asyncio.shield(query)
+        except TimeoutError:
             return None
+
+    async def _read_and_time(self, database: Database, sql: str) -> Row | None:
+        started_s = time.monotonic()
+        try:
+            with prioritize_database_queries():
+                row = await database.read_row(sql)
+        except (DatabaseUnavailable, DatabaseOverloaded):
+            return None
+        self._latency_samples_s[database].append(time.monotonic() - started_s)
+        return row

@@ -63,6 +63,8 @@ MIN_EXPERIMENTAL_LEASE_S = 3
 """The shortest lease once Patroni's minimum is lifted. Patroni counts in whole seconds,
 and requires `loop_wait + 2 * retry_timeout <= ttl`.
 """
+REST_API_BACKLOG = 128
+"""Patroni's default of 5 would drop health checks when many proxies ask together."""
 # Seconds of silence before a replication connection between the primary and a standby
 # is considered dead.
 REPLICATION_TIMEOUT_S = 5.0
@@ -360,6 +362,7 @@ def patroni_config(
         "restapi": {
             "listen": f"{place.bind_host}:{place.rest_port}",
             "connect_address": f"{place.host}:{place.rest_port}",
+            "request_queue_size": REST_API_BACKLOG,
             # Anyone may read the API, but changes need the operator's password.
             "authentication": {
                 "username": REST_API_USER,

@@ -1,4 +1,4 @@
-"""Runs Patroni with six monkey patches.
+"""Runs Patroni with seven monkey patches.
 
     python -m chandlery.central_baseline.servers.patroni_patches FILE
 
@@ -37,7 +37,9 @@ renews its lease nor steps down. The patch gives Patroni a clock that never jump
 Patroni also recognizes PostgreSQL by its start time, which a jump invalidates, so the
 patch recognizes it by its working directory too.
 
-A seventh patch, `lift_minimum_timeouts`, is applied only in experiments with a short
+Health checks: The proxies' checks are answered without a query (see `patroni_health`).
+
+An eighth patch, `lift_minimum_timeouts`, is applied only in experiments with a short
 lease.
 
 The rest of Patroni is unchanged. Source: patroni/postgresql/rewind.py (execute),
@@ -66,6 +68,8 @@ from patroni.dcs.raft import KVStoreTTL
 from patroni.ha import Ha
 from patroni.postgresql.postmaster import PostmasterProcess
 from patroni.postgresql.sync import SyncHandler
+
+from chandlery.central_baseline.servers.patroni_health import answer_checks_from_lease
 
 # Restore `inet_ntop`, which pysyncobj (imported by Patroni) replaces with a Windows
 # version.
@@ -298,6 +302,7 @@ def apply_patches(lease_s: int = PATRONI_MIN_TTL_S) -> None:
     patch_raft_lease_expiry()
     PostmasterProcess.from_pidfile = staticmethod(find_postmaster)
     use_steady_clock()
+    answer_checks_from_lease()
 
 
 if __name__ == "__main__":

@@ -247,3 +247,27 @@ async def test_remote_replica_is_only_a_fallback_for_the_primary(
     found = reads.choose_reader(7)
     assert isinstance(found, DatabaseReaderWithFallback)
     assert (found.preferred_database, found.fallback_database) == (primary, far)
+
+
+async def test_late_position_query_is_neither_cancelled_nor_repeated(
+    primary: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    responds = asyncio.Event()
+    finished = []
+
+    async def read_slowly(sql):
+        await responds.wait()
+        finished.append(sql)
+        return {"position": 100}
+
+    monkeypatch.setattr(primary, "read_row", read_slowly)
+    reads = ReadRouter(primary, [Node(100)])
+    with monkeypatch.context() as patch:
+        patch.setattr(database, "WAL_POSITION_CHECK_TIMEOUT_S", 0.001)
+        for _ in range(3):
+            await reads.check_replicas()
+    assert reads.has_no_readable_node
+    responds.set()
+    await reads.check_replicas()
+    assert len(finished) == 2  # The late query, and that of the last check.
+    assert not reads.has_no_readable_node

@@ -61,7 +61,8 @@ def test_import_reports_what_it_took_and_what_it_ignored(tmp_path, contracts):
     assert mentions(report, "imported accounts: 1", "empty accounts: 1", "extraData")
     assert mentions(report, "--chain-id 1337", "--zero-base-fee", "--block-time 2")
     assert "--code-size-limit 2147483647" in report
-    assert SECRET not in report and "Warning" not in report
+    assert SECRET not in report
+    assert "Warning" not in report
     alloc = load_genesis(tmp_path / "net").alloc
     assert alloc[DEVELOPER].balance == 2**256 - 9
     for entry in predeploys():
@@ -101,7 +102,8 @@ def test_import_of_a_dump_warns_with_its_block_number_and_time(
 ):
     accounts = {DEVELOPER.hex(): {"code": "0x00"}}
     _, report = read_and_describe(tmp_path, {"accounts": accounts, **fields})
-    assert origin in report and "block 0" in report
+    assert origin in report
+    assert "block 0" in report
 
 
 @pytest.mark.parametrize("address", ["0x19999", "19999", "19999".zfill(39)])
