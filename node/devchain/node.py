@@ -56,6 +56,7 @@ from chandlery.node.devchain.compat import (
 from chandlery.node.devchain.dump import MAX_COMPRESSED_DUMP_BYTES
 from chandlery.node.devchain.fees import EthCallHandlersWithFees
 from chandlery.node.devchain.fork_settings import ForkSettings
+from chandlery.node.devchain.hardhat_errors import HardhatFailureReporter
 from chandlery.node.devchain.history import Snapshots
 from chandlery.node.devchain.journal import ChainJournal
 from chandlery.node.devchain.output import (
@@ -288,6 +289,7 @@ class DevNode:
             add_block_tag_resolution(chain, dispatcher, settings.slots_in_an_epoch)
         if settings.compat == HARDHAT_COMPAT_MODE:
             add_hardhat_compat_handlers(dispatcher)
+            HardhatFailureReporter(chain, settings.sources).wrap_handlers(dispatcher)
         if settings.print_traces:
             print_traces(self.chain, self.activity_logger.explainer, settings.sources)
 
