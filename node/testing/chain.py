@@ -18,6 +18,7 @@ from chandlery.node.chain.block import decode_receipt
 from chandlery.node.devchain.blocks import ChainChange
 from chandlery.node.devchain.clock import AUTO_CLOCK_MODE
 from chandlery.node.devchain.fees import StateViewWithGasPrice
+from chandlery.node.devchain.hardhat_errors import to_geth_error
 from chandlery.node.devchain.history import (
     Checkpoints,
     RecordedChainChange,
@@ -51,7 +52,11 @@ from chandlery.node.testing.abi import Account, Amount, to_address, to_wei
 from chandlery.node.testing.background import BackgroundLoop
 from chandlery.node.testing.calls import params_to_json
 from chandlery.node.testing.contracts import ContractApiMixin, KnownSuccess
-from chandlery.node.testing.isolated import Isolated, SavedChainState
+from chandlery.node.testing.isolated import (
+    Isolated,
+    SavedChainState,
+    call_before_hypothesis_examples,
+)
 from chandlery.node.testing.lazy_imports import (
     defer_ecc_pairing_imports,
     import_eth_account,
@@ -212,6 +217,7 @@ class InProcessChain(ContractApiMixin):
     def _to_exception(
         self, error: Mapping[str, Any], traces: Sequence[FailureExplainer]
     ) -> DevChainError:
+        error = to_geth_error(error)
         if not is_execution_failure(error):
             return DevChainError(error)
 
@@ -286,6 +292,9 @@ class InProcessChain(ContractApiMixin):
         if self._url is None:
             self._node.chain.runs_blocking_work_inline = False
             self._url = self._background_loop.run(self._node.serve())
+        # The server's thread cannot see that a request belongs to an example.
+        call_before_hypothesis_examples(_isolate_served_chains)
+        self._isolate_hypothesis_example()
         return self._url
 
     @property
@@ -641,8 +650,9 @@ class InProcessChain(ContractApiMixin):
     def _isolate_hypothesis_example(self) -> None:
         """Make sure that the chain is restored after the current Hypothesis example.
 
-        The state is saved when the example makes its first request. In a stateful test,
-        one whole run of the state machine counts as one example.
+        The state is saved when the example makes its first request, or at its start if
+        the chain serves HTTP. In a stateful test, one whole run of the state machine
+        counts as one example.
         """
         control = sys.modules.get("hypothesis.control")
         if control is None or self._is_in_hypothesis_example:
@@ -665,6 +675,12 @@ class InProcessChain(ContractApiMixin):
                 self.restore_state(state)
 
         control.cleanup(restore)
+
+
+def _isolate_served_chains() -> None:
+    for chain in OPEN_CHAINS:
+        if chain._url is not None:
+            chain._isolate_hypothesis_example()
 
 
 def _already_traced(explanation: ExecutionExplanation) -> FailureExplainer:

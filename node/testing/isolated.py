@@ -7,9 +7,11 @@ Leaving the block costs nothing if it sent no request to the chain.
 """
 
 import contextlib
+import sys
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import cache
 from types import TracebackType
 from typing import Any, NamedTuple, Protocol
 
@@ -220,3 +222,25 @@ class Isolated:
         steps = chain.steps[len(prior_steps) :]
         if steps:
             self._permanent_changes.append(ChainChangesByFixture(chain, steps))
+
+
+def call_before_hypothesis_examples(callback: Callable[[], None]) -> None:
+    """Call `callback` within each Hypothesis example, before the test's own code.
+
+    This does nothing if Hypothesis is not in use, or if the callback is already set.
+    """
+    if control := sys.modules.get("hypothesis.control"):
+        _call_on_entry(control.BuildContext, callback)
+
+
+@cache
+def _call_on_entry(context_class: Any, callback: Callable[[], None]) -> None:
+    # Hypothesis has no hook that covers both `given` and state machines.
+    enter = context_class.__enter__
+
+    def enter_and_call(context: object) -> object:
+        result = enter(context)
+        callback()
+        return result
+
+    context_class.__enter__ = enter_and_call

@@ -4,6 +4,9 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, rule, run_state_machine_as_test
+from web3 import HTTPProvider, Web3
+
+from chandlery.common.endpoints import NO_PROXY_KWARGS
 
 pytest_plugins = ("pytester",)
 
@@ -85,3 +88,27 @@ def test_hypothesis_test_using_the_devchain_fixture_emits_no_warning(pytester):
         """
     )
     pytester.runpytest_subprocess("-pno:asyncio").assert_outcomes(passed=1, warnings=0)
+
+
+def test_examples_that_use_only_http_are_isolated(project_chain):
+    client = Web3(HTTPProvider(project_chain.serve(), NO_PROXY_KWARGS))
+    few = settings(max_examples=3, stateful_step_count=2, deadline=None)
+
+    class Miner(RuleBasedStateMachine):
+        height = 0
+
+        @rule()
+        def mine(self):
+            client.provider.make_request("evm_mine", [])
+            self.height += 1
+            assert client.eth.block_number == self.height
+
+    @few
+    @given(st.integers())
+    @example(0)
+    def mine_once(_):
+        Miner().mine()
+
+    mine_once()
+    run_state_machine_as_test(Miner, settings=few)
+    assert client.eth.block_number == 0
