@@ -5,14 +5,19 @@ chain traces, as plain data. Under pytest-xdist, each worker records its own cha
 the controller merges the results. Coverage is reported as text and as an lcov
 tracefile.
 
+Traces are recorded by bytecode, and matched with contracts only after the last test.
+The results therefore do not depend on which test first names a contract.
+
 Source of the lcov format: geninfo(1), "FILES".
 """
 
+import os
 import re
 import statistics
-from collections import Counter
+from array import array
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
-from functools import cached_property
+from functools import cache, cached_property, partial
 from itertools import groupby
 from pathlib import Path, PurePath
 from typing import Any, NamedTuple, Protocol
@@ -22,12 +27,21 @@ import pytest
 from chandlery.common.documents import UnreadableInputError, read_text
 from chandlery.node.devchain.node import DevNode
 from chandlery.node.devchain.output import CapturedTrace
+from chandlery.node.devchain.sources.folders import project_root
 from chandlery.node.devchain.sources.interfaces import AbiDecoder, parse_address
-from chandlery.node.devchain.sources.project import ContractRegistry
-from chandlery.node.devchain.sources.source_map import SourceMap, find_source
+from chandlery.node.devchain.sources.project import (
+    ContractRegistry,
+    SmartContractProject,
+)
+from chandlery.node.devchain.sources.source_map import (
+    CompiledContract,
+    SourceMap,
+    find_source,
+)
 from chandlery.node.execution.executor import StateView, UnknownState
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address
+from chandlery.node.testing.coverage_sources import DEPENDENCY_FOLDERS, own_source_file
 
 FUNCTION_HEADER_PATTERN = re.compile(
     r"^\s*(?:function\s+(\w+)|def\s+(\w+)|(constructor|receive|fallback)\b)"
@@ -88,10 +102,10 @@ def branches_taken(known: SourceMap, counters: Set[int]) -> Counter[Branch]:
 
 
 def covered_functions(
-    path: str, lines: Mapping[int, int]
+    path: str, lines: Mapping[int, int], root: Path = Path()
 ) -> Iterator[FunctionCoverage]:
     """Yield the functions of a file that have code, given its hit counts by line."""
-    source_path = find_source(path, Path("x"))
+    source_path = find_source(path, root / "x")
     try:
         text = read_text(source_path).splitlines() if source_path else []
     except UnreadableInputError:
@@ -126,26 +140,47 @@ SourceLineKey = tuple[str, int]
 """A source line: its path and its line number."""
 
 
+class _ExecutedCode(NamedTuple):
+    """The code that a call ran. Only a deployment has creation code."""
+
+    creation: bytes
+    runtime: bytes
+
+    def is_from(self, contract: CompiledContract) -> bool:
+        if self.creation and contract.matches_creation_code(self.creation):
+            return True
+        return contract.matches_runtime_code(self.runtime)
+
+    def source_map(self, sources: ContractRegistry) -> SourceMap | None:
+        if self.creation:
+            return sources.creation_source_map(self.creation)
+        return sources.source_map_for_code(self.runtime)
+
+
 class GasCoverageRecorder:
     """Collects gas and coverage data from the dev chains passed to
-    `attach_to_dev_node`.
+    `attach_to_dev_node`. The results are complete after `finish`.
     """
 
     def __init__(self, sources: ContractRegistry, with_lines: bool) -> None:
         self._contract_registry = sources
         self._records_line_coverage = with_lines
-        self._abi_decoders: dict[int, AbiDecoder] = {}
-        self._statement_lines_cache: dict[int, dict[int, SourceLineKey]] = {}
+        self._gas_by_code: dict[_ExecutedCode, Counter[tuple[str, str, int]]] = (
+            defaultdict(Counter)
+        )
+        """Counts the calls by selector, kind of call and gas."""
+        self._paths_by_code: dict[_ExecutedCode, Counter[bytes]] = defaultdict(Counter)
+        """Counts the calls by their executed program counters, packed as an array."""
+        self.covered_roots: set[str] = set()
+        """The folders of the projects that have lines in the results."""
         self.gas_histograms_by_function: dict[GasReportRowKey, Counter[int]] = {}
         """A histogram of gas usage for each contract function. Each histogram maps an
         amount of gas to a number of calls.
         """
         self.line_hit_counts: Counter[SourceLineKey] = Counter()
-        """The number of calls that executed each line."""
+        """The number of calls that executed each own line, by absolute path."""
         self.branch_hit_counts: Counter[Branch] = Counter()
         """The number of calls that took each branch."""
-        self.executable_lines_from_workers: set[SourceLineKey] = set()
-        """The executable source lines that pytest-xdist workers reported."""
         self.untraced_call_count = 0
         """The number of transactions and calls for which no opcode trace was available.
         """
@@ -178,13 +213,8 @@ class GasCoverageRecorder:
         for call, pcs in executed_program_counters(
             traced.call_trace, traced.opcode_steps, maps.did_call_execute_code
         ):
-            source_map = maps.source_map_for_call(call)
-            if source_map is not None:
-                statements = self._statement_lines(source_map)
-                self.line_hit_counts.update(
-                    {statements[pc] for pc in pcs & statements.keys()}
-                )
-                self.branch_hit_counts.update(branches_taken(source_map, pcs))
+            path = array("I", sorted(pcs)).tobytes()
+            self._paths_by_code[maps.executed_code(call)][path] += 1
 
     def _record_call_gas(
         self, call: Mapping[str, Any], maps: "_SourceMapLookup", call_kind: str
@@ -194,48 +224,109 @@ class GasCoverageRecorder:
         while stack:
             call, call_kind = stack.pop()
             stack += [(subcall, "call") for subcall in call.get("calls", ())]
-            name = "" if call.get("error") else maps.contract_name(call)
-            if name:
-                row = (
-                    name,
-                    self._function_name(maps.source_map_for_call(call), call),
-                    call_kind,
-                )
-                gas_used = int(call["gasUsed"], 16)
-                self.gas_histograms_by_function.setdefault(row, Counter())[
-                    gas_used
-                ] += 1
+            if not call.get("error") and call["type"] != "SELFDESTRUCT":
+                sample = call["input"][:10], call_kind, int(call["gasUsed"], 16)
+                self._gas_by_code[maps.executed_code(call)][sample] += 1
 
-    def _function_name(
-        self, source_map: SourceMap | None, call: Mapping[str, Any]
-    ) -> str:
-        if call["type"].startswith("CREATE"):
-            return DEPLOYMENT_LABEL
-        if source_map is None:
-            return str(call["input"][:10])
-        decoder = self._abi_decoders.get(id(source_map))
-        if decoder is None:
-            decoder = self._abi_decoders[id(source_map)] = AbiDecoder(source_map.abi)
-        selector = bytes.fromhex(call["input"][2:10])
-        abi_entry = decoder.functions.get(selector)
-        return abi_entry.signature if abi_entry else "(default)"
+    # -- matching the recorded code with contracts
 
-    def _statement_lines(self, source_map: SourceMap) -> Mapping[int, SourceLineKey]:
-        statements = self._statement_lines_cache.get(id(source_map))
-        if statements is None:
-            statements = self._statement_lines_cache[id(source_map)] = (
-                source_map.statement_locations_by_pc()
+    def finish(self, project_roots: Set[Path], default_root: Path) -> None:
+        """Compute the results.
+
+        `project_roots` are the tests' projects. `default_root` stands in for the
+        project of compiler output that is not in any.
+        """
+        registry = self._contract_registry
+        self._register_unnamed_contracts(project_roots)
+        for code, samples in self._gas_by_code.items():
+            self._count_gas(code, samples)
+        if not self._records_line_coverage:
+            return
+        paths_by_map_id: dict[int, Counter[bytes]] = defaultdict(Counter)
+        for code, paths in self._paths_by_code.items():
+            paths_by_map_id[id(code.source_map(registry))].update(paths)
+        for contract in registry.contracts:
+            root = registry.project_root_of(contract) or project_root(
+                contract.artifact_path or default_root, default_root
             )
-        return statements
+            self._count_coverage(contract, root, paths_by_map_id)
+
+    def _register_unnamed_contracts(self, project_roots: Set[Path]) -> None:
+        """Find the contracts that ran although no test named them."""
+        registry = self._contract_registry
+        unknown = {
+            code
+            for code in self._gas_by_code.keys() | self._paths_by_code.keys()
+            if any(code) and code.source_map(registry) is None
+        }
+        if not unknown:
+            return
+        builds: list[tuple[Path | None, Iterable[CompiledContract]]] = [
+            (registry.project_root_of(contract), contract.contracts_in_same_build)
+            for contract in registry.contracts
+        ]
+        roots = {root for root, _ in builds if root}.union(project_roots)
+        # A nested project comes before the project that contains it.
+        for folder in sorted(roots, reverse=True):
+            builds.append((folder, SmartContractProject(folder).prebuilt_contracts()))
+        for root, contracts in builds:
+            for contract in contracts:
+                if any(code.is_from(contract) for code in unknown):
+                    registry.add_for_tracing([contract], root)
+
+    def _count_gas(
+        self, code: _ExecutedCode, samples: Counter[tuple[str, str, int]]
+    ) -> None:
+        registry = self._contract_registry
+        source_map = code.source_map(registry) or registry.source_map_for_code(
+            code.runtime
+        )
+        if source_map is not None:
+            name = registry.display_name(source_map)
+        elif code.runtime and not registry:
+            name = f"code {keccak256(code.runtime)[:4].hex()}"
+        else:
+            return
+        functions = AbiDecoder(source_map.abi if source_map else ()).functions
+        for (selector, call_kind, gas), count in samples.items():
+            if code.creation:
+                function = DEPLOYMENT_LABEL
+            elif entry := functions.get(bytes.fromhex(selector[2:])):
+                function = entry.signature
+            else:
+                function = "(default)" if source_map else selector
+            row = name, function, call_kind
+            self.gas_histograms_by_function.setdefault(row, Counter())[gas] += count
+
+    def _count_coverage(
+        self,
+        contract: CompiledContract,
+        root: Path,
+        paths_by_map_id: Mapping[int, Counter[bytes]],
+    ) -> None:
+        runtime_map = contract.source_map
+        lines: Counter[SourceLineKey] = Counter()
+        branches = Counter(zeroed_branch_counts(ContractRegistry([runtime_map])))
+        for source_map in filter(None, (runtime_map, runtime_map.creation_source_map)):
+            statements = source_map.statement_locations_by_pc()
+            lines.update(dict.fromkeys(statements.values(), 0))
+            for path, count in paths_by_map_id[id(source_map)].items():
+                pcs = set(array("I", path))
+                lines.update({statements[pc]: count for pc in pcs & statements.keys()})
+                for branch, taken in branches_taken(source_map, pcs).items():
+                    branches[branch] += taken * count
+        find_file = cache(partial(own_source_file, contract=contract, root=root))
+        for (name, line), count in lines.items():
+            if file := find_file(name):
+                self.line_hit_counts[str(file), line] += count
+                self.covered_roots.add(str(root))
+        for branch, count in branches.items():
+            if file := find_file(branch.path):
+                self.branch_hit_counts[branch._replace(path=str(file))] += count
 
     def all_branch_counts(self) -> dict[Branch, int]:
         """Return the count of every branch, including those never taken."""
-        declared = (
-            zeroed_branch_counts(self._contract_registry)
-            if self._records_line_coverage
-            else {}
-        )
-        return declared | dict(self.branch_hit_counts)
+        return dict(self.branch_hit_counts)
 
     # -- merging results across processes
 
@@ -247,11 +338,7 @@ class GasCoverageRecorder:
                 for row, counts in self.gas_histograms_by_function.items()
             ],
             "lines": [[*line, count] for line, count in self.line_hit_counts.items()],
-            "known": sorted(
-                set(self._contract_registry.statement_locations())
-                if self._records_line_coverage
-                else ()
-            ),
+            "roots": sorted(self.covered_roots),
             "branches": [[*b, count] for b, count in self.all_branch_counts().items()],
             "missed": self.untraced_call_count,
         }
@@ -267,45 +354,35 @@ class GasCoverageRecorder:
             self.line_hit_counts[path, line] += count
         for *branch, count in data["branches"]:
             self.branch_hit_counts[Branch(*branch)] += count
-        self.executable_lines_from_workers.update(
-            (path, line) for path, line in data["known"]
-        )
+        self.covered_roots.update(data["roots"])
         self.untraced_call_count += data["missed"]
 
 
 class _SourceMapLookup:
-    """Looks up the source maps of the contracts in a trace."""
+    """Looks up the code of the calls in a trace."""
 
     def __init__(self, sources: ContractRegistry, view: StateView) -> None:
         self._contract_registry = sources
         self._state_view = view
         self._code_by_address: dict[str, bytes] = {}
 
-    def contract_name(self, call: Mapping[str, Any]) -> str:
-        """Return the called contract's name, or "" if its source is unknown.
+    def executed_code(self, call: Mapping[str, Any]) -> _ExecutedCode:
+        """Return the code that a call ran.
 
-        If no sources were loaded at all, the name is derived from the hash of the
-        contract's code.
+        A known contract's constructor arguments and immutables are left out, so that
+        all its deployments share one record.
         """
-        source_map = self.source_map_for_call(call)
-        if source_map is None and call["type"].startswith("CREATE"):
-            source_map = self._contract_registry.source_map_for_code(
-                bytes.fromhex(call.get("output", "0x")[2:])
-            )
-        if source_map is not None or self._contract_registry:
-            return (
-                self._contract_registry.display_name(source_map) if source_map else ""
-            )
-        code = b"" if call["type"] == "SELFDESTRUCT" else self._code_at(call["to"])
-        return f"code {keccak256(code)[:4].hex()}" if code else ""
-
-    def source_map_for_call(self, call: Mapping[str, Any]) -> SourceMap | None:
-        """Return the source map of the code that a call ran, if it is known."""
         if call["type"].startswith("CREATE"):
-            return self._contract_registry.creation_source_map(
-                bytes.fromhex(call["input"][2:])
-            )
-        return self._contract_registry.source_map_for_code(self._code_at(call["to"]))
+            output = bytes.fromhex(call.get("output", "0x")[2:])
+            code = _ExecutedCode(bytes.fromhex(call["input"][2:]), output)
+        else:
+            code = _ExecutedCode(b"", self._code_at(call["to"]))
+        source_map = code.source_map(self._contract_registry)
+        if source_map is None:
+            return code
+        if code.creation:
+            return _ExecutedCode(source_map.bytecode, b"")
+        return _ExecutedCode(b"", source_map.bytecode)
 
     def did_call_execute_code(self, call: Mapping[str, Any]) -> bool:
         """Return whether a call executed any instructions."""
@@ -382,7 +459,6 @@ def executed_program_counters(
 
 
 GAS_COLUMN_TITLES = ("", "by", "times", "min", "mean", "median", "max")
-DEPENDENCY_FOLDERS = frozenset({"node_modules", "site-packages"})
 FOUNDRY_LIB_FOLDER = "lib"
 """The folder in which Foundry keeps dependencies."""
 
@@ -439,18 +515,19 @@ def line_hit_counts(
     ran: Mapping[SourceLineKey, int],
     known: Iterable[SourceLineKey] = (),
 ) -> LineHits:
-    """Return the hit count of every executable line outside dependencies.
+    """Return the hit counts of the executable lines of `sources` and the lines `known`.
 
-    `known` adds the executable lines that other processes reported.
+    A file of `sources` is left out if its name shows that it is a dependency.
     """
-    hits_by_file: dict[str, dict[int, int]] = {}
-    for path, line in {*sources.statement_locations(), *known}:
-        if not _is_dependency_path(path):
-            hits_by_file.setdefault(path, {})[line] = ran.get((path, line), 0)
-    return {
-        path: dict(sorted(lines.items()))
-        for path, lines in sorted(hits_by_file.items())
+    own_lines = {
+        (path, line)
+        for path, line in sources.statement_locations()
+        if not _is_dependency_path(path)
     }
+    hits_by_file: dict[str, dict[int, int]] = {}
+    for path, line in sorted(own_lines.union(known)):
+        hits_by_file.setdefault(path, {})[line] = ran.get((path, line), 0)
+    return hits_by_file
 
 
 def _is_dependency_path(path: str) -> bool:
@@ -499,10 +576,12 @@ def _format_line_ranges(missing: Sequence[int], line_numbers: Sequence[int]) -> 
 
 
 def format_function_and_branch_totals(
-    hits: LineHits, branches: Mapping[Branch, int]
+    hits: LineHits, branches: Mapping[Branch, int], root: Path = Path()
 ) -> str:
     """Return the summary line of function and branch coverage."""
-    functions = [fn for path in hits for fn in covered_functions(path, hits[path])]
+    functions = [
+        fn for path in hits for fn in covered_functions(path, hits[path], root)
+    ]
     branch_counts = [count for b, count in branches.items() if b.path in hits]
     called_count = sum(1 for fn in functions if fn.call_count)
     taken_count = sum(1 for count in branch_counts if count)
@@ -512,18 +591,20 @@ def format_function_and_branch_totals(
     )
 
 
-def lcov(hits: LineHits, branches: Mapping[Branch, int] | None = None) -> str:
-    """Return the coverage data as an lcov tracefile."""
-    records = (_lcov_record(path, hits[path], branches or {}) for path in hits)
+def lcov(
+    hits: LineHits, branches: Mapping[Branch, int] | None = None, root: Path = Path()
+) -> str:
+    """Return the coverage data as an lcov tracefile. Paths are relative to `root`."""
+    records = (_lcov_record(path, hits[path], branches or {}, root) for path in hits)
     return "".join(f"{line}\n" for record in records for line in record)
 
 
 def _lcov_record(
-    path: str, lines: Mapping[int, int], branches: Mapping[Branch, int]
+    path: str, lines: Mapping[int, int], branches: Mapping[Branch, int], root: Path
 ) -> Iterable[str]:
     yield "TN:"
     yield f"SF:{path}"
-    functions = list(covered_functions(path, lines))
+    functions = list(covered_functions(path, lines, root))
     for line, name, _ in functions:
         yield f"FN:{line},{name}"
     for _, name, calls in functions:
@@ -569,6 +650,8 @@ class GasCoveragePlugin:
         self._contract_registry = sources
         self._shows_gas_report = config.getoption("chandlery_gas")
         self._shows_coverage_report = config.getoption("chandlery_coverage")
+        self.project_roots: set[Path] = set()
+        """The folders of the tests' projects."""
 
     @cached_property
     def _recorder(self) -> GasCoverageRecorder:
@@ -580,8 +663,10 @@ class GasCoveragePlugin:
         """Record the transactions and calls on a chain."""
         self._recorder.attach_to_dev_node(node)
 
+    @pytest.hookimpl(trylast=True)
     def pytest_sessionfinish(self) -> None:
-        """In a pytest-xdist worker, pass the recorded data to the controller."""
+        """Compute the results. A pytest-xdist worker passes them to the controller."""
+        self._recorder.finish(self.project_roots, self._config.rootpath)
         output = getattr(self._config, "workeroutput", None)
         if output is not None:
             output[XDIST_WORKER_OUTPUT_KEY] = self._recorder.export_worker_data()
@@ -605,23 +690,10 @@ class GasCoveragePlugin:
             terminalreporter.section("gas used on dev chains")
             for line in gas_report_lines(recorder.gas_histograms_by_function):
                 write_line(line)
-        has_sources = bool(self._contract_registry) or bool(
-            recorder.executable_lines_from_workers
-        )
+        has_sources = bool(self._contract_registry or recorder.line_hit_counts)
         if self._shows_coverage_report and has_sources:
             terminalreporter.section("lines run on dev chains")
-            hits = line_hit_counts(
-                self._contract_registry,
-                recorder.line_hit_counts,
-                recorder.executable_lines_from_workers,
-            )
-            for line in coverage_report_lines(hits):
-                write_line(line)
-            path = Path(self._config.getoption("chandlery_lcov"))
-            branches = recorder.all_branch_counts()
-            write_line(format_function_and_branch_totals(hits, branches))
-            path.write_text(lcov(hits, branches))
-            write_line(f"written to {path}")
+            self._report_coverage(write_line)
         if not has_sources:
             write_line(NO_SOURCES_MESSAGE)
         if recorder.untraced_call_count:
@@ -629,3 +701,23 @@ class GasCoveragePlugin:
                 f"{recorder.untraced_call_count} transactions or calls were too long "
                 "to trace for coverage"
             )
+
+    def _report_coverage(self, write_line: Callable[[str], None]) -> None:
+        """Report with paths relative to the folder that has all covered projects."""
+        recorder = self._recorder
+        root = Path(os.path.commonpath(list(recorder.covered_roots) or [os.curdir]))
+        lines = {
+            (os.path.relpath(file, root), line): count
+            for (file, line), count in recorder.line_hit_counts.items()
+        }
+        branches = {
+            branch._replace(path=os.path.relpath(branch.path, root)): count
+            for branch, count in recorder.branch_hit_counts.items()
+        }
+        hits = line_hit_counts(ContractRegistry(), lines, known=lines)
+        for text in coverage_report_lines(hits):
+            write_line(text)
+        write_line(format_function_and_branch_totals(hits, branches, root))
+        path = Path(self._config.getoption("chandlery_lcov"))
+        path.write_text(lcov(hits, branches, root))
+        write_line(f"written to {path}")

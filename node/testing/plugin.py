@@ -47,6 +47,7 @@ if TYPE_CHECKING:
     from chandlery.node.testing.chain import ChainCache, InProcessChain
     from chandlery.node.testing.isolated import Isolated
     from chandlery.node.testing.network import QbftNetwork
+    from chandlery.node.testing.projects import ProjectCache
     from chandlery.node.testing.simulated import QbftSimulation
 
 
@@ -194,6 +195,8 @@ MODULES_HIDDEN_FROM_TRACEBACKS = (
 NETWORKS_STASH_KEY: pytest.StashKey[list["QbftNetwork | QbftSimulation"]] = (
     pytest.StashKey()
 )
+PROJECTS_STASH_KEY: pytest.StashKey["ProjectCache"] = pytest.StashKey()
+TEST_FOLDER_STASH_KEY: pytest.StashKey[Path] = pytest.StashKey()
 INI_SETTINGS_HELP = {
     "executor": ("The EVM implementation: auto (default), native or pyevm"),
     "hardfork": (
@@ -336,6 +339,12 @@ def pytest_addoption(
             parser.addini(
                 f"devchain_{name}", f"{text}. Applies to all dev chains.", default=""
             )
+    if not _has_ini_key(config, "devchain_project"):
+        text = (
+            "The folder in which to look for contracts, relative to the ini file "
+            "(default: the projects that contain the test's file, the nearest first)."
+        )
+        parser.addini("devchain_project", text, default="")
     if not _has_ini_key(config, "devchain_sources"):
         text = (
             "Compiler output (files, folders or globs) for source lines in failures "
@@ -521,24 +530,26 @@ def _devchains(pytestconfig: pytest.Config) -> Iterator["ChainCache"]:
 def _open_project(
     config: pytest.Config, sources: "ContractRegistry"
 ) -> "SmartContractProject":
-    """Return the project that contains the tests, wherever pytest was started."""
-    from chandlery.node.devchain.sources.project import (
-        SmartContractProject,
-        project_root,
-    )
+    """Return the project of the current test."""
+    from chandlery.node.testing.projects import ProjectCache
 
-    # pytest's root may be a monorepo, or merely the directory in which it was started.
-    paths = [
-        os.path.normpath(config.invocation_params.dir / argument.partition("::")[0])
-        for argument in config.args
-    ]
-    tests = Path(os.path.commonpath(paths or [str(config.rootpath)]))
-    if not tests.is_relative_to(config.rootpath):
-        tests = config.rootpath
-    root = project_root(tests, default=config.rootpath)
-    return SmartContractProject(
-        root, sources, config.getoption("chandlery_install_compilers")
-    )
+    projects = config.stash.setdefault(PROJECTS_STASH_KEY, ProjectCache(config))
+    folder = config.stash.get(TEST_FOLDER_STASH_KEY, config.rootpath)
+    project = projects.get(folder, sources)
+    if gas_plugin := config.pluginmanager.get_plugin(GAS_COVERAGE_PLUGIN_NAME):
+        gas_plugin.project_roots.add(project.root)
+    return project
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Give the fixtures' chains the project of this test."""
+    config = item.config
+    config.stash[TEST_FOLDER_STASH_KEY] = item.path.parent
+    for chain in _open_chains():
+        # A project that the user has chosen stays.
+        if vars(chain).get("project") in config.stash.get(PROJECTS_STASH_KEY, ()):
+            chain.project = _open_project(config, chain.sources)
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:

@@ -134,15 +134,11 @@ class BuildTool:
 
     def _build_with_hardhat(self) -> BuildOutput:
         self._run("compile")
-        folder = self.output_dir
-        # Starting Hardhat again takes seconds, so it is asked only in case of doubt.
-        if b"paths" in self.config_files[0].read_bytes() or not folder.exists():
-            output = self._run(
-                "console", "--no-compile", stdin_text=HARDHAT_OUTPUT_QUERY
-            )
-            if (match := re.search(r"^artifacts=(.+)$", output, re.MULTILINE)) is None:
-                raise SourcesError(f"Hardhat did not name its output folder:\n{output}")
-            folder = Path(match[1])
+        # The configuration is a program, so only Hardhat can evaluate it.
+        output = self._run("console", "--no-compile", stdin_text=HARDHAT_OUTPUT_QUERY)
+        if (match := re.search(r"^artifacts=(.+)$", output, re.MULTILINE)) is None:
+            raise SourcesError(f"Hardhat did not name its output folder:\n{output}")
+        folder = Path(match[1])
         # Hardhat removes obsolete artifacts itself.
         return BuildOutput(folder, sorted(map(str, folder.rglob("*.sol/*.json"))))
 

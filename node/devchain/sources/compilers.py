@@ -38,6 +38,13 @@ SOLIDITY_PRAGMA_PATTERN = re.compile(r"\bpragma\s+solidity\b([^;]*);")
 VYPER_PRAGMA_PATTERN = re.compile(
     r"^[ \t]*#[ \t]*(?:@version|pragma[ \t]+version)[ \t]+(.*\S)", re.MULTILINE
 )
+INSTALLABLE_VYPER_RELEASES = (
+    *(Version(f"0.3.{patch}") for patch in range(11)),
+    *(Version(f"0.4.{patch}") for patch in range(4)),
+)
+"""The releases whose source maps are tested, the oldest first. A user's own compiler
+may be newer, but not older.
+"""
 VERSION_CONDITION_PATTERN = re.compile(r"([<>]=?|[=^~]?)\s*v?(\d+(?:\.\d+){0,2})")
 VERSION_COMPARISONS = {
     "": operator.eq,
@@ -124,10 +131,20 @@ def select_vyper(name: str, text: str, root: Path, may_install: bool) -> VyperCo
     `name` is the source's path for messages. Raises SourcesError.
     """
     allowed = _allowed_vyper_versions(name, text)
+    oldest, *_, newest = INSTALLABLE_VYPER_RELEASES
     for compiler in _installed_vyper_compilers():
-        if allowed.contains(compiler.version, prereleases=True):
+        if compiler.version >= oldest and allowed.contains(
+            compiler.version, prereleases=True
+        ):
             return compiler
-    requirement = f"vyper{allowed}"
+    releases = list(allowed.filter(INSTALLABLE_VYPER_RELEASES))
+    if not releases:
+        raise SourcesError(
+            f"{name} needs Vyper {allowed}, but chandlery supports Vyper {oldest} to "
+            f"{newest}: compile it yourself, and deploy the path of a JSON file with "
+            "its `abi` and `bytecode`"
+        )
+    requirement = f"vyper=={releases[-1]}"
     if may_install:
         return _install_vyper(requirement, root)
     raise SourcesError(

@@ -4,6 +4,7 @@ Source: "Import Path Resolution" in the Solidity documentation.
 """
 
 import codecs
+import os
 import posixpath
 import re
 from collections.abc import Iterable, Iterator
@@ -17,10 +18,12 @@ from chandlery.node.devchain.sources.build_tools import (
     foundry_settings,
 )
 from chandlery.node.devchain.sources.files import (
+    NPM_PACKAGES_FOLDER,
     FileRevision,
     file_revision,
     npm_package_paths,
 )
+from chandlery.node.devchain.sources.folders import DEFAULT_LIBRARY_FOLDER
 from chandlery.node.devchain.sources.source_map import STRING_PATTERN, SourcesError
 
 COMMENT_PATTERN = re.compile(rf"({STRING_PATTERN})|//[^\n]*|/\*.*?\*/", re.DOTALL)
@@ -85,7 +88,7 @@ def scan_solidity(text: str) -> SolidityFile:
 
 
 class ImportResolver:
-    """Resolves import paths in the project, its `lib` folder and its npm packages."""
+    """Resolves import paths in the project, its libraries and its npm packages."""
 
     def __init__(self, root: Path) -> None:
         """Read the project's remappings. Raises SourcesError."""
@@ -98,9 +101,16 @@ class ImportResolver:
             self._remapping_rules.append(rule.groups(""))
 
     def _inferred_remappings(self) -> Iterator[str]:
-        """Yield the remappings of the dependencies in `lib`, as forge infers them."""
-        for folder in sorted(self._root.glob("lib/*/")):
-            base = f"lib/{folder.name}/"
+        """Yield the remappings of the installed libraries, as forge infers them."""
+        names = foundry_settings(self._root).get("libs", [DEFAULT_LIBRARY_FOLDER])
+        libraries = [
+            folder
+            for name in map(str, names)
+            if Path(name).name != NPM_PACKAGES_FOLDER
+            for folder in sorted((self._root / name).glob("*/"))
+        ]
+        for folder in libraries:
+            base = f"{os.path.relpath(folder, self._root)}/"
             for line in _read_lines(folder / REMAPPINGS_FILE):
                 yield line.replace("=", f"={base}", 1)
             if not (self._root / folder.name).exists():

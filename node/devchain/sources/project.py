@@ -27,11 +27,9 @@ from chandlery.common.documents import (
 )
 from chandlery.node.devchain.sources.build_tools import (
     FOUNDRY_CONFIG_FILE_NAME,
-    HARDHAT_CONFIG_FILE_NAMES,
     BuildOutput,
     BuildTool,
     detect_build_tools,
-    foundry_settings,
 )
 from chandlery.node.devchain.sources.builds import build_once
 from chandlery.node.devchain.sources.compilers import INSTALL_COMPILER_HINT
@@ -43,9 +41,17 @@ from chandlery.node.devchain.sources.files import (
     is_source_newer_than_output,
     npm_package_paths,
 )
+from chandlery.node.devchain.sources.folders import (
+    DEPENDENCY_FOLDERS,
+    MOCCASIN_CONFIG_FILE_NAME,
+    PROJECT_ROOT_MARKERS,
+    library_folders,
+    project_root,
+)
 from chandlery.node.devchain.sources.imports import ImportResolver, read_solidity
 from chandlery.node.devchain.sources.interfaces import AbiDecoder
 from chandlery.node.devchain.sources.registry import (
+    HOW_TO_CREATE_ARTIFACT_HINT,
     MAX_ARTIFACTS,
     ContractRegistry,
     last_program_counters_at_depth,
@@ -65,21 +71,14 @@ from chandlery.node.devchain.sources.vyper import compile_vyper
 from chandlery.node.primitives.keccak import keccak256
 
 __all__ = [
+    "DEPENDENCY_FOLDERS",
+    "PROJECT_ROOT_MARKERS",
     "ContractRegistry",
     "SmartContractProject",
     "last_program_counters_at_depth",
     "project_root",
 ]
 
-PROJECT_ROOT_MARKERS = (
-    FOUNDRY_CONFIG_FILE_NAME,
-    *HARDHAT_CONFIG_FILE_NAMES,
-    "pyproject.toml",
-    ".git",
-)
-"""The files and directories that mark the root of a project."""
-DEPENDENCY_FOLDERS = ("lib", "dependencies")
-"""The folders in which forge and Soldeer install dependencies."""
 SOLC_COMMAND = (
     "solc --combined-json abi,bin,bin-runtime,metadata,srcmap,srcmap-runtime {} > {}"
 )
@@ -105,16 +104,23 @@ class SmartContractProject:
         root: Path,
         sources: ContractRegistry | None = None,
         install_compilers: bool = False,
+        fallback_roots: Sequence[Path] = (),
     ) -> None:
         """Search `root`. Contracts that are found are added to `sources`.
 
         `install_compilers` allows downloading the compiler that a pragma asks for.
+        `fallback_roots` are the projects to search, in order, for a contract that this
+        one lacks.
         """
         self.root = root.absolute()
         self.contract_registry = ContractRegistry() if sources is None else sources
         self._file_index = FileIndex(self.root)
         self.may_install_compilers = install_compilers
         self._dependency_prefixes: tuple[str, ...] = ()
+        self._fallback_projects = [
+            SmartContractProject(folder, self.contract_registry, install_compilers)
+            for folder in fallback_roots
+        ]
 
     def find_contract(self, name: str) -> CompiledContract:
         """Return a contract by its name or its artifact's path. Raises SourcesError.
@@ -122,19 +128,56 @@ class SmartContractProject:
         A name has the form "Vault", "src/Vault.sol:Vault" or "src/Vault.vy". A path may
         begin with the name of an npm package.
         """
+        try:
+            contract = self._find_in_this_project(name)
+        except ContractNotFound:
+            for project in self._fallback_projects:
+                with contextlib.suppress(ContractNotFound):
+                    return project.find_contract(name)
+            raise
+        except SourcesError:
+            # A source's imports may resolve only in an enclosing project.
+            sources = self._deployable_sources(name)
+            if len(sources) == 1 and not detect_build_tools(self.root):
+                for project in self._fallback_projects:
+                    with contextlib.suppress(SourcesError):
+                        return project.find_contract(sources[0])
+            raise
+        if not contract.creation_code_hex:
+            # A client package often has only the ABI of its repository's contract.
+            for project in self._fallback_projects:
+                if len(project._deployable_sources(name)) == 1:
+                    return project.find_contract(name)
+        return contract
+
+    def _deployable_sources(self, name: str) -> list[str]:
+        """Return "absolute path:name" for each own contract of this name with code."""
+        self._rescan()
+        path, contract_name = self._split_name(name)
+        return [
+            f"{file}:{contract_name}"
+            for file in self._own_sources(path, contract_name)
+            if _has_code(file, contract_name)
+            and not ARTIFACT_PATH_PATTERN.fullmatch(name)
+        ]
+
+    def _rescan(self) -> None:
+        self._file_index.rescan_if_changed()
+        self._dependency_prefixes = tuple(
+            _dependency_prefixes(self.root, self._file_index)
+        )
+
+    def _find_in_this_project(self, name: str) -> CompiledContract:
         tools = detect_build_tools(self.root)
         with tools[0].hold_build_lock() if tools else contextlib.nullcontext():
-            self._file_index.rescan_if_changed()
-            self._dependency_prefixes = tuple(
-                _dependency_prefixes(self.root, self._file_index)
-            )
+            self._rescan()
             if artifact := ARTIFACT_PATH_PATTERN.fullmatch(name):
                 contract = self._find_contract_by_artifact_path(
                     artifact["path"], artifact["own"], tools
                 )
             else:
                 contract = self._find_contract_by_name(name, tools)
-        self.contract_registry.add_for_tracing([contract])
+        self.contract_registry.add_for_tracing([contract], self.root)
         return contract
 
     def contracts(self) -> Iterator[CompiledContract]:
@@ -146,7 +189,11 @@ class SmartContractProject:
             for contract in registered
         }.values():
             yield from siblings
-        yield from _read_artifact_files(self._file_index.rescan_if_changed()[".json"])
+        yield from self.prebuilt_contracts()
+        roots = set(map(self.contract_registry.project_root_of, registered))
+        for root in sorted(filter(None, roots)):
+            if not root.is_relative_to(self.root):
+                yield from _read_artifact_files(_json_files_in_package(root))
         packages = {
             enclosing_npm_package_dir(contract.artifact_path)
             for contract in registered
@@ -154,6 +201,10 @@ class SmartContractProject:
         }
         for package in sorted(filter(None, packages)):
             yield from _read_artifact_files(_json_files_in_package(package))
+
+    def prebuilt_contracts(self) -> Iterator[CompiledContract]:
+        """Yield the contracts of all compiler output in the project's folder."""
+        return _read_artifact_files(self._file_index.rescan_if_changed()[".json"])
 
     def error_decoder(self) -> AbiDecoder:
         """Return an interface with the custom errors of all compiled contracts."""
@@ -198,6 +249,10 @@ class SmartContractProject:
                 f"{path} is not part of the current build of "
                 f"`{tools[0].command_for_display}`"
             )
+        if not file.exists():
+            raise ContractNotFound(
+                f"{file} does not exist; {HOW_TO_CREATE_ARTIFACT_HINT}"
+            )
         contracts = _read_artifact(file) or read_contracts(file)
         candidates = [
             build for build in contracts if contract_name in (None, build.name)
@@ -219,9 +274,8 @@ class SmartContractProject:
 
     # -- lookup by name
 
-    def _find_contract_by_name(
-        self, name: str, tools: Sequence[BuildTool]
-    ) -> CompiledContract:
+    def _split_name(self, name: str) -> tuple[str, str]:
+        """Return the source's path, which may be empty, and the contract's name."""
         file_match = QUALIFIED_NAME_PATTERN.fullmatch(name)
         path = (
             self._path_relative_to_root(self.root / file_match["path"])
@@ -229,6 +283,12 @@ class SmartContractProject:
             else ""
         )
         contract_name = (file_match and file_match["own"]) or Path(path or name).stem
+        return path, contract_name
+
+    def _find_contract_by_name(
+        self, name: str, tools: Sequence[BuildTool]
+    ) -> CompiledContract:
+        path, contract_name = self._split_name(name)
         sources = self._own_sources(path, contract_name)
         if deployable := [file for file in sources if _has_code(file, contract_name)]:
             return self._compile_own_source(deployable, contract_name, tools)
@@ -639,7 +699,8 @@ class SmartContractProject:
             f"__{placeholder}__": self._find_library(placeholder, made)
             for placeholder in placeholders
         }
-        self.contract_registry.add_for_tracing(libraries.values())
+        root = self.contract_registry.project_root_of(made)
+        self.contract_registry.add_for_tracing(libraries.values(), root)
         return libraries
 
     def _find_library(
@@ -749,12 +810,11 @@ class SmartContractProject:
 
     def _not_found_error(self, path: str, contract_name: str) -> SourcesError:
         files = chain(*(self._file_index[suffix] for suffix in (".sol", ".vy", ".vyi")))
-        sources = list(
-            filter(
-                _is_project_source,
-                (Path(self._path_relative_to_root(file)) for file in files),
-            )
-        )
+        sources = [
+            Path(self._path_relative_to_root(file))
+            for file in files
+            if not self._is_in_dependency(file)
+        ]
         matching_files = [file for file in sources if file.stem == contract_name]
         if uncompiled := self._source_units_defining_contract(path, contract_name):
             compile_hint = self._describe_how_to_compile(uncompiled[0])
@@ -816,14 +876,18 @@ def _has_code(source: Path, contract_name: str) -> bool:
 
 
 def _dependency_prefixes(root: Path, index: FileIndex) -> Iterator[str]:
-    """Yield the path prefixes of dependencies, also of nested Foundry projects."""
-    for folder in (*DEPENDENCY_FOLDERS, *foundry_settings(root).get("libs", ())):
-        yield f"{root / str(folder)}{os.sep}"
-    for file in index[".toml"]:
-        if file.name == FOUNDRY_CONFIG_FILE_NAME:
-            yield from (
-                f"{file.parent / folder}{os.sep}" for folder in DEPENDENCY_FOLDERS
-            )
+    """Yield the path prefixes of dependencies, also of nested projects."""
+    projects = [root] + [
+        file.parent
+        for file in index[".toml"]
+        if file.name in (FOUNDRY_CONFIG_FILE_NAME, MOCCASIN_CONFIG_FILE_NAME)
+    ]
+    libraries: list[Path] = []
+    for project in dict.fromkeys(projects):
+        if not any(map(project.is_relative_to, libraries)):
+            libraries += library_folders(project)
+    for folder in libraries:
+        yield f"{folder}{os.sep}"
 
 
 def _select_contracts_by_name(
@@ -852,11 +916,6 @@ def _is_path_suffix_of(wanted_path: str, path: str | Path) -> bool:
     """
     parts = Path(wanted_path).parts
     return not parts or Path(path).parts[-len(parts) :] == parts
-
-
-def _is_project_source(path: Path) -> bool:
-    """Return whether `path` is a source file of the project, not of a dependency."""
-    return path.suffix in (".vy", ".vyi", ".sol") and "lib" not in path.parts
 
 
 def _is_artifact(path: Path) -> bool:
@@ -919,14 +978,3 @@ def _read_artifact_at_revision(
         )
     except (UnreadableInputError, SourcesError):  # The file is not compiler output.
         return []
-
-
-def project_root(start: Path, default: Path | None = None) -> Path:
-    """Return the nearest project root at or above `start`.
-
-    If there is none, return `default`, or else `start` itself.
-    """
-    for folder in (start, *start.absolute().parents):
-        if any((folder / name).exists() for name in PROJECT_ROOT_MARKERS):
-            return folder
-    return default or start

@@ -53,6 +53,7 @@ class ContractRegistry:
 
     def __init__(self, maps: Iterable[SourceMap] = ()) -> None:
         self._contracts: dict[tuple[str, str, str], CompiledContract] = {}
+        self._project_roots: dict[tuple[str, str, str], Path] = {}
         self.supplied_contracts: list[CompiledContract] = []
         """The contracts that the user has supplied, as with `devchain_sources`."""
         self._error_decoder: AbiDecoder | None = None
@@ -85,12 +86,18 @@ class ContractRegistry:
         self.supplied_contracts += contracts
         self.add_for_tracing(contracts)
 
-    def add_for_tracing(self, contracts: Iterable[CompiledContract]) -> None:
+    def add_for_tracing(
+        self, contracts: Iterable[CompiledContract], root: Path | None = None
+    ) -> None:
         """Add contracts without affecting what a name means. If a contract is added
         twice, keep the copy whose source map covers more files.
+
+        `root` is the folder of the project in which they were found.
         """
         for contract in contracts:
-            key = contract.path, contract.name, contract.runtime_code_hex
+            key = _contract_key(contract)
+            if root is not None:
+                self._project_roots.setdefault(key, root)
             existing = self._contracts.get(key)
             if (
                 existing is None
@@ -99,6 +106,10 @@ class ContractRegistry:
                 self._contracts[key] = contract
                 self.source_map_for_code.cache_clear()
                 self._error_decoder = None
+
+    def project_root_of(self, contract: CompiledContract) -> Path | None:
+        """Return the folder of the project in which a contract was found, if any."""
+        return self._project_roots.get(_contract_key(contract))
 
     @property
     def contracts(self) -> Sequence[CompiledContract]:
@@ -180,6 +191,10 @@ class ContractRegistry:
                 if contract.matches_runtime_code(code)
             ]
         )
+
+
+def _contract_key(contract: CompiledContract) -> tuple[str, str, str]:
+    return contract.path, contract.name, contract.runtime_code_hex
 
 
 def _source_map_with_longest_code(maps: Sequence[SourceMap]) -> SourceMap | None:

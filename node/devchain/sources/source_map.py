@@ -16,7 +16,8 @@ from chandlery.node.devchain.sources.build_details import SolidityDetails, Vyper
 from chandlery.node.devchain.sources.files import NPM_PACKAGES_FOLDER
 
 MAX_REVERT_LOOKBACK_STEPS = 16
-"""Number of executed instructions before a revert to search for the failed check.
+"""Number of executed instructions before a revert to search for a failed check that
+belongs to no statement.
 
 All checks in a contract jump to the same REVERT instruction, so that instruction does
 not identify the check.
@@ -233,23 +234,29 @@ class SourceMap:
     def _failure_program_counter(self, pcs: Sequence[int]) -> int | None:
         """Return the program counter that best explains a failure, or None.
 
-        After a REVERT or INVALID, choose the last executed check that is listed in
-        `self.failure_kinds_by_pc`. For other failures, or if `self.failure_kinds_by_pc`
-        is empty, choose the last executed instruction that belongs to a statement.
+        That is the last executed instruction that belongs to a statement or, after a
+        REVERT or INVALID, to a check. A check on the same line is preferred, because it
+        names the kind of failure.
         """
+        lines = self.line_numbers_by_pc
         is_revert = bool(pcs) and self.bytecode[pcs[0]] in FAILING_OPCODES
-        if self.failure_kinds_by_pc and is_revert:
-            recent_pcs = pcs[:MAX_REVERT_LOOKBACK_STEPS]
-            candidates = (
-                pc
-                for pc in recent_pcs
-                if self.failure_kinds_by_pc.get(pc, GENERIC_REVERT_FAILURE_KIND)
-                != GENERIC_REVERT_FAILURE_KIND
-            )
-        else:
-            body_pcs = self.line_numbers_by_pc.keys() - self.pcs_outside_function_bodies
-            candidates = (pc for pc in pcs if pc in body_pcs)
-        return next(candidates, self._last_pc_in_function_header(pcs))
+        statement_pc = None
+        for step, pc in enumerate(pcs):
+            kind = self.failure_kinds_by_pc.get(pc)
+            if kind == GENERIC_REVERT_FAILURE_KIND:
+                continue
+            if pc in lines and pc not in self.pcs_outside_function_bodies:
+                if statement_pc is None:
+                    statement_pc = pc
+                if lines[pc] != lines[statement_pc]:
+                    break
+            elif step >= MAX_REVERT_LOOKBACK_STEPS:
+                continue
+            if kind and is_revert:
+                return pc
+        if statement_pc is None:
+            return self._last_pc_in_function_header(pcs)
+        return statement_pc
 
     def _last_pc_in_function_header(self, pcs: Sequence[int]) -> int | None:
         """Return the last executed program counter that maps to a function's header.

@@ -7,6 +7,7 @@ semantics/analysis/imports.py.
 """
 
 import hashlib
+import keyword
 import os
 import re
 import subprocess
@@ -30,6 +31,7 @@ from chandlery.node.devchain.sources.files import (
     is_source_newer_than_output,
     write_cache_entry,
 )
+from chandlery.node.devchain.sources.folders import vyper_search_folders
 from chandlery.node.devchain.sources.solidity import disassemble
 from chandlery.node.devchain.sources.source_map import (
     BRANCH_KEYWORD_PATTERN,
@@ -95,7 +97,7 @@ def _changed_sources(name: str, output: Path) -> list[str]:
         if "site-packages" not in file.parts
     )
     return [
-        _path_relative_to_cwd(path)
+        _display_path(path, output.parent)
         for path in project_files
         if is_source_newer_than_output(path, output)
     ]
@@ -171,7 +173,13 @@ class _SourceIdRegistry:
     ) -> VyperSource | None:
         module_path = module.replace(".", "/")
         output_dir = self._compiler_output_path.parent
-        search_dirs = [contract_dir, output_dir, Path(), *map(Path, sys.path)]
+        search_dirs = [
+            contract_dir,
+            *vyper_search_folders(contract_dir),
+            output_dir,
+            Path(),
+            *map(Path, sys.path),
+        ]
         if dots:
             search_dirs = [folder / ("../" * (dots - 1))]
         for suffix in IMPORT_FILE_SUFFIXES:
@@ -179,7 +187,7 @@ class _SourceIdRegistry:
                 path = search_dir / (module_path + suffix)
                 if path.is_file():
                     self._register_file_and_imports(
-                        path, _path_relative_to_cwd(path), contract_dir
+                        path, _display_path(path, output_dir), contract_dir
                     )
                     return self._sources_by_path.get(path.resolve())
         return None
@@ -198,11 +206,13 @@ def _parse_imports(text: str) -> Iterator[tuple[int, str]]:
             yield dots, module
 
 
-def _path_relative_to_cwd(path: Path) -> str:
-    """Return `path` relative to the working directory if it is inside it."""
+def _display_path(path: Path, root: Path) -> str:
+    """Return `path` relative to `root` or the working directory, if it is in one."""
     resolved = path.resolve()
-    cwd = Path.cwd()
-    return str(resolved.relative_to(cwd) if cwd in resolved.parents else resolved)
+    for folder in (root.resolve(), Path.cwd()):
+        if folder in resolved.parents:
+            return str(resolved.relative_to(folder))
+    return str(resolved)
 
 
 def _build_contract_source_map(
@@ -253,6 +263,10 @@ def _build_bytecode_source_map(
             line == last_line and _is_bare_variable_name(file.lines, line, column, end)
         ):
             continue
+        # Releases without an error map attribute the search for the called function
+        # to each definition that it passes.
+        if "error_map" not in positions and _is_top_level_line(file.lines, line):
+            continue
         lines[counter] = int(line)
         if number != main_module:
             files[counter] = file
@@ -279,7 +293,7 @@ def _build_bytecode_source_map(
         branches_by_pc=branches,
         line_numbers_by_pc=lines,
         failure_kinds_by_pc={
-            int(key): str(kind) for key, kind in positions["error_map"].items()
+            int(key): str(kind) for key, kind in positions.get("error_map", {}).items()
         },
         source_lines=(
             module_table.get_source_file(main_module) or SourceFile(name)
@@ -290,6 +304,10 @@ def _build_bytecode_source_map(
     )
 
 
+def _is_top_level_line(text: Sequence[str], line: int) -> bool:
+    return line <= len(text) and not text[line - 1][:1].isspace()
+
+
 def _is_bare_variable_name(
     text: Sequence[str], line: int, column: int, end: int
 ) -> bool:
@@ -298,7 +316,8 @@ def _is_bare_variable_name(
     Such ranges are unreliable. If a variable is read on several lines, Vyper's source
     map may point to the wrong one of those lines.
     """
-    return line <= len(text) and text[line - 1][column:end].isidentifier()
+    word = text[line - 1][column:end] if line <= len(text) else ""
+    return word.isidentifier() and not keyword.iskeyword(word)
 
 
 def _pcs_outside_function_bodies(spans: Mapping[int, SourceSpan]) -> frozenset[int]:
@@ -340,7 +359,7 @@ def _read_source_lines(path: Path) -> tuple[str, ...]:
 # is invalid once the compiler, the source, an imported module or any other module in
 # the project changes.
 
-COMPILE_TIMEOUT_S = 120
+COMPILE_TIMEOUT_S = 600
 MAX_JSON_DEPTH = 500
 MAX_COMPILER_OUTPUT_BYTES = 64 * 1024 * 1024
 
@@ -407,6 +426,10 @@ def run_vyper(compiler: VyperCompiler, name: str, root: Path) -> dict[str, Any]:
         "abi" if is_interface else "combined_json",
         name,
     ]
+    # The last path has the highest precedence. Vyper 0.3 has no search path.
+    if compiler.version.release >= (0, 4):
+        for folder in reversed(vyper_search_folders((root / name).parent)):
+            command += ["-p", str(folder)]
     try:
         completed = subprocess.run(
             command,

@@ -223,10 +223,11 @@ def test_gas_and_coverage_reports_are_printed_after_the_run(
     )
 
 
-def test_gas_report_shows_function_selectors_if_no_contract_sources_are_set(
+def test_gas_report_shows_function_selectors_if_no_contract_sources_are_known(
     suite: pytest.Pytester,
 ) -> None:
-    words = ("-q", "--chandlery-gas", "--chandlery-coverage", "-o", "devchain_sources=")
+    suite.makeini(f"[pytest]\ndevchain_project = {suite.mkdir('empty')}")
+    words = ("-pno:asyncio", "--chandlery-gas", "--chandlery-coverage")
     result = suite.runpytest_inprocess(*words)
     result.assert_outcomes(passed=5)
     result.stdout.fnmatch_lines(
