@@ -235,7 +235,7 @@ def _make_struct_class(keys: tuple[str, ...]) -> type[Struct]:
 def encode(parameters: Sequence[AbiParameter], values: Sequence[Any]) -> bytes:
     """ABI-encode one value for each parameter. Raises ArgumentError."""
     keyed_values = zip(parameters, values, parameter_names(parameters), strict=True)
-    valid_values = [_validate_argument(*args) for args in keyed_values]
+    valid_values = [validate_argument(*args) for args in keyed_values]
     if all(parameter.canonical_type in BITS_BY_WORD_TYPE for parameter in parameters):
         return b"".join(
             value.rjust(WORD_BYTES, b"\0")
@@ -256,7 +256,7 @@ def contains_amount_string(parameter: AbiParameter, value: Any) -> bool:
             for item in value
         )
     if parameter.components:
-        fields = _validate_struct_fields(parameter_names(parameter.components), value)
+        fields = validate_struct_fields(parameter_names(parameter.components), value)
         return any(map(contains_amount_string, parameter.components, fields))
     return "int" in parameter.canonical_type and isinstance(value, str)
 
@@ -267,7 +267,7 @@ def hash_indexed_argument(parameter: AbiParameter, value: Any) -> bytes:
     Raises ArgumentError. Source: "Encoding of Indexed Event Parameters" in the Solidity
     documentation.
     """
-    valid_value = _validate_argument(parameter, value, parameter.name)
+    valid_value = validate_argument(parameter, value, parameter.name)
     is_raw = parameter.canonical_type in ("string", "bytes")
     return keccak.keccak256(
         valid_value if is_raw else _encode_for_topic_hash(parameter, valid_value)
@@ -313,7 +313,7 @@ def decode(parameters: Sequence[AbiParameter], data: bytes) -> Struct:
     except (DecodingError, OverflowError) as error:
         raise ValueError(str(error)) from None
     return make_struct(
-        parameter_names(parameters), list(map(_to_python_value, parameters, decoded))
+        parameter_names(parameters), list(map(to_python_value, parameters, decoded))
     )
 
 
@@ -336,12 +336,13 @@ def _array_item_type(array: AbiParameter) -> tuple[AbiParameter, str]:
     return array._replace(canonical_type=kind), length
 
 
-def _to_python_value(parameter: AbiParameter, value: Any) -> Any:
+def to_python_value(parameter: AbiParameter, value: Any) -> Any:
+    """Convert a value that eth_abi has decoded to the form that tests see."""
     if parameter.canonical_type.endswith("]"):
         item, _ = _array_item_type(parameter)
-        return DecodedArray(_to_python_value(item, element) for element in value)
+        return DecodedArray(to_python_value(item, element) for element in value)
     if parameter.components:
-        values = list(map(_to_python_value, parameter.components, value))
+        values = list(map(to_python_value, parameter.components, value))
         return make_struct(parameter_names(parameter.components), values)
     if parameter.canonical_type == "string":
         return value.decode(errors="surrogateescape")
@@ -352,7 +353,7 @@ def _to_python_value(parameter: AbiParameter, value: Any) -> Any:
     return AmountComparableInt(value) if _is_integer(value) else value
 
 
-def _validate_argument(parameter: AbiParameter, value: Any, path: str) -> Any:
+def validate_argument(parameter: AbiParameter, value: Any, path: str) -> Any:
     """Validate an argument and convert it to the form that eth_abi expects.
 
     `path` is the argument's name in error messages.
@@ -360,20 +361,20 @@ def _validate_argument(parameter: AbiParameter, value: Any, path: str) -> Any:
     try:
         if parameter.canonical_type.endswith("]"):
             item, length = _array_item_type(parameter)
-            items = _validate_list_argument(value, int(length) if length else None)
+            items = validate_list_argument(value, int(length) if length else None)
             return [
-                _validate_argument(item, v, f"{path}[{i}]") for i, v in enumerate(items)
+                validate_argument(item, v, f"{path}[{i}]") for i, v in enumerate(items)
             ]
         if parameter.components:
             keys = parameter_names(parameter.components)
             fields = zip(
                 parameter.components,
-                _validate_struct_fields(keys, value),
+                validate_struct_fields(keys, value),
                 keys,
                 strict=True,
             )
             return [
-                _validate_argument(part, v, f"{path}.{key}") for part, v, key in fields
+                validate_argument(part, v, f"{path}.{key}") for part, v, key in fields
             ]
         return _validate_scalar_argument(parameter.canonical_type, value)
     except ArgumentError:
@@ -385,7 +386,8 @@ def _validate_argument(parameter: AbiParameter, value: Any, path: str) -> Any:
         ) from None
 
 
-def _validate_list_argument(value: Any, length: int | None) -> Sequence[Any]:
+def validate_list_argument(value: Any, length: int | None) -> Sequence[Any]:
+    """Return the items of an array. Raises ValueError."""
     if not isinstance(value, Sequence) or isinstance(value, str | bytes | bytearray):
         raise ValueError("expected a list or a tuple")
     if length not in (None, len(value)):
@@ -393,9 +395,10 @@ def _validate_list_argument(value: Any, length: int | None) -> Sequence[Any]:
     return value
 
 
-def _validate_struct_fields(keys: Sequence[str], value: Any) -> Sequence[Any]:
+def validate_struct_fields(keys: Sequence[str], value: Any) -> Sequence[Any]:
+    """Return the fields of a struct in the order of `keys`. Raises ValueError."""
     if not isinstance(value, Mapping):
-        return _validate_list_argument(value, len(keys))
+        return validate_list_argument(value, len(keys))
     if set(value) != set(keys):
         raise ValueError(f"expected exactly the fields {', '.join(keys)}")
     return [value[key] for key in keys]

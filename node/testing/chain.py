@@ -31,16 +31,23 @@ from chandlery.node.devchain.output import (
     RPC_METHODS_TRACED_ON_FAILURE,
     ExecutionExplanation,
 )
-from chandlery.node.devchain.sources.interfaces import AbiDecoder
+from chandlery.node.devchain.sources.interfaces import AbiDecoder, parse_address
 from chandlery.node.devchain.sources.project import (
     ContractRegistry,
     SmartContractProject,
     project_root,
 )
+from chandlery.node.devchain.token_storage import (
+    SlotWrite,
+    UnsupportedToken,
+    plan_balance_change,
+)
 from chandlery.node.devchain.transact import TRANSACT_METHOD
 from chandlery.node.execution.calls import revert_reason
-from chandlery.node.execution.executor import TraceError
-from chandlery.node.primitives.types import Hash32
+from chandlery.node.execution.executor import BlockEnv, TraceError
+from chandlery.node.primitives.keccak import keccak256
+from chandlery.node.primitives.secp256k1 import PrivateKey
+from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.rpc.call_arguments import PreparedCall
 from chandlery.node.rpc.errors import RpcError
 from chandlery.node.rpc.formats import (
@@ -48,7 +55,14 @@ from chandlery.node.rpc.formats import (
     hex_data,
     receipt_json,
 )
-from chandlery.node.testing.abi import Account, Amount, to_address, to_wei
+from chandlery.node.rpc.params import LATEST_BLOCK, MAX_UINT256
+from chandlery.node.testing.abi import (
+    Account,
+    Amount,
+    ArgumentError,
+    to_address,
+    to_wei,
+)
 from chandlery.node.testing.background import BackgroundLoop
 from chandlery.node.testing.calls import params_to_json
 from chandlery.node.testing.contracts import ContractApiMixin, KnownSuccess
@@ -199,6 +213,9 @@ class InProcessChain(ContractApiMixin):
             self._flush_console_output()
         raise self._to_exception(error, traces)
 
+    def _call_cheat_method(self, method: str, *params: Any) -> Any:
+        return self._call_method(method, *params)
+
     async def _run_handler(
         self, method: str, params: list[Any], traces: list[FailureExplainer]
     ) -> Any:
@@ -224,13 +241,16 @@ class InProcessChain(ContractApiMixin):
         def trace() -> Reverted:
             return self.to_reverted_error(error, traces[0]() if traces else None)
 
-        # Any other reason depends on the failing line or on the emitter's ABI.
-        if (
-            revert_reason(bytes.fromhex(str(error.get("data") or "0x")[2:]))
-            and not self._node.activity_logger.explainer.must_trace_successful_calls
-        ):
+        if self._node.activity_logger.explainer.must_trace_successful_calls:
+            return trace()
+        output = bytes.fromhex(str(error.get("data") or "0x")[2:])
+        if revert_reason(output):
             return Reverted(error, AbiDecoder(()), None, trace_later=trace)
-        return trace()
+        # A selector gives a custom error's name and types, whichever ABI declares it.
+        # Any other reason depends on the failing line.
+        decoder = self.sources.error_decoder_for(output)
+        untraced = Reverted(error, decoder, None, trace_later=trace)
+        return untraced if untraced.name else trace()
 
     def _known_success(self, transaction: str) -> KnownSuccess | None:
         known = self._node.transact_rpc_methods.last_known_output
@@ -375,6 +395,64 @@ class InProcessChain(ContractApiMixin):
         """
         self.request("anvil_setBalance", to_address(account), hex(to_wei(wei)))
 
+    def deal(
+        self,
+        token: Account,
+        account: Account,
+        amount: Amount,
+        *,
+        adjust_supply: bool = True,
+    ) -> None:
+        """Set an account's balance of an ERC-20 token, whose source is not needed.
+
+        A `totalSupply` that the token stores changes by the same amount, unless
+        `adjust_supply` is False. Raises DevChainError, and changes nothing, if the
+        token computes either value, as a rebasing token does.
+        """
+        token_address, holder = (
+            parse_address(to_address(each)) for each in (token, account)
+        )
+        if (balance := to_wei(amount)) > MAX_UINT256:
+            raise ArgumentError(f"the amount {balance} does not fit into a uint256")
+        for address, slot, word in self._run(
+            self._plan_deal(token_address, holder, balance, adjust_supply)
+        ):
+            self.request("anvil_setStorageAt", address, hex(slot), f"0x{word:064x}")
+
+    async def _plan_deal(
+        self, token: Address, holder: Address, balance: int, adjust_supply: bool
+    ) -> list[SlotWrite]:
+        header, view = await self._node.chain.state_at(LATEST_BLOCK)
+        env = BlockEnv.from_header(header)
+        try:
+            return await self._node.chain.run_blocking(
+                lambda: plan_balance_change(
+                    view, env, token, holder, balance, adjust_supply
+                )
+            )
+        except UnsupportedToken as error:
+            raise make_client_side_error(str(error)) from None
+
+    def set_code(self, account: Account, code: bytes | str) -> None:
+        """Replace the code at an address, and keep its storage and balance."""
+        self.request("anvil_setCode", to_address(account), code)
+
+    def make_address(self, label: str) -> str:
+        """Return an unfunded address that depends only on `label`.
+
+        It equals the result of forge's `makeAddr`, and can be any call's `sender`.
+        """
+        if not isinstance(label, str):
+            raise ArgumentError(f"an address's label must be a str, not {label!r}")
+        return to_address(PrivateKey(keccak256(label.encode())).address)
+
+    def set_time(self, timestamp: int) -> None:
+        """Set the Unix time that view functions and the next block see.
+
+        Raises DevChainError unless it is later than the latest block's timestamp.
+        """
+        self.request("evm_setNextBlockTimestamp", timestamp)
+
     def impersonate(self, account: Account) -> None:
         """Allow `eth_sendTransaction` to send from `account` without its key."""
         self.request("anvil_impersonateAccount", to_address(account))
@@ -385,7 +463,8 @@ class InProcessChain(ContractApiMixin):
         Contracts' view functions and the next block see the new time. Unless the
         setting `clock` is "wall", the seconds count from the latest block, and the wall
         clock no longer affects the time. If nothing has read the chain's time, they
-        count from the start of the test at the earliest.
+        count from the start of the test at the earliest, for deadlines that come from
+        `time.time()`. Time never falls behind a timestamp that a call has seen.
         """
         self.request("evm_increaseTime", seconds)
 

@@ -15,13 +15,15 @@ import re
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
+from contextvars import ContextVar
 from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from chandlery.common.documents import did_you_mean_hint
 from chandlery.node.devchain.output import ExecutionExplanation
+from chandlery.node.devchain.sources.inline import compile_source_text
 from chandlery.node.devchain.sources.interfaces import (
     SELECTOR_BYTES,
     AbiDecoder,
@@ -75,6 +77,7 @@ from chandlery.node.testing.emitters import (
     reverting_address,
 )
 from chandlery.node.testing.events import Events, Log
+from chandlery.node.testing.internals import BuildInternals, ContractInternals
 from chandlery.node.testing.reverts import (
     DEV_COMMENT_PATTERN,
     FAILURE_KIND_PATTERN,
@@ -133,6 +136,7 @@ calls (fe), a marker byte (71) and the version (00).
 """
 LIBRARY_BYTECODE_PREFIX = "73" + "00" * 20
 """The runtime code of a Solidity library begins by pushing its own address."""
+INTERNALS_ATTRIBUTES = ("storage", "immutables", "internal")
 
 
 class Contract(HasAddress):
@@ -144,6 +148,12 @@ class Contract(HasAddress):
 
     `address` is the checksummed address and `abi` the JSON ABI entries. A contract
     compares equal to its address and is accepted wherever an address is.
+
+    `storage` reads and writes the contract's variables by name (see StorageStruct). For
+    Vyper 0.4, `immutables` reads the immutables, and `internal` has the internal
+    functions. They raise SourcesError if the build lacks what they need. A function
+    with one of these three names takes precedence; append an underscore, as in
+    `vault.storage_`, to reach the attribute then.
     """
 
     def __init__(
@@ -219,12 +229,22 @@ class Contract(HasAddress):
         )
         raise AttributeError(f"{self.__name} has no function {name}; {hint}")
 
-    def __getattr__(self, name: str) -> "Function":
+    def __getattr__(self, name: str) -> Any:
         if name == "abi" or name.endswith("__") or name.startswith("_Contract__"):
             # Avoid infinite recursion: copy and pickle look up attributes on instances
             # whose __init__ has not run.
             raise AttributeError(name)
+        if name.removesuffix("_") in INTERNALS_ATTRIBUTES and not any(
+            item["name"] == name for item in self.__functions()
+        ):
+            return getattr(self.__internals(), name.removesuffix("_"))()
         return self[name]
+
+    def __internals(self) -> ContractInternals:
+        chain = self.__chain
+        make_function = partial(_InternalFunction, chain, self, self.__made)
+        build = chain._build_internals(self.__made)
+        return ContractInternals(chain, self, build, make_function)
 
     def __dir__(self) -> Iterator[str]:
         yield from ("address", "abi", "events", "w3")
@@ -330,7 +350,7 @@ class Function:
     def _build_transaction_request(self, bound: BoundContractCall) -> dict[str, str]:
         data = _calldata(bound)
         request = options_to_transaction_fields(
-            bound.options, self._chain.default_sender
+            bound.options, self._chain._current_sender
         )
         return request | {"to": self._contract.address, "data": f"0x{data.hex()}"}
 
@@ -369,16 +389,49 @@ class Function:
         try:
             yield
         except Reverted as error:
-            if error.output.startswith((ERROR_STRING_SELECTOR, PANIC_SELECTOR)):
-                raise
-            is_emitter = error.emitter is None or error.emitter == self._contract
-            prefers_abi = (
-                is_interface(self._compiled_contract)
-                or not error.is_decoded_with_emitter_abi
-            )
-            if is_emitter and prefers_abi:
-                error.decode_custom_error(AbiDecoder(self._contract.abi))
+            if not error.output.startswith((ERROR_STRING_SELECTOR, PANIC_SELECTOR)):
+                error._when_traced(self._decode_own_error)
             raise
+
+    def _decode_own_error(self, error: Reverted) -> None:
+        is_emitter = error.emitter is None or error.emitter == self._contract
+        prefers_abi = (
+            is_interface(self._compiled_contract)
+            or not error.is_decoded_with_emitter_abi
+        )
+        if is_emitter and prefers_abi:
+            error.decode_custom_error(AbiDecoder(self._contract.abi))
+
+
+class _InternalFunction(Function):
+    """An internal function, whose wrapper is installed for the length of each call."""
+
+    def __init__(
+        self,
+        chain: "ContractApiMixin",
+        contract: Contract,
+        compiled: CompiledContract,
+        title: str,
+        overloads: Entries,
+        install_wrapper: Callable[[], AbstractContextManager[None]],
+    ) -> None:
+        super().__init__(chain, contract, title, overloads, compiled)
+        self._install_wrapper = install_wrapper
+
+    def calldata(self, /, *arguments: Any, **kwargs: Any) -> bytes:
+        raise ArgumentError(f"{self._display_name} is internal, and has no calldata")
+
+    def _eth_call_and_decode(self, bound: BoundContractCall) -> Any:
+        with self._install_wrapper():
+            return super()._eth_call_and_decode(bound)
+
+    def _transact(self, bound: BoundContractCall) -> "Receipt":
+        if not self._chain._call_cheat_method("anvil_getAutomine"):
+            raise make_client_side_error(
+                f"a transaction to {self._display_name} needs automine"
+            )
+        with self._install_wrapper():
+            return super()._transact(bound)
 
 
 def _calldata(bound: BoundContractCall) -> bytes:
@@ -512,6 +565,8 @@ class ContractApiMixin(ABC):
         is a pair (address, runtime code).
         """
         self._known_contracts = KnownContracts(sources, lambda: self.project)
+        self._internals_by_build_id: dict[int, BuildInternals] = {}
+        self._prank_sender: ContextVar[str | None] = ContextVar("prank", default=None)
 
     @abstractmethod
     def request(self, method: str, *params: Any) -> Any:
@@ -520,6 +575,19 @@ class ContractApiMixin(ABC):
     def _call_method(self, method: str, *params: Any) -> Any:
         """Like `request`, for parameters that are already plain JSON values."""
         return self.request(method, *params)
+
+    def _call_cheat_method(self, method: str, *params: Any) -> Any:
+        """Like `_call_method`, for a method that only a dev chain has."""
+        raise make_client_side_error(
+            "writing variables and calling internal functions need a dev chain, "
+            "because validators have no cheat methods"
+        )
+
+    def _build_internals(self, compiled: CompiledContract) -> BuildInternals:
+        # Each entry keeps its build alive, so the id cannot be reused.
+        return self._internals_by_build_id.setdefault(
+            id(compiled), BuildInternals(compiled, self.project)
+        )
 
     def _known_success(self, transaction: str) -> KnownSuccess | None:
         """Return the outcome of the transaction that was just sent, if it is known."""
@@ -570,6 +638,35 @@ class ContractApiMixin(ABC):
         """
         return SmartContractProject(project_root(Path.cwd()), self.sources)
 
+    @contextmanager
+    def prank(self, sender: Account) -> Iterator[None]:
+        """Return a context manager in which `sender` is the default sender.
+
+        It applies to the contract calls, deployments and `transact` calls of the
+        current thread or task, but not to web3.py. `sender=` still takes precedence.
+        Raises ArgumentError for an invalid address.
+        """
+        previous = self._prank_sender.get()
+        self._prank_sender.set(str(to_address(sender)))
+        try:
+            yield
+        finally:
+            self._prank_sender.set(previous)
+
+    @property
+    def _current_sender(self) -> str:
+        return self._prank_sender.get() or self.default_sender
+
+    @property
+    def timestamp(self) -> int:
+        """The chain's time in Unix seconds, as a view function sees it.
+
+        It is the latest block's timestamp, or the next block's if the test has moved
+        the clock since.
+        """
+        block = self._call_method("eth_getBlockByNumber", "latest", False)
+        return int(self.block_overrides_for_calls().get("time", block["timestamp"]), 16)
+
     def balance(self, account: Account) -> int:
         """Return the balance of an address, account or contract, in wei."""
         wei = self._call_method("eth_getBalance", to_address(account), "latest")
@@ -617,6 +714,32 @@ class ContractApiMixin(ABC):
         if name is None and (name := kwargs.pop("name", None)) is None:
             raise ArgumentError("deploy needs the name of a contract")
         compiled = self.project.find_contract(str(name))
+        return self._deploy_compiled(compiled, arguments, kwargs)
+
+    def deploy_source(self, source: str, /, *arguments: Any, **kwargs: Any) -> Contract:
+        """Compile and deploy Vyper or Solidity source text, such as a mock.
+
+        The text may be indented, and imports as a file in the project's root would. Of
+        several Solidity contracts, the last deployable one is used. The other arguments
+        and the errors are as in `deploy`.
+        """
+        if not isinstance(source, str):
+            raise ArgumentError(
+                "deploy_source takes source text: pass a file to deploy"
+            )
+        project = self.project
+        compiled = compile_source_text(
+            source, project.root, project.may_install_compilers
+        )
+        self.sources.add_for_tracing([compiled])
+        return self._deploy_compiled(compiled, arguments, kwargs)
+
+    def _deploy_compiled(
+        self,
+        compiled: CompiledContract,
+        arguments: Sequence[Any],
+        kwargs: Mapping[str, Any],
+    ) -> Contract:
         constructors = [
             item for item in compiled.abi if item.get("type") == "constructor"
         ]
@@ -626,7 +749,7 @@ class ContractApiMixin(ABC):
             arguments,
             kwargs,
         )
-        request = options_to_transaction_fields(bound.options, self.default_sender)
+        request = options_to_transaction_fields(bound.options, self._current_sender)
         code = self._linked_creation_code(compiled)
         receipt = self._send_creation_transaction(
             request, code + bound.arguments.hex(), compiled
@@ -650,7 +773,9 @@ class ContractApiMixin(ABC):
         # EVM creation code that deploys the bytes that follow it: PUSH3 size, DUP1,
         # PUSH1 11, RETURNDATASIZE, CODECOPY, RETURNDATASIZE, RETURN.
         loader = f"62{len(code) // 2:06x}80600b3d393df3"
-        request = options_to_transaction_fields({"sender": sender}, self.default_sender)
+        request = options_to_transaction_fields(
+            {"sender": sender}, self._current_sender
+        )
         receipt = self._send_creation_transaction(
             request, loader + code, _abi_only_contract(())
         )
@@ -732,7 +857,7 @@ class ContractApiMixin(ABC):
         value. Raises Reverted if the contract fails, and DevChainError if the chain
         rejects the transaction.
         """
-        fields = to_transaction_object(request, self.default_sender)
+        fields = to_transaction_object(request, self._current_sender)
         return self.transact_with_contract(fields, _abi_only_contract(abi), outputs)
 
     def transact_with_contract(

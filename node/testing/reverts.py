@@ -100,10 +100,7 @@ def make_client_side_error(message: str) -> DevChainError:
 class Reverted(DevChainError):
     """A contract failed: it reverted, ran out of gas or hit an invalid opcode.
 
-    - `reason` is the revert reason, the formatted custom error, or a text such as
-      "out of gas". It is empty for a bare revert.
-    - `name` and `arguments` (a Struct) describe a custom error or a "Panic". Otherwise
-      both are empty.
+    - `name` is the name of a custom error, or "Panic". Otherwise it is empty.
     - `output` is the raw revert data as bytes.
     - `hints` lists the features of later hard forks that the contract tried to use.
     - `call_tree` shows the calls that led to the failure; empty if it was not traced.
@@ -119,30 +116,64 @@ class Reverted(DevChainError):
         trace_later: "Callable[[], Reverted] | None" = None,
     ) -> None:
         """`trace_later` returns the same failure with its trace. It is called when the
-        source line, the emitter or the call tree is first needed.
+        source line, the emitter, the call tree or the parameter names of a custom
+        error are first needed.
         """
         super().__init__(error)
         self.output = HexComparableBytes.fromhex(str(self.data or "0x")[2:])
-        self.is_decoded_with_emitter_abi = False
         self.hints = tuple(hints)
         self.name = ""
-        self.arguments = abi.make_struct((), ())
+        self._arguments = abi.make_struct((), ())
         self._line = line
         self._format_call_tree = format_tree
         self._trace_later = trace_later
         self._custom_error_signature = ""
         self._error_parameters: Sequence[Any] = ()
         self._evm_halt_kind = classify_evm_halt(self.args[0])
-        self.reason = (
-            revert_reason(self.output) or self._evm_halt_kind or self._dev_comment
-        )
-        self.decode_custom_error(
+        self._decoded_reason = ""
+        self._decode(
             PANIC_DECODER if self.output.startswith(PANIC_SELECTOR) else errors
         )
 
     @cached_property
     def _traced(self) -> "Reverted | None":
         return self._trace_later() if self._trace_later else None
+
+    def _when_traced(self, action: "Callable[[Reverted], None]") -> None:
+        """Apply `action` to the traced failure, without causing it to be traced."""
+        trace = self._trace_later
+        if trace is None or "_traced" in vars(self):
+            action(self._traced or self)
+            return
+
+        def trace_and_apply() -> Reverted:
+            traced = trace()
+            action(traced)
+            return traced
+
+        self._trace_later = trace_and_apply
+
+    @cached_property
+    def reason(self) -> str:
+        """The revert reason, the formatted custom error, or a text such as "out of
+        gas". It is empty for a bare revert.
+        """
+        if reason := revert_reason(self.output):
+            return reason
+        if self._traced:
+            return self._traced.reason
+        return self._decoded_reason or self._evm_halt_kind or self._dev_comment
+
+    @cached_property
+    def arguments(self) -> abi.Struct:
+        """The arguments of a custom error or a "Panic", as their emitter names them."""
+        if self._arguments and self.name != "Panic" and self._traced:
+            return self._traced.arguments
+        return self._arguments
+
+    @cached_property
+    def is_decoded_with_emitter_abi(self) -> bool:
+        return self._traced is not None and self._traced.is_decoded_with_emitter_abi
 
     @cached_property
     def line(self) -> str | None:
@@ -180,15 +211,22 @@ class Reverted(DevChainError):
 
         On success, this sets `name`, `arguments` and `reason`.
         """
+        if self._decode(errors):
+            self.arguments = self._arguments
+            self.reason = revert_reason(self.output) or self._decoded_reason
+
+    def _decode(self, errors: AbiDecoder) -> bool:
         entry = errors.find_error_definition(self.output)
         if entry is None:
-            return
-        with contextlib.suppress(ValueError):  # Malformed data is shown undecoded.
-            self.arguments = abi.decode(entry.inputs, self.output[SELECTOR_BYTES:])
-            self.name, self._error_parameters = entry.name, entry.inputs
-            self._custom_error_signature = entry.signature
-            decoded = revert_reason(self.output) or errors.error(self.output)
-            self.reason = decoded or entry.name
+            return False
+        try:
+            self._arguments = abi.decode(entry.inputs, self.output[SELECTOR_BYTES:])
+        except ValueError:  # Malformed data is shown undecoded.
+            return False
+        self.name, self._error_parameters = entry.name, entry.inputs
+        self._custom_error_signature = entry.signature
+        self._decoded_reason = errors.error(self.output) or entry.name
+        return True
 
     def __str__(self) -> str:
         text = str(self.args[0])
@@ -215,15 +253,11 @@ class Reverted(DevChainError):
             return self.name == "Panic" and self.arguments == (reason,)
         if isinstance(reason, re.Pattern):
             is_match = bool(reason.search(self.reason))
+        elif reason and reason in (self.name, self._custom_error_signature):
+            is_match = True
         elif reason:
             message = self._dev_comment if self._evm_halt_kind else self.reason
-            descriptions = (
-                self.reason,
-                self.name,
-                self._custom_error_signature,
-                message,
-                f"dev: {message}",
-            )
+            descriptions = self.reason, message, f"dev: {message}"
             is_match = reason in descriptions or reason == self.kind
         else:  # An error that no known ABI declares is a reason too.
             is_bare = not self.output or self.output.startswith(ERROR_STRING_SELECTOR)
@@ -233,6 +267,10 @@ class Reverted(DevChainError):
     def _matches_error_arguments(self, arguments: Sequence[Any]) -> bool:
         if len(arguments) != len(self._error_parameters):
             return False
+        # A struct may be given as a dict, whose keys only the emitter's ABI defines.
+        has_struct = any(parameter.components for parameter in self._error_parameters)
+        if has_struct and self._traced:
+            return self._traced._matches_error_arguments(arguments)
         # Encode and decode the expected arguments, so that they have the same form as
         # the actual ones. For example, hex strings become bytes.
         with contextlib.suppress(abi.ArgumentError):
@@ -240,7 +278,7 @@ class Reverted(DevChainError):
                 self._error_parameters, abi.encode(self._error_parameters, arguments)
             )
         try:
-            return self.arguments == tuple(arguments)
+            return self._arguments == tuple(arguments)
         except TypeError:  # An expected argument has a form that its type cannot take.
             return False
 

@@ -12,13 +12,17 @@
 | `DevChain` member | purpose |
 |---|---|
 | `deploy(name, *arguments, sender=, value=, gas=)` | deploy a project's contract |
+| `deploy_source(text, *arguments)` | deploy a mock from Vyper or Solidity source |
 | `deploy_blueprint(name)` | deploy a blueprint for `create_from_blueprint` |
 | `contract(name, address)` | use a contract that is already deployed |
 | `vault.deposit.calldata(*arguments)` | encode a call, as for a proxy's initializer |
+| `vault.storage`, `vault.immutables`, `vault.internal` | look inside a contract |
 | `reverts(reason)` | assert that the code in a `with` block reverts |
 | `last_receipt` | gas, fee and events of the latest transaction |
 | `accounts`, `balance(of)`, `set_balance(of, wei)` | ten accounts, with their keys |
-| `mine()`, `increase_time(seconds)` | mine blocks and advance the clock |
+| `deal(token, account, amount)` | set an ERC-20 balance |
+| `prank(sender)` | change the default sender in a `with` block |
+| `mine()`, `timestamp`, `increase_time(seconds)` | mine blocks and use the clock |
 | `snapshot()`, `revert(to)`, `isolated()` | undo changes |
 | `w3`, `request(method, ...)`, `serve()` | access through web3.py, JSON-RPC or a URL |
 
@@ -36,6 +40,7 @@ from chandlery.node.testing.contracts import Contract, Function, Receipt
 from chandlery.node.testing.events import Event, Events
 from chandlery.node.testing.isolated import Isolated
 from chandlery.node.testing.reverts import CaughtRevert, DevChainError, Reason, Reverted
+from chandlery.node.testing.storage import StorageArray, StorageMapping, StorageStruct
 
 __all__ = [
     "Account",
@@ -61,5 +66,8 @@ __all__ = [
     "RemoteChainError",
     "Reverted",
     "SourcesError",
+    "StorageArray",
+    "StorageMapping",
+    "StorageStruct",
     "Struct",
 ]

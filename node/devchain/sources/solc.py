@@ -9,11 +9,11 @@ import json
 import os
 import re
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from functools import lru_cache
+from functools import lru_cache, partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from chandlery.common.documents import (
     UnreadableInputError,
@@ -31,7 +31,7 @@ from chandlery.node.devchain.sources.compilers import (
     install_solc,
 )
 from chandlery.node.devchain.sources.files import write_cache_entry
-from chandlery.node.devchain.sources.imports import ImportResolver
+from chandlery.node.devchain.sources.imports import ImportResolver, SolidityFile
 from chandlery.node.devchain.sources.solidity import (
     MAX_ARTIFACT_FILE_BYTES,
     MAX_JSON_DEPTH,
@@ -55,6 +55,7 @@ OPTIMIZER_SETTINGS: dict[str, Any] = {"optimizer": {"enabled": True, "runs": 200
 SOLC_VERSION_MISMATCH_MESSAGE = "requires different compiler version"
 OPTIMIZER_NEEDED_ERROR_PATTERN = re.compile("Stack too deep|Contract code size")
 MAX_LOADED_BUILDS = 200
+ResultT = TypeVar("ResultT")
 
 
 class _SolcBuildResult(NamedTuple):
@@ -66,7 +67,9 @@ class _SolcBuildResult(NamedTuple):
 def installed_compilers(root: Path) -> list[str]:
     """Return the installed compilers: the project's, PATH's, and then the newest."""
     settings = foundry_settings(root)
-    pinned = str(settings.get("solc") or settings.get("solc_version") or "")
+    pinned = os.environ.get("FOUNDRY_SOLC") or str(
+        settings.get("solc") or settings.get("solc_version") or ""
+    )
     managed = [
         path for pattern in SOLC_INSTALL_GLOBS for path in Path.home().glob(pattern)
     ]
@@ -87,14 +90,23 @@ def installed_compilers(root: Path) -> list[str]:
 
 
 def compile_solidity(
-    name: str, root: Path, may_install: bool = False
+    name: str, root: Path, may_install: bool = False, source: SolidityFile | None = None
 ) -> list[CompiledContract]:
     """Return the contracts of the source file `name` and of the files that it imports.
 
     The first compiler that the version pragmas allow is used. If there is none,
     `may_install` allows a download. Raises SourcesError with the compiler's messages.
+    `source` is the content of a file that is not on disk.
     """
-    requests = _compiler_inputs(name, root)
+    imports = ImportResolver(root)
+    if source is None:
+        files = imports.transitive_imports([name])
+    else:
+        paths = (
+            imports.resolve_import_path(path, name) for path in source.import_paths
+        )
+        files = imports.transitive_imports(paths) | {name: source}
+    requests = _compiler_inputs(files, imports.remappings, root)
     errors = []
     for program in installed_compilers(root):
         for request in requests:
@@ -109,25 +121,56 @@ def compile_solidity(
             raise SourcesError(f"{name} cannot be compiled:\n{build.errors}")
         errors.append(build.errors)
     if may_install:
-        sources = ImportResolver(root).transitive_imports([name])
-        install_solc(source.text for source in sources.values())
-        return compile_solidity(name, root)
+        install_solc(file.text for file in files.values())
+        return compile_solidity(name, root, source=source)
     raise SourcesError(
         "\n".join((f"{name} cannot be compiled:", *errors, INSTALL_COMPILER_HINT))
     )
 
 
-def _compiler_inputs(name: str, root: Path) -> list[str]:
+def analyze_solidity(compiler_input: Mapping[str, Any], root: Path) -> Any:
+    """Return solc's syntax trees and storage layouts, without generating any code.
+
+    The first compiler that accepts the sources is used, because a layout does not
+    depend on the compiler's version. Raises SourcesError.
+    """
+    settings = {
+        key: value
+        for key, value in compiler_input.get("settings", {}).items()
+        if key in ("remappings", "evmVersion")
+    }
+    settings["outputSelection"] = {"*": {"": ["ast"], "*": ["storageLayout"]}}
+    sources = compiler_input["sources"]
+    request = json.dumps(
+        {"language": "Solidity", "sources": sources, "settings": settings}
+    )
+    problems = []
+    for program in installed_compilers(root):
+        output, errors = _run_solc(
+            "a storage layout",
+            root,
+            program,
+            request,
+            lambda output: (output, _error_messages(output)),
+        )
+        if not errors:
+            return output
+        problems.append(errors)
+    raise SourcesError("\n".join(["no installed solc accepts its sources", *problems]))
+
+
+def _compiler_inputs(
+    files: Mapping[str, SolidityFile], remappings: Sequence[str], root: Path
+) -> list[str]:
     """Return the compiler's input for each optimizer setting that is worth trying."""
-    imports = ImportResolver(root)
     profile = foundry_settings(root)
     sources = {}
-    for path, file in imports.transitive_imports([name]).items():
+    for path, file in files.items():
         if re.search("[\udc80-\udcff]", file.text):
             raise SourcesError(f"{path} is not UTF-8 text: save it as UTF-8")
         sources[path] = {"content": file.text}
     settings: dict[str, Any] = {
-        "remappings": imports.remappings,
+        "remappings": remappings,
         "outputSelection": {"*": {"*": ["abi", *OUTPUT_SELECTION]}},
     }
     if "evm_version" in profile:
@@ -171,29 +214,43 @@ def _compiler_fingerprint(program: str) -> str:
 
 @lru_cache(MAX_LOADED_BUILDS)
 def _run_solc_build(
-    name: str, root: Path, program: str, identity: str, request: str
+    name: str, root: Path, program: str, _identity: str, request: str
 ) -> _SolcBuildResult:
+    return _run_solc(
+        name, root, program, request, partial(_parse_solc_output, request, root=root)
+    )
+
+
+def _run_solc(
+    name: str, root: Path, program: str, request: str, parse: Callable[[Any], ResultT]
+) -> ResultT:
+    """Parse the output for a request, which is cached on disk."""
+    identity = _compiler_fingerprint(program)
     key = hashlib.sha256(f"{identity}\0{request}".encode()).hexdigest()
     cache_path = user_cache_subfolder("solc") / f"{key}.json"
     # A missing or damaged cache entry is replaced.
     with contextlib.suppress(
         UnreadableInputError, ValueError, LookupError, TypeError, AttributeError
     ):
-        return _parse_solc_output(
-            request,
-            read_json(cache_path, MAX_ARTIFACT_FILE_BYTES, MAX_JSON_DEPTH),
-            root,
-        )
+        return parse(read_json(cache_path, MAX_ARTIFACT_FILE_BYTES, MAX_JSON_DEPTH))
     sys.stderr.write(f"compiling {name} with {program}\n")
     stdout, _ = run_compiler([program, "--standard-json"], root, request)
     try:
         # solcjs prints a notice before the JSON.
         output = parse_json(stdout[stdout.index("{") :], "the output", MAX_JSON_DEPTH)
-        build = _parse_solc_output(request, output, root)
+        build = parse(output)
     except (UnreadableInputError, ValueError, LookupError) as error:
         raise SourcesError(f"{program} did not print solc's JSON: {error}") from None
     write_cache_entry(cache_path, output)
     return build
+
+
+def _error_messages(output: Any) -> str:
+    return "\n".join(
+        entry.get("formattedMessage", entry["message"])
+        for entry in output.get("errors", ())
+        if entry["severity"] == "error"
+    ).strip()
 
 
 def _parse_solc_output(request: str, output: Any, root: Path) -> _SolcBuildResult:
@@ -201,13 +258,8 @@ def _parse_solc_output(request: str, output: Any, root: Path) -> _SolcBuildResul
     needs_optimizer = any(
         OPTIMIZER_NEEDED_ERROR_PATTERN.search(entry["message"]) for entry in messages
     )
-    errors = [
-        entry.get("formattedMessage", entry["message"])
-        for entry in messages
-        if entry["severity"] == "error"
-    ]
-    if errors:
-        return _SolcBuildResult([], "\n".join(errors).strip(), needs_optimizer)
+    if errors := _error_messages(output):
+        return _SolcBuildResult([], errors, needs_optimizer)
     document = {"input": json.loads(request), "output": output}
     contracts: list[CompiledContract] = []
     contracts += (

@@ -25,6 +25,7 @@ from chandlery.common.documents import (
     read_bytes,
     read_json,
 )
+from chandlery.node.devchain.sources.build_details import SolidityDetails, VyperDetails
 from chandlery.node.devchain.sources.files import is_source_newer_than_output
 from chandlery.node.devchain.sources.interfaces import AbiDecoder
 from chandlery.node.devchain.sources.source_map import (
@@ -34,6 +35,7 @@ from chandlery.node.devchain.sources.source_map import (
     CompiledContract,
     SourceFile,
     SourceMap,
+    SourcesError,
     find_source,
 )
 from chandlery.node.execution.calls import PANIC_SELECTOR, revert_reason
@@ -360,6 +362,18 @@ class SourceFiles:
         """Return those of `paths` (by default, all) that changed after compilation."""
         paths = paths or {*self._paths.values(), *self._source_hashes}
         return sorted(filter(self._has_changed_since_compilation, paths))
+
+    def compiler_input(self, metadata: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the sources and settings that were compiled. Raises SourcesError."""
+        sources = {}
+        for path in metadata.get("sources") or self._paths.values():
+            content = self._read_source_content(path)
+            if content is None or self._has_changed_since_compilation(path):
+                raise SourcesError(f"its source {path} is missing or has changed")
+            sources[path] = {"content": content.decode(errors="replace")}
+        if not sources:
+            raise SourcesError("its artifact does not list its sources")
+        return {"sources": sources, "settings": metadata.get("settings", {})}
 
     def _has_changed_since_compilation(self, path: str) -> bool:
         source = find_source(path, self._artifact_path)
@@ -977,10 +991,35 @@ def contracts_from_solc_output(
             entry.get("bin-runtime", ""), entry.get("srcmap-runtime", "")
         )
         abi = abi_from_contract_json(entry)
-        contracts.append(
-            make_compiled_contract(path, name, abi, files, creation, runtime)
-        )
+        contract = make_compiled_contract(path, name, abi, files, creation, runtime)
+        contracts.append(_with_build_details(contract, entry, files))
     return contracts
+
+
+def _with_build_details(
+    contract: CompiledContract, entry: Mapping[str, Any], files: SourceFiles
+) -> CompiledContract:
+    """Attach the layout in a contract's entry, and the means to compile it again."""
+    # The rest of the entry is large, and need not stay in memory.
+    stored_layout = entry.get("storageLayout") or entry.get("storage-layout")
+    stored_metadata = {"metadata": entry.get("metadata")}
+
+    def load_details() -> SolidityDetails:
+        layout = stored_layout
+        if isinstance(layout, str):  # --combined-json did this up to Solidity 0.7.
+            layout = parse_json(layout, "a storage layout")
+        load_input = partial(files.compiler_input, _contract_metadata(stored_metadata))
+        return SolidityDetails(contract.path, layout, {}, load_input)
+
+    return replace(contract, load_build_details=load_details)
+
+
+def syntax_trees(output: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the syntax trees in standard JSON output by file, if it has them all."""
+    trees = {
+        path: entry.get("ast") for path, entry in output.get("sources", {}).items()
+    }
+    return trees if all(trees.values()) else {}
 
 
 def _contract_metadata(entry: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -1028,13 +1067,13 @@ def _contracts_from_build_info(
     )
     if "output" not in output_document:
         return []
-    input_sources = input_document.get("input", {}).get("sources", {})
+    compiler_input = input_document.get("input", {})
     names = {
         solc_name: name
         for name, solc_name in input_document.get("userSourceNameMap", {}).items()
     }
     return _contracts_from_standard_json(
-        output_document["output"], input_sources, artifact_path, names
+        output_document["output"], compiler_input, artifact_path, names
     )
 
 
@@ -1050,7 +1089,7 @@ def _read_json_next_to_artifact(artifact_path: Path, name: str) -> Mapping[str, 
 
 def _contracts_from_standard_json(
     output: Mapping[str, Any],
-    input_sources: Mapping[str, Any],
+    compiler_input: Mapping[str, Any],
     artifact_path: Path,
     names: Mapping[str, str] | None = None,
 ) -> list[CompiledContract]:
@@ -1062,6 +1101,8 @@ def _contracts_from_standard_json(
     def display_path(path: str) -> str:
         return (names or {}).get(path, path.removeprefix(HARDHAT_PROJECT_PATH_PREFIX))
 
+    input_sources = compiler_input.get("sources", {})
+    trees = syntax_trees(output)
     sources = output.get("sources", {})
     paths = {entry["id"]: display_path(path) for path, entry in sources.items()}
     texts = {display_path(path): entry for path, entry in input_sources.items()}
@@ -1090,6 +1131,17 @@ def _contracts_from_standard_json(
             contract = make_compiled_contract(
                 display_path(path), name, abi_from_contract_json(entry), files, *codes
             )
+            if trees or input_sources:
+                load_details = partial(
+                    SolidityDetails,
+                    path,
+                    entry.get("storageLayout"),
+                    trees,
+                    lambda: compiler_input,
+                )
+                contract = replace(contract, load_build_details=load_details)
+            else:
+                contract = _with_build_details(contract, entry, files)
             contracts.append(replace(contract, find_changed_sources=find_changed))
     return contracts
 
@@ -1289,24 +1341,17 @@ def contract_from_artifact(document: Mapping[str, Any], near: Path) -> CompiledC
         _bytecode_from_artifact(document, names)
         for names in (CREATION_CODE_JSON_KEYS, RUNTIME_CODE_JSON_KEYS)
     ]
+    abi = abi_from_contract_json(document)
     if str(document.get("_format", "")).startswith("hh"):
-        return _attach_hardhat_source_map(
-            document,
-            near,
-            make_compiled_contract(
-                path,
-                name,
-                abi_from_contract_json(document),
-                SourceFiles({}, near),
-                *codes,
-            ),
-        )
+        files = SourceFiles({}, near)
+        contract = make_compiled_contract(path, name, abi, files, *codes)
+        contract = _with_build_details(contract, document, files)
+        return _attach_hardhat_source_map(document, near, contract)
     hashes = _source_hashes([document])
     paths_by_id = _source_paths_by_id(document.get("id", 0), path, hashes, near)
     files = SourceFiles(paths_by_id, near, hashes=hashes)
-    return make_compiled_contract(
-        path, name, abi_from_contract_json(document), files, *codes
-    )
+    contract = make_compiled_contract(path, name, abi, files, *codes)
+    return _with_build_details(contract, document, files)
 
 
 def _bytecode_from_artifact(
@@ -1349,12 +1394,19 @@ def _attach_hardhat_source_map(
                         return candidate
         return contract
 
+    def load_details() -> SolidityDetails | VyperDetails | None:
+        # A later build of an edited source may have replaced the build-info file.
+        built = load_contract()
+        is_same = built.creation_code_hex == contract.creation_code_hex
+        return (built if is_same else contract).load_build_details()
+
     return replace(
         contract,
         build_source_map=lambda: load_contract().source_map,
         source_file_count=0,
         find_changed_sources=lambda: load_contract().find_changed_sources(),
         has_source_hashes=lambda: load_contract().has_source_hashes(),
+        load_build_details=load_details,
     )
 
 

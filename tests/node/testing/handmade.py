@@ -57,3 +57,11 @@ def write_artifact(folder: Path, name, abi, runtime):
         "deployedBytecode": f"0x{runtime}",
     }
     (folder / f"{name}.json").write_text(json.dumps(document))
+
+
+def deploy_proxy(chain, implementation):
+    """Deploy an ERC-1167 proxy for a contract, and return its address."""
+    target = implementation.address[2:]
+    runtime = f"363d3d373d3d3d363d73{target}5af43d82803e903d91602b57fd5bf3"
+    receipt = chain.transact({"data": f"0x3d602d80600a3d3981f3{runtime}"})
+    return receipt.raw["contractAddress"]

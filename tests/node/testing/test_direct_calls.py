@@ -17,6 +17,7 @@ from chandlery.testing import DevChain, DevChainError, Reverted
 from tests.node.testing.handmade import (
     REVERT_WITH_CALLDATA,
     function,
+    item,
     logging,
     returning,
     write_artifact,
@@ -194,3 +195,27 @@ def test_ctrl_c_lets_a_directly_run_coroutine_finish_in_its_own_context():
         signal.signal(signal.SIGINT, previous)
         background.stop()
     assert (seen, variable.get()) == (["work"], "caller")
+
+
+def test_a_custom_error_is_traced_only_when_its_details_are_read(
+    project_chain, make, monkeypatch
+):
+    explainer = project_chain._node.activity_logger.explainer
+    trace_call, traced = explainer._trace_call, []
+
+    def count_trace(prepared):
+        traced.append(prepared)
+        return trace_call(prepared)
+
+    monkeypatch.setattr(explainer, "_trace_call", count_trace)
+    denied = function("Denied", "uint256")
+    make(REVERT_WITH_CALLDATA + "00", item("error", "Denied", "uint256 other"))
+    with project_chain.isolated():
+        box = make(
+            REVERT_WITH_CALLDATA, denied, item("error", "Denied", "uint256 code")
+        )
+        with project_chain.reverts("Denied", 7) as caught:
+            box.Denied(7)
+    assert not traced
+    assert (caught.value.arguments.code, caught.value.reason) == (7, "Denied(code=7)")
+    assert (caught.value.emitter, len(traced)) == (box, 1)

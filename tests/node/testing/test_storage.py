@@ -1,0 +1,282 @@
+"""Checks named storage against the getters that the compilers generate."""
+
+import copy
+import random
+
+import pytest
+
+from chandlery.node.devchain.sources.solc import analyze_solidity
+from chandlery.node.devchain.sources.solidity import syntax_trees
+from chandlery.node.devchain.sources.solidity_layout import solidity_storage
+from chandlery.node.testing.storage import Location
+from chandlery.testing import ArgumentError, DevChain, DevChainError, SourcesError
+from tests import programs
+from tests.node.devchain.sources.conftest import no_compilers  # noqa: F401
+from tests.node.devchain.sources.test_builds import install, write
+from tests.node.testing.handmade import deploy_proxy
+
+pytestmark = pytest.mark.slow
+
+SOLIDITY = """
+type Price is int40;
+contract Base { uint8 private twin = 1; bool public active; }
+contract Packed is Base {
+    enum Stage { Open, Closed }
+    struct Entry { int16 level; address owner; string note; bytes3 tag; }
+    struct Tree { uint8 size; Tree[] children; mapping(uint => uint) marks; }
+    /// @custom:storage-location erc7201:example.main
+    struct Main { uint128 low; uint128 high; }
+    uint8 private twin = 2;
+    uint constant LENGTH = 3;
+    uint immutable unstored = 1;
+    Price public price;
+    address public owner;
+    bytes3 public tag;
+    Stage public stage;
+    int88[LENGTH] public triple;
+    string public text;
+    uint24[] public numbers;
+    Entry[] public entries;
+    mapping(string => mapping(int8 => Entry)) public nested;
+    mapping(bytes3 => bytes) public blobs;
+    Tree public tree;
+
+    function grow() external { numbers.push(); entries.push(); }
+    function high() external view returns (uint128) {
+        Main storage main;
+        assembly {
+            main.slot :=
+                0x183a6125c38840424c4a85fa12bab2ab606c4b6d0e7cc73c0c06ba5300eab500
+        }
+        return main.high;
+    }
+}
+"""
+VYPER_MODULE = """
+LENGTH: constant(uint256) = 2**2 - 1
+struct Entry:
+    level: int16  # a comment
+    owner: address
+    note: String[LENGTH * 30]
+    tag: bytes3
+"""
+VYPER = """
+from ethereum.ercs import IERC20
+import records
+flag Stage:
+    CLOSED
+active: public(bool)
+price: public(int40)
+owner: public(IERC20)
+tag: public(bytes3)
+stage: public(Stage)
+triple: public(int88[records.LENGTH])
+text: public(String[70])
+numbers: public(DynArray[uint24, 25])
+entries: public(DynArray[records.Entry, 10**18])
+nested: public(
+    HashMap[String[70], HashMap[int8, records.Entry]]
+)
+blobs: public(HashMap[bytes3, Bytes[70]])
+"""
+
+
+@pytest.fixture(scope="module")
+def chain(tmp_path_factory):
+    pytest.importorskip("vyper", reason="the compiler is not installed")
+    root = tmp_path_factory.mktemp("project")
+    (root / "node_modules").symlink_to(programs.javascript("contracts")[1])
+    write(root, {"Packed.sol": SOLIDITY, "Wide.vy": VYPER, "records.vy": VYPER_MODULE})
+    with pytest.MonkeyPatch.context() as patch, DevChain(root) as opened:
+        patch.setenv("XDG_CACHE_HOME", str(root / ".cache"))
+        yield opened
+
+
+def check_random_writes(contract, storage, seed, rounds):
+    rng = random.Random(seed)
+
+    def signed(bits):
+        return rng.getrandbits(bits) - 2 ** (bits - 1)
+
+    def text():
+        return "".join(rng.choices("abc", k=rng.choice([0, 1, 31, 32, 33, 64, 70])))
+
+    def entry():
+        return signed(16), rng.randbytes(20), text(), rng.randbytes(3)
+
+    for _ in range(rounds):
+        values = {
+            "active": rng.random() < 0.5,
+            "price": signed(40),
+            "owner": rng.randbytes(20),
+            "tag": rng.randbytes(3),
+            "stage": rng.randrange(2),
+            "text": text(),
+            "triple": [signed(88) for _ in range(3)],
+            "numbers": [rng.getrandbits(24) for _ in range(rng.randrange(25))],
+            "entries": [entry() for _ in range(rng.randrange(3))],
+        }
+        for name in rng.sample(list(values), len(values)):
+            setattr(storage, name, values[name])
+        word, number, tag, record = text(), signed(8), rng.randbytes(3), entry()
+        storage.nested[word][number] = record
+        storage.blobs[tag] = word.encode()
+
+        assert contract.nested(word, number) == storage.nested[word][number] == record
+        assert contract.blobs(tag) == storage.blobs[tag] == word.encode()
+        for name, value in values.items():
+            assert storage[name] == value
+            if isinstance(value, list):
+                assert list(map(contract[name], range(len(value)))) == value
+            else:
+                assert contract[name]() == value
+
+
+@pytest.mark.parametrize("name", ["Packed", "Wide"])
+def test_random_writes_match_the_getters_also_behind_a_proxy(chain, name):
+    contract = chain.deploy(name)
+    check_random_writes(contract, contract.storage, seed=1, rounds=8)
+    before = copy.copy(contract.storage)
+    proxy = chain.contract(name, deploy_proxy(chain, contract))
+    check_random_writes(proxy, proxy.storage, seed=2, rounds=8)
+    assert contract.storage == before != proxy.storage
+
+
+@pytest.mark.parametrize("executor", ["auto", "pyevm"])
+def test_storage_on_a_fork_is_read_upstream_and_written_locally(chain, executor):
+    root = chain.project.root
+    with DevChain(root) as upstream:
+        original = upstream.deploy("Packed")
+        original.grow()
+        with DevChain(root, fork_url=upstream.serve(), executor=executor) as fork:
+            contract = fork.contract("Packed", original)
+            assert contract.storage.numbers == [0]
+            check_random_writes(contract, contract.storage, seed=3, rounds=1)
+            assert contract.storage["Base.twin"] == 1
+        assert original.price() == 0
+
+
+def test_a_layout_derived_from_syntax_trees_matches_the_getters(chain):
+    root, contract = chain.project.root, chain.deploy("Packed")
+    details = chain.project.find_contract("Packed").load_build_details()
+    trees = syntax_trees(analyze_solidity(details.compiler_input(), root))
+    kind = solidity_storage("Packed", details._replace(syntax_trees=trees), root)
+
+    def read_slot(slot):
+        return int(chain.request("eth_getStorageAt", contract, hex(slot), "latest"), 16)
+
+    def write_slots(words):
+        for slot, word in words.items():
+            chain.request("anvil_setStorageAt", contract, hex(slot), hex(word))
+
+    storage = Location(read_slot, write_slots, "Packed", kind).get()
+    check_random_writes(contract, storage, seed=4, rounds=3)
+    assert storage == contract.storage
+
+
+@pytest.mark.parametrize(
+    "tool",
+    ["forge", *(pytest.param(f"hardhat{n}", marks=pytest.mark.long) for n in (2, 3))],
+)
+def test_a_build_tool_needs_no_setting_for_the_layout(tool, tmp_path, request):
+    install(tool, tmp_path, request)
+    write(tmp_path, {f"{'src' if tool == 'forge' else 'contracts'}/P.sol": SOLIDITY})
+    with DevChain(tmp_path) as chain:
+        contract = chain.deploy("Packed")
+        check_random_writes(contract, contract.storage, seed=5, rounds=2)
+
+
+def test_an_artifact_without_sources_needs_its_own_layout(chain, tmp_path):
+    compiled = chain.project.find_contract("Packed")
+    compiler_input = compiled.load_build_details().compiler_input()
+    output = analyze_solidity(compiler_input, chain.project.root)
+    bare = {"abi": compiled.abi, "bytecode": compiled.creation_code_hex}
+    full = bare | output["contracts"]["Packed.sol"]["Packed"]
+    write(tmp_path, {"Bare.json": bare, "Full.json": full})
+    with pytest.raises(SourcesError, match="without a storage layout"):
+        _ = chain.deploy(tmp_path / "Bare.json").storage
+    contract = chain.deploy(tmp_path / "Full.json")
+    contract.storage.text = "stored"
+    assert contract.text() == "stored"
+    with pytest.raises(SourcesError, match="defines Price"):
+        _ = contract.storage.price
+
+
+def test_removed_items_are_zero_when_solidity_grows_the_array_again(chain):
+    contract = chain.deploy("Packed")
+    contract.storage.numbers = [1, 2, 3]
+    contract.storage.numbers = [4]
+    contract.storage.entries.append((-1, contract, "long" * 20, b"abc"))
+    assert contract.storage.entries.pop().level == -1
+    contract.grow()
+    assert contract.storage.numbers == [4, 0]
+    assert contract.entries(0) == (0, bytes(20), "", bytes(3))
+
+
+def test_namespaces_recursive_structs_and_repeated_names_are_reachable(chain):
+    contract = chain.deploy("Packed")
+    storage = contract.storage
+    storage.Main.high = 7
+    storage.tree = {"size": 1, "children": [(2, [])]}
+    assert (contract.high(), contract.tree(), storage.tree.children[0].size) == (
+        7,
+        1,
+        2,
+    )
+    assert (storage["Base.twin"], storage["Packed.twin"]) == (1, 2)
+    with pytest.raises(AttributeError, match="several variables"):
+        _ = storage.twin
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "cause"),
+    [
+        ("numbers", [1, 2**24], r"numbers\[1\].*out of range"),
+        ("numbers", [1] * 26, "at most 25 items"),
+        ("triple", [1], "exactly 3 items"),
+        ("text", "é" * 36, "at most 70 bytes"),
+        ("entries", [{"level": 1}], "exactly the fields"),
+        ("blobs", {}, "is a mapping"),
+    ],
+)
+def test_an_invalid_value_is_refused_and_changes_nothing(chain, name, value, cause):
+    storage = chain.deploy("Wide").storage
+    before = copy.copy(storage)
+    with pytest.raises(ArgumentError, match=cause):
+        storage[name] = value
+    assert storage == before
+
+
+def test_mistakes_with_views_raise_instead_of_passing_silently(chain):
+    storage = chain.deploy("Wide").storage
+    with pytest.raises(AttributeError, match="did you mean 'owner'"):
+        storage.ownr = 1
+    with pytest.raises(IndexError):
+        storage.numbers[0] = 1
+    with pytest.raises(TypeError, match="is a mapping"):
+        assert storage.nested["key"]
+
+
+def test_deal_keeps_packed_neighbours_and_refuses_what_does_not_fit(chain):
+    token = chain.deploy_source("""
+        import "./Packed.sol";
+        contract Token is Base {
+            struct Holder { uint8 before; uint96 balance; uint8 behind; }
+            mapping(address => Holder) public holders;
+            uint64 public totalSupply = 10;
+            constructor() { holders[msg.sender] = Holder(1, 4, 2); }
+            function balanceOf(address who) external view returns (uint) {
+                return holders[who].balance;
+            }
+        }
+    """)
+    me = chain.accounts[0]
+    chain.deal(token, me, 100)
+    for amount, cause in ((2**96, "too large"), (2**64, "adjust_supply")):
+        with pytest.raises(DevChainError, match=cause):
+            chain.deal(token, me, amount)
+    assert (token.holders(me), token.totalSupply()) == ((1, 100, 2), 106)
+    chain.deal(token, me, 0, adjust_supply=False)
+    assert (token.holders(me), token.totalSupply()) == ((1, 0, 2), 106)
+    with pytest.raises(DevChainError, match="not an ERC-20"):
+        chain.deal(me, token, 1)
