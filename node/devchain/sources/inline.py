@@ -72,27 +72,28 @@ def compile_vyper_text(
     if Path(name).is_absolute() or ".." in Path(name).parts:
         raise SourcesError(f"{name} is not a relative path within the project {root}")
     compiler = select_vyper(name, text, root, may_install)
-    with tempfile.TemporaryDirectory() as temporary:
-        mirror = Path(temporary)
-        _link_other_files(root, mirror, Path(name))
-        (mirror / name).write_text(f"{text}\n{generated_text}", encoding="utf-8")
-        near = mirror / "compiled.json"
-        files = source_and_import_paths({name: {}}, near)
-        inputs = compiler.version, root, name, [file.read_bytes() for file in files]
-        digest = hashlib.sha256(repr(inputs).encode()).hexdigest()
-        if digest in _vyper_contracts_by_digest:
-            return _vyper_contracts_by_digest[digest]
-        cache_path = user_cache_subfolder("vyper") / f"{digest}.json"
-        try:
-            document = read_json(cache_path, MAX_COMPILER_OUTPUT_BYTES, MAX_JSON_DEPTH)
-        except UnreadableInputError:  # A missing or damaged cache entry is replaced.
-            sys.stderr.write(f"compiling {name} with Vyper {compiler.version}\n")
+    near = root / "compiled.json"
+    files = source_and_import_paths({name: {}}, near, {name: text})
+    contents = [text, generated_text, *(file.read_bytes() for file in files)]
+    inputs = compiler.version, root, name, contents
+    digest = hashlib.sha256(repr(inputs).encode()).hexdigest()
+    if digest in _vyper_contracts_by_digest:
+        return _vyper_contracts_by_digest[digest]
+    cache_path = user_cache_subfolder("vyper") / f"{digest}.json"
+    try:
+        document = read_json(cache_path, MAX_COMPILER_OUTPUT_BYTES, MAX_JSON_DEPTH)
+    except UnreadableInputError:  # A missing or damaged cache entry is replaced.
+        sys.stderr.write(f"compiling {name} with Vyper {compiler.version}\n")
+        with tempfile.TemporaryDirectory() as temporary:
+            mirror = Path(temporary)
+            _link_other_files(root, mirror, Path(name))
+            (mirror / name).write_text(f"{text}\n{generated_text}", encoding="utf-8")
             document = run_vyper(compiler, name, mirror)
-            write_cache_entry(cache_path, document)
-        if generated_text:
-            for key in ("source_map", "source_map_runtime"):
-                _forget_lines_after(text.count("\n") + 1, document[name][key])
-        [contract] = contracts_from_vyper_output(document, near)
+        write_cache_entry(cache_path, document)
+    if generated_text:
+        for key in ("source_map", "source_map_runtime"):
+            _forget_lines_after(text.count("\n") + 1, document[name][key])
+    [contract] = contracts_from_vyper_output(document, near, {name: text})
     contract = replace(contract, find_changed_sources=list)
     return _vyper_contracts_by_digest.setdefault(digest, contract)
 

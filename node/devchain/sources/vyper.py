@@ -61,13 +61,14 @@ is 0 unless the instruction maps to a top-level definition.
 
 
 def contracts_from_vyper_output(
-    document: Mapping[str, Any], near: Path
+    document: Mapping[str, Any], near: Path, texts: Mapping[str, str] | None = None
 ) -> list[CompiledContract]:
     """Return the contracts in Vyper output that was read from the file `near`.
 
+    `texts` has the sources that were not compiled from disk, by their names.
     Raises ValueError, LookupError, TypeError or AttributeError for other documents.
     """
-    modules = _SourceIdRegistry(near)
+    modules = _SourceIdRegistry(near, texts)
     contracts = []
     for name, entry in document.items():
         if name == "version":
@@ -103,9 +104,11 @@ def _changed_sources(name: str, output: Path) -> list[str]:
     ]
 
 
-def source_and_import_paths(document: Mapping[str, Any], near: Path) -> list[Path]:
+def source_and_import_paths(
+    document: Mapping[str, Any], near: Path, texts: Mapping[str, str] | None = None
+) -> list[Path]:
     """Return the paths of the compiled sources and their imports, where found."""
-    modules = _SourceIdRegistry(near)
+    modules = _SourceIdRegistry(near, texts)
     for name in document:
         if name != "version":
             modules.register_contract(name)
@@ -115,7 +118,13 @@ def source_and_import_paths(document: Mapping[str, Any], near: Path) -> list[Pat
 class _SourceIdRegistry:
     """Assigns each Vyper source file the number that the compiler's source maps use."""
 
-    def __init__(self, artifact_path: Path) -> None:
+    def __init__(
+        self, artifact_path: Path, texts: Mapping[str, str] | None = None
+    ) -> None:
+        self._given_lines = {
+            artifact_path.parent / name: tuple(text.splitlines())
+            for name, text in (texts or {}).items()
+        }
         self._compiler_output_path = artifact_path
         self._source_ids_by_path: dict[Path, int] = {}
         self._files_by_source_id: dict[int, SourceFile] = {}
@@ -123,15 +132,20 @@ class _SourceIdRegistry:
 
     def contract_source(self, name: str) -> VyperSource | None:
         """Return a registered contract's source with its imports, if it was found."""
-        path = find_source(name, self._compiler_output_path)
+        path = self._find_contract(name)
         return self._sources_by_path.get(path.resolve()) if path else None
+
+    def _find_contract(self, name: str) -> Path | None:
+        if (path := self._compiler_output_path.parent / name) in self._given_lines:
+            return path
+        return find_source(name, self._compiler_output_path)
 
     def register_contract(self, name: str) -> int:
         """Assign numbers to the contract file `name` and then to the files it imports.
 
         Return the number of the contract file.
         """
-        source_path = find_source(name, self._compiler_output_path)
+        source_path = self._find_contract(name)
         if source_path is None:
             return self._assign_source_id(Path(name), SourceFile(name))
         return self._register_file_and_imports(source_path, name, source_path.parent)
@@ -157,9 +171,8 @@ class _SourceIdRegistry:
     ) -> int:
         resolved = path.resolve()
         is_known = resolved in self._source_ids_by_path
-        source_id = self._assign_source_id(
-            resolved, SourceFile(display_path, _read_source_lines(path))
-        )
+        lines = self._given_lines.get(path) or _read_source_lines(path)
+        source_id = self._assign_source_id(resolved, SourceFile(display_path, lines))
         if not is_known and path.suffix != ".json":
             text = "\n".join(self._files_by_source_id[source_id].lines)
             source = self._sources_by_path[resolved] = VyperSource(resolved, text, {})
