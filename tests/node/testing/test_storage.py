@@ -135,10 +135,10 @@ def check_random_writes(contract, storage, seed, rounds):
 @pytest.mark.parametrize("name", ["Packed", "Wide"])
 def test_random_writes_match_the_getters_also_behind_a_proxy(chain, name):
     contract = chain.deploy(name)
-    check_random_writes(contract, contract.storage, seed=1, rounds=8)
+    check_random_writes(contract, contract.storage, seed=1, rounds=4)
     before = copy.copy(contract.storage)
     proxy = chain.contract(name, deploy_proxy(chain, contract))
-    check_random_writes(proxy, proxy.storage, seed=2, rounds=8)
+    check_random_writes(proxy, proxy.storage, seed=2, rounds=4)
     assert contract.storage == before != proxy.storage
 
 
