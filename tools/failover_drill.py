@@ -13,6 +13,7 @@ includes a primary that steps down and is then elected again.
 
 import argparse
 import asyncio
+import shutil
 import sys
 import tempfile
 from collections.abc import AsyncIterator, Sequence
@@ -127,6 +128,15 @@ async def time_limit(failure: str) -> AsyncIterator[None]:
         raise BenchError(f"{failure} within {STEP_TIMEOUT_S:g} s") from None
 
 
+@asynccontextmanager
+async def keeping_server_logs(session: LoadSession) -> AsyncIterator[None]:
+    """Copy the servers' logs on exit, because stopping the target deletes them."""
+    try:
+        yield
+    finally:
+        shutil.copytree(session.running_target.folder / "logs", session.folder / "logs")
+
+
 def show(line: str) -> None:
     """Print a line immediately, even into a file."""
     print(line, flush=True)
@@ -208,7 +218,10 @@ async def run_faults(options: argparse.Namespace, folder: Path) -> bool:
         scenario_text=ORDERS_ONLY_SCENARIO,
     )
     rng = Random(options.seed)
-    async with open_steady_load_session(plan, show) as session:
+    async with (
+        open_steady_load_session(plan, show) as session,
+        keeping_server_logs(session),
+    ):
         cluster = DatabaseCluster(session)
         await wait_for_new_order(session)
         with_failover = 0
@@ -243,7 +256,7 @@ async def run_saturation(options: argparse.Namespace, folder: Path) -> bool:
         try:
             show("starting")
             session = LoadSession(await launcher.start(), scenario, folder, show)
-            async with session.connect_to_target():
+            async with session.connect_to_target(), keeping_server_logs(session):
                 return await count_false_failovers(session, limiter, options)
         finally:
             await launcher.stop()
@@ -262,7 +275,7 @@ async def count_false_failovers(
         before = await sample_resources(control)
         await run_closed_loop(session, generator, options.clients, options.seconds)
         after = await sample_resources(control)
-    last = await cluster.wait_until_redundant()
+    last = await cluster.wait_for_primary()
     for name, usage in usage_between(before, after).items():
         share = usage.cpu_s / usage.duration_s / limiter.cores
         show(f"{name} used {share:.0%} of {limiter.cores:g} core")
