@@ -25,6 +25,7 @@ from chandlery.bench.report.caveats import all_caveats
 from chandlery.bench.report.drawing import Drawing
 from chandlery.bench.report.fault_cells import (
     FAULT_LABEL_BY_KIND,
+    count_with_share,
     describe_fault_conditions,
     downtime_note,
 )
@@ -55,6 +56,7 @@ from chandlery.bench.results.document import (
     Heading,
     Paragraph,
     ReportBlock,
+    ReportCell,
     ReportRow,
     ReportTable,
     Section,
@@ -174,7 +176,6 @@ def render_index_page(runs: RunsByScenario) -> str:
         for line, names in caveats_shared_by_runs(runs).items()
     ]
     trust = [trust_table(run) for run in runs.values()]
-    by_target = {row[0]: row for table in trust for row in table.rows}
     intro: list[ReportBlock] = [
         ReportTable(("run", "scenario", "release", "machine", "invalid trials"), rows),
         Paragraph(
@@ -191,11 +192,20 @@ def render_index_page(runs: RunsByScenario) -> str:
                 "Trust",
                 [
                     Paragraph(trust_note(next(iter(runs.values())))),
-                    replace(trust[0], rows=[*by_target.values()]),
+                    replace(trust[0], rows=_merge_equal_rows(trust)),
                 ],
             ),
         ]
     )
+
+
+def _merge_equal_rows(tables: Sequence[ReportTable]) -> list[ReportRow]:
+    """Return one row for all targets that differ only in their names."""
+    by_target = {str(row[0]): row for table in tables for row in table.rows}
+    names_by_cells: dict[tuple[ReportCell | str, ...], list[str]] = {}
+    for name, row in by_target.items():
+        names_by_cells.setdefault(tuple(row[1:]), []).append(name)
+    return [[", ".join(names), *cells] for cells, names in names_by_cells.items()]
 
 
 def _invalid_trial_count_text(run: RunResult) -> str:
@@ -314,7 +324,9 @@ def _readme_results_row(run: RunResult, target: TargetResult) -> ReportRow:
 
     def worst_count(count: Callable[[Outage], int]) -> str | None:
         worst = experiment.worst_outage(target.name, count) if experiment else None
-        return f"{count(worst):,} of {worst.impact.buyer_count:,}" if worst else None
+        return (
+            count_with_share(count(worst), worst.impact.buyer_count) if worst else None
+        )
 
     cells = [
         f"{setup_names(run)[target.name]} (`{target.name}`)",
@@ -332,7 +344,7 @@ def _run_condition_lines(run: RunResult) -> list[str]:
     allowance = describe_cpu_allowance(run.cpu_allowance)
     lines = [
         "Peak throughput is the median of several rounds at saturation, followed by "
-        f"the lowest and the highest round. {allowance}"
+        f"a range that covers its uncertainty and all rounds. {allowance}"
     ]
     trials = [
         t

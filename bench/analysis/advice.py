@@ -12,13 +12,15 @@ The criteria apply in this order, whatever the order of the arguments:
    clients verify responses come first. A chain whose validators are unknown is neither
    recommended nor ruled out for that case.
 3. Failure tolerance. After a component fails permanently, it is best to keep serving,
-   worse to lose some buyers, and worst to stay down. A chain beats a centralized shop
-   here only if the centralized shop stays down, because faster failover does not need
-   a chain. If faults hit the winner only in invalid trials, nothing is recommended.
+   worse to lose some buyers, and worst to stay down. Only staying down counts between
+   different detection timeouts, and between a chain and a centralized shop, because
+   faster failover does not need a chain. If faults hit the winner only in invalid
+   trials, nothing is recommended.
 4. Median order latency.
 5. CPU time per order.
+6. Downtime after the main fault, and then peak throughput, within one backend.
 
-Each step eliminates only targets that are shown to be worse than another target. If
+Each step eliminates only targets that `comparison` shows to be worse than another. If
 several targets remain, the result says that the run cannot distinguish them. If one of
 them is a chain that looks no slower and no more expensive, that chain is recommended.
 A CPU time that was not measured never counts in a chain's favour.
@@ -29,29 +31,33 @@ from dataclasses import dataclass
 from enum import Enum, IntEnum, StrEnum
 from statistics import median
 
-from chandlery.bench.analysis.failover import Outage, outages_in_trial
+from chandlery.bench.analysis.comparison import (
+    DIFFERENCE_RATIO_MIN,
+    Figure,
+    Outcome,
+    compare,
+    differing_conditions,
+)
+from chandlery.bench.analysis.failover import (
+    Outage,
+    group_fault_experiments,
+    outages_in_trial,
+)
 from chandlery.bench.analysis.faults import FaultTimeline
+from chandlery.bench.analysis.headline import (
+    DETECTION_TIMEOUT_KEY,
+    downtime_figure,
+    has_equal_servers,
+    main_latency,
+    peak_figure,
+)
 from chandlery.bench.analysis.metrics import METRICS_BY_NAME, metric_values
 from chandlery.bench.analysis.run import RunResult, TargetResult
-from chandlery.bench.analysis.statistics import (
-    CONFIDENCE_INTERVAL_TRIALS_MIN,
-    ComparisonOutcome,
-    compare_medians,
-)
 from chandlery.bench.analysis.trial import TrialResult
 from chandlery.bench.results.descriptor import ROLE_FOR_WHOLE_SITE, TargetDescriptor
 from chandlery.bench.results.folder import COMMAND_FAULT_LABEL
 from chandlery.bench.workload.chain_settings import BFT_PROTOCOL
 from chandlery.bench.workload.scenario import get_load_levels
-
-CLEAR_DIFFERENCE_RATIO_MIN = 2.0
-"""When there are too few trials for a confidence interval, two medians count as
-different only if one is at least this many times the other.
-"""
-# Tolerance for calling a blockchain more expensive than another target. The
-# blockchain's median latency or CPU time must exceed the other target's by more than
-# this factor.
-NOTICEABLE_DIFFERENCE_RATIO = 1.1
 
 
 class Disqualification(StrEnum):
@@ -82,7 +88,7 @@ class TargetSummary:
     """One target's results, as input to the recommendation. None means unknown.
 
     `latencies_ms` (median order latency) and `cpu_ms_per_order` hold one value for each
-    trial at the scenario's first load level.
+    trial. `downtime` is that after the scenario's main fault.
     """
 
     name: str
@@ -97,6 +103,8 @@ class TargetSummary:
     """Whether every trial that injected a fault into this target was invalid."""
     has_unknown_validators: bool = False
     is_resource_use_unmeasured: bool = False
+    downtime: Figure | None = None
+    peak: Figure | None = None
 
     @property
     def may_tolerate_byzantine(self) -> bool:
@@ -123,6 +131,8 @@ class RankingCriterion(StrEnum):
     FAULT_TOLERANCE = "death"
     LATENCY = "wait"
     CPU_TIME = "cost"
+    DOWNTIME = "downtime"
+    THROUGHPUT = "throughput"
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,7 +159,9 @@ class Advice:
     unmeasured_targets: tuple[str, ...] = ()
 
 
-def advise(standings: Sequence[TargetSummary], margin: float = 1.1) -> Advice:
+def advise(
+    standings: Sequence[TargetSummary], margin: float = DIFFERENCE_RATIO_MIN
+) -> Advice:
     """Decide which target to recommend. Two results count as equivalent if they differ
     by no more than the factor `margin`.
     """
@@ -161,6 +173,8 @@ def advise(standings: Sequence[TargetSummary], margin: float = 1.1) -> Advice:
             RankingCriterion.FAULT_TOLERANCE,
             RankingCriterion.LATENCY,
             RankingCriterion.CPU_TIME,
+            RankingCriterion.DOWNTIME,
+            RankingCriterion.THROUGHPUT,
         ),
     )
     bft_choice = _select_best_targets(
@@ -199,7 +213,7 @@ def advise(standings: Sequence[TargetSummary], margin: float = 1.1) -> Advice:
         target for target in eligible if target.name == bft_choice.winner_names[0]
     )
     if len(others) < len(finalists) and not any(
-        _seems_slower_or_costlier(chain, o) for o in others
+        _seems_slower_or_costlier(chain, o, margin) for o in others
     ):
         return Advice(AdviceKind.ONE, trusted_choice, bft_choice)
     names = tuple(sorted(target.name for target in others))
@@ -210,12 +224,14 @@ def advise(standings: Sequence[TargetSummary], margin: float = 1.1) -> Advice:
     )
 
 
-def _seems_slower_or_costlier(target: TargetSummary, other: TargetSummary) -> bool:
-    """Return whether `target` has a noticeably higher median latency or CPU time than
-    `other`, or whether a CPU time is missing for that comparison.
+def _seems_slower_or_costlier(
+    target: TargetSummary, other: TargetSummary, margin: float
+) -> bool:
+    """Return whether the median latency or CPU time of `target` exceeds that of `other`
+    by more than `margin`, or whether a CPU time is missing for that comparison.
 
-    Statistical significance is not required. A run with few trials rarely reaches
-    significance, and could then recommend a blockchain that is in fact more expensive.
+    The figures need not be distinguished. A noisy run distinguishes little, and could
+    then recommend a blockchain that is in fact more expensive.
     """
     pairs = (
         (target.latencies_ms, other.latencies_ms),
@@ -225,9 +241,7 @@ def _seems_slower_or_costlier(target: TargetSummary, other: TargetSummary) -> bo
         target.is_resource_use_unmeasured
         or other.is_resource_use_unmeasured
         or any(
-            ours
-            and theirs
-            and median(ours) > NOTICEABLE_DIFFERENCE_RATIO * median(theirs)
+            ours and theirs and median(ours) > margin * median(theirs)
             for ours, theirs in pairs
         )
     )
@@ -282,15 +296,26 @@ def _tolerates_failure_better(
 ) -> bool:
     if target.failure_severity is None or other.failure_severity is None:
         return False
-    if (
-        target.may_tolerate_byzantine is not other.may_tolerate_byzantine
-        and other.failure_severity < FailureSeverity.STAYS_DOWN
-    ):
-        # Failover speed only reflects the configured timeouts. When a blockchain is
-        # compared with a centralized shop, a target therefore ranks lower only if it
-        # stays down.
+    is_same_kind = target.may_tolerate_byzantine is other.may_tolerate_byzantine
+    is_comparable = is_same_kind and not _have_different_timeouts(target, other)
+    if not is_comparable and other.failure_severity < FailureSeverity.STAYS_DOWN:
+        # Failover speed only reflects the configured timeouts.
         return False
     return target.failure_severity < other.failure_severity
+
+
+def _have_different_timeouts(target: TargetSummary, other: TargetSummary) -> bool:
+    if target.downtime is None or other.downtime is None:
+        return False
+    return DETECTION_TIMEOUT_KEY in differing_conditions(
+        target.downtime, other.downtime
+    )
+
+
+def _is_better(ours: Figure | None, theirs: Figure | None, margin: float) -> bool:
+    if ours is None or theirs is None:
+        return False
+    return compare(ours, theirs, margin=margin).outcome is Outcome.BETTER
 
 
 def is_clearly_lower(
@@ -299,11 +324,7 @@ def is_clearly_lower(
     """Return whether the per-trial values `ours` are clearly lower than `theirs`."""
     if not ours or not theirs:
         return False
-    if min(len(ours), len(theirs)) >= CONFIDENCE_INTERVAL_TRIALS_MIN:
-        return compare_medians(ours, theirs, margin).outcome is ComparisonOutcome.LOWER
-    return max(ours) < min(theirs) and median(
-        theirs
-    ) >= CLEAR_DIFFERENCE_RATIO_MIN * median(ours)
+    return _is_better(Figure(ours), Figure(theirs), margin)
 
 
 COMPARATOR_BY_CRITERION: dict[
@@ -319,6 +340,12 @@ COMPARATOR_BY_CRITERION: dict[
     RankingCriterion.CPU_TIME: lambda a, b, margin: is_clearly_lower(
         a.cpu_ms_per_order, b.cpu_ms_per_order, margin
     ),
+    RankingCriterion.DOWNTIME: lambda a, b, margin: (
+        a.is_chain is b.is_chain and _is_better(a.downtime, b.downtime, margin)
+    ),
+    RankingCriterion.THROUGHPUT: lambda a, b, margin: (
+        a.is_chain is b.is_chain and _is_better(a.peak, b.peak, margin)
+    ),
 }
 
 
@@ -333,13 +360,13 @@ VERIFIED_READS_MODE = "proof"
 def summarize_target(result: RunResult, target: TargetResult) -> TargetSummary:
     """Summarize one target's results as input to `advise`."""
     descriptor = target.descriptor
-    trials = target.valid_trials_at(result.load_level_names[0])
+    trials = target.valid_trials_at(fixed_rate_load_names(result)[0])
     faulted = [
         t
         for t in target.fault_trials
         if any(f.not_injected_reason is None for f in t.faults)
     ]
-    latencies_ms = metric_values(trials, METRICS_BY_NAME["order_latency_ms_p50"])
+    main_fault = next(iter(group_fault_experiments(result)), None)
     return TargetSummary(
         name=target.name,
         is_chain=is_chain_target(result, target),
@@ -348,9 +375,7 @@ def summarize_target(result: RunResult, target: TargetResult) -> TargetSummary:
         has_verified_responses=any(has_verified_responses(trial) for trial in trials),
         disqualification=disqualification_of(result, target),
         failure_severity=worst_failure_severity(result, target),
-        latencies_ms=()
-        if result.is_machine_busy(result.load_level_names[0])
-        else tuple(latencies_ms),
+        latencies_ms=_ranked_latencies_ms(result, target),
         cpu_ms_per_order=tuple(
             metric_values(trials, METRICS_BY_NAME["cpu_ms_per_order"])
         ),
@@ -359,7 +384,19 @@ def summarize_target(result: RunResult, target: TargetResult) -> TargetSummary:
         has_unknown_validators=descriptor is not None
         and has_unknown_validators(descriptor),
         is_resource_use_unmeasured=bool(target.unmetered_components_text),
+        downtime=downtime_figure(result, target, main_fault) if main_fault else None,
+        peak=peak_figure(result, target) if has_equal_servers(result) else None,
     )
+
+
+def _ranked_latencies_ms(result: RunResult, target: TargetResult) -> tuple[float, ...]:
+    """Return the headline latency of each trial, or nothing if it cannot be ranked."""
+    if (main := main_latency(result)) is None:
+        return ()
+    load, metric = main
+    if load not in result.equal_rate_load_names or result.is_machine_busy(load):
+        return ()
+    return tuple(metric_values(target.valid_trials_at(load), metric))
 
 
 def is_chain_target(result: RunResult, target: TargetResult) -> bool:

@@ -73,6 +73,14 @@ class Figure:
         """The highest measurement."""
         return max(self.measurements)
 
+    @property
+    def uncertainty_range(self) -> tuple[float, float]:
+        """The range to show with a median. It covers every measurement, and at least
+        two standard errors on each side.
+        """
+        factor = math.exp(2 * _standard_error(self, self.resolution))
+        return min(self.low, self.value / factor), max(self.high, self.value * factor)
+
 
 @dataclass(frozen=True, slots=True)
 class Comparison:

@@ -15,6 +15,7 @@ from enum import StrEnum
 
 from chandlery.bench.analysis.comparison import Figure
 from chandlery.bench.analysis.failover import FaultExperiment, group_fault_experiments
+from chandlery.bench.analysis.hosts import cluster_ranking_obstacle
 from chandlery.bench.analysis.metrics import Metric, metric_values
 from chandlery.bench.analysis.peak import Peak
 from chandlery.bench.analysis.run import RunResult, TargetResult, target_capacity
@@ -110,6 +111,13 @@ def _downtime_headlines(
         yield HeadlineFigure(key, Quantity.DOWNTIME, label, "s", figure)
 
 
+def has_equal_servers(result: RunResult) -> bool:
+    """Return whether the throughputs of a run's targets can be ranked."""
+    if cluster := result.typed_manifest.cluster:
+        return not cluster_ranking_obstacle(cluster, (t.name for t in result.targets))
+    return bool(result.cpu_allowance.limit_method)
+
+
 def figure_of_peak(peak: Peak, conditions: dict[str, object] | None = None) -> Figure:
     """Return the rate of the counted operations in a peak's rounds."""
     return Figure(
@@ -195,8 +203,8 @@ def downtime_figure(
             "longest stall" if worst.has_only_longest_stall else "all stalls"
         ),
     }
-    if (timeout := worst.detection_timeout) and timeout.seconds is not None:
-        conditions[DETECTION_TIMEOUT_KEY] = timeout.seconds
+    if timeout := worst.detection_timeout:
+        conditions[DETECTION_TIMEOUT_KEY] = timeout.seconds or timeout.text
     outages = experiment.valid_outages(target.name)
     resolutions_s = [outage.downtime_resolution_s for outage in outages]
     return Figure(

@@ -1,98 +1,70 @@
-"""Ranks targets by one figure, and treats differences within the noise as ties.
+"""Ranks targets by one figure, with the rule of `comparison`.
 
-    estimates = [Estimate("a", 4.2, 3.7, 4.9, 6), Estimate("b", 29.0, 26.0, 35.0, 6)]
-    for group in rank(estimates, more_is_better=False):
-        print(group.place, group.names, group.is_tie)
-
-One target is ahead of another only if their noise ranges do not overlap. A noise range
-covers every trial or round, and has a minimum width, because a few samples can agree by
-chance. This is a rule for reading a run, not a test of significance.
+for group in rank({"a": Figure([3.7, 4.2, 4.9]), "b": Figure([26, 29, 35])}):
+    print(group.place, group.names, group.is_tie)
 """
 
-import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
+from itertools import combinations, product
 
-from chandlery.bench.analysis.scaling import CLEAR_CHANGE_RATIO_MIN
+from chandlery.bench.analysis.comparison import (
+    DIFFERENCE_RATIO_MIN,
+    Comparison,
+    Figure,
+    Outcome,
+    compare,
+)
 
-NOISE_RATIO_BY_SAMPLE_COUNT = {1: 1.5, 2: 1.25}
-"""Figures of so few samples tie unless they differ by more than this factor. With more
-samples, the factor is `CLEAR_CHANGE_RATIO_MIN`.
-"""
 TIE_RATIO_MAX = 2.0
-"""Figures further apart are not called tied, however widely their samples scatter."""
-
-
-@dataclass(frozen=True, slots=True)
-class Estimate:
-    """A target's figure, with its lowest and highest sample."""
-
-    name: str
-    value: float
-    low: float
-    high: float
-    sample_count: int
-    is_lower_bound: bool = False
-    resolution: float = 0.0
-    """The smallest absolute difference that counts."""
-
-    @property
-    def noise_range(self) -> tuple[float, float]:
-        """The values from which the figure cannot be distinguished."""
-        ratio = NOISE_RATIO_BY_SAMPLE_COUNT.get(
-            self.sample_count, CLEAR_CHANGE_RATIO_MIN
-        )
-        # Each of two compared figures contributes half of the required distance.
-        factor = math.sqrt(ratio)
-        low = min(self.low, self.value / factor, self.value - self.resolution / 2)
-        high = max(self.high, self.value * factor, self.value + self.resolution / 2)
-        return low, math.inf if self.is_lower_bound else high
+"""Figures are not called tied if their measurements could not show this factor."""
 
 
 @dataclass(frozen=True, slots=True)
 class RankGroup:
-    """Targets that share a place. Each is ahead of all targets of later groups."""
+    """Targets that share a place. Each is better than all targets of later groups."""
 
     place: int
-    estimates: Sequence[Estimate]
+    names: list[str]
+    """The targets' names, with the best figure first."""
+    comparisons: list[Comparison]
+    """The comparison of each pair within the group."""
+    has_lower_bound: bool
 
     @property
-    def names(self) -> list[str]:
-        """The targets' names, with the best figure first."""
-        return [estimate.name for estimate in self.estimates]
+    def detectable_ratio(self) -> float:
+        """The factor that would have distinguished any two of the targets."""
+        return max((pair.detectable_ratio for pair in self.comparisons), default=1.0)
 
     @property
     def is_tie(self) -> bool:
-        """Whether there are several targets, and each is within the noise of all the
-        others. A group is not a tie if only neighbours overlap, if a figure is a lower
-        bound, or if the figures are far apart. Its order is then merely uncertain.
+        """Whether there are several targets, and precise measurements distinguish no
+        two of them. The order of any other group is merely uncertain.
         """
-        if len(self.estimates) < 2 or any(e.is_lower_bound for e in self.estimates):
-            return False
-        values = [estimate.value for estimate in self.estimates]
-        resolution = max(estimate.resolution for estimate in self.estimates)
-        if max(values) > TIE_RATIO_MAX * min(values) + resolution:
-            return False
-        ranges = [estimate.noise_range for estimate in self.estimates]
-        return max(low for low, _ in ranges) <= min(high for _, high in ranges)
+        outcomes = {pair.outcome for pair in self.comparisons}
+        is_precise = self.detectable_ratio <= TIE_RATIO_MAX and not self.has_lower_bound
+        return is_precise and outcomes == {Outcome.NOT_DISTINGUISHED}
 
 
-def rank(estimates: Iterable[Estimate], more_is_better: bool) -> list[RankGroup]:
-    """Group the targets whose noise ranges overlap, and return the best group first."""
-    clusters: list[list[Estimate]] = []
-    highest = -math.inf
-    for estimate in sorted(estimates, key=lambda e: (e.noise_range, e.name)):
-        low, high = estimate.noise_range
-        if low > highest:
-            clusters.append([])
-        clusters[-1].append(estimate)
-        highest = max(highest, high)
-    if more_is_better:
-        clusters.reverse()
+def rank(
+    figures: Mapping[str, Figure], margin: float = DIFFERENCE_RATIO_MIN
+) -> list[RankGroup]:
+    """Group the targets by place, and return the best group first."""
+    more_is_better = any(figure.more_is_better for figure in figures.values())
+    names = sorted(figures)
+    names.sort(key=lambda name: figures[name].value, reverse=more_is_better)
+    comparisons = {
+        (one, other): compare(figures[one], figures[other], margin=margin)
+        for one, other in combinations(names, 2)
+    }
     groups = []
-    place = 1
-    for cluster in clusters:
-        cluster.sort(key=lambda estimate: estimate.value, reverse=more_is_better)
-        groups.append(RankGroup(place, cluster))
-        place += len(cluster)
+    start = 0
+    for end in range(1, len(names) + 1):
+        members = names[start:end]
+        with_later = (comparisons[pair] for pair in product(members, names[end:]))
+        if all(pair.outcome is Outcome.BETTER for pair in with_later):
+            within = [comparisons[pair] for pair in combinations(members, 2)]
+            has_bound = any(figures[name].is_lower_bound for name in members)
+            groups.append(RankGroup(start + 1, members, within, has_bound))
+            start = end
     return groups

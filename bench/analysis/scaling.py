@@ -9,6 +9,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from statistics import mean
 
+from chandlery.bench.analysis.comparison import (
+    DIFFERENCE_RATIO_MIN,
+    Figure,
+    Outcome,
+    compare,
+)
 from chandlery.bench.analysis.peak import Peak
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.sweep import ServerLoad
@@ -17,8 +23,6 @@ from chandlery.bench.workload.scenario import HOLIDAY_LOAD_CURVE
 BUSIEST_HOUR_TO_MEAN_RATIO = max(HOLIDAY_LOAD_CURVE) / mean(HOLIDAY_LOAD_CURVE)
 DAILY_VISITS_TO_PEAK_RATE_FACTOR = BUSIEST_HOUR_TO_MEAN_RATIO / 86_400
 """The sessions per second at the holiday curve's peak, for each visit per day."""
-CLEAR_CHANGE_RATIO_MIN = 1.1
-"""Peaks that differ by a smaller factor count as equal, however well they repeat."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,6 +36,8 @@ class ScalingStep:
     peak: Peak | None
     servers: Sequence[ServerLoad]
     base: "ScalingStep | None" = None
+    margin: float = DIFFERENCE_RATIO_MIN
+    """The scenario's `equivalence_ratio`."""
 
     @property
     def server_counts(self) -> Counter[str]:
@@ -69,11 +75,11 @@ class ScalingStep:
 
     @property
     def is_clear_change(self) -> bool:
-        """Whether the peak differs from the base's by more than their rounds do."""
+        """Whether the peak differs from the base's."""
         before = self.base.peak if self.base else None
         if self.peak is None or before is None:
             return False
-        return differ_clearly(before, self.peak)
+        return differ_clearly(before, self.peak, self.margin)
 
     @property
     def adds_availability(self) -> bool:
@@ -103,17 +109,28 @@ class ScalingStep:
         )
 
 
-def differ_clearly(one: Peak, other: Peak) -> bool:
-    """Return whether two peaks differ by more than their rounds do."""
-    low, high = sorted([one, other], key=lambda peak: peak.sessions_per_s)
-    return (
-        high.sessions_per_s >= CLEAR_CHANGE_RATIO_MIN * low.sessions_per_s
-        and high.spread("sessions_per_s")[0] > low.spread("sessions_per_s")[1]
+def session_rate_figure(peak: Peak) -> Figure:
+    """Return a peak in sessions, because a short count may hold few orders."""
+    return Figure(
+        [counted.sessions_per_s for counted in peak.rounds],
+        more_is_better=True,
+        is_lower_bound=bool(peak.lower_bound_reason),
     )
+
+
+def differ_clearly(
+    one: Peak, other: Peak, margin: float = DIFFERENCE_RATIO_MIN
+) -> bool:
+    """Return whether the session rates of two peaks are distinguished."""
+    comparison = compare(
+        session_rate_figure(one), session_rate_figure(other), margin=margin
+    )
+    return comparison.outcome is not Outcome.NOT_DISTINGUISHED
 
 
 def scaling_steps(result: RunResult, mix: str | None = None) -> list[ScalingStep]:
     """Return a step for each target under a mix, by default the scenario's own."""
+    margin = result.scenario.trials.equivalence_ratio
     steps: list[ScalingStep] = []
     for number, target in enumerate(result.targets, 1):
         peak = target.peak(mix)
@@ -123,7 +140,7 @@ def scaling_steps(result: RunResult, mix: str | None = None) -> list[ScalingStep
             # A stored run of an earlier release has only the probes of a load sweep.
             loads = next((p.server_loads for p in target.probes if p.server_loads), [])
         servers = [server for server in loads if server.allowed_cores]
-        step = ScalingStep(number, target, peak, servers)
+        step = ScalingStep(number, target, peak, servers, margin=margin)
         base = next(filter(step.extends, reversed(steps)), None)
         steps.append(replace(step, base=base))
     return steps

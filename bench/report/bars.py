@@ -45,6 +45,12 @@ class Bar:
     """A remark to the right of the label."""
     group: str = ""
     """The heading above consecutive bars."""
+    target: str = ""
+    """The name of the target whose figure this is."""
+    hollow_part: float = 0.0
+    """The first part of `value`, which is drawn as an outline."""
+    is_secondary: bool = False
+    """Whether this is a second figure of the bar above, drawn paler and unlabelled."""
 
     @property
     def extent(self) -> float:
@@ -77,7 +83,10 @@ def bar_canvas(
         if bar.group != group:
             group = bar.group
             _append_group_heading(canvas, bar)
-        _append_label(canvas, bar)
+        if bar.is_secondary:
+            canvas.height_px -= GAP_PX
+        else:
+            _append_label(canvas, bar)
         _append_bar(canvas, bar, px_per_unit)
         canvas.height_px += GAP_PX
     return canvas
@@ -126,10 +135,14 @@ def _append_bar(canvas: Canvas, bar: Bar, px_per_unit: float) -> None:
     else:
         # A sliver remains of a bar of no length, to show its colour.
         length = max((bar.value or 0) * px_per_unit, 1.5)
-    outline = rectangle(0, length, top, canvas.height_px)
+    hollow_px = bar.hollow_part * px_per_unit
+    if hollow_px:
+        frame = rectangle(0.6, hollow_px, top + 0.6, canvas.height_px - 0.6)
+        canvas.shapes.append(Shape([[*frame, frame[0]]], bar.colour, 1.2))
+    outline = rectangle(hollow_px, length, top, canvas.height_px)
     if bar.is_lower_bound or bar.is_endless:
         outline.insert(2, (length + ARROW_TIP_PX, middle))
-    opacity = 0.4 if bar.is_endless else 1
+    opacity = 0.4 if bar.is_endless or bar.is_secondary else 1
     canvas.shapes.append(Shape([outline], bar.colour, opacity=opacity))
     if bar.extent and bar.spread and bar.spread[0] < bar.spread[1]:
         ends = [value * px_per_unit for value in bar.spread]

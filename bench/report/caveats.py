@@ -17,8 +17,6 @@ from chandlery.bench.analysis.run import (
 )
 from chandlery.bench.analysis.statistics import (
     CONFIDENCE_INTERVAL_TRIALS_MIN,
-    corrected_confidence_bound_ranks,
-    disjoint_intervals_probability,
 )
 from chandlery.bench.analysis.trial import TrialResult
 from chandlery.bench.analysis.validity import MachineLoad
@@ -458,22 +456,10 @@ def _failure_detection_caveats(result: RunResult) -> Iterator[str]:
 
 
 def _significance_caveats(result: RunResult) -> Iterator[str]:
-    trial_counts = [
-        pair.trial_counts
-        for pair in pairwise_comparisons(result)
-        if pair.verdict.interval
-    ]
-    chance = sum(
-        disjoint_intervals_probability(
-            *n, corrected_confidence_bound_ranks(*n, result.comparison_count)
-        )
-        for n in trial_counts
-    )
-    if trial_counts:
+    if any(pair.verdict.interval for pair in pairwise_comparisons(result)):
         yield (
-            f"Of {format_count(len(trial_counts), 'ratio')}, at least one would be "
-            "significant "
-            f"by chance in at most {format_percent(min(1.0, chance))} of such runs."
+            "Each ratio is judged separately, so among many ratios a small difference "
+            "can appear by chance."
         )
 
 

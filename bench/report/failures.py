@@ -24,6 +24,7 @@ from chandlery.bench.report.cells import milliseconds_cell, percent_cell
 from chandlery.bench.report.fault_cells import (
     INVALID_TRIAL_CELL,
     all_outages,
+    count_with_share,
     describe_fault_conditions,
     describe_trial_count,
     downtime_cell,
@@ -158,11 +159,14 @@ def _main_fault_rows(result: RunResult, experiment: FaultExperiment) -> list[Rep
         rows.append([label, *_worst_cells(result, experiment, make_cell, figure)])
 
     def add_count_row(label: str, count: Callable[[Outage], int]) -> None:
-        add_row(
-            f"{capitalized(wording.affected_plural)} {label}",
-            lambda outage: f"{count(outage):,} of {outage.impact.buyer_count:,}",
-            count,
-        )
+        def cell(outage: Outage) -> str:
+            total = outage.impact.buyer_count
+            repeats = experiment.valid_outages(outage.target.name)
+            if all(repeat.impact.buyer_count == total for repeat in repeats):
+                return f"{count(outage):,} of {total:,}"
+            return count_with_share(count(outage), total)
+
+        add_row(f"{capitalized(wording.affected_plural)} {label}", cell, count)
 
     slo = format_milliseconds(result.scenario.objective.order_latency_ms)
     add_row(downtime_label(outages), downtime_cell)

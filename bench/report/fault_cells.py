@@ -170,6 +170,11 @@ def describe_trial_count(by_target: Sequence[Sequence[Outage]]) -> str:
     return f"worst of {fewest}{max(counts)} trials"
 
 
+def count_with_share(count: int, total: int) -> str:
+    """Format a count from one of several trials, whose totals differ."""
+    return f"{count:,} ({format_number(100 * count / total, 2)} %)" if count else "0"
+
+
 def lost_orders_cell(outage: Outage) -> ReportCell:
     """Return a table cell with the number of acknowledged orders that were lost in a
     fault.

@@ -6,6 +6,7 @@ show this table.
 from collections.abc import Callable, Sequence
 from statistics import median
 
+from chandlery.bench.analysis.headline import has_equal_servers
 from chandlery.bench.analysis.metrics import (
     METRICS_BY_NAME,
     RESOURCE_TOTAL_METRIC_NAMES,
@@ -69,6 +70,7 @@ from chandlery.bench.results.document import (
     format_number,
     quantile_name,
 )
+from chandlery.bench.workload.scenario import SweepSettings
 
 
 def headline_table(result: RunResult) -> ReportTable:
@@ -128,9 +130,16 @@ def _throughput_rows(result: RunResult) -> list[ReportRow]:
         )
 
     def peak_row(mix: str) -> ReportRow | None:
-        label = f"Peak, {mix}" if result.scenario.mixes else "Peak (range of rounds)"
+        is_named = result.scenario.mixes and mix != SweepSettings().mix
+        label = f"Peak, {mix}" if is_named else "Peak (range)"
         return _build_row_with_cell_per_target(
             result, label, lambda t: peak_cell(result, t, mix)
+        )
+
+    def bottleneck_row(mix: str | None = None) -> ReportRow | None:
+        label = f"Limited by, {mix}" if mix else "Limited by"
+        return _build_row_with_cell_per_target(
+            result, label, lambda t: bottleneck_cell(result, t, mix)
         )
 
     def cpu_cell(target: TargetResult) -> str | None:
@@ -142,9 +151,11 @@ def _throughput_rows(result: RunResult) -> list[ReportRow]:
     subject = "Throughput" if any(peak_rows) else "Maximum sustained throughput"
     title = f"{subject}, {result.wording.rate_unit}"
     limits = latency_limits_ms(result)
-    if not result.cpu_allowance.limit_method:
+    if not has_equal_servers(result):
         title += ", not ranked"
-    elif result.cpu_allowance.cores_per_server < 1:
+    elif (
+        result.cpu_allowance.limit_method and result.cpu_allowance.cores_per_server < 1
+    ):
         limits = limits[-1:]  # A fraction of a core lengthens every latency.
     return _rows_under_heading(
         title,
@@ -154,11 +165,10 @@ def _throughput_rows(result: RunResult) -> list[ReportRow]:
         _build_row_with_cell_per_target(
             result, "Per server", lambda t: per_server_throughput_cell(result, t)
         ),
-        _build_row_with_cell_per_target(
-            result, "Limited by", lambda t: bottleneck_cell(result, t)
-        ),
+        bottleneck_row(),
         _build_row_with_cell_per_target(result, cpu_label, cpu_cell),
         *peak_rows[1:],
+        *map(bottleneck_row, result.scenario.mix_names[1:]),
     )
 
 

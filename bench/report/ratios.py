@@ -3,9 +3,10 @@ only at load levels where both deployments received the same request rate.
 """
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import combinations
 
+from chandlery.bench.analysis.comparison import Figure, Outcome, compare
 from chandlery.bench.analysis.metrics import Metric, metric_values
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.statistics import (
@@ -25,10 +26,15 @@ from chandlery.bench.results.document import (
 COMPARISON_OUTCOME_LABELS = {
     outcome: outcome.value for outcome in ComparisonOutcome
 } | {
-    ComparisonOutcome.NOT_SIGNIFICANT: "not significant",
     ComparisonOutcome.TOO_FEW_TRIALS: "too few trials",
 }
 """The text that the report shows for each outcome of a statistical comparison."""
+DIRECTION_BY_OUTCOME = {
+    Outcome.BETTER: ComparisonOutcome.LOWER,
+    Outcome.WORSE: ComparisonOutcome.HIGHER,
+    Outcome.NOT_DISTINGUISHED: ComparisonOutcome.NOT_SIGNIFICANT,
+}
+"""The direction of a ratio, for figures of which less is better."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +64,10 @@ def compare_targets(
     verdict = compare_medians(
         left_values, right_values, margin, result.comparison_count
     )
+    # The confidence interval decides only whether the targets are equivalent.
+    if verdict.interval and verdict.outcome is not ComparisonOutcome.EQUIVALENT:
+        comparison = compare(Figure(left_values), Figure(right_values), margin=margin)
+        verdict = replace(verdict, outcome=DIRECTION_BY_OUTCOME[comparison.outcome])
     return TargetComparison(
         load, metric, left, right, verdict, (len(left_values), len(right_values))
     )

@@ -13,13 +13,14 @@ from chandlery.bench.analysis.projection import WORKLOADS_WITH_DAILY_CURVE
 from chandlery.bench.analysis.run import RunResult, TargetResult, target_capacity
 from chandlery.bench.analysis.scaling import (
     BUSIEST_HOUR_TO_MEAN_RATIO,
-    CLEAR_CHANGE_RATIO_MIN,
     ScalingStep,
     differ_clearly,
     scaling_steps,
+    session_rate_figure,
 )
 from chandlery.bench.analysis.sweep import SATURATED_CPU_FRACTION, probes_by_rate
 from chandlery.bench.report.bars import Bar, bar_canvas
+from chandlery.bench.report.bottleneck import peak_limit_phrase
 from chandlery.bench.report.charts import SCALING_SVG
 from chandlery.bench.report.colours import BACKEND_COLOURS, backend_of, target_colours
 from chandlery.bench.report.drawing import Drawing
@@ -134,14 +135,9 @@ def _gain_cell(step: ScalingStep) -> str | None:
         return f"at least {text}"
     if step.is_clear_change and step.gain > 1:
         return text
-    if step.adds_availability and step.gain < CLEAR_CHANGE_RATIO_MIN:
-        return f"{text}: availability only"
     if step.adds_availability:
         return f"{text}: availability, no clear gain"
-    if step.is_clear_change:
-        return text
-    is_small = 1 / CLEAR_CHANGE_RATIO_MIN < step.gain < CLEAR_CHANGE_RATIO_MIN
-    return f"{text}: {'no clear change' if is_small else 'rounds overlap'}"
+    return text if step.is_clear_change else f"{text}: no clear change"
 
 
 def utilization_section(result: RunResult) -> Section:
@@ -214,9 +210,7 @@ def scaling_sentence(result: RunResult) -> str:
 
 
 def _growth_text(result: RunResult, peaks: Sequence[tuple[ScalingStep, Peak]]) -> str:
-    """Describe the first step, the earliest whose median is close to the highest, and a
-    step with still more servers, if there is one.
-    """
+    """Describe the first step, and the highest peak with its bottleneck."""
 
     def figure(step: ScalingStep, peak: Peak, unit: str = "") -> str:
         bound = "at least " if peak.lower_bound_reason else ""
@@ -225,28 +219,16 @@ def _growth_text(result: RunResult, peaks: Sequence[tuple[ScalingStep, Peak]]) -
         size = round(step.cores / (result.cpu_allowance.cores_per_server or 1), 2)
         return text if size == 1 else f"{text} with {size:g} times the CPU"
 
-    # The spread is ignored here, or one slow round could hide the highest peak.
-    highest = max(peak.sessions_per_s for _, peak in peaks)
-    best, best_peak = next(
-        (step, peak)
-        for step, peak in peaks
-        if peak.sessions_per_s * CLEAR_CHANGE_RATIO_MIN >= highest
-    )
+    best, best_peak = max(peaks, key=lambda pair: pair[1].sessions_per_s)
     first, first_peak = peaks[0]
-    text = figure(first, first_peak, f" {result.wording.rate_unit}")
+    start = figure(first, first_peak, f" {result.wording.rate_unit}")
+    end = figure(best, best_peak)
+    limit = peak_limit_phrase(best_peak)
     if best is first:
-        text = f"carried {text}"
-    elif first_peak.lower_bound_reason or not differ_clearly(first_peak, best_peak):
-        text = f"carried {text}, and {figure(best, best_peak)}"
-    else:
-        text = f"grew from {text} to {figure(best, best_peak)}"
-    largest, peak = max(peaks, key=lambda pair: len(pair[0].servers))
-    if largest is first or len(largest.servers) <= len(best.servers):
-        return text
-    gain = largest.gain
-    if peak.lower_bound_reason or not gain or (largest.is_clear_change and gain > 1):
-        return f"{text}; it reached {figure(largest, peak)}"
-    return f"{text}; more servers brought no clear gain ({figure(largest, peak)})"
+        return f"carried {start} ({limit})"
+    if differ_clearly(first_peak, best_peak, best.margin):
+        return f"grew from {start} to {end} ({limit})"
+    return f"carried {start} and {end} ({limit}), which is no clear gain"
 
 
 def scaling_chart(result: RunResult) -> Chart | None:
@@ -267,7 +249,7 @@ def scaling_chart(result: RunResult) -> Chart | None:
         heading = f"{unit}: {mix}" if len(bars_by_mix) > 1 else unit
         panels.append([bar_canvas(bars, heading, SVG_WIDTH_PX, scaled_with=all_bars)])
     if any(target.peak_rounds for target in result.targets):
-        caption = "Bars: the median peak. Lines span the rounds."
+        caption = "Bars: the median peak. Lines: its uncertainty, covering all rounds."
     else:
         caption = "Bars: the highest sustained rate. Lines reach the first missed rate."
     size = format_core_count(result.cpu_allowance.cores_per_server)
@@ -294,7 +276,7 @@ def _bar(result: RunResult, step: ScalingStep, name: str) -> Bar:
     if step.peak is not None:
         sessions_per_s = step.peak.sessions_per_s
         orders_per_s = step.peak.orders_per_s
-        spread = step.peak.spread("sessions_per_s")
+        spread = session_rate_figure(step.peak).uncertainty_range
         is_lower_bound = bool(step.peak.lower_bound_reason)
         busiest = step.peak.bottleneck
     elif not target.peak_rounds and (capacity := target_capacity(result, target)):

@@ -91,6 +91,20 @@ def describe_setups(result: RunResult) -> list[Setup]:
     return setups
 
 
+def targets_with_setups(result: RunResult) -> list[tuple[TargetResult, Setup]]:
+    """Return each target of a run with its description."""
+    return list(zip(result.targets, describe_setups(result), strict=True))
+
+
+def setup_phrase(setup: Setup) -> str:
+    """Return a setup's title as it reads within a sentence."""
+    title = setup.title
+    if title == setup.name or title.startswith("PostgreSQL"):
+        return title
+    article = "" if title.startswith("Replicated") else "the "
+    return f"{article}{title[0].lower()}{title[1:]}"
+
+
 def setup_names(result: RunResult) -> dict[str, str]:
     """Return a unique title, such as "Replicated PostgreSQL", by target name."""
     external = result.typed_manifest.external_targets

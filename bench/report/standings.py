@@ -3,36 +3,111 @@
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from chandlery.bench.analysis.ranking import Estimate, RankGroup, rank
+from chandlery.bench.analysis.comparison import Figure
+from chandlery.bench.analysis.ranking import RankGroup, rank
+from chandlery.bench.analysis.run import TargetResult
+from chandlery.bench.analysis.terms import capitalized
 from chandlery.bench.report.bars import Bar
+from chandlery.bench.report.setups import Setup, setup_phrase
 from chandlery.bench.results.document import join_with_and
 
 PLACES_NAMED_MAX = 4
 """With more places than this, a sentence names only the first and the last."""
+UNEQUAL_LOADS = "the setups had different loads"
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """The answer to one question, as a sentence and as bars."""
+
+    key: str
+    title: str
+    main_clause: str
+    further_clauses: str = ""
+    measure: str = ""
+    """What the bars show, and which direction is better."""
+    bars: Sequence[Bar] = ()
+    note: str = ""
+    """The conditions under which the figures hold."""
+    spread_note: str = ""
+    """What the lines on the bars mean."""
+    caveat: str = ""
+    """A second sentence, which matters as much as the main clause."""
+
+    @property
+    def sentence(self) -> str:
+        """The whole sentence, followed by any caveat."""
+        return f"{self.main_clause}{self.further_clauses} {self.caveat}".rstrip()
 
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """One setup in a comparison. Without an `estimate`, it takes no place, and `remark`
+    """One setup in a comparison. Without a `figure`, it takes no place, and `remark`
     completes a sentence that says why, as in "did not recover".
     """
 
     subject: str
     """The setup as a sentence names it."""
     bar: Bar
-    estimate: Estimate | None = None
+    figure: Figure | None = None
+    text: str = ""
+    """The figure with its unit."""
     remark: str = ""
     comes_last: bool = False
     """Whether the setup has no figure because it did worse than all that have one."""
-    side_effect: str = ""
-    """What a sentence must add to a winning figure, as in "40 buyers failed"."""
+    qualifier: str = ""
+    """What a sentence must add to the figure, as in "40 buyers failed"."""
 
     @property
-    def figure(self) -> str:
-        """The figure as a sentence quotes it."""
-        if self.side_effect:
-            return f"{self.bar.text}, and {self.side_effect}"
-        return self.bar.text
+    def quoted(self) -> str:
+        """The figure as a sentence quotes it in parentheses."""
+        return f"{self.text}, {self.qualifier}" if self.qualifier else self.text
+
+
+def entry_with_figure(
+    target: TargetResult, setup: Setup, figure: Figure, text: str
+) -> Entry:
+    """Return a setup's entry. It takes no place if the setup failed the audit."""
+    if figure.is_lower_bound:
+        text = f"at least {text}"
+    bar = Bar(
+        setup.title,
+        figure.value,
+        text,
+        setup.colour,
+        spread=(figure.low, figure.high) if figure.low < figure.high else None,
+        is_lower_bound=figure.is_lower_bound,
+        target=setup.name,
+    )
+    entry = Entry(setup_phrase(setup), bar, figure, text)
+    reason = _audit_failure(target)
+    return unranked(entry, reason) if reason else entry
+
+
+def _audit_failure(target: TargetResult) -> str:
+    verdicts = [load.order_verdict for load in target.audited_loads]
+    if any(verdict is not None and verdict.lost for verdict in verdicts):
+        return "lost acknowledged writes"
+    if any(verdict is not None and not verdict.passes for verdict in verdicts):
+        return "failed the audit"
+    return ""
+
+
+def unranked(entry: Entry, reason: str) -> Entry:
+    """Return an entry that keeps its bar, but takes no place."""
+    bar = replace(entry.bar, label=f"Not ranked: {entry.bar.label}")
+    return Entry(entry.subject, bar, remark=f"{reason} and cannot be ranked")
+
+
+def entry_without_figure(setup: Setup, reason: str) -> Entry:
+    """Return the entry of a setup that has only a reason to show."""
+    bar = Bar(setup.title, None, reason, setup.colour, target=setup.name)
+    return Entry(setup_phrase(setup), bar, remark=f"got no figure ({reason})")
+
+
+def as_sentences(clauses: Sequence[str]) -> str:
+    """Return each clause as a sentence, with a space before it."""
+    return "".join(f" {capitalized(clause)}." for clause in clauses)
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,32 +118,43 @@ class Standings:
 
     entries: Sequence[Entry]
     quantity: str
-    more_is_better: bool
+    margin: float
+    """The scenario's `equivalence_ratio`."""
     obstacle: str = ""
 
     def clauses(self) -> tuple[str, str]:
-        """Return the main clause of a sentence, and the rest with its full stop."""
-        groups = self._groups()
-        measured = [entry for entry in self.entries if entry.estimate]
-        rest = ""
-        remarks = self._remarks()
+        """Return the main clause, and the text that follows it."""
+        main, continuation = self._opening()
+        later = [] if self.obstacle else self._later_places(self._groups()[1:])
+        remarks = [remark for remark in self.remarks() if remark != main]
+        return main, f"{continuation}.{as_sentences([*later, *remarks])}"
+
+    def first_sentence(self) -> str:
+        """Return the first sentence of `clauses`, without its full stop."""
+        return "".join(self._opening())
+
+    def _opening(self) -> tuple[str, str]:
+        measured = [entry for entry in self.entries if entry.figure]
         if not measured:
-            main = remarks.pop(0)
-        elif len(measured) == 1:
+            return self.remarks()[0], ""
+        if len(measured) == 1:
             only = measured[0]
-            main = f"{only.subject} had a {self.quantity} of {only.figure}"
-        elif self.obstacle:
-            main = f"{self.quantity} is not ranked"
-            figures = [f"{entry.figure} on {entry.subject}" for entry in measured]
-            rest = f", because {self.obstacle}: it was {join_with_and(figures)}"
-        else:
-            main = self._first_place_clause(groups[0], is_only=len(groups) == 1)
-            rest = self._later_places_clause(groups[1:])
-        return main, "; ".join([rest, *remarks]) + "."
+            qualifier = f" ({only.qualifier})" if only.qualifier else ""
+            return f"{only.subject} had a {self.quantity} of {only.text}{qualifier}", ""
+        if self.obstacle:
+            figures = [
+                f"{entry.text} on {entry.subject}"
+                + (f" ({entry.qualifier})" if entry.qualifier else "")
+                for entry in measured
+            ]
+            reason = f", because {self.obstacle}: it was {join_with_and(figures)}"
+            return f"{self.quantity} is not ranked", reason
+        first, *later = self._groups()
+        return self._first_place_clause(first, is_only=not later), ""
 
     def bars(self) -> list[Bar]:
         """Return the bars. If they are ranked, the best comes first."""
-        measured = [entry for entry in self.entries if entry.estimate]
+        measured = [entry for entry in self.entries if entry.figure]
         last = [entry for entry in self.entries if entry.comes_last]
         if self.obstacle or not measured or len(measured) + len(last) < 2:
             return [entry.bar for entry in self.entries]
@@ -76,12 +162,16 @@ class Standings:
         for group in self._groups():
             bars += _placed_bars(self._members(group), group.place, group.is_tie)
         bars += _placed_bars(last, len(measured) + 1, is_tie=len(last) > 1)
-        return bars + [e.bar for e in self.entries if not (e.estimate or e.comes_last)]
+        return bars + [e.bar for e in self.entries if not (e.figure or e.comes_last)]
 
     @property
-    def has_tie(self) -> bool:
-        """Whether any setups are ranked as tied by their figures."""
-        return not self.obstacle and any(group.is_tie for group in self._groups())
+    def tie_note(self) -> str:
+        """The sentence that says how precise the ties are, or "" if there are none."""
+        ratios = [group.detectable_ratio for group in self._groups() if group.is_tie]
+        if self.obstacle or not ratios:
+            return ""
+        factor = max(ratios)
+        return f"Ties are too close to rank, which takes a factor of {factor:.2f}."
 
     def winners(self) -> set[str]:
         """Return the targets in the first place, or none if there is no ranking."""
@@ -89,25 +179,30 @@ class Standings:
         return set() if self.obstacle or len(groups) < 2 else set(groups[0].names)
 
     def _groups(self) -> list[RankGroup]:
-        estimates = [entry.estimate for entry in self.entries if entry.estimate]
-        return rank(estimates, self.more_is_better)
+        # Some conditions differ by design, such as the role that a fault hits. The
+        # caller has checked those that matter, and states them as the obstacle.
+        figures = {
+            entry.bar.target: replace(entry.figure, conditions={})
+            for entry in self.entries
+            if entry.figure
+        }
+        return rank(figures, self.margin)
 
     def _members(self, group: RankGroup) -> list[Entry]:
-        by_name = {e.estimate.name: e for e in self.entries if e.estimate}
+        by_name = {entry.bar.target: entry for entry in self.entries}
         return [by_name[name] for name in group.names]
 
     def _with_figures(self, group: RankGroup) -> str:
-        texts = []
-        for entry in self._members(group):
-            figure = entry.figure if group.place == 1 else entry.bar.text
-            texts.append(f"{entry.subject} ({figure})")
-        return join_with_and(texts)
+        return join_with_and(
+            [f"{entry.subject} ({entry.quoted})" for entry in self._members(group)]
+        )
 
     def _first_place_clause(self, group: RankGroup, is_only: bool) -> str:
-        best = f"the {'highest' if self.more_is_better else 'lowest'} {self.quantity}"
+        more_is_better = any(e.figure.more_is_better for e in self.entries if e.figure)
+        best = f"the {'highest' if more_is_better else 'lowest'} {self.quantity}"
         first, *others = self._members(group)
         if not others:
-            return f"{first.subject} had {best} ({first.figure})"
+            return f"{first.subject} had {best} ({first.quoted})"
         setups = self._with_figures(group)
         if group.is_tie and is_only:
             return f"{setups} tied on {self.quantity}"
@@ -117,11 +212,11 @@ class Standings:
             return f"{setups} cannot be fully ranked by {self.quantity}"
         return f"{setups} had {best}, with their ranking uncertain"
 
-    def _later_places_clause(self, groups: Sequence[RankGroup]) -> str:
+    def _later_places(self, groups: Sequence[RankGroup]) -> list[str]:
         if not groups:
-            return ""
+            return []
         if len(groups) >= PLACES_NAMED_MAX:
-            return f", and {self._with_figures(groups[-1])} came last"
+            return [f"last came {self._with_figures(groups[-1])}"]
         places = []
         for group in groups:
             text = self._with_figures(group)
@@ -130,9 +225,10 @@ class Standings:
             elif len(group.names) > 1:
                 text += ", whose ranking is uncertain"
             places.append(text)
-        return f", followed by {', then '.join(places)}"
+        return [f"next came {', then '.join(places)}"]
 
-    def _remarks(self) -> list[str]:
+    def remarks(self) -> list[str]:
+        """Return the clauses that say why setups take no place."""
         subjects_by_remark: dict[str, list[str]] = {}
         for entry in sorted(self.entries, key=lambda entry: not entry.comes_last):
             if entry.remark:

@@ -3,7 +3,7 @@
 `analysis/advice.py` decides what to recommend; this module only words the decision. A
 run with one trial per deployment describes its observations and recommends nothing. A
 ratio between two deployments is quoted only with its confidence interval, and only if
-that interval excludes 1.
+the two figures are distinguished.
 """
 
 from collections.abc import Sequence
@@ -25,9 +25,8 @@ from chandlery.bench.analysis.terms import (
     unaudited_write_names,
     why_not_audited,
 )
+from chandlery.bench.report.failure_finding import failure_finding
 from chandlery.bench.report.findings import (
-    failure_finding,
-    setup_phrase,
     throughput_finding,
 )
 from chandlery.bench.report.gate import missed_threshold_lines
@@ -39,7 +38,7 @@ from chandlery.bench.report.ratios import (
     compare_targets,
     format_confidence_interval,
 )
-from chandlery.bench.report.setups import Setup, describe_setups
+from chandlery.bench.report.setups import Setup, describe_setups, setup_phrase
 from chandlery.bench.results.document import (
     format_count,
     format_milliseconds,
@@ -189,7 +188,7 @@ def with_target_name(text: str, setup: Setup) -> str:
 
 def latency_and_cpu_ratio_sentence(result: RunResult) -> str:
     """Return a sentence that compares the latency and CPU use of the two recommended
-    deployments. Only statistically significant ratios are mentioned.
+    deployments. Only figures that are distinguished are mentioned.
     """
     if result.has_only_medians or is_smoke_run(result):
         return ""

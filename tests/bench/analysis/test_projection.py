@@ -168,7 +168,7 @@ def test_run_without_two_sizes_of_one_architecture_has_no_projection(result, nam
 
 def test_scaling_table_shows_servers_bottleneck_and_gain_of_each_step(result):
     rows = scaling_table(result).rows
-    no_gain = "availability only"
+    no_gain = "availability, no clear gain"
     assert [(row[1], row[-2].split(",")[0], row[-1]) for row in rows] == [
         ("3", "web", ""),
         ("4", "web", "2.0 x step 1"),
@@ -219,15 +219,13 @@ def test_chart_has_one_named_bar_per_step_and_mix(result):
     assert [100 * length / lengths[0] for length in lengths] == pytest.approx(visits)
 
 
-def test_sentence_names_the_smallest_of_tied_steps_and_what_did_not_help(result):
-    central, chain = scaling_sentence(
-        changed(result, "replicated-web-4", speed=1.03)
-    ).split(". ")
+def test_sentence_names_each_backends_highest_peak_with_its_bottleneck(result):
+    central, chain = scaling_sentence(result).split(". ")
     assert "from 50 orders/s on 3 servers to 125 on 6 servers" in central
-    assert "no clear gain (129 on 8 servers)" in central
-    assert "no clear gain (80 on 7 servers)" in chain
-    limited = changed(result, "validators-7", lower_bound_reason="machine out of CPU")
-    assert scaling_sentence(limited).endswith("reached at least 80 on 7 servers.")
+    assert "limited by its database" in central
+    assert "100 orders/s on 4 servers (limited by its validators)" in chain
+    close = changed(result, "validators-7", speed=1.3)
+    assert scaling_sentence(close).endswith("no clear gain.")
 
 
 def test_one_slow_round_does_not_hide_the_highest_peak(result):
@@ -235,8 +233,8 @@ def test_one_slow_round_does_not_hide_the_highest_peak(result):
     rounds = measured(four, speed=0.7).peak_rounds[:1] + four.peak_rounds[1:]
     four = dataclasses.replace(four, peak_rounds=rounds)
     noisy = dataclasses.replace(result, targets=[one, two, four])
-    assert scaling_sentence(noisy).endswith("on 3 servers to 125 on 6 servers.")
-    assert scaling_table(noisy).rows[-1][-1] == "1.2 x step 2: rounds overlap"
+    assert "on 3 servers to 125 on 6 servers" in scaling_sentence(noisy)
+    assert scaling_table(noisy).rows[-1][-1] == "1.2 x step 2: no clear change"
     equal = changed(noisy, four.name, speed=0.8)
     assert scaling_table(equal).rows[-1][-1] == "1.0 x step 2: no clear change"
 

@@ -2,66 +2,79 @@
 
 import random
 from itertools import combinations, product
-from statistics import median
 
-import pytest
+from chandlery.bench.analysis.advice import FailureSeverity, TargetSummary, advise
+from chandlery.bench.analysis.comparison import Figure
+from chandlery.bench.analysis.headline import DETECTION_TIMEOUT_KEY
+from chandlery.bench.analysis.ranking import rank
 
-from chandlery.bench.analysis.ranking import Estimate, rank
-
-
-def estimate(name, *samples, **fields):
-    return Estimate(
-        name, median(samples), min(samples), max(samples), len(samples), **fields
-    )
+SINGLE_MEASUREMENT_RATIO = 1.6638
 
 
-@pytest.mark.parametrize(
-    ("left", "right", "is_tie"),
-    [
-        ([10], [14], True),
-        ([10], [16], False),
-        ([10, 10], [12, 12], True),
-        ([10, 10], [13, 13], False),
-        ([10, 10, 10], [10.9, 10.9, 10.9], True),
-        ([10, 10, 10], [12, 12, 12], False),
-        ([10, 10, 16], [15, 18, 18], True),
-        ([0], [0], True),
-    ],
-)
-def test_fewer_or_scattered_samples_need_a_larger_difference(left, right, is_tie):
-    groups = rank([estimate("a", *left), estimate("b", *right)], more_is_better=False)
-    assert groups[0].is_tie is is_tie
-    assert [g.names for g in groups] == ([["a", "b"]] if is_tie else [["a"], ["b"]])
+def peak(*rates, **fields):
+    return Figure(rates, more_is_better=True, **fields)
 
 
-def test_distant_figures_whose_samples_overlap_are_neither_ranked_nor_tied():
-    estimates = [estimate("a", 10, 10, 31), estimate("b", 30, 40, 40)]
-    [group] = rank(estimates, more_is_better=False)
+def recommended(*summaries):
+    return [*advise(summaries).best_if_operator_trusted.winner_names]
+
+
+def test_widely_scattered_figures_are_neither_ranked_nor_tied():
+    [group] = rank({"a": peak(10, 15, 41), "b": peak(20, 35, 40)})
     assert not group.is_tie
-
-
-def test_difference_below_the_resolution_is_a_tie():
-    estimates = [estimate("a", 0, resolution=0.5), estimate("b", 0.4, resolution=0.5)]
-    assert rank(estimates, more_is_better=False)[0].is_tie
 
 
 def test_lower_bound_can_win_but_can_neither_lose_nor_tie():
-    bound = estimate("bound", 100, is_lower_bound=True)
-    assert rank([bound, estimate("b", 10)], more_is_better=True)[0].names == ["bound"]
-    [group] = rank([bound, estimate("b", 1000)], more_is_better=True)
-    assert not group.is_tie
+    bound = peak(100, is_lower_bound=True)
+    assert rank({"bound": bound, "b": peak(10)})[0].names == ["bound"]
+    for rate in (90, 1000):
+        [group] = rank({"bound": bound, "b": peak(rate)})
+        assert not group.is_tie
 
 
 def test_every_claim_of_a_random_ranking_holds_for_each_pair():
     generator = random.Random(1)
     for _ in range(300):
-        estimates = [estimate(name, 2 ** generator.uniform(0, 4)) for name in "abcde"]
-        groups = rank(estimates, more_is_better=True)
-        assert groups == rank(reversed(estimates), more_is_better=True)
+        rates = {name: 2 ** generator.uniform(0, 4) for name in "abcde"}
+        groups = rank({name: peak(rates[name]) for name in rates})
+        assert groups == rank({name: peak(rates[name]) for name in reversed(rates)})
         assert groups[-1].place + len(groups[-1].names) == 6
         for better, worse in combinations(groups, 2):
-            pairs = product(better.estimates, worse.estimates)
-            assert all(a.value > 1.5 * b.value for a, b in pairs)
+            pairs = product(better.names, worse.names)
+            assert all(rates[a] > SINGLE_MEASUREMENT_RATIO * rates[b] for a, b in pairs)
         for group in groups:
-            ratio = group.estimates[0].value / group.estimates[-1].value
-            assert group.is_tie is (1 < ratio <= 1.5)
+            ratio = rates[group.names[0]] / rates[group.names[-1]]
+            assert group.is_tie is (1 < ratio <= SINGLE_MEASUREMENT_RATIO)
+
+
+def test_recommendation_agrees_with_the_ranking_by_each_figure():
+    generator = random.Random(1)
+    for _ in range(100):
+        count = generator.randint(1, 7)
+        values = {
+            name: tuple(scale * generator.uniform(0.9, 1.1) for _ in range(count))
+            for name, scale in (("a", 200), ("b", generator.uniform(100, 400)))
+        }
+        figures = {name: Figure(values[name]) for name in values}
+        peaks = {name: peak(*values[name]) for name in values}
+        for field, inputs, ranked in (
+            ("latencies_ms", values, figures),
+            ("downtime", figures, figures),
+            ("peak", peaks, peaks),
+        ):
+            summaries = (TargetSummary(n, False, **{field: inputs[n]}) for n in inputs)
+            assert recommended(*summaries) == sorted(rank(ranked)[0].names)
+
+
+def test_shorter_timeout_alone_does_not_win_the_recommendation():
+    def target(name, timeout_s, severity):
+        downtime = Figure(
+            [timeout_s + 2], conditions={DETECTION_TIMEOUT_KEY: timeout_s}
+        )
+        return TargetSummary(name, False, failure_severity=severity, downtime=downtime)
+
+    assert recommended(
+        target("a", 3, FailureSeverity.KEEPS_SERVING),
+        target("b", 20, FailureSeverity.LOSES_BUYERS),
+        target("c", 30, FailureSeverity.STAYS_DOWN),
+    ) == ["a", "b"]

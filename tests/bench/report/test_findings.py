@@ -22,7 +22,7 @@ from chandlery.bench.report.page import html_report, markdown_report, summary_li
 from chandlery.bench.results.allowance import CPU_ALLOWANCE_KEY, CPU_LIMITED_BY_QUOTA
 from chandlery.bench.results.document import ReportTable, as_terminal_lines
 from chandlery.bench.results.folder import RunFolder
-from chandlery.bench.workload.scenario import LoadLevel
+from chandlery.bench.workload.scenario import LoadLevel, SessionMix, SweepSettings
 from tests.bench.made_run import make_run, make_series
 from tests.bench.report.test_page import first_screen_of
 from tests.bench.report.test_recommendation import (
@@ -70,7 +70,7 @@ def test_each_finding_puts_the_best_setup_first(result):
     throughput, latency, failure = findings(with_peaks(result, 100, 200))
     assert labels(throughput) == labels(failure) == [f"1st: {CHAIN}", f"2nd: {SERVER}"]
     assert labels(latency) == [f"1st: {SERVER}", f"2nd: {CHAIN}"]
-    assert throughput.bars[0].spread == (198, 202)
+    assert throughput.bars[0].spread == pytest.approx((177, 226), abs=0.5)
     assert mentions(throughput.main_clause, CHAIN, "highest", "200 orders/s")
     assert mentions(latency.main_clause, SERVER, "lowest", "10 ms")
     assert mentions(failure.further_clauses, SERVER, "6 s")
@@ -102,7 +102,7 @@ def test_close_peaks_of_two_rounds_tie(result):
     assert places(finding) == ["1st (tie)"] * 2
     assert "tied" in finding.sentence
     assert "too close" in finding.spread_note
-    assert mentions(finding.note, "Each server", "0.2 core")
+    assert mentions(finding.main_clause, "0.2 core per server")
     ranked = throughput_finding(with_peaks(result, 100, 200))
     assert "too close" not in ranked.spread_note
 
@@ -141,7 +141,7 @@ def test_only_setup_gets_figures_but_no_place(result):
     for finding in findings(with_peaks(result, 100)):
         assert labels(finding) == [SERVER]
         assert finding.bars[0].text in finding.sentence
-        assert "est " not in finding.sentence
+        assert not re.search("highest|lowest", finding.sentence)
 
 
 def test_missing_setup_is_named_and_missing_measurement_is_left_out(result):
@@ -175,18 +175,100 @@ def test_setup_that_does_not_recover_comes_last(tmp_path):
     assert mentions(finding.sentence, f"{SERVER} did not recover")
 
 
-def test_downtime_under_equal_timeouts_is_quoted_only_if_it_was_measured():
-    for name, is_quoted in (("standard", True), ("world", False)):
-        finding = failure_finding(read_run(RunFolder.open(RESULTS_DIR / name)))
-        assert mentions(finding.note, "lease", "round timer")
-        assert ("equal detection timeouts" in finding.sentence) is is_quoted
+@pytest.fixture(scope="module")
+def standard():
+    return read_run(RunFolder.open(RESULTS_DIR / "standard"))
 
 
-def test_equal_timeouts_are_not_quoted_if_the_timeouts_never_differed():
-    result = read_run(RunFolder.open(RESULTS_DIR / "standard"))
-    chain = result.targets[-1]
-    chains = replace(result, targets=[chain, replace(chain, name="other")])
-    assert not failure_finding(chains).caveat
+def test_different_timeouts_are_not_ranked_and_the_matching_run_is_named():
+    finding = failure_finding(read_run(RunFolder.open(RESULTS_DIR / "world")))
+    assert not any(places(finding))
+    assert mentions(finding.main_clause, CHAIN, "recovered")
+    assert mentions(finding.sentence, "did not recover", "--scenario matched")
+    assert not mentions(finding.sentence, "lowest")
+
+
+def with_timeouts(result, *trials):
+    """Build a run from the chain's fault trial. Each of `trials` gives the name of a
+    target, the name of its trial, and its detection timeout.
+    """
+    chain = result.targets[1]
+    [model] = chain.trials
+    by_target = {}
+    for name, load, timeout in trials:
+        role = "primary" if timeout.startswith("lease") else "validator"
+        trial = replace(
+            model,
+            load_name=load,
+            faults=[replace(fault, role=role) for fault in model.faults],
+            raw_metadata=model.raw_metadata | {"detection": timeout},
+        )
+        by_target.setdefault(name, []).append(trial)
+    targets = [replace(chain, name=n, trials=own) for n, own in by_target.items()]
+    loads = dict.fromkeys(load for _, load, _ in trials)
+    faults = tuple(replace(result.scenario.faults[0], trial=load) for load in loads)
+    return replace(
+        result, targets=targets, scenario=replace(result.scenario, faults=faults)
+    )
+
+
+@pytest.mark.parametrize("direction", [1, -1])
+@pytest.mark.parametrize(("suffix", "trial"), [("", "short"), ("-detect-3s", "usual")])
+def test_equal_timeouts_lead_and_defaults_follow(result, suffix, trial, direction):
+    trials = [
+        (f"shop{suffix}", trial, "lease 3 s (experimental)"),
+        (f"chain{suffix}", trial, "round timer 3 s"),
+        ("shop", "usual", "lease 20 s"),
+        ("chain", "usual", "round timer 0.5 s"),
+    ]
+    finding = failure_finding(with_timeouts(result, *trials[::direction]))
+    assert places(finding) == ["1st (tie)", "1st (tie)", "", ""]
+    assert mentions(finding.main_clause, "equal detection timeouts of 3 s")
+    assert mentions(finding.further_clauses, "default settings", "20 s", "0.5 s")
+    assert mentions(finding.caveat, "experiment", "Patroni")
+
+
+def test_downtime_bar_shows_only_a_timeout_that_expired(standard):
+    bars = [bar for bar in failure_finding(standard).bars if bar.target == "redundant"]
+    assert bars[-1].hollow_part == 20 < bars[-1].value
+    assert "(20 + " in bars[-1].text
+    crashes = [
+        replace(t, trials=t.valid_trials_at("process crash")) for t in standard.targets
+    ]
+    bars = failure_finding(replace(standard, targets=crashes)).bars
+    assert [bar.hollow_part for bar in bars if bar.target == "redundant"] == [0]
+
+
+def test_each_mix_names_its_bottleneck_and_has_a_bar(result):
+    result = with_peaks(result, 100, 200)
+
+    def rounds(target, mix, web_cores, database_cores):
+        servers = [ServerLoad(name, "web", web_cores, 0.2) for name in "ab"]
+        servers.append(ServerLoad("db", "database", database_cores, 0.2))
+        return [replace(r, mix=mix, server_loads=servers) for r in target.peak_rounds]
+
+    targets = [
+        replace(
+            t,
+            peak_rounds=rounds(t, "default", 0.2, 0.1) + rounds(t, "orders", 0.1, 0.2),
+        )
+        for t in result.targets
+    ]
+    mix = SessionMix("orders", result.scenario.sessions)
+    scenario = replace(result.scenario, knee=SweepSettings(), mixes=(mix,))
+    finding = throughput_finding(replace(result, targets=targets, scenario=scenario))
+    assert "limited by its web servers" in finding.main_clause
+    assert mentions(finding.sentence.split(". ")[-1], '"orders"', "its database")
+    assert [bar.value for bar in finding.bars] == [200, 200, 100, 100]
+    assert [bar.is_secondary for bar in finding.bars] == [False, True, False, True]
+    assert "no clear limit" in throughput_finding(result).main_clause
+
+
+def test_equal_timeouts_are_not_quoted_if_the_timeouts_never_differed(result):
+    trials = [(name, "usual", "lease 20 s") for name in "ab"]
+    finding = failure_finding(with_timeouts(result, *trials))
+    assert all(places(finding))
+    assert "timeout" not in finding.sentence
 
 
 def test_setup_that_lost_an_order_gets_no_credit_under_equal_timeouts(tmp_path):
@@ -194,7 +276,9 @@ def test_setup_that_lost_an_order_gets_no_credit_under_equal_timeouts(tmp_path):
     result = read_run(RunFolder.open(RESULTS_DIR / "standard"))
     *others, chain = result.targets
     chain = replace(chain, trials=[*chain.trials, *lossy.trials])
-    assert not failure_finding(replace(result, targets=[*others, chain])).caveat
+    finding = failure_finding(replace(result, targets=[*others, chain]))
+    assert not mentions(finding.main_clause, CHAIN)
+    assert f"Not ranked: {CHAIN}" in labels(finding)
 
 
 def test_cpu_limit_and_equal_timeouts_are_as_prominent_as_the_rankings():

@@ -1,0 +1,117 @@
+"""Tests of the rule that decides whether two figures differ."""
+
+import math
+import random
+
+import pytest
+
+from chandlery.bench.analysis.comparison import Figure, Outcome, compare
+from chandlery.bench.analysis.headline import (
+    DETECTION_TIMEOUT_KEY,
+    Quantity,
+    headline_figures,
+)
+from chandlery.bench.analysis.published import read_run
+from chandlery.bench.analysis.ranking import rank
+from chandlery.bench.results.folder import RunFolder
+from tools.republish import RESULTS_DIR
+
+RUNS = 2000
+
+
+def share_ranked_apart(true_ratio, rounds, ratio_noise):
+    """Rank two targets whose ratio varies by `ratio_noise` from round to round."""
+    generator = random.Random(1)
+
+    def peak(rate):
+        sigma = ratio_noise / math.sqrt(2)
+        rates = [rate * generator.lognormvariate(0, sigma) for _ in range(rounds)]
+        return Figure(rates, more_is_better=True)
+
+    runs = ({"a": peak(60), "b": peak(60 * true_ratio)} for _ in range(RUNS))
+    return sum(len(rank(figures)) == 2 for figures in runs) / RUNS
+
+
+@pytest.mark.parametrize("rounds", [4, 5, 6])
+@pytest.mark.parametrize("ratio_noise", [0.21, 0.31])
+def test_identical_targets_are_rarely_ranked_apart(rounds, ratio_noise):
+    assert share_ranked_apart(1, rounds, ratio_noise) <= 0.05
+
+
+def test_twice_the_throughput_is_ranked_ahead():
+    assert share_ranked_apart(2, rounds=4, ratio_noise=0.21) >= 0.95
+
+
+@pytest.mark.parametrize(
+    ("values", "within_run", "between_runs"),
+    [([10], 1.66, 1.92), ([8.7, 8.7, 11.3, 11.3], 1.36, 1.66), ([10] * 4, 1.14, 1.53)],
+)
+def test_fewer_or_scattered_measurements_need_a_larger_factor(
+    values, within_run, between_runs
+):
+    reference = Figure(values)
+    for is_between, factor in ((False, within_run), (True, between_runs)):
+        same = compare(reference, reference, between_runs=is_between)
+        assert same.detectable_ratio == pytest.approx(factor, abs=0.01)
+        assert same.worse_beyond == pytest.approx(10 * factor, abs=0.1)
+        for scale, outcome in (
+            (factor * 1.02, Outcome.WORSE),
+            (factor * 0.98, Outcome.NOT_DISTINGUISHED),
+            (0.98 / factor, Outcome.BETTER),
+        ):
+            figure = Figure([value * scale for value in values])
+            assert (
+                compare(figure, reference, between_runs=is_between).outcome is outcome
+            )
+
+
+def test_difference_within_the_margin_is_never_distinguished():
+    slow, fast = Figure([109] * 50), Figure([100] * 50)
+    assert compare(slow, fast).outcome is Outcome.NOT_DISTINGUISHED
+    assert compare(slow, fast, margin=1.05).outcome is Outcome.WORSE
+
+
+@pytest.mark.parametrize(
+    ("before_s", "after_s", "is_worse"),
+    [
+        (0, 0, False),
+        (0, 0.6, False),
+        (0.5, 5, True),
+        (22, math.inf, True),
+        (40, math.inf, False),
+        (math.inf, math.inf, False),
+    ],
+)
+def test_downtime_counts_beyond_its_resolution_and_within_its_observation(
+    before_s, after_s, is_worse
+):
+    before, after = (
+        Figure([seconds], uses_maximum=True, resolution=1, observed_up_to=30)
+        for seconds in (before_s, after_s)
+    )
+    outcome = compare(after, before, between_runs=True).outcome
+    assert outcome is (Outcome.WORSE if is_worse else Outcome.NOT_DISTINGUISHED)
+
+
+def test_one_lost_write_is_worse():
+    one, none = Figure([1], is_exact=True), Figure([0], is_exact=True)
+    assert compare(one, none, between_runs=True).outcome is Outcome.WORSE
+    assert compare(none, none).outcome is Outcome.NOT_DISTINGUISHED
+
+
+def test_range_is_wider_than_rounds_that_agree_and_covers_those_that_do_not():
+    assert Figure([124, 124]).uncertainty_range == pytest.approx((110, 140), abs=0.5)
+    assert Figure([65, 66, 67, 68, 83]).uncertainty_range[1] == 83
+
+
+def test_published_run_has_all_figures_and_different_timeouts_are_not_compared():
+    result = read_run(RunFolder.open(RESULTS_DIR / "standard"))
+    figures = {t.name: headline_figures(result, t) for t in result.targets}
+    for own in figures.values():
+        assert {headline.quantity for headline in own.values()} == {*Quantity}
+    key = "downtime/node failure/machine-loss/1"
+    comparison = compare(
+        figures["redundant"][key].figure, figures["validators-4"][key].figure
+    )
+    assert comparison.outcome is Outcome.NOT_DISTINGUISHED
+    assert DETECTION_TIMEOUT_KEY in comparison.differing_conditions
