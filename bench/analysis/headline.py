@@ -22,6 +22,7 @@ from chandlery.bench.analysis.run import RunResult, TargetResult, target_capacit
 from chandlery.bench.workload.scenario import (
     Scenario,
     derive_scenario_for_trial,
+    faults_for_target,
     get_load_levels,
     session_rate_for_load,
 )
@@ -105,7 +106,14 @@ def _downtime_headlines(
         number = experiment.occurrence_number
         fault = experiment.kind if number == 1 else f"{experiment.kind} {number}"
         label = f"downtime, {fault}"
-        if load in result.scenario.fault_trial_names or result.scenario.loads:
+        is_named = load in result.scenario.fault_trial_names
+        if (
+            is_named
+            and len(faults_for_target(result.scenario, target.name, load)) == 1
+            and number == 1
+        ):
+            label = f"downtime, {load}"
+        elif is_named or result.scenario.loads:
             label += f" ({load})"
         key = f"downtime/{load}/{experiment.kind}/{number}"
         yield HeadlineFigure(key, Quantity.DOWNTIME, label, "s", figure)
