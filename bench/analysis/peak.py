@@ -31,6 +31,7 @@ from chandlery.bench.analysis.validity import (
     workload_error_checks,
 )
 from chandlery.bench.results.history import RawTrial
+from chandlery.bench.results.records import Observation
 from chandlery.bench.results.samples import NS_PER_S, OperationRecord
 from chandlery.bench.workload.scenario import PhaseDurations, Scenario
 
@@ -64,6 +65,8 @@ class PeakRound:
     limits_hit: list[LimitHitCount] = field(default_factory=list)
     competing_cpu_fraction: float | None = None
     """The fraction of the machine's CPU that other programs or a hypervisor took."""
+    sessions_per_s_by_clients: dict[int, float] = field(default_factory=dict)
+    """The goodput at each level of the ladder from which `clients` was chosen."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -202,7 +205,15 @@ def count_peak_round(
         invalid_reason="; ".join(errors),
         limits_hit=limits_hit_in_trial(raw),
         competing_cpu_fraction=machine_load.competing_cpu_fraction,
+        sessions_per_s_by_clients=_goodput_by_clients(loop.ladder),
     )
+
+
+def _goodput_by_clients(ladder: Sequence[Observation]) -> dict[int, float]:
+    rates: dict[int, list[float]] = {}
+    for reading in ladder:
+        rates.setdefault(reading.clients, []).append(reading.sessions_per_s)
+    return {clients: median(values) for clients, values in rates.items()}
 
 
 @dataclass(slots=True)

@@ -42,8 +42,6 @@ class ClientStatus:
     """The number of ended operations, by name."""
     operation_times_s: dict[str, float] = field(default_factory=dict)
     """The total latency of the ended operations, by name."""
-    pending_times_s: dict[str, float] = field(default_factory=dict)
-    """The total age of the operations in progress, by name."""
     session_age_s: float = 0.0
     """The age of the oldest session in progress, apart from stragglers."""
     is_out_of_sessions: bool = False
@@ -60,7 +58,6 @@ def combine_client_statuses(statuses: Sequence[ClientStatus]) -> ClientStatus:
         session_time_s=sum(s.session_time_s for s in statuses),
         operation_counts=_sum_by_name(s.operation_counts for s in statuses),
         operation_times_s=_sum_by_name(s.operation_times_s for s in statuses),
-        pending_times_s=_sum_by_name(s.pending_times_s for s in statuses),
         session_age_s=max(s.session_age_s for s in statuses),
         is_out_of_sessions=any(s.is_out_of_sessions for s in statuses),
     )
@@ -102,10 +99,6 @@ class ClosedLoopGenerator(LoadGenerator):
             self._status,
             operation_counts=dict(self._status.operation_counts),
             operation_times_s=dict(self._status.operation_times_s),
-            pending_times_s=_sum_by_name(
-                {operation.step.operation: self._now_s() - began_ns / NS_PER_S}
-                for operation, began_ns in self.operations_in_flight.values()
-            ),
             session_age_s=0.0 if oldest_s is None else self._now_s() - oldest_s,
         )
 

@@ -14,6 +14,7 @@ from chandlery.bench.analysis.failover import (
     outages_in_trial,
 )
 from chandlery.bench.analysis.metrics import pooled_latency
+from chandlery.bench.analysis.peak import Peak
 from chandlery.bench.analysis.resources import ComponentResourceUsage
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.statistics import QUANTILES
@@ -76,6 +77,55 @@ def _chart(
 ) -> Chart:
     """Return a chart of stacked plots. With a `file`, it is published as that image."""
     return Chart(title, caption, Drawing(title, [plots]), data, file)
+
+
+def client_ladder_chart(result: RunResult, mix: str) -> Chart | None:
+    """Return a chart of throughput against the number of clients, under one mix. Return
+    None if the run has no ladder of client counts.
+    """
+    peaks = {
+        target.name: peak
+        for target in result.targets
+        if (peak := target.peak(mix)) and peak.rounds[-1].sessions_per_s_by_clients
+    }
+    if not peaks:
+        return None
+    unit = result.wording.rate_unit
+    ladders = {name: _ladder_points(peak) for name, peak in peaks.items()}
+    counts = {
+        name: [(counted.clients, counted.orders_per_s) for counted in peak.rounds]
+        for name, peak in peaks.items()
+    }
+    points = [point for name in peaks for point in ladders[name] + counts[name]]
+    x = logarithmic_axis("concurrent clients (log)", (clients for clients, _ in points))
+    rates = [rate for _, rate in points]
+    colours = target_colours(result)
+    plots = []
+    for name in peaks:
+        plot = Plot(x, linear_axis(f"{name}: {unit}", rates), 90)
+        plot.draw_line(ladders[name], colours[name], dots=4)
+        plot.draw_dots(counts[name], colours[name], 9, opacity=0.5)
+        plots.append(plot)
+    rows: list[ReportRow] = [
+        [name, str(clients), format_number(rate, 2)]
+        for name, ladder in ladders.items()
+        for clients, rate in ladder
+    ]
+    title = "Throughput against clients"
+    return _chart(
+        title if mix == result.scenario.mix_names[0] else f"{title}: {mix}",
+        "Line: brief readings, which only choose the number of clients. Large dots: "
+        "the rounds in which the peak was counted.",
+        plots,
+        ReportTable(("target", "clients", unit), rows),
+    )
+
+
+def _ladder_points(peak: Peak) -> list[tuple[int, float]]:
+    """Return the clients and the orders per second at each level of the ladder."""
+    orders_per_session = peak.orders_per_s / peak.sessions_per_s
+    levels = peak.rounds[-1].sessions_per_s_by_clients.items()
+    return [(clients, rate * orders_per_session) for clients, rate in sorted(levels)]
 
 
 def load_sweep_chart(result: RunResult) -> Chart | None:

@@ -147,7 +147,14 @@ def _throughput_chapter(result: RunResult) -> Chapter:
     return Chapter(
         "Throughput",
         sections=sections,
-        charts=[charts.daily_load_chart(result), charts.load_sweep_chart(result)],
+        charts=[
+            charts.daily_load_chart(result),
+            *(
+                charts.client_ladder_chart(result, mix)
+                for mix in result.scenario.mix_names
+            ),
+            charts.load_sweep_chart(result),
+        ],
     )
 
 

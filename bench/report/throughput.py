@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Sequence
+from decimal import ROUND_CEILING, ROUND_FLOOR, Context
 from statistics import median
 
 from chandlery.bench.analysis.peak import Peak
@@ -80,8 +81,20 @@ def peak_text(peak: Peak) -> str:
     text = _median_peak_text(peak)
     if len(peak.rounds) == 1:
         return text
+    return f"{text} ({peak_range_text(peak)})"
+
+
+def peak_range_text(peak: Peak) -> str:
+    """Format the range of a peak's rounds, rounded outwards to two significant digits.
+    A few short counts support no third digit, even if they happen to agree.
+    """
     lowest, highest = peak.spread()
-    return f"{text} ({format_number(lowest)} to {format_number(highest)})"
+    two_digits = Context(prec=2, rounding=ROUND_FLOOR)
+    low = two_digits.create_decimal(str(lowest))
+    high = Context(prec=2, rounding=ROUND_CEILING).create_decimal(str(highest))
+    if low == high:
+        low, high = two_digits.next_minus(low), two_digits.next_plus(high)
+    return f"{format_number(float(low))} to {format_number(float(high))}"
 
 
 def _median_peak_text(peak: Peak, servers: float = 1) -> str:

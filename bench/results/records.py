@@ -214,6 +214,20 @@ class LoadGeneratorMetadata:
 
 
 @dataclass(frozen=True, slots=True)
+class Observation:
+    """How a target performed for a short time with a fixed number of clients."""
+
+    clients: int
+    sessions_per_s: float
+    latency_s: float
+    """The clients' time per successful session, which refusals raise too."""
+    is_rate_limited: bool
+    """Whether `knee.sessions_per_s_max` held back most sessions."""
+    operation_latencies_s: dict[str, float] = field(default_factory=dict)
+    """The mean latency of each operation that ended in this time."""
+
+
+@dataclass(frozen=True, slots=True)
 class ClosedLoopMetadata:
     """The course of a closed-loop load, which counts a target's peak throughput."""
 
@@ -226,6 +240,10 @@ class ClosedLoopMetadata:
     """When the count began and ended, or None if the planned sessions ran out."""
     limited_by: str = ""
     """The limit of the benchmark's own that the load reached, if any."""
+    ladder: tuple[Observation, ...] = ()
+    """The readings at rising numbers of clients, from the first round of this mix."""
+    counts: tuple[Observation, ...] = ()
+    """The readings during the count of each round since that ladder."""
 
 
 @dataclass(frozen=True, slots=True)

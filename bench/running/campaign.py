@@ -190,6 +190,7 @@ def plan_fault_trials(
     A target gets such a trial only if the trial's faults apply to that target.
     """
     trials = []
+    has_own_targets = tuple(spec.text for spec in specs) == scenario.targets
     for number, name in enumerate(
         scenario.fault_trial_names, len(get_load_levels(scenario))
     ):
@@ -197,6 +198,8 @@ def plan_fault_trials(
         trial_seed = seed + number * SEED_GAP_BETWEEN_LOAD_LEVELS
         for spec in specs:
             faults = faults_for_target(scenario, spec.name, name)
+            if has_own_targets and all(spec.name in f.skip_targets for f in faults):
+                continue
             roles = set(distinct_component_roles([target_roles_by_component(spec)]))
             is_affected = any(
                 f.site or f.inject or roles & set(f.roles) for f in faults
@@ -237,6 +240,8 @@ class RunTimeEstimator:
     trial_overheads_s: dict[str, list[float]] = field(default_factory=dict)
     startup_durations_s: dict[str, float] = field(default_factory=dict)
     """The time that each target's latest start took."""
+    restarted: set[str] = field(default_factory=set)
+    """The targets that had to be started again for a round of their sweep."""
 
     def record_trial(self, target: str, load_s: float, seconds: float) -> None:
         """Record that a trial with `load_s` seconds of load took `seconds` in total."""
@@ -264,6 +269,8 @@ class RunTimeEstimator:
             rounds = range(1, sweep.rounds + 1)
         startup_s = self.startup_durations_s.get(target, EXPECTED_TRIAL_OVERHEAD_S / 2)
         starts = sum(number > 1 or not sweep.after_trial for number in rounds)
+        if sweep.after_trial and sweep.keep_running and target not in self.restarted:
+            starts = 0
         loads_s = sum(expected_round_duration_s(scenario, number) for number in rounds)
         return starts * startup_s + loads_s
 
@@ -734,6 +741,7 @@ class Campaign:
             self._setup_results = waiting.setup_results
             self._last_started_target = name
             return nullcontext(waiting.target)
+        self._time_estimator.restarted.add(name)
         first_load = self._open_sweeps[name].closed_loop_scenario(
             self._scenario.mix_names[0]
         )

@@ -23,9 +23,15 @@ from chandlery.bench.analysis.run import read_sweep_loads
 from chandlery.bench.clients.interface import ProgressCallback
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.allowance import SERVER_CORES_KEY
-from chandlery.bench.results.folder import SWEEP_PROBE_FOLDER_PREFIX, RunFolder
+from chandlery.bench.results.folder import (
+    SWEEP_PROBE_FOLDER_PREFIX,
+    TRIAL_FILE,
+    RunFolder,
+    read_json,
+)
 from chandlery.bench.results.history import RawTrial, read_trial
-from chandlery.bench.results.records import ClosedLoopMetadata
+from chandlery.bench.results.records import ClosedLoopMetadata, TrialMetadata
+from chandlery.bench.running.saturation import reading_duration_s
 from chandlery.bench.running.trial import TrialPlan, run_trial
 from chandlery.bench.workload.scenario import (
     SWEEP_LOAD_LEVEL_NAME,
@@ -35,8 +41,8 @@ from chandlery.bench.workload.scenario import (
 )
 
 SWEEP_SEED_OFFSET = 1_000_000
-EXPECTED_CLIENT_SEARCH_S = 8.0
-"""Typical time in which a round finds the number of clients."""
+EXPECTED_LADDER_READINGS = 20
+"""Typical duration of the ladder of client counts, as a multiple of one reading."""
 EXPECTED_LOAD_OVERHEAD_S = 3.0
 """Typical time to prepare a load, to await its last responses and to audit it."""
 FIRST_PLAN_HEADROOM = 4
@@ -62,10 +68,11 @@ def expected_round_duration_s(scenario: Scenario, round_number: int) -> float:
     settings = scenario.knee
     assert settings is not None, "only a load sweep has rounds"
     load_s = settings.warmup_s + settings.measured_s + EXPECTED_LOAD_OVERHEAD_S
-    has_search = round_number == 1 or not settings.keep_running
-    search_s = EXPECTED_CLIENT_SEARCH_S if has_search else 0.0
+    readings = EXPECTED_LADDER_READINGS if round_number == 1 else 0
+    ladder_s = readings * reading_duration_s(settings)
+    step_s = load_s - settings.measured_s + (settings.step_s or settings.measured_s)
     step_count = len(settings.steps) if round_number == settings.rounds else 0
-    return len(scenario.mix_names) * (search_s + load_s) + step_count * load_s
+    return len(scenario.mix_names) * (ladder_s + load_s) + step_count * step_s
 
 
 def measure_machine_speed() -> float:
@@ -139,7 +146,9 @@ class TargetSweep:
     @property
     def _first_load_s(self) -> float:
         fixed_s = self._settings.warmup_s + self._settings.measured_s
-        return fixed_s + EXPECTED_CLIENT_SEARCH_S + EXPECTED_LOAD_OVERHEAD_S
+        # The lower half of the ladder uses few sessions.
+        ladder_s = EXPECTED_LADDER_READINGS / 2 * reading_duration_s(self._settings)
+        return fixed_s + ladder_s + EXPECTED_LOAD_OVERHEAD_S
 
     @property
     def _has_failed_audit(self) -> bool:
@@ -170,27 +179,25 @@ class TargetSweep:
 
     async def _count_peak(self, plan: TrialPlan, mix: str, round_number: int) -> None:
         """Run a closed loop. If its sessions run out, repeat it with more of them."""
-        earlier = peak_of_rounds(self.loads.rounds, mix)
-        # A target that batches its writes gains a little with each doubling of the
-        # clients, so the search is a source of noise, which the spread must include.
-        clients = 0
-        if earlier and self._settings.keep_running:
-            clients = earlier.rounds[0].clients
+        loop = self._latest_closed_loop(mix) or ClosedLoopMetadata(mix, round_number)
         for _ in range(PLANNING_ATTEMPTS):
             loop = ClosedLoopMetadata(
-                mix, round_number, clients, measure_machine_speed()
+                mix,
+                round_number,
+                machine_speed=measure_machine_speed(),
+                ladder=loop.ladder,
+                counts=loop.counts,
             )
             scenario = self.closed_loop_scenario(mix)
             raw = await self._measure(
                 replace(plan, scenario=scenario, closed_loop=loop), {}
             )
             loop = raw.typed_metadata.closed_loop or loop
-            clients = loop.clients
             needed: float = raw.typed_metadata.session_totals.started_session_count
             if loop.counted_period_s is None:
                 lasted_s = max(raw.metadata["load"]["wall_s"], 1.0)
                 needed *= max(PLAN_HEADROOM, self._first_load_s / lasted_s)
-            self._needed_sessions[mix] = max(needed, clients, 1)
+            self._needed_sessions[mix] = max(needed, loop.clients, 1)
             if self._has_failed_audit:
                 return
             if loop.counted_period_s is not None:
@@ -200,6 +207,13 @@ class TargetSweep:
         raise BenchError(
             "the target used up all planned sessions; raise knee.start_sessions_per_s"
         )
+
+    def _latest_closed_loop(self, mix: str) -> ClosedLoopMetadata | None:
+        """Read the course of the latest valid round under a mix, if there was one."""
+        if (peak := peak_of_rounds(self.loads.rounds, mix)) is None:
+            return None
+        folder = self._folder.sweep_probe_folder(self._target, peak.rounds[-1].number)
+        return TrialMetadata.from_json(read_json(folder / TRIAL_FILE)).closed_loop
 
     def _show_round(self) -> None:
         counted = self.loads.rounds[-1]

@@ -481,7 +481,14 @@ async def _run_closed_loop(
             session.report_progress(f"{activity}, {load.counts.completed_count} done")
             session.update_live_page_files()
 
-    controller = ClientController(load.set_clients, plan.scenario, show_activity)
+    assert plan.closed_loop is not None, "checked by the caller"
+    controller = ClientController(
+        load.set_clients,
+        plan.scenario,
+        show_activity,
+        _generator_concurrency(plan),
+        plan.closed_loop.ladder,
+    )
     async with session.recording_samples(load.start_delay_s, COMPONENT_SAMPLES_FILE):
         history = session.sample_writers[HISTORY_FILE]
         lag = session.sample_writers[GENERATOR_LAG_FILE]
@@ -509,23 +516,21 @@ async def _saturate_and_count(
     course = plan.closed_loop
     assert course is not None, "checked by the caller"
     control = session.open_supervisor_client()
-    clients = course.clients
+    clients = controller.clients_for_count(course.counts)
     try:
         await controller.warm_up(clients)
         with await _make_cpu_limit_context(plan, session):
-            clients = clients or await controller.find_saturation()
-            while True:
-                await controller.settle(clients)
-                start_s = session.now_s
-                if control is not None:
-                    await _store_resource_sample(session, control, "baseline_start")
-                counted = await controller.hold_for_count(clients)
-                if control is not None:
-                    await _store_resource_sample(session, control, "baseline_end")
-                end_s = session.now_s
-                if (fewer := controller.clients_for_recount(counted)) is None:
-                    break
-                clients = fewer
+            if not clients:
+                clients = await controller.find_saturation()
+                course = replace(course, ladder=tuple(controller.ladder))
+            await controller.settle(clients)
+            start_s = session.now_s
+            if control is not None:
+                await _store_resource_sample(session, control, "baseline_start")
+            counted = await controller.hold_for_count(clients)
+            if control is not None:
+                await _store_resource_sample(session, control, "baseline_end")
+            end_s = session.now_s
             # The sessions that cross the end of the period must finish under full load.
             await controller.observe(clients, 0.0)
     except OutOfSessions:
@@ -533,24 +538,23 @@ async def _saturate_and_count(
     limited_by = ""
     if counted.is_rate_limited:
         limited_by = RATE_LIMIT_REASON
-    elif _exceeds_generator_concurrency(plan, clients):
+    elif controller.lacked_clients(counted):
         limited_by = CLIENT_LIMIT_REASON
     return replace(
         course,
         clients=clients,
         counted_period_s=(start_s, end_s),
         limited_by=limited_by,
+        counts=(*course.counts, counted),
     )
 
 
-def _exceeds_generator_concurrency(plan: TrialPlan, clients: int) -> bool:
-    """Return whether the generators, not the target, kept more clients from helping."""
-    if 2 * clients > CLIENTS_MAX:
-        return True
+def _generator_concurrency(plan: TrialPlan) -> int:
+    """Return the most clients whose requests the generators can keep in flight."""
     if plan.running_target.descriptor.world == "chain":
-        return False  # A client that waits for a block holds no connection.
+        return CLIENTS_MAX  # A client that waits for a block holds no connection.
     generators = 1 if plan.worker_pool is None else len(plan.worker_pool)
-    return clients > generators * CONNECTIONS_MAX
+    return min(generators * CONNECTIONS_MAX, CLIENTS_MAX)
 
 
 # Resource use

@@ -597,10 +597,18 @@ def _check_faults_take_effect(scenario: Scenario) -> Iterator[str]:
             yield f"{location}.duration_s: no effect, as a crashed process is restarted"
         if fault.detection_s and not fault.trial:
             yield f"{location}.detection_s: it needs a separate trial; set 'trial'"
+        if fault.skip_targets and not fault.trial:
+            yield f"{location}.skip_targets: it needs a separate trial; set 'trial'"
         if fault.repeats > 1 and not fault.trial:
             yield f"{location}.repeats: needs 'trial'; otherwise set trials.with_fault"
         if fault.trial in (load.name for load in loads):
             yield f"{location}.trial: a load has the same name"
+
+
+def _check_skipped_targets(scenario: Scenario) -> Iterator[str]:
+    for number, fault in enumerate(scenario.faults):
+        location = f"fault[{number}].skip_targets"
+        yield from _unknown_name_errors(fault.skip_targets, scenario.targets, location)
 
 
 def _check_arrivals(scenario: Scenario) -> Iterator[str]:
@@ -633,6 +641,7 @@ CHECKS_FOR_ALL_RUNS: dict[ScenarioCheck, str] = {
 CHECKS_FOR_NEW_RUNS: dict[ScenarioCheck, str] = {
     _check_scenario_and_session_names: "name session",
     _check_faults_take_effect: "fault load trials",
+    _check_skipped_targets: "fault targets",
     _check_arrivals: "arrivals load phases fault",
 }
 """Checks that apply only to new runs, so that older stored runs stay readable."""

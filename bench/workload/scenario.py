@@ -359,6 +359,10 @@ class Fault:
     """
     command_timeout_s: Annotated[float, NumberRange(0.1, 3600)] = 60.0
     """The time limit of `inject`, and of `heal`."""
+    skip_targets: tuple[str, ...] = ()
+    """Those of the scenario's targets that skip the extra trial, to save time. This
+    does not apply if `--target` selects other targets for the run.
+    """
 
     @property
     def latest_start_at_s(self) -> float:
@@ -556,9 +560,9 @@ class SweepSettings:
     """
     rounds: Annotated[int, NumberRange(1, 100)] = 3
     """Number of times that each target's peak is counted. Reports give the median."""
-    start_clients: Annotated[int, NumberRange(1, CLIENTS_MAX // 4)] = 8
-    """The number of concurrent clients that a round doubles until the target is
-    saturated. The warm-up uses at least four times as many.
+    start_clients: Annotated[int, NumberRange(1, CLIENTS_MAX // 4)] = 1
+    """The lowest level of the ladder of client counts. It must be too low to saturate
+    the target. Raising it saves time on a chain with slow blocks.
     """
     steps: Annotated[tuple[float, ...], PEAK_FRACTIONS_CHECK] = (0.25, 0.5, 0.75, 0.9)
     """The rates of the open-loop steps, as fractions of the peak. With an empty list,
@@ -569,8 +573,9 @@ class SweepSettings:
     keep_running: bool = False
     """Whether a local target keeps running after the round of `after_trial`, which
     saves its restarts. It is still stopped if its idle CPU would disturb other targets.
-    To save more time, later rounds reuse the number of clients of the first.
     """
+    step_s: PositiveSeconds | None = None
+    """A replacement for `measured_s` in the open-loop steps."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -748,7 +753,8 @@ def derive_scenario_for_sweep_step(
     min_orders = 1.1 * (10 / (1 - scenario.slo_for_load_sweep.order_quantile))
     orders_per_s = sessions_per_s * scenario.orders_per_session
     min_orders = scenario.knee.orders or min_orders
-    measured_s = max(scenario.knee.measured_s, min_orders / orders_per_s)
+    step_s = scenario.knee.step_s or scenario.knee.measured_s
+    measured_s = max(step_s, min_orders / orders_per_s)
     return replace(
         derive_scenario_for_trial(scenario, "", sessions_per_s, with_fault=False),
         phases=PhaseDurations(scenario.knee.warmup_s, measured_s, 0.0, 0.0),

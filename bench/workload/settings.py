@@ -2,9 +2,10 @@
 
 A scenario is a TOML file. With `extends = "NAME"`, it inherits omitted keys from that
 shipped scenario. Keys that are still missing get their defaults. Tables are merged key
-by key, lists are replaced, and `false` removes an inherited table. Unknown keys are
-errors. A run stores the completed scenario, so changing a default never changes what a
-stored run means.
+by key, lists are replaced, and `false` removes an inherited table. An inherited setting
+that would defeat one of the file's own is dropped, such as a fault's `hold_s` if the
+file sets `phases.after_fault_s`. Unknown keys are errors. A run stores the completed
+scenario, so changing a default never changes what a stored run means.
 """
 
 from collections.abc import Callable, Iterator
@@ -33,6 +34,19 @@ DEFAULTS_FOR_INCOMPLETE_SCENARIOS: TomlTables = {
 
 They apply only to scenario files that use `extends` or rely on some other default. A
 fully specified file gets aiohttp and no retry jitter instead.
+"""
+FORMER_TARGETS_BY_SCENARIO = {
+    "matched": ("redundant-detect-20s", "validators-4-detect-20s"),
+    "scaling": (
+        "database",
+        "cached-web-4",
+        "validators-4-blocks-250ms",
+        "validators-4-blocks-250ms-followers-2",
+        "validators-7-blocks-250ms-followers-2",
+    ),
+}
+"""Targets that a scenario had in earlier releases. A file that extends the scenario
+still inherits those that its faults name.
 """
 
 
@@ -70,7 +84,43 @@ def _merge_inherited_settings(file_tables: TomlTables, source: str) -> TomlTable
     )
     for key in ("name", "summary"):
         parent.pop(key, None)
+    _drop_conflicting_settings(parent, file_tables)
+    named = [
+        target
+        for targets in _values_in_tables(file_tables.get("fault"), "targets")
+        if isinstance(targets, list)
+        for target in targets
+    ]
+    for target in FORMER_TARGETS_BY_SCENARIO.get(name, ()):
+        if target in named:
+            parent["targets"].append(target)
     return _merge_toml_tables(parent, file_tables)
+
+
+def _drop_conflicting_settings(parent: TomlTables, own: TomlTables) -> None:
+    """Remove the settings of `parent` that would defeat the file's own."""
+    for fault in parent.get("fault", ()):
+        if _values_in_tables(own.get("phases"), "after_fault_s"):
+            fault.pop("hold_s", None)
+        if "targets" in own:
+            fault.pop("skip_targets", None)
+    if own.get("knee") is False:
+        parent.pop("mix", None)
+    if "knee" in parent and _values_in_tables(own.get("knee"), "measured_s"):
+        parent["knee"].pop("step_s", None)
+    if "knee" in parent and _values_in_tables(own.get("load"), "of_knee"):
+        # Such a load needs open-loop steps without a CPU limit.
+        parent["knee"].pop("server_cores", None)
+        if parent["knee"].get("steps") == []:
+            del parent["knee"]["steps"]
+
+
+def _values_in_tables(tables: object, key: str) -> list[Any]:
+    """Return the values of a key in a table, or in a list of tables. The input has not
+    been validated yet, so it may have any type.
+    """
+    items = tables if isinstance(tables, list) else [tables]
+    return [item[key] for item in items if isinstance(item, dict) and key in item]
 
 
 def _read_toml_tables(path: Path) -> TomlTables:

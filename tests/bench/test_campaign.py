@@ -382,7 +382,7 @@ TARGETS = ("single", "replicated", "validators-4")
 
 def test_plan_has_the_configured_trials_for_every_load_and_target() -> None:
     cells = plan_trials(STANDARD, TARGETS, 7)
-    assert len(cells) == (6 + 2 + 2 + 2) * 3
+    assert len(cells) == (6 + 2 + 1 + 1) * 3
     seen = {(c.target, c.load_level.name, c.repetition) for c in cells}
     assert len(seen) == len(cells)
 
@@ -419,15 +419,25 @@ def test_standard_scenario_injects_one_fault_per_trial_for_each_server_role() ->
     cells = plan_fault_trials(STANDARD, parse_targets(STANDARD.targets), 7)
     trials = [(cell.target, cell.scenario(STANDARD)) for cell in cells]
     assert {len(trial.faults) for _, trial in trials} == {1}
-    assert len({trial.phases for _, trial in trials}) == 1
+    assert len({trial.phases.fault_at_s for _, trial in trials}) == 1
     roles = {t.faults[0].roles[0] for name, t in trials if name == "redundant"}
     assert roles == {"primary", "standby", "web", "balancer"}
-    matched = [name for name, trial in trials if trial.faults[0].detection_s == 20]
-    assert matched == ["redundant", "validators-4"] * 3
+    matched = [name for name, trial in trials if trial.faults[0].detection_s == 3]
+    assert matched == ["redundant", "replicated-web-4", "validators-4"] * 3
+    assert STANDARD.faults[0].detection_s == 3
     assert not any(cell.has_fault for cell in plan_trials(STANDARD, TARGETS, 7))
 
 
-def test_standard_scenario_uses_the_same_three_fault_times_for_all_targets() -> None:
+def test_target_skips_fault_trials_only_if_the_user_did_not_select_it() -> None:
+    def trial_names(targets: tuple[str, ...]) -> set[str]:
+        cells = plan_fault_trials(STANDARD, parse_targets(targets), 7)
+        return {c.load_level.name for c in cells if c.target == "replicated-web-4"}
+
+    assert trial_names(STANDARD.targets) == {STANDARD.fault_trial_names[0]}
+    assert trial_names(("replicated-web-4",)) == {*STANDARD.fault_trial_names}
+
+
+def test_standard_scenario_uses_the_same_fault_times_for_all_targets() -> None:
     moments: dict[str, dict[str, list[float]]] = {}
     for cell in plan_fault_trials(STANDARD, parse_targets(STANDARD.targets), 7):
         (fault,) = cell.scenario(STANDARD).faults
@@ -438,7 +448,7 @@ def test_standard_scenario_uses_the_same_three_fault_times_for_all_targets() -> 
         )
     for by_target in moments.values():
         (shared,) = {tuple(some) for some in by_target.values()}
-        assert len(set(shared)) == 3
+        assert len(set(shared)) == len(shared) > 1
 
 
 def test_fault_with_a_repeat_count_but_no_trial_name_is_rejected(
@@ -504,7 +514,7 @@ def test_published_scenario_budgets_at_least_twice_its_expected_run_time(
 
 
 def test_run_time_estimate_grows_after_slow_startups() -> None:
-    pace = RunTimeEstimator(startup_durations_s={"single": 100.0})
+    pace = RunTimeEstimator(startup_durations_s={"single": 100.0}, restarted={"single"})
     assert pace.expected_trial_duration_s("single", 30.0) > 130
     assert pace.expected_trial_duration_s("other", 30.0) > 130
     assert pace.remaining_sweep_duration_s(
@@ -533,7 +543,12 @@ def test_quick_scenario_injects_the_same_machine_loss_on_every_target() -> None:
     assert [[fault.kind for fault in trial.faults] for trial in trials] == [
         ["machine-loss"]
     ] * 3
-    assert len({trial.phases for trial in trials}) == 1
+    assert len({trial.phases.with_after_fault_duration(0) for trial in trials}) == 1
+
+
+def test_quick_scenario_counts_each_peak_for_20_seconds_in_four_rounds() -> None:
+    assert QUICK.knee.rounds >= 4
+    assert QUICK.knee.rounds * QUICK.knee.measured_s >= 20
 
 
 # A concurrent installation is paused during measurements.

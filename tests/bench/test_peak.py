@@ -16,14 +16,14 @@ from chandlery.bench.commands.compare import RunRequest, measure_all_targets
 from chandlery.bench.errors import BenchError
 from chandlery.bench.load.workers import WorkerSettings
 from chandlery.bench.progress import Terminal
+from chandlery.bench.report.charts import client_ladder_chart
 from chandlery.bench.report.figures import run_as_json
 from chandlery.bench.report.gate import evaluate_gate_conditions, gate_exit_code
-from chandlery.bench.report.page import summary_lines
+from chandlery.bench.report.page import html_report, summary_lines
 from chandlery.bench.report.throughput import peak_text
 from chandlery.bench.results.folder import MANIFEST_FILE, RunFolder, read_json
 from chandlery.bench.results.history import read_trial
 from chandlery.bench.running.campaign import BackgroundPackageInstall
-from chandlery.bench.running.saturation import ClientController
 from chandlery.bench.running.session import run_event_loop
 from chandlery.bench.running.sweep import TargetSweep
 from chandlery.bench.targets.launch import Launcher
@@ -280,16 +280,34 @@ def test_unfinished_build_is_awaited_once_and_stays_paused(
 
 
 @pytest.mark.slow
-def test_each_round_finds_its_own_number_of_clients(tmp_path, monkeypatch):
-    found = iter([8, 16])
+def test_later_round_builds_on_the_ladder_and_count_of_the_first(result):
+    folder = result.folder / "targets" / "synthetic"
+    first, second = (
+        read_trial(folder / f"knee-{counted.number}").typed_metadata.closed_loop
+        for counted in result.targets[0].peak().rounds
+    )
+    assert first.ladder[0].clients == 1
+    assert (second.ladder, second.counts[:-1]) == (first.ladder, first.counts)
 
-    async def find_saturation(_):
-        return next(found)
 
-    monkeypatch.setattr(ClientController, "find_saturation", find_saturation)
-    scenario = tiny(SWEEP.replace("[0.8]", "[]"), steps=ORDER_FIRST)
-    (target,) = campaign(scenario, tmp_path).targets
-    assert [counted.clients for counted in target.peak().rounds] == [8, 16]
+@pytest.mark.slow
+def test_report_shows_throughput_against_clients_for_each_mix(result):
+    page = html_report(result)
+    for mix in result.scenario.mix_names:
+        assert client_ladder_chart(result, mix).title in page
+
+
+@pytest.mark.parametrize(
+    ("rates", "text"),
+    [
+        ((123.9, 124.2), "124 (120 to 130)"),
+        ((2.96, 3.02), "2.99 (2.9 to 3.1)"),
+        ((50, 50), "50 (49 to 51)"),
+    ],
+)
+def test_range_of_rounds_that_agree_by_chance_is_rounded_outwards(rates, text):
+    rounds = [PeakRound(1, "", 1, 8, rate, rate, rate) for rate in rates]
+    assert peak_text(Peak(rounds)) == text
 
 
 @pytest.mark.slow
@@ -366,21 +384,3 @@ def test_peak_of_a_cold_and_stalling_target_is_right_in_nine_of_ten_seeds(
 def test_peak_of_a_target_that_answers_once_a_second_is_right(tmp_path, monkeypatch):
     truth = SyntheticSettings(orders_per_s_max=150, batch_s=1)
     assert measured_peak(monkeypatch, tmp_path, truth) == pytest.approx(150, rel=0.1)
-
-
-@pytest.mark.slow
-def test_round_reports_the_count_that_did_not_overload_the_target(
-    tmp_path, monkeypatch
-):
-    async def find_saturation(_):
-        return 16
-
-    def clients_for_recount(_, counted):
-        assert counted.operation_latencies_s["place_order"] > 0
-        return 8 if counted.clients == 16 else None
-
-    monkeypatch.setattr(ClientController, "find_saturation", find_saturation)
-    monkeypatch.setattr(ClientController, "clients_for_recount", clients_for_recount)
-    scenario = tiny(SWEEP.replace("[0.8]", "[]"), steps=ORDER_FIRST)
-    (target,) = campaign(scenario, tmp_path).targets
-    assert [counted.clients for counted in target.peak().rounds] == [8, 8]

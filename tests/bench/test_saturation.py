@@ -15,7 +15,7 @@ from chandlery.bench.analysis.peak import (
     count_peak_round,
 )
 from chandlery.bench.clients.interface import AttemptResult
-from chandlery.bench.load.closed_loop import ClientStatus, ClosedLoopGenerator
+from chandlery.bench.load.closed_loop import ClosedLoopGenerator
 from chandlery.bench.results.history import RawTrial
 from chandlery.bench.results.records import ClosedLoopMetadata
 from chandlery.bench.results.samples import RequestOutcome
@@ -23,6 +23,7 @@ from chandlery.bench.running.saturation import (
     ClientController,
     Observation,
     OutOfSessions,
+    choose_clients,
 )
 from chandlery.bench.targets.synthetic_target import OrderQueue, SyntheticSettings
 from chandlery.bench.workload.reading import find_scenario, load_scenario
@@ -75,7 +76,10 @@ def counted_round(
     jitter_s=0,
     **knee,
 ):
-    whole = replace(QUICK, knee=replace(QUICK.knee, **knee))
+    whole = replace(QUICK, knee=replace(QUICK.knee, measured_s=3, **knee))
+    # Timeouts follow the real clock, so a busy machine must not reach them.
+    retry = replace(whole.retry, attempt_timeout_ms=600_000)
+    whole = replace(whole, patience_ms=600_000, retry=retry)
     scenario = derive_scenario_for_closed_loop(whole, sessions)
     records = []
     writer = SimpleNamespace(write_operation=records.append, write_line=len)
@@ -125,14 +129,12 @@ def test_peak_is_within_a_tenth_of_the_capacity_despite_cold_start_and_stalls(se
         seed=seed, orders_per_s_max=60, stall_every_s=3, stall_ms=400, cold_orders=60
     )
     first = counted_round(truth)
-    others = [
-        counted_round(replace(truth, seed=seed + offset), first.clients)
-        for offset in range(100, 100 * QUICK.knee.rounds, 100)
-    ]
-    assert Peak([first, *others]).orders_per_s == pytest.approx(60, rel=0.1)
+    second = counted_round(replace(truth, seed=seed + 100), first.clients)
+    assert Peak([first, second]).orders_per_s == pytest.approx(60, rel=0.1)
 
 
 @pytest.mark.parametrize(("capacity", "batch_s"), [(20, 1), (150, 1), (50, 3)])
+@pytest.mark.slow
 def test_target_with_slow_batches_gets_enough_clients_to_fill_them(capacity, batch_s):
     found = counted_round(SyntheticSettings(orders_per_s_max=capacity, batch_s=batch_s))
     assert found.clients > capacity * batch_s
@@ -166,68 +168,88 @@ def test_load_that_uses_up_its_sessions_is_not_counted():
         counted_round(SyntheticSettings(orders_per_s_max=50), sessions=400)
 
 
-def test_search_rises_although_there_are_more_generators_than_first_clients():
-    truth = SyntheticSettings(orders_per_s_max=150, batch_s=1)
-    found = counted_round(truth, generators=64)
-    assert found.orders_per_s == pytest.approx(150, rel=0.03)
+def test_ladder_rises_although_there_are_more_generators_than_first_clients():
+    truth = SyntheticSettings(orders_per_s_max=40, batch_s=1)
+    found = counted_round(truth, generators=16)
+    assert found.orders_per_s == pytest.approx(40, rel=0.03)
 
 
 @pytest.mark.parametrize("capacity", [45, 60, 80, 100])
 def test_targets_that_reach_the_slo_are_counted_at_the_same_latency(capacity):
-    found = counted_round(
-        SyntheticSettings(orders_per_s_max=capacity), start_clients=22
-    )
+    found = counted_round(SyntheticSettings(orders_per_s_max=capacity))
     assert found.clients / found.orders_per_s == pytest.approx(1, rel=0.1)
 
 
-async def scripted_search(rates):
-    """Search with given rates. A list holds those of consecutive observations."""
-
-    class ScriptedController(ClientController):
-        async def settle(self, clients):
-            pass
-
-        async def observe(self, clients, seconds):
-            rate = rates[clients]
-            if isinstance(rate, list):
-                rate = rate.pop(0)
-            return Observation(clients, rate, clients / rate, False)
-
-    return await ScriptedController(None, QUICK, len).find_saturation()
+@pytest.mark.parametrize("capacity", [1, 3])
+def test_slow_service_is_counted_with_few_clients(capacity):
+    found = counted_round(SyntheticSettings(orders_per_s_max=capacity))
+    assert found.clients <= 4
+    assert found.orders_per_s == pytest.approx(capacity, rel=0.05)
 
 
-async def test_lucky_rise_near_the_slo_ends_the_search_of_a_queueing_target():
-    assert await scripted_search({16: 100, 32: 130, 64: 150, 128: 175, 256: 290}) == 290
+class ScriptedController(ClientController):
+    """Reads `rate(clients)`. `luck` scales the first reading at some levels."""
+
+    def __init__(self, rate, luck=(), **options):
+        super().__init__(None, QUICK, len, **options)
+        self.rate = rate
+        self.luck = dict(luck)
+
+    async def settle(self, clients):
+        pass
+
+    async def observe(self, clients, seconds):
+        rate = self.rate(clients) * self.luck.pop(clients, 1)
+        return Observation(clients, rate, clients / rate, False)
 
 
-@pytest.mark.parametrize("rate", [165, 175])
-async def test_slight_noise_does_not_halve_or_double_the_clients(rate):
-    clients = await scripted_search({16: 100, 32: 120, 64: 140, 128: rate, 256: 185})
-    assert 165 <= clients <= 185
+RATE_CURVES = {
+    "batching": lambda clients: 110 * 1.12 ** math.log2(clients),
+    "flat": lambda clients: min(50 * clients, 200),
+    "slow blocks": lambda clients: min(clients / 2, 70),
+    "collapsing": lambda clients: min(20 * clients, 300) if clients <= 64 else 40,
+}
 
 
-async def test_target_that_collapses_is_counted_with_fewer_clients():
-    assert await scripted_search({16: 100, 32: 130, 64: 135, 128: 40}) == 64
+@pytest.mark.parametrize("factor", [0.3, 0.7, 1.5])
+@pytest.mark.parametrize("curve", RATE_CURVES)
+async def test_one_lucky_or_stalled_reading_does_not_decide_the_peak(curve, factor):
+    rate = RATE_CURVES[curve]
+    peak = max(map(rate, range(1, 300)))
+    for level in (2**power for power in range(11)):
+        clients = await ScriptedController(rate, {level: factor}).find_saturation()
+        assert rate(clients) == pytest.approx(peak, rel=0.1), level
 
 
-async def test_one_stall_does_not_end_the_search_of_slow_blocks():
-    assert await scripted_search({16: 8, 32: [9, 16], 64: 32, 128: 36}) == 128
+async def test_target_that_slows_down_within_the_slo_is_counted_before_it_does():
+    controller = ScriptedController(lambda clients: 900 if clients <= 16 else 400)
+    assert await controller.find_saturation() == 16
 
 
-async def test_one_stall_is_not_taken_for_a_collapse():
-    assert await scripted_search({16: 100, 32: 120, 64: [70, 140], 128: 160}) == 160
+@pytest.mark.parametrize(("unloaded_s", "clients"), [(0.1, 32), (4, 128)])
+def test_starved_operation_limits_the_clients_but_a_slow_one_does_not(
+    unloaded_s, clients
+):
+    ladder = [
+        Observation(n, 200, n / 200, False, {"export": latency_s})
+        for n, latency_s in [(64, unloaded_s), (128, 4), (128, 4)]
+    ]
+    assert choose_clients(ladder, [], 1) == clients
 
 
-async def test_early_stall_is_not_taken_for_queueing():
-    rates = {16: 32, 32: 64, 64: 90, 128: [160, 256], 256: 512, 512: 560}
-    assert await scripted_search(rates) == 560
+def test_later_rounds_correct_a_ladder_that_was_climbed_on_a_slow_machine():
+    ladder = [Observation(n, 140, n / 140, False) for n in (64, 128, 256, 256)]
+    count = Observation(140, 200, 0.7, False)
+    assert [choose_clients(ladder, [count] * n, 1) for n in range(3)] == [140, 170, 200]
 
 
-@pytest.mark.parametrize("rate", [69, 71])
-async def test_doubling_that_gains_nothing_is_not_kept_beyond_the_slo(rate):
-    assert await scripted_search({16: 22, 32: 43, 64: 70, 128: rate}) == round(
-        rate * 2 * 16 / 22
-    )
+@pytest.mark.parametrize(("capacity", "is_limited"), [(1000, False), (9000, True)])
+async def test_last_possible_level_is_a_limit_only_without_a_queue(
+    capacity, is_limited
+):
+    controller = ScriptedController(lambda n: min(10 * n, capacity), clients_max=512)
+    assert await controller.find_saturation() == 512
+    assert controller.lacked_clients(await controller.hold_for_count(512)) == is_limited
 
 
 @pytest.mark.parametrize(
@@ -245,86 +267,9 @@ def test_concurrency_limit_is_blamed_only_if_no_server_was_saturated(
     assert count_peak_round(raw, QUICK, 1).lower_bound_reason == reason
 
 
-@pytest.mark.parametrize(
-    ("first_s", "counted_s", "clients", "expected"),
-    [
-        (0.1, 5, 64, 32),
-        (0.1, 1.9, 64, None),
-        (3, 5, 64, None),  # The operation is slow even without a queue.
-        (0.1, 5, 40, 32),
-        (0.1, 5, 32, None),
-    ],
-)
-async def test_count_that_starves_an_operation_is_repeated_with_fewer_clients(
-    first_s, counted_s, clients, expected
-):
-    class ScriptedController(ClientController):
-        async def settle(self, clients):
-            pass
-
-        async def observe(self, clients, seconds):
-            track_s = first_s if clients == 16 else counted_s
-            return Observation(clients, 300, clients / 300, False, {"track": track_s})
-
-    controller = ScriptedController(None, QUICK, len)
-    await controller.find_saturation()
-    counted = Observation(clients, 300, 1, False, {}, {"track": counted_s, "unseen": 9})
-    assert controller.clients_for_recount(counted) == expected
-
-
-@pytest.mark.parametrize("generators", [1, 2, 3, 5, 7])
-async def test_recounts_end_although_generators_round_the_clients_up(generators):
-    class StarvedController(ClientController):
-        async def settle(self, clients):
-            pass
-
-        async def observe(self, clients, seconds):
-            clients += -clients % generators
-            rate = 300 if clients < 32 else 347
-            return Observation(
-                clients, rate, clients / rate, False, {"track": 0.1}, {"track": 5}
-            )
-
-    controller = StarvedController(None, QUICK, len)
-    counts = [await controller.find_saturation()]
-    while fewer := controller.clients_for_recount(
-        await controller.hold_for_count(counts[-1])
-    ):
-        assert fewer < counts[-1]
-        counts.append(fewer)
-    assert len(counts) > 1
-
-
-async def test_residence_time_includes_a_growing_queue_but_no_single_slow_operation():
-    statuses = [
-        ClientStatus(pending_times_s={"track": 5}),
-        ClientStatus(
-            operation_counts={"track": 20, "export": 1},
-            operation_times_s={"track": 20, "export": 10},
-            pending_times_s={"track": 45},
-        ),
-    ]
-
-    async def set_clients(_):
-        return statuses.pop(0)
-
-    counted = await ClientController(set_clients, QUICK, len).observe(64, 0)
-    assert counted.operation_latencies_s == {"track": 1, "export": 10}
-    assert counted.residence_times_s == {"track": 3}
-    assert not counted.is_rate_limited
-
-
-async def test_one_high_reading_does_not_end_the_search_of_slow_blocks():
-    assert await scripted_search({16: 16, 32: 44, 64: 64, 128: 128, 256: 150}) > 150
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_batches_are_filled_although_all_responses_are_delayed_at_random(seed):
     truth = SyntheticSettings(seed=seed, orders_per_s_max=150, batch_s=1)
     found = counted_round(truth, jitter_s=0.1)
     assert found.orders_per_s == pytest.approx(150, rel=0.1)
-
-
-async def test_high_reading_of_slow_blocks_does_not_make_more_clients_look_harmful():
-    assert await scripted_search({16: 16, 32: 32, 64: 64, 128: 175, 256: 145}) > 250

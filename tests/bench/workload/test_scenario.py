@@ -324,3 +324,28 @@ def test_daily_traffic_scenario_generates_about_the_configured_request_count(
     requests = sum(len(session.steps) for session in generate_session_list(thin, 1, 12))
     asked = {"small-day": 1e3, "busy-day": 1e5, "holiday": 2e5, "burst": 2e4}[name] / 10
     assert requests == pytest.approx(asked, abs=6 * (3 * asked) ** 0.5)
+
+
+def extend(folder: Path, name: str, settings: str):
+    (path := folder / "own.toml").write_text(f'extends = "{name}"\n{settings}')
+    return load_scenario(path)
+
+
+def test_inherited_settings_do_not_defeat_those_of_the_file(tmp_path: Path) -> None:
+    sweep = extend(tmp_path, "scaling", 'load = [{name = "a", of_knee = 0.5}]').knee
+    assert sweep.steps
+    assert sweep.server_cores is None
+    settings = 'phases.after_fault_s = 99\nknee = false\ntargets = ["single"]'
+    scenario = extend(tmp_path, "standard", settings)
+    assert {(f.hold_s, f.skip_targets) for f in scenario.faults} == {(None, ())}
+    assert not scenario.mixes
+
+
+@pytest.mark.parametrize(
+    ("name", "target"),
+    [("scaling", "cached-web-4"), ("matched", "redundant-detect-20s")],
+)
+def test_former_target_is_inherited_if_a_fault_names_it(tmp_path, name, target) -> None:
+    fault = f'fault = [{{kind = "kill", targets = ["{target}"]}}]'
+    shipped = extend(tmp_path, name, "").targets
+    assert extend(tmp_path, name, fault).targets == (*shipped, target)
