@@ -36,6 +36,10 @@ MAX_TRANSACTION_BYTES = 131_072
 CALL_TIME_LIMIT_MS = 5_000
 TOUCHED_STATE_TRACER = "touchTracer"
 ACCESS_LIST_TRACER = "accessTracer"
+BUILD_TIMEOUT_MESSAGE = "ran longer than a block may take to build"
+"""The message with which every executor rejects a transaction that has used up its CPU
+time budget.
+"""
 
 SYSTEM_ADDRESS = Address(b"\xff" * 19 + b"\xfe")
 """The sender address of system calls, which the protocol itself makes in each block."""
@@ -160,6 +164,10 @@ class BuildLimits:
     max_gas: int
     max_bytes: int
     timeout_ms: int
+    """The wall-clock time after which no further transaction is started. It is also the
+    CPU time budget of each transaction, which is rejected with BUILD_TIMEOUT_MESSAGE if
+    it needs more.
+    """
 
 
 @dataclass(frozen=True, slots=True)

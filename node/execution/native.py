@@ -74,6 +74,15 @@ _REWIND_LOCK = threading.Lock()
 sys.setrecursionlimit(max(sys.getrecursionlimit(), 4_000))
 
 
+def _warn_if_transactions_have_no_time_budget() -> None:
+    if not hasattr(chandlery_native, "HAS_CPU_BUDGET"):
+        log.warning(
+            "this older build of the native executor cannot stop a slow transaction, "
+            "which then delays all others: %s",
+            rust_extension_install_hint(),
+        )
+
+
 def _warn_if_balances_may_overflow(genesis: Genesis) -> None:
     if hasattr(chandlery_native, "CHECKS_OVERFLOW"):
         return
@@ -104,6 +113,8 @@ class NativeExecutor:
         """
         state_settings = settings or StateSettings()
         _warn_if_balances_may_overflow(genesis)
+        if directory is not None:
+            _warn_if_transactions_have_no_time_budget()
         try:
             self._native_executor = chandlery_native.Executor(
                 directory,
@@ -166,9 +177,7 @@ class NativeExecutor:
     def build(
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
     ) -> BuiltBlock:
-        """Build a block. Once the time limit has passed, finish the current transaction
-        and add no more.
-        """
+        """Build a block. It uses at most about twice `limits.timeout_ms`."""
         build_args = _native_build_arguments(parent, env, raws, limits)
         return _to_built_block(
             _call_native(lambda: self._native_executor.build(*build_args))
@@ -176,7 +185,7 @@ class NativeExecutor:
 
     def execute(self, block: bytes, time_ms: int | None = None) -> ExecutionResult:
         """Execute a block. The time limit is checked between transactions. It is also
-        checked during a transaction that has a very high gas limit.
+        the CPU time budget of each transaction.
         """
         try:
             return _to_execution_result(self._native_executor.execute(block, time_ms))

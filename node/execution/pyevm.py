@@ -135,8 +135,8 @@ class PyEvmExecutor:
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
     ) -> BuiltBlock:
         """Build a block within about twice `limits.timeout_ms`. No transaction is
-        started after `limits.timeout_ms` has passed, and a single transaction that runs
-        longer than that is rejected.
+        started after `limits.timeout_ms` has passed, and a single transaction that uses
+        more CPU time than that is rejected.
         """
         head = self._require_block_with_state(parent.digest)
         built, uncommitted = self._build_block(head, parent, env, raws, limits)
@@ -219,7 +219,7 @@ class PyEvmExecutor:
         head = self._require_block_with_state(header.parent_hash)
         execution = self._begin_block(head, BlockEnv.from_header(header))
         execution.evm_state.uses_current_rules = uses_current_rules
-        deadline = inf if time_ms is None else time.monotonic() + time_ms / 1000
+        deadline = inf if time_ms is None else time.thread_time() + time_ms / 1000
         with execution.enforce_deadline(deadline):
             for position, raw in enumerate(decoded.transactions):
                 self._execute_transaction(execution, position, raw)

@@ -35,6 +35,7 @@ from chandlery.node.chain.validators import ValidatorSet
 from chandlery.node.execution.executor import (
     BEACON_ROOTS_CONTRACT,
     BLOCK_HASH_HISTORY_CONTRACT,
+    BUILD_TIMEOUT_MESSAGE,
     CONSOLIDATION_REQUEST_CONTRACT,
     SYSTEM_ADDRESS,
     WITHDRAWAL_REQUEST_CONTRACT,
@@ -386,9 +387,10 @@ class BlockExecution:
 
     @contextmanager
     def enforce_deadline(self, end: float) -> Iterator[None]:
-        """Limit the execution time inside the `with` block. Raise ExecutionTimeout if
-        the EVM is still running at `end`, a `time.monotonic` value.
+        """Limit the CPU time inside the `with` block. Raise ExecutionTimeout if the EVM
+        is still running at `end`, a `time.thread_time` value.
         """
+        self.evm_state.clock = time.thread_time
         self.evm_state.deadline = end
         try:
             yield
@@ -397,30 +399,29 @@ class BlockExecution:
                 f"block {self.context.block_number} runs longer than its time limit"
             ) from None
         finally:
+            self.evm_state.clock = time.monotonic
             self.evm_state.deadline = inf
 
     def try_execute_transaction(
         self, raw: bytes, admitted: ValidatedTransaction, time_s: float
     ) -> None:
-        """Run a transaction while building a block, and undo its changes if it times
-        out or crashes the EVM. In both cases, raise TransactionError
-        (TIMED_OUT_OR_CRASHED).
+        """Run a transaction while building a block, and undo its changes if it uses
+        more than `time_s` of CPU time or crashes the EVM. In both cases, raise
+        TransactionError (TIMED_OUT_OR_CRASHED).
         """
-        self.evm_state.deadline = time.monotonic() + time_s
         try:
-            self.execute_transaction(raw, admitted)
-        except TimeLimitExceeded:
+            with self.enforce_deadline(time.thread_time() + time_s):
+                self.execute_transaction(raw, admitted)
+        except ExecutionTimeout:
             self.world_state.abandon_transaction()
             raise TransactionError(
-                ErrorKind.TIMED_OUT_OR_CRASHED, f"ran longer than {time_s:.1f} s"
+                ErrorKind.TIMED_OUT_OR_CRASHED, BUILD_TIMEOUT_MESSAGE
             ) from None
         except Exception as error:  # One transaction must never stop block production.
             self.world_state.abandon_transaction()
             raise TransactionError(
                 ErrorKind.TIMED_OUT_OR_CRASHED, f"{type(error).__name__}: {error}"
             ) from error
-        finally:
-            self.evm_state.deadline = inf
 
     def finish(
         self, parent_extra: bytes

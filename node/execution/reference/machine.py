@@ -84,7 +84,8 @@ class PyEvmStateAdapter(PragueState):
         self.world = world
         self.execution_context = context
         self.deadline = inf
-        """The `time.monotonic` value at which execution raises `TimeLimitExceeded`."""
+        """The value of `clock` at which execution raises `TimeLimitExceeded`."""
+        self.clock: Callable[[], float] = time.monotonic
         self.precompile_at: Mapping[Address, Address] = {}
         """Precompiles that a state override has moved, as {new address: original
         address}.
@@ -477,7 +478,7 @@ class ReferenceComputation(PragueComputation):
             duration_s = estimate_precompile_duration_s(
                 precompile, self.msg.data, self.msg.gas
             )
-            if time.monotonic() + duration_s > deadline:
+            if self.state.clock() + duration_s > deadline:
                 raise TimeLimitExceeded
 
     def run(self) -> None:
@@ -487,7 +488,7 @@ class ReferenceComputation(PragueComputation):
         opcodes = self.opcodes
         try:
             while True:
-                if time.monotonic() > self.state.deadline:
+                if self.state.clock() > self.state.deadline:
                     raise TimeLimitExceeded
                 for _ in range(OPCODES_PER_DEADLINE_CHECK):
                     pc = code.program_counter

@@ -8,7 +8,7 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::Duration;
 
 use alloy_primitives::{
     Address, B256, Bloom, BloomInput, Bytes, KECCAK256_EMPTY, Log, U256,
@@ -19,7 +19,6 @@ use revm::context::CfgEnv;
 use revm::context_interface::Block;
 use revm::context_interface::result::{EVMError, ExecutionResult, InvalidTransaction};
 use revm::handler::SystemCallEvm;
-use revm::inspector::InspectEvm;
 use revm::primitives::eip4844::GAS_PER_BLOB;
 use revm::state::{Account, EvmState};
 
@@ -28,7 +27,7 @@ use crate::database::{Changes, StateDb};
 use crate::error::{Fault, Kind, Refusal};
 use crate::evm::Machine;
 use crate::keccak::hash_all;
-use crate::limit::{TIMED_OUT, UNWATCHED_GAS};
+use crate::limit::TIMED_OUT;
 use crate::machine::{
     BEACON_ROOTS, CONSOLIDATION_REQUESTS, Env, HISTORY_STORAGE, WITHDRAWAL_REQUESTS,
     context, forget_empty, system_since,
@@ -117,7 +116,7 @@ pub struct Finished {
 /// Why a transaction did not run.
 pub enum Failed {
     Refused(Refusal),
-    /// The transaction was stopped at its deadline.
+    /// The transaction exceeded its CPU time budget.
     TimedOut,
     Fault(Fault),
 }
@@ -207,19 +206,17 @@ impl<'a> Execution<'a> {
         Ok(())
     }
 
-    /// Runs a transaction that fits the block; a rejected one changes nothing. A
-    /// transaction with a high gas limit is stopped at the deadline `end`.
-    pub fn run(&mut self, tx: &Arc<Tx>, end: Option<Instant>) -> Result<(), Failed> {
+    /// Runs a transaction that fits the block; a rejected one changes nothing. It is
+    /// aborted once it has used the CPU time `budget`.
+    pub fn run(
+        &mut self,
+        tx: &Arc<Tx>,
+        budget: Option<Duration>,
+    ) -> Result<(), Failed> {
         self.check(tx).map_err(Failed::Refused)?;
         self.machine.ctx.cfg.disable_eip3607 = tx.is_impersonated;
         self.forget_empty(tx);
-        let env = tx.env.clone();
-        let ran = match end {
-            Some(end) if env.gas_limit > UNWATCHED_GAS => {
-                self.machine.inspect_one(env, Watch::until(end))
-            }
-            _ => self.machine.transact_one(env),
-        };
+        let ran = self.machine.transact_within(tx.env.clone(), budget);
         self.note(tx, ran)
     }
 

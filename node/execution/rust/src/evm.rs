@@ -3,17 +3,20 @@
 //! revm treats an address as free if it has neither a nonce nor code. No transaction
 //! can leave storage at such an address, but a genesis or a test can. `Machine`
 //! delegates to revm except for the start of a contract creation, precompiles moved by
-//! state overrides, the KECCAK256 opcode, and balances that would overflow.
+//! state overrides, the KECCAK256 opcode, balances that would overflow, and the checks
+//! of a CPU time budget.
 //!
 //! There is a single `Machine` type for all states and inspectors, because compiling
 //! revm once per type took a fifth of the build time.
 
 use std::ops::{Deref, DerefMut};
+use std::time::Duration;
 
 use alloy_primitives::{Address, Bytes, U256};
 use revm::bytecode::opcode::{KECCAK256, SELFDESTRUCT};
 use revm::context::{BlockEnv, ContextSetters, ContextTr, Evm, FrameStack, TxEnv};
 use revm::context_interface::JournalTr;
+use revm::context_interface::context::ContextError;
 use revm::context_interface::result::{
     EVMError, ExecResultAndState, ExecutionResult, HaltReason, InvalidTransaction,
 };
@@ -22,10 +25,12 @@ use revm::handler::instructions::EthInstructions;
 use revm::handler::{
     EthFrame, EthPrecompiles, EvmTr, FrameInitOrResult, FrameResult, Handler,
     ItemOrResult, MainnetHandler, PrecompileProvider, SystemCallTx,
+    precompile_output_to_interpreter_result,
 };
 use revm::inspector::{InspectEvm, InspectorEvmTr, InspectorHandler};
 use revm::interpreter::instructions::{host, system};
 use revm::interpreter::interpreter::EthInterpreter;
+use revm::interpreter::interpreter_types::LoopControl;
 use revm::interpreter::{
     CallInputs, FrameInput, Host, Instruction, InstructionContext,
     InstructionExecResult, InterpreterResult, gas, interpreter_action::FrameInit,
@@ -37,6 +42,7 @@ use revm::primitives::hardfork::SpecId;
 use revm::state::EvmState;
 use revm::{Database, ExecuteEvm, MainBuilder, SystemCallEvm};
 
+use crate::budget::{CpuBudget, GAS_PER_CHECK};
 use crate::database::{Context, StateSource};
 use crate::error::Fault;
 use crate::keccak::{self, hash_of_pair};
@@ -50,13 +56,46 @@ type Inner<'a> = Evm<Context<'a>, Watch, Instructions<'a>, Precompiles, Frame>;
 
 /// revm's precompiles, which state overrides may move to other addresses. As in geth,
 /// moving one does not change which addresses are warm.
-pub struct Precompiles(EthPrecompiles);
+pub struct Precompiles {
+    standard: EthPrecompiles,
+    /// The budget of the running transaction. It is kept here because revm gives a
+    /// precompile no access to the machine.
+    budget: Option<CpuBudget>,
+}
+
+impl Precompiles {
+    fn run_within_budget(
+        &mut self,
+        context: &mut Context<'_>,
+        inputs: &CallInputs,
+    ) -> Result<Option<InterpreterResult>, String> {
+        let Some(budget) = &self.budget else {
+            return self.standard.run(context, inputs);
+        };
+        let Some(precompile) = self.standard.precompiles.get(&inputs.bytecode_address)
+        else {
+            return Ok(None);
+        };
+        // A precompile compares its price with the gas limit before it does any work,
+        // and does not otherwise depend on that limit.
+        let gas = inputs.gas_limit.min(budget.max_precompile_gas());
+        let output = precompile
+            .execute(&inputs.input.as_bytes(context), gas, inputs.reservoir)
+            .map_err(|error| error.to_string())?;
+        let is_out_of_gas = output.halt_reason().is_some_and(|reason| reason.is_oog());
+        if is_out_of_gas && gas < inputs.gas_limit {
+            return Err(budget.timeout_message());
+        }
+        budget.check()?;
+        Ok(Some(precompile_output_to_interpreter_result(output, inputs.gas_limit)))
+    }
+}
 
 impl<'a> PrecompileProvider<Context<'a>> for Precompiles {
     type Output = InterpreterResult;
 
     fn set_spec(&mut self, spec: SpecId) -> bool {
-        PrecompileProvider::<Context<'a>>::set_spec(&mut self.0, spec)
+        PrecompileProvider::<Context<'a>>::set_spec(&mut self.standard, spec)
     }
 
     fn run(
@@ -67,13 +106,14 @@ impl<'a> PrecompileProvider<Context<'a>> for Precompiles {
         let called = inputs.bytecode_address;
         let at = context.journaled_state.database.precompile_at(called);
         if at == called {
-            return self.0.run(context, inputs);
+            return self.run_within_budget(context, inputs);
         }
-        self.0.run(context, &CallInputs { bytecode_address: at, ..inputs.clone() })
+        let moved = CallInputs { bytecode_address: at, ..inputs.clone() };
+        self.run_within_budget(context, &moved)
     }
 
     fn warm_addresses(&self) -> &AddressSet {
-        self.0.warm_addresses()
+        self.standard.warm_addresses()
     }
 }
 
@@ -111,8 +151,22 @@ impl<'a> Machine<'a> {
             Instruction::new(hash_memory);
         machine.instruction.instruction_table_mut()[usize::from(SELFDESTRUCT)] =
             Instruction::new(overflow::selfdestruct);
-        let precompiles = Precompiles(machine.precompiles.clone());
+        let precompiles =
+            Precompiles { standard: machine.precompiles.clone(), budget: None };
         Self { evm: machine.with_precompiles(precompiles), checks_overflow: true }
+    }
+
+    /// Runs a transaction like `transact_one`, but aborts it with a timeout error once
+    /// it has used the CPU time `budget`.
+    pub fn transact_within(
+        &mut self,
+        tx: TxEnv,
+        budget: Option<Duration>,
+    ) -> Result<ExecutionResult<HaltReason>, Failure> {
+        self.evm.precompiles.budget = budget.map(CpuBudget::start);
+        let result = self.transact_one(tx);
+        self.evm.precompiles.budget = None;
+        result
     }
 
     /// Leaves overflowing balances to revm, as the blocks of earlier releases did.
@@ -241,7 +295,35 @@ impl<'a> EvmTr for Machine<'a> {
     fn frame_run(
         &mut self,
     ) -> Result<FrameInitOrResult<Frame>, ContextDbError<Context<'a>>> {
-        self.evm.frame_run()
+        let Some(budget) = &self.evm.precompiles.budget else {
+            return self.evm.frame_run();
+        };
+        // This is revm's loop with checks of the budget, which cost far less here than
+        // in an inspector.
+        let frame = self.evm.frame_stack.get();
+        let context = &mut self.evm.ctx;
+        let interpreter = &mut frame.interpreter;
+        let instructions = self.evm.instruction.instruction_table();
+        let gas_table = self.evm.instruction.gas_table();
+        let halt_reason = 'frame: loop {
+            budget.check().map_err(ContextError::Custom)?;
+            let next_check = interpreter.gas.remaining().saturating_sub(GAS_PER_CHECK);
+            while interpreter.gas.remaining() >= next_check {
+                if let Err(reason) = interpreter.step(instructions, gas_table, context)
+                {
+                    break 'frame reason;
+                }
+            }
+        };
+        if interpreter.bytecode.action().is_none() {
+            interpreter.halt(halt_reason);
+        }
+        let action = interpreter.take_next_action();
+        frame.process_next_action(context, action).inspect(|next| {
+            if next.is_result() {
+                frame.set_finished(true);
+            }
+        })
     }
 
     fn frame_return_result(

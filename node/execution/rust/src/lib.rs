@@ -26,6 +26,7 @@ pub mod allocator;
 pub mod archive;
 pub mod block;
 mod brief;
+mod budget;
 pub mod changes;
 pub mod continuation;
 pub mod database;

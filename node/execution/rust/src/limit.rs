@@ -1,4 +1,4 @@
-//! A time limit for executions that may use a lot of gas.
+//! A time limit for traces, and for calls that may use a lot of gas.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ use crate::database::Context;
 /// The start of the timeout error message, which is followed by the time limit.
 pub const TIMED_OUT: &str = "execution timeout: the call ran longer than";
 pub const CALL_TIME: Duration = Duration::from_secs(5);
-/// Executions with at most this much gas skip the time limit, which slows them down.
+/// Calls with at most this much gas skip the time limit, which slows them down.
 pub const UNWATCHED_GAS: u64 = 60_000_000;
 /// Number of instructions between checks of the clock.
 const STEPS: u32 = 4096;

@@ -53,7 +53,7 @@ impl Drop for Span {
 /// Returns this thread's CPU time, if the system reports it.
 #[cfg(unix)]
 #[allow(unsafe_code)]
-fn thread_cpu_ns() -> Option<u64> {
+pub(crate) fn thread_cpu_ns() -> Option<u64> {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: the call only writes to `time`, which outlives it.
     let failed =
@@ -63,6 +63,6 @@ fn thread_cpu_ns() -> Option<u64> {
 }
 
 #[cfg(not(unix))]
-fn thread_cpu_ns() -> Option<u64> {
+pub(crate) fn thread_cpu_ns() -> Option<u64> {
     None
 }

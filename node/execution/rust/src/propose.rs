@@ -18,6 +18,8 @@ use crate::version::{Executed, Pending, Version, extra_data, validators_after};
 pub struct Limits {
     pub gas: u64,
     pub bytes: usize,
+    /// The wall-clock time after which no transaction is started, and also the CPU time
+    /// budget of each transaction.
     pub time: Duration,
 }
 
@@ -72,13 +74,10 @@ pub trait Chain {
                 Ok(tx) if !fits(&execution, &tx, limits, room) => {
                     execution.check(&tx).map(|()| false).map_err(Failed::Refused)
                 }
-                Ok(tx) => {
-                    let end = Instant::now() + limits.time;
-                    execution.run(&tx, Some(end)).map(|()| {
-                        room -= tx.raw.len();
-                        true
-                    })
-                }
+                Ok(tx) => execution.run(&tx, Some(limits.time)).map(|()| {
+                    room -= tx.raw.len();
+                    true
+                }),
             };
             match outcome {
                 Ok(true) => included.push(at),
@@ -112,7 +111,7 @@ pub trait Chain {
     /// Executes a block on its parent's committed state and verifies its header.
     ///
     /// Returns `Trouble::Late` if the optional time limit expires. The limit is checked
-    /// between transactions, and within those that have a high gas limit.
+    /// between transactions, and is also the CPU time budget of each one.
     ///
     /// A block without a time limit has the votes of a quorum. It is also valid with the
     /// result of an earlier release, which did not check balances for overflow.
@@ -183,7 +182,7 @@ pub trait Chain {
                 let message = format!("transaction {at} exceeds the block's gas limit");
                 return Err(Trouble::Invalid(message));
             }
-            execution.run(&tx, end).map_err(|failed| match failed {
+            execution.run(&tx, time).map_err(|failed| match failed {
                 Failed::Refused(refusal) => refused(refusal),
                 Failed::TimedOut => late(),
                 Failed::Fault(fault) => fault.into(),

@@ -123,6 +123,7 @@ pub fn fill(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("HARDFORKS", native::machine::FORKS.map(|(name, _)| name))?;
     module.add("CONTINUES", true)?;
     module.add("CHECKS_OVERFLOW", true)?;
+    module.add("HAS_CPU_BUDGET", true)?;
     module.add("NEWEST_FORK", native::machine::FORKS.len() - 1)?;
     module.add("__version__", env!("CARGO_PKG_VERSION"))?;
     module.add_function(wrap_pyfunction!(phases, module)?)?;
