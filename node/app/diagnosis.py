@@ -407,6 +407,7 @@ def network_wide_faults(status: NodeStatusJson) -> list[Finding]:
     if not status.get("needs_snapshot"):
         faults += [*_stall_findings(status), *_missing_validator_findings(status)]
     faults += _disputed_transaction_findings(status)
+    faults += _slow_transaction_findings(status)
     others = (*clock_skew_findings(status), *outdated_validator_findings(status))
     return faults + [Finding(*pair) for pair in others]
 
@@ -639,6 +640,17 @@ def _disputed_transaction_findings(status: NodeStatusJson) -> Iterator[Finding]:
             f"the validators disagree about transaction {row['hash']}{detail}, so it "
             f"was dropped at block {row['height']}: run the same release and executor "
             "on all validators, report the bug, and submit the transaction again",
+        )
+
+
+def _slow_transaction_findings(status: NodeStatusJson) -> Iterator[Finding]:
+    for row in status.get("slow_transactions", ()):
+        yield Finding(
+            f"transaction {row['hash']} is too slow",
+            f"transaction {row['hash']} needs more than its time budget of "
+            f"{row['budget_ms']} ms of CPU time, so it was dropped at block "
+            f"{row['height']}: split up its work, or raise round_timeout_ms with "
+            "`chandlery changes propose --round-timeout-ms` and submit it again",
         )
 
 

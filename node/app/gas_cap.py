@@ -6,15 +6,22 @@ single transaction that spends that much gas on computation would outlast the ro
 timeout. So a transaction whose gas limit exceeds a cap is first simulated, and is
 accepted only if it really uses no more than the cap. The cap applies only to the
 transaction pool and does not affect the validity of blocks.
+
+The simulation also enforces the CPU time budget of `node.driver.builder`. A follower
+builds no blocks, and would never learn that the validators have dropped a slow
+transaction. It therefore simulates every transaction above MIN_GAS_CAP.
 """
 
+import time
 from collections.abc import Sequence
-from functools import partial
 
 from chandlery.common.ethereum import rlp
 from chandlery.node.chain.transaction import Authorization, decode_transaction
+from chandlery.node.driver.builder import time_budget_message
 from chandlery.node.driver.driver import Driver
+from chandlery.node.driver.transactions import gas_cap_refusal
 from chandlery.node.execution.executor import Call, TxError
+from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Hash32
 from chandlery.node.rpc.chain import Chain
 from chandlery.node.txpool.queues import RefusalReason
@@ -51,12 +58,13 @@ async def submit_txs_within_gas_cap(
     chain: Chain, driver: Driver, raws: Sequence[bytes]
 ) -> list[TxHashOrError]:
     """Submit a client's transactions to the pool, refusing those whose execution would
-    use more gas than `per_transaction_gas_cap` allows.
+    use more gas than `per_transaction_gas_cap` allows, or too much CPU time.
     """
     cap = per_transaction_gas_cap(
         driver.executor.name, driver.consensus_config.round_timeout_ms
     )
-    results = await driver.submit_transactions(raws, cap)
+    unchecked_gas = cap if driver.is_validator else min(cap, MIN_GAS_CAP)
+    results = await driver.submit_transactions(raws, unchecked_gas)
     passed_indexes: list[int] = []
     refusal_count = 0
     for index, result in enumerate(results):
@@ -70,13 +78,12 @@ async def submit_txs_within_gas_cap(
                 f"{RefusalReason.POOL_FULL}: too many heavy transactions in one request"
             )
             results[index] = TxError(result.hash, RefusalReason.POOL_FULL, reason)
-        elif await _simulate_gas_used(chain, raws[index], cap) <= cap:
-            passed_indexes.append(index)
-        else:
+        elif refusal := await _check_by_simulation(chain, driver, raws[index], cap):
+            results[index] = refusal
             refusal_count += 1
-            driver.metrics.refused_transaction_counts[
-                str(RefusalReason.EXCEEDS_TX_GAS_CAP)
-            ] += 1
+            driver.metrics.refused_transaction_counts[str(refusal.kind)] += 1
+        else:
+            passed_indexes.append(index)
     if passed_indexes:
         retry_results = await driver.submit_transactions(
             [raws[index] for index in passed_indexes]
@@ -86,8 +93,27 @@ async def submit_txs_within_gas_cap(
     return results
 
 
-async def _simulate_gas_used(chain: Chain, raw: bytes, cap: int) -> int:
-    """Run a transaction as a call and return the gas that it uses before refunds."""
+async def _check_by_simulation(
+    chain: Chain, driver: Driver, raw: bytes, cap: int
+) -> TxError | None:
+    """Return a refusal if the transaction exceeds the gas cap or its time budget."""
+    tx_hash = keccak256(raw)
+    gas_used, cpu_ms = await _simulate(chain, raw, cap)
+    if gas_used > cap:
+        return gas_cap_refusal(tx_hash, cap)
+    budget_ms = driver.consensus_config.round_timeout_ms
+    # One measurement is not enough to refuse a transaction that uses little gas.
+    if gas_used <= MIN_GAS_CAP or cpu_ms <= budget_ms:
+        return None
+    driver.on_slow_transaction(tx_hash, budget_ms)
+    kind = RefusalReason.QUARANTINED
+    return TxError(tx_hash, kind, f"{kind}: {time_budget_message(budget_ms)}")
+
+
+async def _simulate(chain: Chain, raw: bytes, cap: int) -> tuple[int, float]:
+    """Run a transaction as a call. Return the gas that it uses before refunds, and its
+    CPU time in milliseconds.
+    """
     tx = decode_transaction(raw)
     [sender] = chain.recover_senders([raw])
     call = Call(
@@ -108,8 +134,14 @@ async def _simulate_gas_used(chain: Chain, raw: bytes, cap: int) -> int:
         timeout_ms=SIMULATION_TIMEOUT_MS,
     )
     env, view = await chain.state_for_next_transaction(sender)
-    result = await chain.run_blocking(partial(view.call, call, env, {}))
-    return max(result.gas_used, result.gas_used_before_refunds)
+
+    def measure() -> tuple[int, float]:
+        started_s = time.thread_time()
+        result = view.call(call, env, {})
+        cpu_ms = (time.thread_time() - started_s) * 1000
+        return max(result.gas_used, result.gas_used_before_refunds), cpu_ms
+
+    return await chain.run_blocking(measure)
 
 
 def _encode_authorization(authorization: Authorization) -> bytes:

@@ -102,6 +102,10 @@ def status_json(
             {"hash": hex_data(tx.hash), "height": tx.height, "reason": tx.reason}
             for tx in status.disputed_transactions
         ],
+        "slow_transactions": [
+            {"hash": hex_data(tx.hash), "height": tx.height, "budget_ms": tx.budget_ms}
+            for tx in status.slow_transactions
+        ],
         "disk_full": status.is_disk_full,
         "dropped_events": status.dropped_event_count,
         "evidence": status.equivocation_proof_count,

@@ -94,6 +94,14 @@ class DisputeStatus(TypedDict):
     reason: str
 
 
+class SlowTransactionStatus(TypedDict):
+    """A transaction that exceeded its CPU time budget."""
+
+    hash: str
+    height: int
+    budget_ms: int
+
+
 class DiskStatus(TypedDict):
     """The space on the node's disk."""
 
@@ -128,6 +136,7 @@ class NodeStatusJson(TypedDict):
     ready: bool
     pool: PoolStatus
     disputed_transactions: NotRequired[list[DisputeStatus]]
+    slow_transactions: NotRequired[list[SlowTransactionStatus]]
     disk_full: bool
     dropped_events: int
     evidence: int

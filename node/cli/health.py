@@ -208,13 +208,19 @@ def _network_findings(
             f"{len(newest['validators'])} validators signing, and {newest['quorum']} "
             "are needed"
         )
-    # Each node knows only the disputed transactions that were in its own pool.
+    # Each node knows only the transactions that it has dropped itself.
     disputes = {
         row["hash"]: row
         for status in statuses.values()
         for row in status.get("disputed_transactions", ())
     }
+    slow_transactions = {
+        row["hash"]: row
+        for status in statuses.values()
+        for row in status.get("slow_transactions", ())
+    }
     combined = newest.copy()
+    combined["slow_transactions"] = list(slow_transactions.values())
     combined["disputed_transactions"] = list(disputes.values())
     return findings + [fault.message for fault in network_wide_faults(combined)]
 

@@ -496,6 +496,10 @@ class DriverContext:
     """Publishes transactions that leave the pool without being included."""
     dropped_transaction_counts: Counter[DropReason] = field(default_factory=Counter)
     metrics: DriverMetrics = field(default_factory=DriverMetrics)
+    postponed_transactions: dict[Hash32, int] = field(default_factory=dict)
+    """The time before which this node does not propose a transaction again, after it
+    has failed alone (see `disputes`). Such a transaction does not start a block.
+    """
     head_updated_at_ms: int = 0
     has_committed_since_start: bool = False
     """Whether a block became final since this node started."""
@@ -631,8 +635,10 @@ class DriverContext:
 
     @property
     def has_executable_transaction(self) -> bool:
-        """Return whether the pool has a transaction for the next block."""
-        return self.pool.has_executable_transaction(self.next_base_fee)
+        """Return whether the pool has a transaction that should start a block."""
+        return self.pool.has_executable_transaction(
+            self.next_base_fee, self.postponed_transactions
+        )
 
     def record_dropped_transactions(
         self, dropped: Sequence[DroppedTransaction]

@@ -1,20 +1,16 @@
-"""Keeps a transaction on which the validators' executors disagree from stopping the
-chain.
+"""Keeps a transaction whose blocks always fail from stopping the chain.
 
-If no quorum computes the same result for a transaction, every block that contains it
-fails. A header does not show which transaction is at fault, so proposers bisect:
+Failed proposals prove nothing about a transaction, because an outage looks the same.
+They only defer it: it is left out of ordinary blocks, and is retried in blocks of
+deferred transactions, which are halved until they succeed or it fails alone.
 
-1. After repeated failed proposals, the next new block is empty, which ends the height.
-2. The transactions of the failed blocks become suspects. The first proposal of a height
-   holds half of a failed block. If it fails, the next holds no suspects.
-3. A suspect that fails alone at several heights is disputed and quarantined.
+A transaction is dropped as disputed only on evidence: more than f validators have each
+proposed it alone, with a result that differs from this node's. One of them is honest.
 
-A Byzantine proposer can put any transaction into an invalid block. A transaction is
-therefore a suspect only after an honest proposer has failed with it too. All of this
-affects only the content of new blocks, and never a vote or a prepared block.
+All of this affects only the content of new blocks, and never a vote.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from chandlery.node.consensus.messages import BlockReference
 from chandlery.node.consensus.timers import MAX_BLOCK_SIZE_HALVINGS
@@ -26,11 +22,11 @@ FAILED_PROPOSALS_BEFORE_EMPTY_BLOCK = MAX_BLOCK_SIZE_HALVINGS + 2
 """Number of failed proposals at one height after which new blocks are empty, whatever
 the cause. By then, the smallest block size has been tried.
 """
-MIN_FAILURES_FOR_DISPUTE = 2
-"""A single failed proposal proves nothing, because its round may have timed out."""
-FAILED_HEIGHTS_BEFORE_SUSPICION = 3
-"""Number of heights at which a transaction must fail to become a suspect, if all of its
-blocks were valid on this node.
+FAILED_PROPOSALS_BEFORE_DEFERRAL = 3
+"""Number of failed proposals with a transaction after which it is deferred."""
+MAX_RETRY_DELAY_DOUBLINGS = 9
+"""The delay before this node retries a lone transaction is the round timeout, doubled
+for each of its failed retries up to this number of times.
 """
 MAX_DISPUTED_TRANSACTIONS = 64
 """Maximum number of disputed transactions that are remembered. The oldest is evicted.
@@ -39,54 +35,47 @@ MAX_DISPUTED_TRANSACTIONS = 64
 
 @dataclass(frozen=True, slots=True)
 class DisputedTransaction:
-    """A transaction for which no quorum of validators computes the same result."""
+    """A transaction for which honest validators compute different results."""
 
     hash: Hash32
     height: int
     """The latest height at which a block with this transaction failed."""
     reason: str
-    """Why such a block was invalid on this node, or "" if none was."""
+    """Why such a block was invalid on this node."""
 
 
+@dataclass(slots=True)
 class _Failures:
-    """A summary of failed proposals that share a transaction or a height."""
+    """A summary of the failed proposals that held one transaction."""
 
-    def __init__(self) -> None:
-        self.count = 0
-        self.proposers: set[Address] = set()
-        self.height_count = 0
-        self.last_height = 0
-        self.fewest_transactions = 0
-        self.rejection = ""
-        """The latest reason why one of the blocks was invalid on this node."""
+    fewest_transactions: int
+    count: int = 0
+    lone_retry_count: int = 0
+    """Number of times that this node has proposed the deferred transaction alone."""
 
-    def add(self, block: BlockReference, rejection: str) -> None:
-        size = len(block.transaction_hashes)
-        if not self.count or size < self.fewest_transactions:
-            self.fewest_transactions = size
-        self.count += 1
-        self.proposers.add(block.header.coinbase)
-        if block.header.number != self.last_height:
-            self.last_height = block.header.number
-            self.height_count += 1
-        self.rejection = rejection or self.rejection
+
+@dataclass(slots=True)
+class _Disagreement:
+    """The proposers whose result for one transaction differs from this node's."""
+
+    reason: str
+    proposers: set[Address] = field(default_factory=set)
 
 
 class DisputeTracker:
     """Learns from failed proposals which transactions a new block may contain.
 
-    It tracks only pending and disputed transactions, so the pool's limits bound it.
+    The pool's limits and MAX_DISPUTED_TRANSACTIONS bound its memory.
     """
 
     def __init__(self, context: DriverContext) -> None:
         self._context = context
         self._open_proposal: BlockReference | None = None
         """The latest proposed block, until it is final or another one follows it."""
-        self._open_proposal_rejection = ""
-        self._height_failures = _Failures()
+        self._failures_at_height = 0
+        self._has_rejection_at_height = False
         self._failures: dict[Hash32, _Failures] = {}
-        self._lone_failures: dict[Hash32, _Failures] = {}
-        """The failed blocks that held nothing but this transaction."""
+        self._disagreements: dict[Hash32, _Disagreement] = {}
         self._disputed: dict[Hash32, DisputedTransaction] = {}
 
     def disputed_transactions(self) -> tuple[DisputedTransaction, ...]:
@@ -97,31 +86,60 @@ class DisputeTracker:
         """Record a block that this node has built, or executed for another proposer.
         `rejection` says why the executor found it invalid.
         """
-        if block.header.number == self._context.head_height + 1:
-            self._fail_open_proposal()
-            self._open_proposal = block
-            self._open_proposal_rejection = rejection
+        if block.header.number != self._context.head_height + 1:
+            return
+        self._fail_open_proposal()
+        self._open_proposal = block
+        self._has_rejection_at_height |= bool(rejection)
+        if rejection and len(block.transaction_hashes) == 1:
+            disagreement = self._disagreements.setdefault(
+                block.transaction_hashes[0], _Disagreement(rejection)
+            )
+            disagreement.proposers.add(block.header.coinbase)
+            if len(self._disagreements) > MAX_DISPUTED_TRANSACTIONS:
+                del self._disagreements[next(iter(self._disagreements))]
+
+    def on_proposal_failed(self, block: BlockReference) -> None:
+        """Count a block that did not become final against its transactions."""
+        context = self._context
+        size = len(block.transaction_hashes)
+        is_own = block.header.coinbase == context.ports.signer.address
+        for tx_hash in block.transaction_hashes:
+            if tx_hash not in context.pool:
+                continue
+            failures = self._failures.setdefault(tx_hash, _Failures(size))
+            if is_own and size == 1 and self._is_retry_due(tx_hash):
+                failures.lone_retry_count += 1
+                doublings = min(failures.lone_retry_count, MAX_RETRY_DELAY_DOUBLINGS)
+                delay_ms = context.consensus_config.round_timeout_ms << doublings
+                context.postponed_transactions[tx_hash] = context.now_ms + delay_ms
+            failures.count += 1
+            failures.fewest_transactions = min(failures.fewest_transactions, size)
 
     def select_for_block(
         self, gas: int, max_bytes: int, base_fee: int
     ) -> TransactionsForBlock:
         """Return the candidate transactions for this node's new block."""
         self._fail_open_proposal()
-        if self._needs_empty_block():
+        if self._failures_at_height >= FAILED_PROPOSALS_BEFORE_EMPTY_BLOCK:
             return TransactionsForBlock([], [])
         pool = self._context.pool
-        suspects = {h for h in self._failures if self._is_suspect(h)}
-        if not suspects:
+        if not self._failures:
             return pool.select_for_block(gas, max_bytes, base_fee)
-        if not self._height_failures.count:
-            half = self._bisect(
-                pool.select_for_block(gas, max_bytes, base_fee, lambda h: h in suspects)
-            )
-            if half.hashes:
-                return half
-        return pool.select_for_block(
-            gas, max_bytes, base_fee, lambda h: h not in suspects
+        ordinary = pool.select_for_block(
+            gas, max_bytes, base_fee, lambda tx_hash: not self._is_deferred(tx_hash)
         )
+        # Retries get the first proposal of a height. They get the longer rounds after
+        # it only if nothing else is pending, and if more time could help.
+        if not self._failures_at_height:
+            retries = pool.select_for_block(
+                gas, max_bytes, base_fee, self._is_retry_due
+            )
+        elif ordinary.hashes or self._has_rejection_at_height:
+            return ordinary
+        else:
+            retries = pool.select_for_block(gas, max_bytes, base_fee, self._is_deferred)
+        return self._bisect(retries) if retries.hashes else ordinary
 
     def on_head(self) -> None:
         """Clear the new head's transactions, and quarantine the disputed ones."""
@@ -130,77 +148,53 @@ class DisputeTracker:
         if proposal is not None and proposal.digest == context.head.header.digest:
             self._open_proposal = None
         self._fail_open_proposal()
-        self._height_failures = _Failures()
-        if self._disputed:
+        self._failures_at_height = 0
+        self._has_rejection_at_height = False
+        if self._disputed or self._disagreements:
             for tx_hash in context.head.transaction_hashes:
                 self._disputed.pop(tx_hash, None)
+                self._disagreements.pop(tx_hash, None)
+        for tx_hash in list(self._disagreements):
+            if self._is_disputed(tx_hash):
+                self._quarantine(tx_hash)
         for tx_hash in list(self._failures):
-            if tx_hash in context.pool:
-                if self._is_disputed(tx_hash):
-                    self._quarantine(tx_hash)
-            elif tx_hash not in self._disputed:
+            # A disputed transaction that a client submits again stays deferred.
+            if tx_hash not in context.pool and tx_hash not in self._disputed:
                 del self._failures[tx_hash]
-                self._lone_failures.pop(tx_hash, None)
+                context.postponed_transactions.pop(tx_hash, None)
 
     def _fail_open_proposal(self) -> None:
-        block = self._open_proposal
-        if block is None:
-            return
-        self._open_proposal = None
-        rejection = self._open_proposal_rejection
-        self._height_failures.add(block, rejection)
-        for tx_hash in block.transaction_hashes:
-            if tx_hash not in self._context.pool:
-                continue
-            self._failures.setdefault(tx_hash, _Failures()).add(block, rejection)
-            if len(block.transaction_hashes) == 1:
-                lone_failures = self._lone_failures.setdefault(tx_hash, _Failures())
-                lone_failures.add(block, rejection)
+        if self._open_proposal is not None:
+            self.on_proposal_failed(self._open_proposal)
+            self._open_proposal = None
+            self._failures_at_height += 1
 
-    def _is_confirmed(self, failures: _Failures) -> bool:
-        """Return whether several proposals failed, one of them an honest node's."""
-        return failures.count >= MIN_FAILURES_FOR_DISPUTE and (
-            len(failures.proposers) > self._context.head.validators.max_faulty
-            or self._context.ports.signer.address in failures.proposers
-        )
-
-    def _needs_empty_block(self) -> bool:
-        failures = self._height_failures
-        if failures.rejection and self._is_confirmed(failures):
-            return True
-        return failures.count >= FAILED_PROPOSALS_BEFORE_EMPTY_BLOCK
-
-    def _is_suspect(self, tx_hash: Hash32) -> bool:
-        failures = self._failures[tx_hash]
-        if failures.rejection:
-            return self._is_confirmed(failures)
-        # The validators that disagree may never propose the transaction. This node's
-        # own failures are not enough here, because its links may be the cause.
+    def _is_deferred(self, tx_hash: Hash32) -> bool:
+        failures = self._failures.get(tx_hash)
         return (
-            failures.height_count >= FAILED_HEIGHTS_BEFORE_SUSPICION
-            and len(failures.proposers) > self._context.head.validators.max_faulty
+            failures is not None and failures.count >= FAILED_PROPOSALS_BEFORE_DEFERRAL
         )
+
+    def _is_retry_due(self, tx_hash: Hash32) -> bool:
+        due_at_ms = self._context.postponed_transactions.get(tx_hash, 0)
+        return self._is_deferred(tx_hash) and self._context.now_ms >= due_at_ms
 
     def _is_disputed(self, tx_hash: Hash32) -> bool:
-        failures = self._lone_failures.get(tx_hash)
-        # A transaction that a client submits again gets another attempt, because the
-        # other validators may have been repaired.
-        if failures is None or failures.last_height != self._context.head_height:
+        context = self._context
+        # This node first proposes the transaction alone, so that the validators on the
+        # other side get their evidence too.
+        if tx_hash in context.pool and tx_hash not in context.postponed_transactions:
             return False
-        # At a single height, a Byzantine proposal and a timeout look like a dispute.
-        return (
-            failures.height_count > 1
-            and self._is_confirmed(failures)
-            and self._is_suspect(tx_hash)
-        )
+        proposers = self._disagreements[tx_hash].proposers
+        return len(proposers) > context.head.validators.max_faulty
 
-    def _bisect(self, suspects: TransactionsForBlock) -> TransactionsForBlock:
+    def _bisect(self, deferred: TransactionsForBlock) -> TransactionsForBlock:
         """Return half of the largest failed block, whose transactions are the most
         likely to succeed. Each sender's nonces stay consecutive.
         """
         size_by_sender: dict[Address, int] = {}
         sizes = []
-        for tx_hash in suspects.hashes:
+        for tx_hash in deferred.hashes:
             entry = self._context.pool.get_entry(tx_hash)
             assert entry is not None
             # A transaction cannot succeed before its sender's earlier ones.
@@ -208,19 +202,18 @@ class DisputeTracker:
             size = min(size, size_by_sender.get(entry.info.sender, size))
             size_by_sender[entry.info.sender] = size
             sizes.append(size)
-        largest = max(sizes, default=0)
+        largest = max(sizes)
         indexes = [index for index in range(len(sizes)) if sizes[index] == largest]
         half = indexes[: (largest + 1) // 2]
         return TransactionsForBlock(
-            [suspects.hashes[index] for index in half],
-            [suspects.raw_transactions[index] for index in half],
+            [deferred.hashes[index] for index in half],
+            [deferred.raw_transactions[index] for index in half],
         )
 
     def _quarantine(self, tx_hash: Hash32) -> None:
         context = self._context
-        self._disputed.pop(tx_hash, None)
         self._disputed[tx_hash] = DisputedTransaction(
-            tx_hash, context.head_height, self._failures[tx_hash].rejection
+            tx_hash, context.head_height, self._disagreements.pop(tx_hash).reason
         )
         if len(self._disputed) > MAX_DISPUTED_TRANSACTIONS:
             del self._disputed[next(iter(self._disputed))]

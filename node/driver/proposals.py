@@ -1,4 +1,4 @@
-"""Builds new blocks, and executes and validates proposed blocks."""
+"""Proposes new blocks, and executes and validates proposed blocks."""
 
 import asyncio
 import logging
@@ -14,24 +14,24 @@ from chandlery.node.chain.block import (
     HeaderInvalid,
 )
 from chandlery.node.chain.transaction import TxSummary, has_list_recipient
-from chandlery.node.consensus.codec import MAX_PROPOSAL_TRANSACTIONS
 from chandlery.node.consensus.effects import BuildBlock, ObtainBlock, ValidateBlock
 from chandlery.node.consensus.events import BlockBuilt, BlockObtained, BlockValidated
 from chandlery.node.consensus.messages import BlockReference
 from chandlery.node.consensus.timers import MAX_BLOCK_SIZE_HALVINGS
 from chandlery.node.driver.body_fetcher import BodyFetcher, VerifiedBlock
+from chandlery.node.driver.builder import BlockBuilder
 from chandlery.node.driver.context import DriverContext, ExecutedBlock
 from chandlery.node.driver.disputes import DisputeTracker
 from chandlery.node.execution.executor import (
     BlockEnv,
     BlockInvalid,
     BuildLimits,
-    BuiltBlock,
     ErrorKind,
     ExecutionResult,
     ExecutionTimeout,
     ExecutorFailed,
     TxError,
+    UnknownState,
 )
 from chandlery.node.execution.validation import may_accept_list_recipient
 from chandlery.node.primitives.types import Hash32
@@ -110,6 +110,7 @@ class ProposalHandler:
         self._context = context
         self._body_fetcher = fetching
         self.disputes = DisputeTracker(context)
+        self.builder = BlockBuilder(context)
         self._active_validations: dict[Hash32, ValidateBlock] = {}
         self._block_hash_awaiting_validation: Hash32 | None = None
         """The block of the latest ValidateBlock, for whose verdict the engine waits."""
@@ -122,9 +123,9 @@ class ProposalHandler:
     def on_build_block(self, effect: BuildBlock) -> None:
         """Start building a block, and post BlockBuilt when it is done."""
         self._latest_build_request = effect
-        self._context.tasks.spawn(
-            self._build_block_unless_superseded(effect), effect.height
-        )
+        # The task outlives its height. A slow transaction can cost this node its turn,
+        # and would do so at every turn if the build were cancelled before dropping it.
+        self._context.tasks.spawn(self._build_block_unless_superseded(effect))
 
     def on_validate_block(self, effect: ValidateBlock) -> None:
         """Start validating a block, and post BlockValidated when it is done."""
@@ -150,16 +151,16 @@ class ProposalHandler:
             return
         env = self._block_env(parent)
         selection, limits = self._select_transactions(effect, env)
-        built = await self._build_block_without_crashing_txs(
-            parent, env, selection, limits
-        )
-        built = await self._rebuild_block_if_tx_timed_out(
-            parent, env, selection, limits, built
-        )
-        for _, error in built.refused_transactions:
-            context.record_dropped_transactions(
-                drop_refused_transaction(context.pool, error)
+        is_last_resort = effect.halvings >= MAX_BLOCK_SIZE_HALVINGS
+        try:
+            selection, built, refusals = await self.builder.build(
+                parent, env, selection, limits, skips_heavy_transactions=is_last_resort
             )
+        except UnknownState:
+            # Block sync may have replaced the parent's state in the meantime.
+            if context.ports.store.header_at(effect.height) is None:
+                raise
+            return
         header = Header.decode(rlp.split_list(built.block)[0])
         hashes = tuple(
             selection.hashes[position]
@@ -170,6 +171,14 @@ class ProposalHandler:
             for position in built.included_transaction_indexes
         )
         reference = BlockReference(header, hashes)
+        if effect.height <= context.head_height:
+            self.disputes.on_proposal_failed(reference)
+            await self._discard_execution_results([header.digest])
+            return
+        for error in refusals:
+            context.record_dropped_transactions(
+                drop_refused_transaction(context.pool, error)
+            )
         await self._cache_body(
             ExecutedBlock(reference, built.block, raw_txs, built.execution_result)
         )
@@ -204,37 +213,6 @@ class ProposalHandler:
         max_gas = block_gas_budget(infos, env.base_fee_per_gas, env.gas_limit)
         return selection, replace(limits, max_gas=min(gas, max_gas))
 
-    async def _rebuild_block_if_tx_timed_out(
-        self,
-        parent: Header,
-        env: BlockEnv,
-        selection: TransactionsForBlock,
-        limits: BuildLimits,
-        built: BuiltBlock,
-    ) -> BuiltBlock:
-        """Build the block again with a longer time limit if a transaction ran out of
-        time.
-
-        The rebuilt block ends with the slow transaction. The longer limit is the time
-        that validators allow for executing a whole block. A transaction is dropped as
-        too slow only if it exceeds the longer limit too.
-        """
-        slow_indexes = [
-            index
-            for index, error in built.refused_transactions
-            if error.kind is ErrorKind.TIMED_OUT_OR_CRASHED
-        ]
-        if not slow_indexes or limits.timeout_ms >= self._execution_timeout_ms:
-            return built
-        if self._context.body_cache.get(built.execution_result.digest) is None:
-            await self._discard_execution_results([built.execution_result.digest])
-        prefix = TransactionsForBlock(
-            selection.hashes[: slow_indexes[0] + 1],
-            selection.raw_transactions[: slow_indexes[0] + 1],
-        )
-        limits = replace(limits, timeout_ms=self._execution_timeout_ms)
-        return await self._build_block_without_crashing_txs(parent, env, prefix, limits)
-
     @property
     def _execution_timeout_ms(self) -> int:
         """Return the time limit for executing a proposed block, which is half of the
@@ -242,54 +220,6 @@ class ProposalHandler:
         """
         consensus = self._context.consensus_config
         return consensus.round_timeout_ms * consensus.round_timeout_cap_factor // 2
-
-    async def _build_block_without_crashing_txs(
-        self,
-        parent: Header,
-        env: BlockEnv,
-        selection: TransactionsForBlock,
-        limits: BuildLimits,
-    ) -> BuiltBlock:
-        """Build a block. If a transaction crashes the executor, find it by bisection
-        and quarantine it. An empty block is always possible.
-        """
-        executor = self._context.ports.executor
-        lock = self._context.executor_lock
-        candidates = list(selection.raw_transactions[:MAX_PROPOSAL_TRANSACTIONS])
-        gas = self._context.sum_transaction_gas_limits(selection.hashes)
-        while True:
-            raw_txs = tuple(candidates)
-            try:
-                work = partial(executor.build, parent, env, raw_txs, limits)
-                return await lock(work, gas)
-            except ExecutorFailed:
-                raise
-            # A hostile transaction may raise any exception, which must not stop
-            # consensus.
-            except Exception as error:
-                if not raw_txs:
-                    raise ExecutorFailed(
-                        f"building an empty block failed: {error!r}"
-                    ) from error
-                if len(raw_txs) == 1:
-                    is_slow = isinstance(error, ExecutionTimeout)
-                    if is_slow and limits.timeout_ms < self._execution_timeout_ms:
-                        limits = replace(limits, timeout_ms=self._execution_timeout_ms)
-                        continue
-                    position = selection.raw_transactions.index(raw_txs[0])
-                    reason = f"building failed: {error!r}"
-                    refusal = TxError(
-                        selection.hashes[position],
-                        ErrorKind.TIMED_OUT_OR_CRASHED,
-                        reason,
-                    )
-                    self._context.record_dropped_transactions(
-                        drop_refused_transaction(self._context.pool, refusal)
-                    )
-                    log.warning(
-                        "the block builder crashed on a transaction", exc_info=error
-                    )
-                candidates = candidates[: len(candidates) // 2]
 
     def _block_env(self, parent: Header) -> BlockEnv:
         ports = self._context.ports
@@ -366,10 +296,13 @@ class ProposalHandler:
                     self._active_validations[digest], str(error), depends_on_clock=True
                 )
                 return
+            header = verified.reference.header
+            # After block sync has stored the height, a failure proves nothing.
+            if reason and self._context.ports.store.header_at(header.number):
+                return
             rejection = reason[:MAX_ERROR_DETAIL_CHARACTERS]
             self.disputes.on_block_executed(verified.reference, rejection)
-            header = verified.reference.header
-            if rejection and header.number > self._context.head_height:
+            if rejection:
                 log.warning(
                     "0x%s proposed an invalid block at height %d: %s",
                     header.coinbase.hex(),

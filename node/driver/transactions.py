@@ -460,11 +460,7 @@ class IncomingTransactionQueue:
         pool = self._context.pool
         if info.gas_limit > pool.limits.max_transaction_gas or info.hash in pool:
             return info
-        reason = (
-            f"{RefusalReason.EXCEEDS_TX_GAS_CAP}: it uses more than {cap} gas; "
-            "split up its work"
-        )
-        return TxError(info.hash, RefusalReason.EXCEEDS_TX_GAS_CAP, reason)
+        return gas_cap_refusal(info.hash, cap)
 
     def _add_to_pool(
         self,
@@ -521,6 +517,14 @@ class IncomingTransactionQueue:
         ):
             reason = "it sent many malformed transactions"
             self._context.ports.network.report(origin, reason)
+
+
+def gas_cap_refusal(tx_hash: Hash32, cap: int) -> TxError:
+    """Return the error for a transaction that exceeds the gas cap."""
+    kind = RefusalReason.EXCEEDS_TX_GAS_CAP
+    return TxError(
+        tx_hash, kind, f"{kind}: it uses more than {cap} gas; split up its work"
+    )
 
 
 def build_submit_results(

@@ -7,7 +7,7 @@ signatures or read state; the caller passes in decoded transactions, nonces and
 balances. The rules for selection, replacement and eviction are in `queues.py`.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import islice
 
@@ -362,12 +362,17 @@ class TxPool:
             self._sender_queues.values(), gas, max_bytes, base_fee, is_eligible
         )
 
-    def has_executable_transaction(self, base_fee: int) -> bool:
-        """Return whether any transaction is executable and covers the base fee."""
+    def has_executable_transaction(
+        self, base_fee: int, ignored: Container[Hash32] = ()
+    ) -> bool:
+        """Return whether any sender's next transaction covers the base fee and is not
+        in `ignored`.
+        """
         if len(self._entries) == self._nonce_gapped_count:
             return False
         return any(
             next_tx_covers_base_fee(queue, base_fee)
+            and queue.txs[queue.nonce].info.hash not in ignored
             for queue in self._sender_queues.values()
         )
 

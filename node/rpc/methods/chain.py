@@ -402,6 +402,8 @@ class ChainMethods:
           wait for an earlier nonce.
         - `disputed_transactions`: the `hash`, `height` and `reason` of each transaction
           that was dropped because the validators disagree about its result.
+        - `slow_transactions`: the `hash`, `height` and `budget_ms` of each transaction
+          that exceeded its CPU time budget in the last ten minutes.
         - `settings`, `next_settings`: the settings that `chandlery changes` controls,
           and their scheduled change or null.
         - `continued`: the records of `chandlery genesis continue`.

@@ -4,7 +4,9 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from itertools import count
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import aiohttp
@@ -63,6 +65,23 @@ async def test_node_rejects_a_transaction_for_high_gas_use_but_not_a_high_gas_li
         with pytest.raises(RpcError, match="more than 100000 gas"):
             await ask(node, "eth_sendRawTransaction", heavy)
         light = signed(CUSTOMERS[0], 0, gas=FAST.gas_limit)
+        receipt = await ask(node, "eth_sendRawTransactionSync", light)
+        assert int(receipt["gasUsed"], 16) == 21_000
+
+
+async def test_follower_refuses_a_transaction_that_exceeds_the_time_budget(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("chandlery.node.driver.driver.Driver.is_validator", False)
+    monkeypatch.setattr(gas_cap, "MIN_GAS_CAP", 100_000)
+    monkeypatch.setattr(gas_cap, "time", SimpleNamespace(thread_time=count().__next__))
+    async with first_node(tmp_path, 1) as node:
+        slow = signed(CUSTOMERS[0], 0, to=b"", data=ENDLESS, gas=200_000)
+        with pytest.raises(RpcError, match="time budget"):
+            await ask(node, "eth_sendRawTransaction", slow)
+        [listed] = node.consensus_driver.status().slow_transactions
+        assert listed.hash == keccak256(slow)
+        light = signed(CUSTOMERS[0], 0, gas=200_000)
         receipt = await ask(node, "eth_sendRawTransactionSync", light)
         assert int(receipt["gasUsed"], 16) == 21_000
 

@@ -173,6 +173,7 @@ def test_node_status_check_rejects_a_dev_chain_or_a_malformed_response(
 
 
 DISPUTE = {"hash": "0xd15b", "height": 7, "reason": "state root"}
+SLOW = {"hash": "0x510e", "height": 7, "budget_ms": 500}
 
 
 @pytest.mark.parametrize(
@@ -183,6 +184,8 @@ DISPUTE = {"hash": "0xd15b", "height": 7, "reason": "state root"}
         (well(rows={"0xbb": {"signs": False}}), "missing: 0xbb"),
         (well(ready=False), "not ready"),
         (well(disputed_transactions=[DISPUTE]), "transaction 0xd15b"),
+        (well(slow_transactions=[SLOW]), "transaction 0x510e"),
+        (well(slow_transactions=[SLOW]), "round_timeout_ms"),
     ],
 )
 def test_all_commands_give_the_same_diagnosis(

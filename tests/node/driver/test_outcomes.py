@@ -9,6 +9,7 @@ from eth_account import Account
 
 from chandlery.node.chain.block import Header
 from chandlery.node.execution.executor import (
+    BUILD_TIMEOUT_MESSAGE,
     BlockEnv,
     BuildLimits,
     BuiltBlock,
@@ -132,28 +133,31 @@ class Timed(PyEvmExecutor):
             return super().build(parent, env, raws, patient)
         at = raws.index(self.slow)
         error = TxError(
-            keccak256(self.slow), ErrorKind.TIMED_OUT_OR_CRASHED, "ran too long"
+            keccak256(self.slow), ErrorKind.TIMED_OUT_OR_CRASHED, BUILD_TIMEOUT_MESSAGE
         )
         built = super().build(parent, env, raws[:at], patient)
         return replace(built, refused_transactions=((at, error),))
 
 
-async def test_slow_transaction_is_dropped_only_if_it_outlasts_the_longest_round(
+async def test_slow_transaction_is_dropped_only_if_it_outlasts_the_round_timeout(
     tmp_path: Path,
 ) -> None:
     consensus = replace(FAST, build_time_ms=10)
-    longest_ms = consensus.round_timeout_ms * consensus.round_timeout_cap_factor
+    budget_ms = consensus.round_timeout_ms
     cluster = Cluster(tmp_path, 1, consensus)
     [node] = cluster.nodes
     node.executor_of = Timed
     async with cluster:
         assert isinstance(node.executor, Timed)
-        node.executor.needed_ms = longest_ms
+        node.executor.needed_ms = budget_ms + 1
         await node.driver.submit_transactions([transfer(0, 0), Timed.slow])
         await until(lambda: reason_on(node, Timed.slow) is not None, [node])
         assert reason_on(node, Timed.slow) is DropReason.QUARANTINED
-        node.executor.needed_ms = longest_ms // 2
+        [slow] = node.driver.status().slow_transactions
+        assert (slow.hash, slow.budget_ms) == (keccak256(Timed.slow), budget_ms)
+        node.executor.needed_ms = budget_ms
         await node.include([Timed.slow])
+        await until(lambda: not node.driver.status().slow_transactions, [node])
 
 
 async def test_restarted_node_reports_being_in_sync_only_after_peers_confirm_it(
