@@ -3,11 +3,12 @@
 A client talks only to honest hosts. It submits a transaction, polls for it, and after a
 timeout resends the same bytes to a random host. A transaction is acknowledged when a
 host reports its position in a final block. Each account has one transaction in flight
-at a time.
+at a time. A `SendOnceClient` never resends, so it cannot hide a lost transaction.
 """
 
 import asyncio
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from random import Random
 from typing import Protocol
@@ -18,6 +19,7 @@ from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.simulation.history import SimulationHistory
 from chandlery.node.simulation.machine.ledger import (
     DISTINCT_PRIORITY_FEE_COUNT,
+    TX_KIND_COMPUTE,
     TX_KIND_PAY,
     encode_transaction,
 )
@@ -122,6 +124,49 @@ class SimulatedClient:
                 return True
             await asyncio.sleep(FINALITY_POLL_INTERVAL_S)
         return False
+
+
+@dataclass(slots=True)
+class SendOnceClient(SimulatedClient):
+    """A client that sends each transaction once, and stops if one is not included."""
+
+    cpu_ms: int = 0
+    """If set, the client sends a single transaction, which needs this CPU time."""
+
+    async def run(self, is_shopping: bool) -> None:
+        """Send transactions until `is_stopping` is set and none is pending."""
+        kind = TX_KIND_COMPUTE if self.cpu_ms else TX_KIND_PAY
+        while is_shopping and not self.is_stopping:
+            if servers := self.get_running_hosts():
+                raw = encode_transaction(
+                    self.account_address, self.nonce, kind, PAYEE_ADDRESS, self.cpu_ms
+                )
+                self.pending_transaction = raw
+                is_included = await self._send_once(self.random.choice(servers), raw)
+                self.pending_transaction = None
+                if self.cpu_ms or not is_included:
+                    return
+                self.nonce += 1
+            await asyncio.sleep(self.random.random() * MAX_THINK_TIME_S)
+
+    async def _send_once(self, server: HostAsSeenByClient, raw: bytes) -> bool:
+        """Wait until the transaction has left the pool, and return whether it is final.
+
+        A crash also ends the wait, because simulated hosts have no pool journal.
+        """
+        driver = server.driver
+        assert driver is not None
+        digest = keccak256(raw)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(SUBMIT_TIMEOUT_S):
+                await server.submit([raw])
+        while server.driver is driver and digest in driver.pool:  # noqa: ASYNC110
+            await asyncio.sleep(FINALITY_POLL_INTERVAL_S)
+        if server.driver is not driver or server.location(digest) is None:
+            return False
+        self.history.acknowledged_transactions[digest] = server.name
+        self.history.log_event(server.name, f"acknowledges {digest.hex()[:8]}")
+        return True
 
 
 async def submit_transaction_burst(

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from hashlib import blake2b
 
+from chandlery.node.chain.block import Block
 from chandlery.node.chain.validators import CommitCertificate, MessageCode
 from chandlery.node.consensus.messages import (
     CommitMessage,
@@ -20,7 +21,7 @@ from chandlery.node.consensus.messages import (
 )
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.primitives.types import Address, Hash32
-from chandlery.node.txpool.queues import DropReason
+from chandlery.node.txpool.queues import DroppedTransaction, DropReason, PoolLimits
 
 CONSENSUS_MESSAGE_TYPES = (
     PrepareMessage,
@@ -108,6 +109,27 @@ class PeerPenaltyRecord:
     reason: str
 
 
+@dataclass(frozen=True, slots=True)
+class SubmissionRecord:
+    """A record of the first time that a client sent a transaction."""
+
+    at_ms: int
+    raw: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class DropRecord:
+    """A record that a host dropped a transaction, and its circumstances at the time."""
+
+    at_ms: int
+    host: str
+    transaction: DroppedTransaction
+    pool_limits: PoolLimits
+    round_timeout_ms: int
+    unconfirmed_count: int
+    """Number of submitted transactions that were not in the host's chain."""
+
+
 @dataclass(slots=True)
 class SimulationHistory:
     """Everything that was recorded during a simulation, in order."""
@@ -154,6 +176,10 @@ class SimulationHistory:
     """The hosts that stopped signing because their safety log seemed outdated."""
     restart_time_ms_by_restored_host: dict[str, int] = field(default_factory=dict)
     """The time at which each restored validator was started again."""
+    submissions: dict[Hash32, SubmissionRecord] = field(default_factory=dict)
+    drops: list[DropRecord] = field(default_factory=list)
+    rejected_blocks: list[Block] = field(default_factory=list)
+    """The blocks for which a host computed another result than their proposer."""
 
     def log_event(self, host: str, what: str) -> None:
         """Add a line to the log."""

@@ -21,6 +21,7 @@ from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.driver.ports import StorageFailed, WorkerThreads
 from chandlery.node.gossip.gossip import TransactionGossip
 from chandlery.node.gossip.records import NodeRecord
+from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.simulation.byzantine import ByzantineNode
 from chandlery.node.simulation.checkers.evidence import (
@@ -33,6 +34,7 @@ from chandlery.node.simulation.history import (
     NodeExitRecord,
     SafetyLogRecoveryRecord,
     SimulationHistory,
+    SubmissionRecord,
 )
 from chandlery.node.simulation.machine.disk import Disk, PowerLost, SimulatedBlockStore
 from chandlery.node.simulation.machine.keys import SimulatedSigner, SimulatedVerifier
@@ -100,6 +102,10 @@ class SharedHostEnvironment:
     record_trace_entry: Callable[[str, dict[str, object]], None] | None = None
     """An optional callback that receives each input and output of every host's
     consensus engine, with the host's name.
+    """
+    do_clients_resend: bool = True
+    """If not, pools keep transactions as long as real ones do, so that early expiry
+    cannot hide a transaction that is never included.
     """
 
 
@@ -202,6 +208,10 @@ class Host:
         resumes.
         """
         if self.driver is not None:
+            history = self._environment.history
+            for raw in raws:
+                record = SubmissionRecord(history.now_ms(), raw)
+                history.submissions.setdefault(keccak256(raw), record)
             work = self.driver.submit_transactions(raws)
             task = self._environment.loop.create_task(
                 work, context=self.callback_context
@@ -254,6 +264,7 @@ class Host:
             environment.genesis, self._persisted_states, environment.execution_cache
         )
         ledger.on_state_committed = self._on_state_committed
+        ledger.on_block_rejected = environment.history.rejected_blocks.append
         ledger.execution_time_model = (
             self.execution_time_model or ledger.execution_time_model
         )
@@ -299,6 +310,8 @@ class Host:
 
     def _make_transaction_pool(self) -> TxPool:
         lifetime_ms, gapped_ms = TX_LIFETIMES_IN_POOL_MS
+        if not self._environment.do_clients_resend:
+            lifetime_ms = PoolLimits().transaction_lifetime_ms
         return TxPool(
             PoolLimits(
                 max_transactions=self._environment.max_pool_transactions,

@@ -48,6 +48,7 @@ from chandlery.node.gossip.messages import (
 from chandlery.node.primitives.types import Hash32
 from chandlery.node.simulation.history import (
     CONSENSUS_MESSAGE_TYPES,
+    DropRecord,
     SentMessageRecord,
     SimulationHistory,
 )
@@ -415,6 +416,23 @@ class HostObserver:
         self._admitted_transactions.pop(item.hash, None)
         counts = self._history.dropped_transaction_counts
         counts[item.reason] = counts.get(item.reason, 0) + 1
+        driver = self._driver
+        locations = map(
+            self._block_store.transaction_location, self._history.submissions
+        )
+        self._history.drops.append(
+            DropRecord(
+                self._history.now_ms(),
+                self._host_name,
+                item,
+                driver.pool.limits,
+                driver.consensus_config.round_timeout_ms,
+                sum(
+                    location is None or location[0] > driver.head.header.number
+                    for location in locations
+                ),
+            )
+        )
 
     def check_node_invariants(self) -> None:
         """Check the node for overfull buffers, for lagging behind in consensus rounds,

@@ -46,6 +46,14 @@ Many faults at once tend to mask each other.
 """
 INDEPENDENT_FAULTS_ONLY_PROBABILITY = 0.15
 """The probability that a simulation has only independent, temporary faults."""
+TRANSACTION_SEED_DIGITS = (3, 8)
+"""Seeds that end in these digits test what becomes of transactions that are sent once.
+They choose evenly among all network sizes from one to seven.
+"""
+LONG_OUTAGE_ENDS_AT_S = 50.0
+"""The end of an outage that lasts for many turns of every proposer."""
+SLOW_TRANSACTION_CPU_MS = (300, 600, 1_500, 3_500, 20_000)
+"""The possible CPU times of a slow transaction. The first two fit the time budget."""
 
 
 def max_byzantine_validators(count: int) -> int:
@@ -133,8 +141,13 @@ class FaultKind(StrEnum):
     DROP_INBOUND_MESSAGES = "receives nothing"
     DROP_OUTBOUND_MESSAGES = "sends nothing"
     CONSTANT_DELAY = "constant delay after recovery"
+    SEND_ONCE = "client that sends only once, to"
+    SLOW_TRANSACTION = "slow transaction, sent to"
+    CPU_QUOTA = "CPU quota"
 
 
+SEND_ONCE_FAULTS = (FaultKind.SEND_ONCE, FaultKind.SLOW_TRANSACTION)
+"""The faults that start a client which never resends a transaction."""
 RESTORE_FAULTS = (
     FaultKind.RESTORE_SNAPSHOT,
     FaultKind.LOST_BLOCKS,
@@ -378,6 +391,42 @@ class SimulationPlan(ReleasedFields):
 
 def plan_from_seed(seed: int, size: int | None = None) -> SimulationPlan:
     """Return the plan for `seed`; `size` fixes the number of validators."""
+    if seed % 10 in TRANSACTION_SEED_DIGITS:
+        return _plan_with_send_once_clients(seed, size)
+    return _plan_with_incident(seed, size)
+
+
+def _plan_with_send_once_clients(seed: int, size: int | None) -> SimulationPlan:
+    """Return a long outage of the client's validator, or else a slow transaction: on a
+    healthy network, under a CPU quota, or among the seed's other faults.
+    """
+    random = Random(f"{seed}/transactions")
+    random_size = random.randint(1, 7)
+    plan = _plan_with_incident(seed, size or random_size)
+    style = random.choice(("outage", "outage", "healthy", "quota", "faults", "faults"))
+    if style != "faults":
+        plan = replace(plan.with_faults(()), joining_validator="", client_count=1)
+    leaving = plan.hosts_with_fault(FaultKind.REMOVE_VALIDATOR)
+    names = [name for name in _list_reliable_validators(plan) if name not in leaving]
+    if not names:
+        return plan
+    host = (random.choice(names),)
+    at_s = round(random.uniform(FAULTS_START_AT_S, 8), 3)
+    end_s = LONG_OUTAGE_ENDS_AT_S if style == "outage" else FAULTS_END_AT_S
+    faults = [*plan.faults, Fault(FAULTS_START_AT_S, end_s, FaultKind.SEND_ONCE, host)]
+    if style == "outage":
+        kind = random.choice((FaultKind.PARTITION, FaultKind.DROP_OUTBOUND_MESSAGES))
+        faults.append(Fault(at_s, end_s, kind, host))
+    else:
+        cpu_ms = random.choice(SLOW_TRANSACTION_CPU_MS)
+        faults.append(Fault(at_s, at_s, FaultKind.SLOW_TRANSACTION, host, cpu_ms))
+    if style == "quota":
+        share = random.choice((0.15, 0.5))
+        faults.append(Fault(0.0, end_s, FaultKind.CPU_QUOTA, plan.validators, share))
+    return replace(plan, faults=tuple(faults), faults_end_at_s=end_s)
+
+
+def _plan_with_incident(seed: int, size: int | None) -> SimulationPlan:
     random = Random(f"{seed}/incident")
     style = random.random()
     if style < SINGLE_INCIDENT_PROBABILITY:

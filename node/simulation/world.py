@@ -25,6 +25,7 @@ from chandlery.node.chain.validators import MessageCode, SigningDomain
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.driver.ports import StorageFailed, WireMessage
 from chandlery.node.simulation.clients import (
+    SendOnceClient,
     SimulatedClient,
     client_account_address,
     submit_transaction_burst,
@@ -52,6 +53,7 @@ from chandlery.node.simulation.machine.virtual_time import (
 )
 from chandlery.node.simulation.plan import (
     RESTORE_FAULTS,
+    SEND_ONCE_FAULTS,
     SLOWDOWN_DURATIONS_S,
     Fault,
     FaultKind,
@@ -64,6 +66,8 @@ CHAIN_ID = 7_001
 OPERATOR_ACCOUNT_INDEX = 0
 TRANSACTION_BURST_ACCOUNT_INDEX = 1
 FIRST_CLIENT_ACCOUNT_INDEX = 2
+SLOW_TRANSACTION_ACCOUNT_INDEX = 5
+SEND_ONCE_ACCOUNT_INDEX = 6
 FUNDED_ACCOUNT_COUNT = 8
 LOAD_DURATION_AFTER_FAULTS_S = 2.0
 FAULT_RECOVERY_SLACK_S = 6.0
@@ -87,6 +91,7 @@ IRREVERSIBLE_FAULT_KINDS = (
     FaultKind.IP_CHANGE,
     FaultKind.WAN_LATENCY,
     FaultKind.LAN_LATENCY,
+    *SEND_ONCE_FAULTS,
 )
 """The kinds of fault that are never undone."""
 
@@ -129,8 +134,8 @@ def fault_recovery_timeout_s(plan: SimulationPlan) -> float:
     """Return the seconds that the network may take to recover after the faults end.
 
     The result is f+1 times the longest round timeout, plus the time for one block, plus
-    FAULT_RECOVERY_SLACK_S. Slow work that is still in progress and restores add their
-    own time.
+    FAULT_RECOVERY_SLACK_S. Slow work that is still in progress, restores and clients
+    that send only once add their own time.
     """
     config = simulation_consensus_config(plan.validator_count)
     cap_s = config.round_timeout_ms * config.round_timeout_cap_factor / 1000
@@ -141,6 +146,9 @@ def fault_recovery_timeout_s(plan: SimulationPlan) -> float:
     # A slow block is executed twice: up to the time limit, and then in full.
     extra_s = sum(2 * fault.numeric_parameter for fault in slow)
     extra_s += RESTORE_TIMEOUT_S if plan.hosts_with_fault(*RESTORE_FAULTS) else 0.0
+    if plan.hosts_with_fault(*SEND_ONCE_FAULTS):
+        # A transaction that only one validator holds may have to wait for its turn.
+        extra_s += plan.validator_count * block_s
     return (
         (max_byzantine_validators(plan.validator_count) + 1) * cap_s
         + block_s
@@ -183,6 +191,7 @@ class SimulatedCluster:
             ExecutionCache(),
             tuple(map(host_signer_address, untrusted)),
             record,
+            do_clients_resend=not plan.hosts_with_fault(*SEND_ONCE_FAULTS),
         )
         self.hosts: dict[str, Host] = {}
         self._safety_log_copies: dict[str, list[bytes]] = {}
@@ -323,6 +332,8 @@ class SimulatedCluster:
     def _add_host(self, name: str, rate: float, behaviours: tuple[object, ...]) -> Host:
         random = self._seeded_random(f"host {name}")
         host = Host(name, self._shared_environment, random, rate, behaviours)  # type: ignore[arg-type]
+        if self.plan.hosts_with_fault(FaultKind.SLOW_TRANSACTION, FaultKind.CPU_QUOTA):
+            host.execution_time_model = ExecutionTimeModel()
         self.hosts[name] = host
         return host
 
@@ -392,6 +403,18 @@ class SimulatedCluster:
             self.history,
         )
 
+    def _start_send_once_client(self, fault: Fault, account: int) -> None:
+        host = self.hosts[fault.hosts[0]]
+        client = SendOnceClient(
+            client_account_address(account),
+            self._seeded_random(fault.kind),
+            lambda: [host] if host.is_up else [],
+            self.history,
+            cpu_ms=int(fault.numeric_parameter),
+        )
+        self.clients.append(client)
+        self._spawn_task(client.run(True))
+
     def _inject_fault(self, fault: Fault) -> None:
         match fault.kind:
             case FaultKind.KILL | FaultKind.POWER_CUT | FaultKind.RECOVER_SAFETY_LOG:
@@ -448,6 +471,10 @@ class SimulatedCluster:
                 self.admin_client.admin_transaction_queue.append(
                     (TX_KIND_CHANGE_SETTINGS, argument)
                 )
+            case FaultKind.SEND_ONCE:
+                self._start_send_once_client(fault, SEND_ONCE_ACCOUNT_INDEX)
+            case FaultKind.SLOW_TRANSACTION:
+                self._start_send_once_client(fault, SLOW_TRANSACTION_ACCOUNT_INDEX)
             case FaultKind.TRANSACTION_BURST:
                 self._begin_transaction_burst(int(fault.numeric_parameter))
             case _:
@@ -623,6 +650,11 @@ class SimulatedCluster:
                 self.hosts[fault.hosts[0]].disk.max_extra_latency_s = max(
                     0.0, sign * fault.numeric_parameter
                 )
+            case FaultKind.CPU_QUOTA:
+                for name in fault.hosts:
+                    time_model = self.hosts[name].execution_time_model
+                    assert time_model is not None
+                    time_model.cpu_share = fault.numeric_parameter if sign > 0 else 1.0
             case FaultKind.SLOW_EXECUTION:
                 time_model = self.hosts[fault.hosts[0]].execution_time_model
                 assert time_model is not None

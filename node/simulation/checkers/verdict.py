@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 from chandlery.node.chain.validators import SigningDomain
 from chandlery.node.driver.signatures import TooManyLostSafetyLogs
-from chandlery.node.simulation.checkers import agreement, signatures
+from chandlery.node.simulation.checkers import agreement, signatures, transactions
 from chandlery.node.simulation.checkers.evidence import (
     check_all_equivocations_stored,
     check_evidence_valid,
@@ -66,6 +66,8 @@ def _collect_violations(cluster: SimulatedCluster) -> Iterator[str]:
     )
     yield from check_no_wrongful_signing_bans(cluster)
     yield from check_no_honest_peer_penalties(history, honest)
+    yield from transactions.check_drop_reasons(cluster)
+    yield from transactions.check_delay_from_slow_transaction(cluster)
     yield from check_liveness(cluster)
     yield from check_hosts_agree_on_settings(cluster)
     for block in history.premature_state_commits:

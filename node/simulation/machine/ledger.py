@@ -16,11 +16,12 @@ A transaction has this layout:
 
     b"\x02" | sender (20) | nonce (8) | kind (1) | argument (20) | amount (8) | CRC (4)
 
-There are four kinds. TX_KIND_PAY transfers the amount. TX_KIND_ADD_VALIDATOR and
-TX_KIND_REMOVE_VALIDATOR add or remove one validator, at most once per block and never
-below the genesis's `min_validators`. TX_KIND_CHANGE_SETTINGS switches the chain to one
-of CHAIN_SETTINGS_CHOICES after SETTINGS_CHANGE_DELAY_BLOCKS blocks. The checksum
-stands in for a signature: a transaction that a Byzantine node has altered is invalid.
+There are five kinds. TX_KIND_PAY transfers the amount. TX_KIND_COMPUTE also uses that
+many milliseconds of CPU time. TX_KIND_ADD_VALIDATOR and TX_KIND_REMOVE_VALIDATOR add or
+remove one validator, at most once per block and never below the genesis's
+`min_validators`. TX_KIND_CHANGE_SETTINGS switches the chain to one of
+CHAIN_SETTINGS_CHOICES after SETTINGS_CHANGE_DELAY_BLOCKS blocks. The checksum stands in
+for a signature: a transaction that a Byzantine node has altered is invalid.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -38,6 +39,7 @@ from chandlery.node.chain.hardforks import Hardfork
 from chandlery.node.chain.transaction import TxSummary
 from chandlery.node.chain.validators import ValidatorSet
 from chandlery.node.execution.executor import (
+    BUILD_TIMEOUT_MESSAGE,
     MAX_UNCOMMITTED_BLOCKS,
     BlockEnv,
     BlockInvalid,
@@ -147,8 +149,10 @@ TX_KIND_PAY = 0
 TX_KIND_ADD_VALIDATOR = 1
 TX_KIND_REMOVE_VALIDATOR = 2
 TX_KIND_CHANGE_SETTINGS = 3
+TX_KIND_COMPUTE = 4
 TRANSACTION_BYTES = 62
 GAS_PER_TRANSACTION = 21_000
+COMPUTE_GAS_LIMIT = 1_000_000
 EMPTY_RECEIPT_RLP = b"\xc0"
 MAX_FEE_PER_GAS_WEI = 10**12
 RETAINED_STATE_COUNT = 8
@@ -167,6 +171,17 @@ def encode_transaction(
     """Encode a transaction in the simulation's simplified format."""
     head = b"\x02" + sender + nonce.to_bytes(8, "big") + bytes([kind])
     return _append_checksum(head + argument + amount.to_bytes(8, "big"))
+
+
+def sender_and_nonce(raw: bytes) -> tuple[Address, int]:
+    """Return a transaction's sender and nonce."""
+    return Address(raw[1:21]), int.from_bytes(raw[21:29], "big")
+
+
+def transaction_cpu_ms(raw: bytes) -> int:
+    """Return the CPU time of a valid transaction. It is 0 for an ordinary one."""
+    kind, _, amount = _decode_transaction_fields(raw)
+    return amount if kind == TX_KIND_COMPUTE else 0
 
 
 def _append_checksum(content: bytes) -> bytes:
@@ -213,6 +228,7 @@ class CachedBlockExecution:
     parent_hash: Hash32
     post_state: LedgerState
     execution_result: ExecutionResult
+    cpu_ms: int = 0
 
 
 @dataclass(slots=True)
@@ -240,7 +256,7 @@ class ExecutionCache:
 
 @dataclass(slots=True)
 class ExecutionTimeModel:
-    """The virtual time that one host needs to execute blocks.
+    """The virtual time that one host needs to build and execute blocks.
 
     A block that the host first executes while `slow_block_duration_s` is set takes that
     long every time, like a block that is too heavy for the machine.
@@ -249,12 +265,25 @@ class ExecutionTimeModel:
     slow_block_duration_s: float = 0.0
     _block_durations_s: dict[bytes, float] = field(default_factory=dict)
     _accumulated_duration_s: float = 0.0
+    cpu_share: float = 1.0
+    """The share of a core that the host gets."""
 
-    def add_execution_time_of_block(self, block: bytes, limit_ms: int | None) -> None:
-        """Account for one execution of `block`. Raises ExecutionTimeout."""
+    def spend_cpu_time(self, cpu_ms: int) -> float:
+        """Account for CPU time, and return the milliseconds that pass meanwhile."""
+        elapsed_ms = cpu_ms / self.cpu_share
+        self._accumulated_duration_s += elapsed_ms / 1000
+        return elapsed_ms
+
+    def add_execution_time_of_block(
+        self, block: bytes, limit_ms: int | None, cpu_ms: int = 0
+    ) -> None:
+        """Account for one execution of `block`, whose transactions need `cpu_ms`.
+        Raises ExecutionTimeout.
+        """
         if self.slow_block_duration_s:
             self._block_durations_s.setdefault(block, self.slow_block_duration_s)
         cost_s = self._block_durations_s.get(block, 0.0)
+        cost_s += cpu_ms / 1000 / self.cpu_share
         if limit_ms is not None and cost_s * 1000 > limit_ms:
             self._accumulated_duration_s += limit_ms / 1000
             raise ExecutionTimeout(f"not executed within {limit_ms} ms")
@@ -295,6 +324,7 @@ class LedgerExecutor:
         self.execution_time_model = ExecutionTimeModel()
         self.on_state_committed: Callable[[Hash32], None] = _noop
         """Called with the hash of every block whose state is committed."""
+        self.on_block_rejected: Callable[[Block], None] = _noop
 
     @property
     def head(self) -> tuple[int, Hash32]:
@@ -327,7 +357,11 @@ class LedgerExecutor:
         included = list[int]()
         gas = limits.max_gas
         size = limits.max_bytes
+        refused = list[tuple[int, TxError]]()
+        elapsed_ms = 0.0
         for position, raw in enumerate(raws):
+            if elapsed_ms >= limits.timeout_ms:
+                break
             info = _summarize_transaction(raw)
             if (
                 isinstance(info, TxError)
@@ -336,11 +370,20 @@ class LedgerExecutor:
             ):
                 continue
             nonce, balance = accounts.get(info.sender, (0, 0))
-            if info.nonce == nonce and info.max_cost <= balance:
-                accounts[info.sender] = (nonce + 1, balance)
-                included.append(position)
-                gas = gas - GAS_PER_TRANSACTION
-                size = size - len(raw)
+            if info.nonce != nonce or info.max_cost > balance:
+                continue
+            needed_ms = transaction_cpu_ms(raw)
+            spent_ms = min(needed_ms, limits.timeout_ms)
+            elapsed_ms += self.execution_time_model.spend_cpu_time(spent_ms)
+            if spent_ms < needed_ms:
+                kind = ErrorKind.TIMED_OUT_OR_CRASHED
+                error = TxError(info.hash, kind, BUILD_TIMEOUT_MESSAGE)
+                refused.append((position, error))
+                continue
+            accounts[info.sender] = (nonce + 1, balance)
+            included.append(position)
+            gas = gas - GAS_PER_TRANSACTION
+            size = size - len(raw)
         included_txs = tuple(raws[position] for position in included)
         transition = self._apply_transactions(state, included_txs)
         sealed = _assemble_block(parent, env, transition, included_txs)
@@ -348,13 +391,17 @@ class LedgerExecutor:
         self._execution_cache.put(
             block, _make_block_execution(state, sealed, transition)
         )
-        return BuiltBlock(block, self._execute_with_cache(block), tuple(included), ())
+        result = self._execute_with_cache(block)
+        return BuiltBlock(block, result, tuple(included), tuple(refused))
 
     def execute(self, block: bytes, time_ms: int | None = None) -> ExecutionResult:
         """Execute a block on its parent's committed state. Raises BlockInvalid or
         ExecutionTimeout.
         """
-        self.execution_time_model.add_execution_time_of_block(block, time_ms)
+        # Building a block puts it into the cache, which therefore knows its CPU time.
+        cached = self._execution_cache.get(block)
+        cpu_ms = cached.cpu_ms if cached else 0
+        self.execution_time_model.add_execution_time_of_block(block, time_ms, cpu_ms)
         return self._execute_with_cache(block)
 
     def _execute_with_cache(self, block: bytes) -> ExecutionResult:
@@ -367,7 +414,11 @@ class LedgerExecutor:
             pending = self._uncommitted_executions.get(decoded.digest)
             if pending is not None:
                 return pending.execution_result
-            execution = self._execute_and_check_block(decoded)
+            try:
+                execution = self._execute_and_check_block(decoded)
+            except BlockInvalid:
+                self.on_block_rejected(decoded)
+                raise
             self._execution_cache.put(block, execution)
         pending = self._uncommitted_executions.get(execution.execution_result.digest)
         if pending is not None:
@@ -471,7 +522,7 @@ class LedgerExecutor:
         return validators
 
 
-def _noop(_: Hash32) -> None:
+def _noop(_: object) -> None:
     return None
 
 
@@ -556,21 +607,20 @@ def _make_block_execution(
             (address, *accounts[address]) for address in transition.sender_addresses
         ),
     )
-    return CachedBlockExecution(parent, header.parent_hash, post_state, result)
+    cpu_ms = sum(map(transaction_cpu_ms, block.transactions))
+    return CachedBlockExecution(parent, header.parent_hash, post_state, result, cpu_ms)
 
 
 def _summarize_transaction(raw: bytes) -> TxSummary | TxError:
     digest = keccak256(raw)
     if len(raw) != TRANSACTION_BYTES or raw != _append_checksum(raw[:-4]):
         return TxError(digest, ErrorKind.MALFORMED, "not a transaction of the ledger")
-    sender = Address(raw[1:21])
-    nonce = int.from_bytes(raw[21:29], "big")
-    _, _, amount = _decode_transaction_fields(raw)
-    cost = GAS_PER_TRANSACTION * MAX_FEE_PER_GAS_WEI + amount
+    sender, nonce = sender_and_nonce(raw)
+    kind, _, amount = _decode_transaction_fields(raw)
+    gas = COMPUTE_GAS_LIMIT if kind == TX_KIND_COMPUTE else GAS_PER_TRANSACTION
+    cost = gas * MAX_FEE_PER_GAS_WEI + amount
     priority = 1 + amount % DISTINCT_PRIORITY_FEE_COUNT
-    return TxSummary(
-        digest, sender, nonce, GAS_PER_TRANSACTION, MAX_FEE_PER_GAS_WEI, priority, cost
-    )
+    return TxSummary(digest, sender, nonce, gas, MAX_FEE_PER_GAS_WEI, priority, cost)
 
 
 def _decode_transaction_fields(raw: bytes) -> tuple[int, Address, int]:

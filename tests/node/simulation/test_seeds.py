@@ -78,7 +78,7 @@ def test_low_latency_network_simulations_pass_all_checks() -> None:
         assert not complaint(simulate(plan))
 
 
-@pytest.mark.parametrize("size", [1, 4, 5, 6, 7, 10])
+@pytest.mark.parametrize("size", [1, 2, 3, 4, 5, 6, 7, 10])
 def test_simulated_networks_of_up_to_ten_validators_produce_blocks(size: int) -> None:
     outcome = simulate(plan_from_seed(50_000, size))
     assert not complaint(outcome)
