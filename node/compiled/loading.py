@@ -35,8 +35,8 @@ COMPILED_MODULES_BY_PACKAGE = {
     "node.chain": "block validators",
     "node.consensus": "codec effects engine events height messages round_state safety "
     "timers",
-    "node.driver": "body_fetcher builder commits context disputes driver heads loop "
-    "metrics pacing participation peers ports proposals signatures sync transactions",
+    "node.driver": "body_fetcher commits context disputes driver heads loop metrics "
+    "pacing participation peers ports proposals signatures sync transactions",
     "node.gossip": "block_sync gossip messages",
     "node.primitives": "secp256k1",
     "node.storage": "system",

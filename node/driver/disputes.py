@@ -90,7 +90,8 @@ class DisputeTracker:
             return
         self._fail_open_proposal()
         self._open_proposal = block
-        self._has_rejection_at_height |= bool(rejection)
+        if rejection:
+            self._has_rejection_at_height = True
         if rejection and len(block.transaction_hashes) == 1:
             disagreement = self._disagreements.setdefault(
                 block.transaction_hashes[0], _Disagreement(rejection)
