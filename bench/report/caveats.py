@@ -225,7 +225,8 @@ def measurement_precision_caveat(result: RunResult) -> str:
         sentences.append(f"A step of the load sweep may rest on only {count}.")
     if (drift := machine_drift(result)) is not None:
         sentences.append(
-            f"The machine's speed drifted by {drift * 100:.0f} % between brief samples."
+            f"The machine's speed drifted by {drift * 100:.0f} % between brief "
+            "samples; the range of each peak shows the effect on whole rounds."
         )
     return " ".join(sentences)
 

@@ -39,6 +39,16 @@ class Finding:
         """The whole sentence, followed by any caveat."""
         return f"{self.main_clause}{self.further_clauses} {self.caveat}".rstrip()
 
+    @property
+    def details(self) -> str:
+        """The sentences after the first, which a page shows below the bars."""
+        return self.further_clauses.partition(". ")[2]
+
+    @property
+    def continuation(self) -> str:
+        """The rest of the first sentence after the main clause."""
+        return self.further_clauses.removesuffix(self.details).rstrip()
+
 
 @dataclass(frozen=True, slots=True)
 class Entry:
@@ -171,7 +181,7 @@ class Standings:
         if self.obstacle or not ratios:
             return ""
         factor = max(ratios)
-        return f"Ties are too close to rank, which takes a factor of {factor:.2f}."
+        return f"Ties are too close to rank: within a factor of {factor:.2f}."
 
     def winners(self) -> set[str]:
         """Return the targets in the first place, or none if there is no ranking."""
@@ -225,7 +235,7 @@ class Standings:
             elif len(group.names) > 1:
                 text += ", whose ranking is uncertain"
             places.append(text)
-        return [f"next came {', then '.join(places)}"]
+        return [f"next came {places[0]}", *(f"then came {text}" for text in places[1:])]
 
     def remarks(self) -> list[str]:
         """Return the clauses that say why setups take no place."""
