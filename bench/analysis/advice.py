@@ -15,7 +15,8 @@ The criteria apply in this order, whatever the order of the arguments:
    worse to lose some buyers, and worst to stay down. Only staying down counts between
    different detection timeouts, and between a chain and a centralized shop, because
    faster failover does not need a chain. If faults hit the winner only in invalid
-   trials, nothing is recommended.
+   trials, nothing is recommended. A target that skipped faults ranks below one of
+   its kind that recovered from all of them.
 4. Median order latency.
 5. CPU time per order.
 6. Downtime after the main fault, and then peak throughput, within one backend.
@@ -105,6 +106,8 @@ class TargetSummary:
     is_resource_use_unmeasured: bool = False
     downtime: Figure | None = None
     peak: Figure | None = None
+    has_skipped_faults: bool = False
+    """Whether the scenario spared this target faults that others had to survive."""
 
     @property
     def may_tolerate_byzantine(self) -> bool:
@@ -296,11 +299,14 @@ def _tolerates_failure_better(
 ) -> bool:
     if target.failure_severity is None or other.failure_severity is None:
         return False
-    is_same_kind = target.may_tolerate_byzantine is other.may_tolerate_byzantine
-    is_comparable = is_same_kind and not _have_different_timeouts(target, other)
-    if not is_comparable and other.failure_severity < FailureSeverity.STAYS_DOWN:
-        # Failover speed only reflects the configured timeouts.
+    if FailureSeverity.STAYS_DOWN in (target.failure_severity, other.failure_severity):
+        return target.failure_severity < other.failure_severity
+    if target.may_tolerate_byzantine is not other.may_tolerate_byzantine:
         return False
+    if target.has_skipped_faults is not other.has_skipped_faults:
+        return other.has_skipped_faults
+    if _have_different_timeouts(target, other):
+        return False  # Failover speed only reflects the configured timeouts.
     return target.failure_severity < other.failure_severity
 
 
@@ -386,6 +392,9 @@ def summarize_target(result: RunResult, target: TargetResult) -> TargetSummary:
         is_resource_use_unmeasured=bool(target.unmetered_components_text),
         downtime=downtime_figure(result, target, main_fault) if main_fault else None,
         peak=peak_figure(result, target) if has_equal_servers(result) else None,
+        has_skipped_faults=any(
+            target.name in fault.skip_targets for fault in result.scenario.faults
+        ),
     )
 
 

@@ -78,3 +78,18 @@ def test_shorter_timeout_alone_does_not_win_the_recommendation():
         target("b", 20, FailureSeverity.LOSES_BUYERS),
         target("c", 30, FailureSeverity.STAYS_DOWN),
     ) == ["a", "b"]
+
+
+def test_target_does_not_win_the_recommendation_by_skipping_faults():
+    spared = TargetSummary(
+        "spared",
+        False,
+        failure_severity=FailureSeverity.KEEPS_SERVING,
+        has_skipped_faults=True,
+    )
+    for severity, winner in (
+        (FailureSeverity.LOSES_BUYERS, "tested"),
+        (FailureSeverity.STAYS_DOWN, "spared"),
+    ):
+        tested = TargetSummary("tested", False, failure_severity=severity)
+        assert recommended(spared, tested) == [winner]
