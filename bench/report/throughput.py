@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from decimal import ROUND_CEILING, ROUND_FLOOR, Context
 from statistics import median
 
+from chandlery.bench.analysis.headline import figure_of_peak
 from chandlery.bench.analysis.peak import Peak
 from chandlery.bench.analysis.run import RunResult, TargetResult, target_capacity
 from chandlery.bench.analysis.sweep import (
@@ -77,7 +78,7 @@ def throughput_range_text(capacity: MaxSustainedThroughput, servers: float = 1) 
 
 
 def peak_text(peak: Peak) -> str:
-    """Format a peak's median, followed by its lowest and highest round."""
+    """Format a peak's median, followed by its range."""
     text = _median_peak_text(peak)
     if len(peak.rounds) == 1:
         return text
@@ -85,15 +86,10 @@ def peak_text(peak: Peak) -> str:
 
 
 def peak_range_text(peak: Peak) -> str:
-    """Format the range of a peak's rounds, rounded outwards to two significant digits.
-    A few short counts support no third digit, even if they happen to agree.
-    """
-    lowest, highest = peak.spread()
-    two_digits = Context(prec=2, rounding=ROUND_FLOOR)
-    low = two_digits.create_decimal(str(lowest))
+    """Format a peak's uncertainty range, rounded outwards to two significant digits."""
+    lowest, highest = figure_of_peak(peak).uncertainty_range
+    low = Context(prec=2, rounding=ROUND_FLOOR).create_decimal(str(lowest))
     high = Context(prec=2, rounding=ROUND_CEILING).create_decimal(str(highest))
-    if low == high:
-        low, high = two_digits.next_minus(low), two_digits.next_plus(high)
     return f"{format_number(float(low))} to {format_number(float(high))}"
 
 

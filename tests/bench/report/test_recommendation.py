@@ -346,7 +346,7 @@ RUNS: dict[str, tuple[dict[str, Shop], Best]] = {
         by_trust("horizontal"),
     ),
     "a little slower in one trial, and dearer": (
-        {"single": Shop((13.0,)), "replicated": Shop((10.0,)), "v": CHAIN},
+        {"single": Shop((12.0,)), "replicated": Shop((10.0,)), "v": CHAIN},
         by_trust("single"),
     ),
     "a chain that looks slower in one trial": (
