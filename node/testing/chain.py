@@ -406,8 +406,8 @@ class InProcessChain(ContractApiMixin):
         """Set an account's balance of an ERC-20 token, whose source is not needed.
 
         A `totalSupply` that the token stores changes by the same amount, unless
-        `adjust_supply` is False. Raises DevChainError, and changes nothing, if the
-        token computes either value, as a rebasing token does.
+        `adjust_supply` is False. Raises DevChainError, and changes nothing, if no
+        single storage slot gives either value, as with a rebasing token.
         """
         token_address, holder = (
             parse_address(to_address(each)) for each in (token, account)

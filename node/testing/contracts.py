@@ -731,7 +731,7 @@ class ContractApiMixin(ABC):
         compiled = compile_source_text(
             source, project.root, project.may_install_compilers
         )
-        self.sources.add_for_tracing([compiled])
+        self.sources.add_for_tracing([compiled], project.root)
         return self._deploy_compiled(compiled, arguments, kwargs)
 
     def _deploy_compiled(

@@ -12,7 +12,7 @@ from chandlery.node.devchain.frames import walk_frames
 from chandlery.node.devchain.sources.build_details import SolidityDetails, VyperDetails
 from chandlery.node.devchain.sources.inline import compile_vyper_text
 from chandlery.node.devchain.sources.interfaces import WORD_BYTES, Abi
-from chandlery.node.devchain.sources.project import SmartContractProject, project_root
+from chandlery.node.devchain.sources.project import SmartContractProject
 from chandlery.node.devchain.sources.solidity_layout import solidity_storage
 from chandlery.node.devchain.sources.source_map import CompiledContract, SourcesError
 from chandlery.node.devchain.sources.storage_types import StructType
@@ -63,6 +63,7 @@ class BuildInternals:
     ) -> None:
         self.compiled = compiled
         self._project = project
+        self._root = project.contract_registry.project_root_of(compiled) or project.root
         self._wrappers: dict[tuple[str, ...], Wrapper] = {}
 
     @cached_property
@@ -79,11 +80,7 @@ class BuildInternals:
         """The storage variables."""
         if isinstance(self._details, VyperDetails):
             return vyper_storage(self.vyper_layout, self.vyper_module)
-        root = self._project.root
-        artifact = self.compiled.artifact_path
-        if artifact and root in (nested := project_root(artifact.parent)).parents:
-            root = nested
-        return solidity_storage(self.compiled.name, self._details, root)
+        return solidity_storage(self.compiled.name, self._details, self._root)
 
     @property
     def _vyper_details(self) -> VyperDetails:
@@ -123,7 +120,7 @@ class BuildInternals:
         build = compile_vyper_text(
             self.compiled.path,
             self.vyper_module.source.text,
-            self._project.root,
+            self._root,
             self._project.may_install_compilers,
             "".join(sources.values()),
         )
@@ -137,7 +134,7 @@ class BuildInternals:
                 f"{self.compiled.path} now compiles to another storage layout than the "
                 "deployed contract has"
             )
-        self._project.contract_registry.add_for_tracing([build])
+        self._project.contract_registry.add_for_tracing([build], self._root)
         overloads = [
             _with_parameter_names(item, function)
             for item in build.abi

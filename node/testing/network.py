@@ -10,6 +10,7 @@ import os
 import random
 import signal
 import subprocess
+import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import fields, replace
@@ -23,6 +24,7 @@ from chandlery.common.jsonrpc import RpcResponseError, call
 from chandlery.common.timing import wait_until
 from chandlery.node.chain.genesis import ConsensusConfig
 from chandlery.node.devchain.accounts import DEFAULT_BALANCE_WEI
+from chandlery.node.networks.alloc import ImportedState, restart_warning
 from chandlery.node.networks.layout import (
     LocalNode,
     NetworkPlan,
@@ -301,6 +303,10 @@ def _build_network_plan(
     path = overrides.pop("config", None)
     consensus = overrides.pop("consensus", DEFAULT_CONSENSUS_CONFIG)
     values, source = read_network_settings(path and Path(path), overrides)
+    if isinstance(values.alloc, ImportedState) and (
+        warning := restart_warning(values.alloc)
+    ):
+        print(warning, file=sys.stderr)
     plan = plan_network(
         NetworkSettingsWithSources(
             replace(values, mnemonic=values.mnemonic or DEFAULT_MNEMONIC), source

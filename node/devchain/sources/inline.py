@@ -83,6 +83,8 @@ def compile_vyper_text(
     try:
         document = read_json(cache_path, MAX_COMPILER_OUTPUT_BYTES, MAX_JSON_DEPTH)
     except UnreadableInputError:  # A missing or damaged cache entry is replaced.
+        document = None
+    if document is None:
         sys.stderr.write(f"compiling {name} with Vyper {compiler.version}\n")
         with tempfile.TemporaryDirectory() as temporary:
             mirror = Path(temporary)

@@ -180,7 +180,12 @@ def test_a_layout_derived_from_syntax_trees_matches_the_getters(chain):
 )
 def test_a_build_tool_needs_no_setting_for_the_layout(tool, tmp_path, request):
     install(tool, tmp_path, request)
-    write(tmp_path, {f"{'src' if tool == 'forge' else 'contracts'}/P.sol": SOLIDITY})
+    base, separator, derived = SOLIDITY.partition("contract Packed")
+    if tool == "forge":
+        main = f'import "base/Base.sol"; {separator}{derived}'
+        write(tmp_path, {"lib/base/src/Base.sol": base, "src/P.sol": main})
+    else:
+        write(tmp_path, {"contracts/P.sol": SOLIDITY})
     with DevChain(tmp_path) as chain:
         contract = chain.deploy("Packed")
         check_random_writes(contract, contract.storage, seed=5, rounds=2)
