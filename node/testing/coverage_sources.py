@@ -36,5 +36,8 @@ def _is_in_dependency(file: Path, root: Path) -> bool:
     if not DEPENDENCY_FOLDERS.isdisjoint(PurePath(os.path.relpath(file, root)).parts):
         return True
     # A nested project has library folders of its own.
-    folders = library_folders(root) + library_folders(project_root(file.parent, root))
-    return any(file.is_relative_to(os.path.abspath(folder)) for folder in folders)
+    return any(
+        file.is_relative_to(os.path.abspath(folder))
+        for project in (root, project_root(file.parent, root))
+        for folder in library_folders(project)
+    )

@@ -39,7 +39,7 @@ VYPER_PRAGMA_PATTERN = re.compile(
     r"^[ \t]*#[ \t]*(?:@version|pragma[ \t]+version)[ \t]+(.*\S)", re.MULTILINE
 )
 INSTALLABLE_VYPER_RELEASES = (
-    *(Version(f"0.3.{patch}") for patch in range(11)),
+    *(Version(f"0.3.{patch}") for patch in range(1, 11)),
     *(Version(f"0.4.{patch}") for patch in range(4)),
 )
 """The releases whose source maps are tested, the oldest first. A user's own compiler

@@ -254,7 +254,12 @@ class SourceMap:
                 continue
             if kind and is_revert:
                 return pc
-        if statement_pc is None:
+        # A call that matches no function has merely passed the functions' headers.
+        is_unmatched = (
+            is_revert
+            and self.failure_kinds_by_pc.get(pcs[0]) == GENERIC_REVERT_FAILURE_KIND
+        )
+        if statement_pc is None and not is_unmatched:
             return self._last_pc_in_function_header(pcs)
         return statement_pc
 

@@ -52,6 +52,7 @@ IMPORT_PATTERN = re.compile(
 BUILTIN_MODULE_PREFIXES = ("ethereum.ercs", "math")
 """Name prefixes of Vyper's built-in modules, which get no file number in source maps.
 """
+RELEASES_WITHOUT_BUILTIN_MATH = ("0.4.0", "0.4.1")
 IMPORT_FILE_SUFFIXES = (".vy", ".vyi", ".json")
 
 SourceSpan = tuple[int, int, int]
@@ -68,7 +69,7 @@ def contracts_from_vyper_output(
     `texts` has the sources that were not compiled from disk, by their names.
     Raises ValueError, LookupError, TypeError or AttributeError for other documents.
     """
-    modules = _SourceIdRegistry(near, texts)
+    modules = _SourceIdRegistry(near, texts, document.get("version"))
     contracts = []
     for name, entry in document.items():
         if name == "version":
@@ -108,7 +109,7 @@ def source_and_import_paths(
     document: Mapping[str, Any], near: Path, texts: Mapping[str, str] | None = None
 ) -> list[Path]:
     """Return the paths of the compiled sources and their imports, where found."""
-    modules = _SourceIdRegistry(near, texts)
+    modules = _SourceIdRegistry(near, texts, document.get("version"))
     for name in document:
         if name != "version":
             modules.register_contract(name)
@@ -119,8 +120,13 @@ class _SourceIdRegistry:
     """Assigns each Vyper source file the number that the compiler's source maps use."""
 
     def __init__(
-        self, artifact_path: Path, texts: Mapping[str, str] | None = None
+        self, artifact_path: Path, texts: Mapping[str, str] | None, version: str | None
     ) -> None:
+        self._builtin_prefixes = tuple(
+            prefix
+            for prefix in BUILTIN_MODULE_PREFIXES
+            if prefix != "math" or version not in RELEASES_WITHOUT_BUILTIN_MATH
+        )
         self._given_lines = {
             artifact_path.parent / name: tuple(text.splitlines())
             for name, text in (texts or {}).items()
@@ -176,7 +182,7 @@ class _SourceIdRegistry:
         if not is_known and path.suffix != ".json":
             text = "\n".join(self._files_by_source_id[source_id].lines)
             source = self._sources_by_path[resolved] = VyperSource(resolved, text, {})
-            for module in _parse_imports(text):
+            for module in _parse_imports(text, self._builtin_prefixes):
                 if imported := self._follow_import(path.parent, contract_dir, *module):
                     source.imports[module] = imported
         return source_id
@@ -206,7 +212,9 @@ class _SourceIdRegistry:
         return None
 
 
-def _parse_imports(text: str) -> Iterator[tuple[int, str]]:
+def _parse_imports(
+    text: str, builtin_prefixes: tuple[str, ...]
+) -> Iterator[tuple[int, str]]:
     """Yield the number of leading dots and the module of each import, in order."""
     for match in IMPORT_PATTERN.finditer(text):
         if match["whole"]:
@@ -215,7 +223,7 @@ def _parse_imports(text: str) -> Iterator[tuple[int, str]]:
         else:
             dots = len(match["dots"])
             module = ".".join(part for part in (match["module"], match["name"]) if part)
-        if dots or not module.startswith(BUILTIN_MODULE_PREFIXES):
+        if dots or not module.startswith(builtin_prefixes):
             yield dots, module
 
 

@@ -55,8 +55,10 @@ def failing_requests():
         yield "hardhat_setCode", CONTRACT, code
         for method in ("eth_call", "eth_estimateGas", "eth_sendTransaction"):
             yield method, {"from": SENDER, "to": CONTRACT, "data": data}
-    # The code is too large, too expensive to store, invalid, or it reverts.
-    for data in ("0x6170005ff3", "0x6150005ff3", "0x60ef5f5360015ff3", "0x5f5ffd"):
+    too_large = "0x6170005ff3"
+    yield "eth_sendTransaction", {"from": SENDER, "data": too_large}
+    # The code is too expensive to store, invalid, or it reverts.
+    for data in ("0x6150005ff3", "0x60ef5f5360015ff3", "0x5f5ffd"):
         yield "eth_sendTransaction", {"from": SENDER, "data": data, "gas": "0x20000"}
 
 
@@ -83,7 +85,6 @@ def hardhat_responses(tmp_path_factory):
 @pytest.mark.slow
 async def test_errors_equal_those_of_hardhat_network(hardhat_responses):
     *responses, height = hardhat_responses
-    differences = []
     async with dev_chain(compat="hardhat") as ask:
         for request, response in zip(failing_requests(), responses, strict=True):
             if "error" not in response:
@@ -92,9 +93,7 @@ async def test_errors_equal_those_of_hardhat_network(hardhat_responses):
             with pytest.raises(Asked) as caught:
                 await ask(*request)
             actual = comparable(caught.value.code, str(caught.value), caught.value.data)
-            if actual != comparable(**response["error"]):
-                differences.append((request, actual, response["error"]))
-        assert differences == []
+            assert actual == comparable(**response["error"]), request
         assert await ask("eth_blockNumber") == height["result"]
 
 

@@ -72,6 +72,9 @@ def check_failing_lines(folder, pragma):
             with chain.reverts() as caught:
                 shop.buy(count)
             actual[count] = str(caught.value.line).split()[0]
+        with chain.reverts() as caught:
+            chain.request("eth_call", {"to": shop, "data": "0x12345678"})
+        assert caught.value.line is None
     assert actual == expected
 
 
@@ -82,7 +85,7 @@ def test_the_installed_release_gives_the_failing_lines(tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("version", INSTALLABLE_VYPER_RELEASES)
+@pytest.mark.parametrize("version", INSTALLABLE_VYPER_RELEASES, ids=str)
 def test_each_supported_release_gives_the_failing_lines(tmp_path, monkeypatch, version):
     monkeypatch.delenv("SSL_CERT_FILE")
     monkeypatch.delenv("SSL_CERT_DIR")
@@ -92,7 +95,7 @@ def test_each_supported_release_gives_the_failing_lines(tmp_path, monkeypatch, v
     check_failing_lines(tmp_path, f"# @version {version}")
 
 
-@pytest.mark.parametrize("pragma", ["0.2.4", "^0.1.0", "0.4.0b1", ">=0.9"])
+@pytest.mark.parametrize("pragma", ["0.3.0", "^0.1.0", "0.4.0b1", ">=0.9"])
 @pytest.mark.parametrize("may_install", [False, True])
 def test_other_releases_are_refused_by_version(tmp_path, pragma, may_install):
     with pytest.raises(SourcesError, match="supports Vyper"):
