@@ -333,7 +333,7 @@ def test_target_that_loses_preloaded_orders_is_not_measured(tmp_path, monkeypatc
 
 
 @pytest.mark.parametrize(
-    ("limited", "text"), [(300, "120 (66 to 300)"), (90, "at least 120 (66 to 300)")]
+    ("limited", "text"), [(300, "120 (65 to 300)"), (90, "at least 120 (65 to 300)")]
 )
 def test_median_is_a_lower_bound_only_if_a_limited_round_could_raise_it(limited, text):
     rounds = [
