@@ -355,6 +355,7 @@ def patroni_config(
     if bin_dir is None:
         bin_dir = str(find_executable(POSTGRES, cluster.data_folders).resolve().parent)
     secrets = cluster.secrets
+    has_short_lease = cluster.leader_lease_s < LEADER_LEASE_S
     return {
         "scope": CLUSTER_NAME,
         "name": place.name,
@@ -370,6 +371,9 @@ def patroni_config(
             },
         },
         **_dcs_config(place, cluster),
+        # Patroni sets Linux's watchdog device to reboot the machine 5 s before the
+        # lease expires. A short lease leaves too little time for that.
+        **({"watchdog": {"mode": "off"}} if has_short_lease else {}),
         # Among standbys with equal WAL, promote one that is near the app servers.
         "tags": {
             "failover_priority": 1 if cluster.is_in_tiebreaker_region(place) else 2
