@@ -131,9 +131,14 @@ class ContractRegistry:
 
     def display_name(self, known: SourceMap) -> str:
         """Return a contract's name for reports. If contracts in several files have that
-        name, prefix it with the file's path.
+        name, prefix it with the file's path, and with its project if that differs too.
         """
-        paths = {build.path for build in self.contracts if build.name == known.name}
+        builds = [build for build in self.contracts if build.name == known.name]
+        if len(set(filter(None, map(self.project_root_of, builds)))) > 1:
+            for build in builds:
+                if build.source_map is known and (root := self.project_root_of(build)):
+                    return f"{root.name}/{build.full_name}"
+        paths = {build.path for build in builds}
         return f"{known.source_path}:{known.name}" if len(paths) > 1 else known.name
 
     @property

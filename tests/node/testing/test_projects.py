@@ -5,7 +5,10 @@ import json
 import pytest
 
 from chandlery.node.devchain.sources.folders import library_folders
-from chandlery.node.devchain.sources.project import SmartContractProject
+from chandlery.node.devchain.sources.project import (
+    ContractRegistry,
+    SmartContractProject,
+)
 from chandlery.testing import DevChain
 from tests.node.devchain.sources.test_builds import write
 from tests.node.devchain.sources.test_solidity import BUILD_INFO
@@ -133,3 +136,13 @@ def test_coverage_has_own_unnamed_contracts_in_any_order_of_tests(pytester):
     [report] = reports
     assert {"SF:src/Box.sol", "DA:22,4"} <= set(report.split())
     assert "Math.sol" not in report
+
+
+def test_reports_distinguish_contracts_of_the_same_path_in_two_projects(tmp_path):
+    sources = ContractRegistry()
+    for name in ("aa", "bb"):
+        build = artifact("00") | {"sourceName": "Shop.sol", "deployedBytecode": name}
+        write(tmp_path / name, {"Shop.json": build})
+        SmartContractProject(tmp_path / name, sources).find_contract("Shop")
+    names = list(map(sources.display_name, sources.source_maps))
+    assert names == ["aa/Shop.sol:Shop", "bb/Shop.sol:Shop"]
