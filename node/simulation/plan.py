@@ -50,6 +50,8 @@ TRANSACTION_SEED_DIGITS = (3, 8)
 """Seeds that end in these digits test what becomes of transactions that are sent once.
 They choose evenly among all network sizes from one to seven.
 """
+TUTORIAL_SEEDS = (558,)
+"""Seeds that are exempt from TRANSACTION_SEED_DIGITS, as lessons need their faults."""
 LONG_OUTAGE_ENDS_AT_S = 50.0
 """The end of an outage that lasts for many turns of every proposer."""
 SLOW_TRANSACTION_CPU_MS = (300, 600, 1_500, 3_500, 20_000)
@@ -391,7 +393,7 @@ class SimulationPlan(ReleasedFields):
 
 def plan_from_seed(seed: int, size: int | None = None) -> SimulationPlan:
     """Return the plan for `seed`; `size` fixes the number of validators."""
-    if seed % 10 in TRANSACTION_SEED_DIGITS:
+    if seed % 10 in TRANSACTION_SEED_DIGITS and seed not in TUTORIAL_SEEDS:
         return _plan_with_send_once_clients(seed, size)
     return _plan_with_incident(seed, size)
 

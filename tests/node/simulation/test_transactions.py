@@ -128,6 +128,11 @@ def test_checker_finds_a_false_reason_for_a_drop(reason, detail):
     assert "false reason" in findings
 
 
+def test_seed_of_the_equivocation_lesson_keeps_its_fault():
+    faults = plan_from_seed(558, 4).fault_descriptions()
+    assert "liar B: two proposals a round" in faults
+
+
 def test_ordinary_seeds_choose_every_size_from_one_to_seven():
     sizes = {plan_from_seed(seed).validator_count for seed in range(1, 101)}
     assert sizes >= set(range(1, 8))
