@@ -33,8 +33,12 @@ GAS_PER_CALL_DATA_BYTE = 16
 # JUMPDEST PUSH PUSH ADD POP PUSH JUMP
 BENCHMARK_LOOP_BYTECODE = bytes.fromhex("5b60016002015060005600")
 BENCHMARK_LOOP_ADDRESS = Address(bytes(19) + b"\xfe")
-GUARANTEED_TRANSACTION_GAS = 2_000_000
-"""A transaction that uses this much gas fits the time budget, whatever it computes."""
+GUARANTEED_TRANSACTION_GAS = 1_000_000
+"""A transaction that uses this much gas fits the time budget, whatever it computes.
+
+The native executor needs about half of MIN_ROUND_TIMEOUT_MS for it, so noise in the
+measurement does not change how long a network takes to replace a failed proposer.
+"""
 MODEXP_BENCHMARK_GAS = 100_000
 MODEXP_LOOP_BYTECODE = bytes.fromhex("365f5f37 5b 5f5f365f60055afa50 600456")
 """Code that passes its call data to the MODEXP precompile until it runs out of gas."""

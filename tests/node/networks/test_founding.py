@@ -348,6 +348,6 @@ def test_calibration_measures_py_evm_gas_per_second() -> None:
 
 
 def test_calibrated_round_timeout_allows_for_the_slowest_work_per_gas() -> None:
-    speed = ExecutorCalibration("x", 1e9, slowest_gas_per_s=1e6)
+    speed = ExecutorCalibration("x", 1e9, slowest_gas_per_s=5e5)
     fitted = speed.tune_gas_limit_and_timeouts(ConsensusConfig(), 1)
     assert fitted.round_timeout_ms == 2_000
