@@ -105,11 +105,14 @@ class DisputeTracker:
         context = self._context
         size = len(block.transaction_hashes)
         is_own = block.header.coinbase == context.ports.signer.address
+        # Only the first proposal of a height counts, so that a stalled chain postpones
+        # nothing, however many of its rounds fail.
+        is_lone_retry = is_own and size == 1 and not self._failures_at_height
         for tx_hash in block.transaction_hashes:
             if tx_hash not in context.pool:
                 continue
             failures = self._failures.setdefault(tx_hash, _Failures(size))
-            if is_own and size == 1 and self._is_retry_due(tx_hash):
+            if is_lone_retry and self._is_retry_due(tx_hash):
                 failures.lone_retry_count += 1
                 doublings = min(failures.lone_retry_count, MAX_RETRY_DELAY_DOUBLINGS)
                 delay_ms = context.consensus_config.round_timeout_ms << doublings
@@ -186,8 +189,10 @@ class DisputeTracker:
         # other side get their evidence too.
         if tx_hash in context.pool and tx_hash not in context.postponed_transactions:
             return False
+        # The limit f says nothing about former validators.
+        validators = context.head.validators
         proposers = self._disagreements[tx_hash].proposers
-        return len(proposers) > context.head.validators.max_faulty
+        return len([p for p in proposers if p in validators]) > validators.max_faulty
 
     def _bisect(self, deferred: TransactionsForBlock) -> TransactionsForBlock:
         """Return half of the largest failed block, whose transactions are the most

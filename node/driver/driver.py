@@ -121,8 +121,9 @@ class DriverStatus:
     needs_snapshot: bool = False
     """Whether this node is behind, and no peer that is ahead has its next block."""
     disputed_transactions: tuple[DisputedTransaction, ...] = ()
-    slow_transactions: tuple[SlowTransaction, ...] = ()
     """The transactions that were dropped because the validators disagree on them."""
+    slow_transactions: tuple[SlowTransaction, ...] = ()
+    """The transactions that have recently exceeded their CPU time budget."""
 
 
 class Driver:

@@ -47,6 +47,7 @@ MAX_ERROR_DETAIL_CHARACTERS = 300
 """Maximum length of the error message that is stored for a dropped transaction. The
 full message may quote the whole transaction.
 """
+EXECUTOR_CRASH_PREFIX = "executing it failed: "
 
 log = logging.getLogger(__name__)
 
@@ -301,7 +302,9 @@ class ProposalHandler:
             if reason and self._context.ports.store.header_at(header.number):
                 return
             rejection = reason[:MAX_ERROR_DETAIL_CHARACTERS]
-            self.disputes.on_block_executed(verified.reference, rejection)
+            # A crash, such as a lack of memory, is no evidence that results differ.
+            evidence = "" if reason.startswith(EXECUTOR_CRASH_PREFIX) else rejection
+            self.disputes.on_block_executed(verified.reference, evidence)
             if rejection:
                 log.warning(
                     "0x%s proposed an invalid block at height %d: %s",
@@ -343,7 +346,7 @@ class ProposalHandler:
         # block anyway, this node stops.
         except Exception as error:
             log.error("the executor crashed on a block", exc_info=error)
-            return f"executing it failed: {error!r}"
+            return f"{EXECUTOR_CRASH_PREFIX}{error!r}"
         await self._cache_body(
             ExecutedBlock(reference, encoded, block.transactions, result)
         )

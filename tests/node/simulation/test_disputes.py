@@ -6,7 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from chandlery.node.execution.executor import ErrorKind, TxError
+from chandlery.node.consensus.messages import BlockReference
+from chandlery.node.execution.executor import ErrorKind, ExecutionTimeout, TxError
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address
 from chandlery.node.simulation.clients import PAYEE_ADDRESS, client_account_address
@@ -189,3 +190,65 @@ def test_transaction_that_fails_at_only_one_height_is_not_dropped(caplog):
 
     run(scenario)
     assert "proposed an invalid block" in caplog.text
+
+
+def fail_executions(hosts, error, is_affected=lambda block: True):
+    """Make the hosts raise `error` when they execute another proposer's block."""
+    for host in hosts:
+
+        def execute(block, time_ms=None, original=host.ledger.execute):
+            if is_affected(block):
+                raise error
+            return original(block, time_ms)
+
+        host.ledger.execute = execute
+
+
+def test_payment_starts_a_block_as_soon_as_a_stalled_chain_resumes():
+    async def scenario(world):
+        await asyncio.sleep(1)
+        hosts = world.hosts.values()
+        fail_executions(hosts, ExecutionTimeout("the machine is busy"))
+        await world.hosts["A"].submit([payment(5)])
+        await asyncio.sleep(35)
+        for host in hosts:
+            del host.ledger.execute
+        finals = world.history.final_blocks
+        resumed = len(finals)
+        await until(lambda: are_final(world, [payment(5)]), 30)
+        included = next(final for final in finals if final.block.transaction_hashes)
+        assert included.at_ms - finals[resumed].at_ms < 1_000
+
+    run(scenario, 2)
+
+
+def test_executor_failure_is_no_evidence_against_a_transaction():
+    async def scenario(world):
+        await asyncio.sleep(1)
+        hosts = world.hosts.values()
+        fail_executions(hosts, MemoryError(), lambda block: RICH in block)
+        unlucky = [payment(5, 0, RICH)]
+        await world.hosts["A"].submit(unlucky)
+        await asyncio.sleep(70)
+        assert not named(world)
+        for host in hosts:
+            del host.ledger.execute
+        await until(lambda: are_final(world, unlucky), 30)
+
+    run(scenario, 2)
+
+
+def test_block_of_a_former_validator_is_no_evidence():
+    """Removing one of four validators lowers f to 0, which its own block exceeds."""
+
+    async def scenario(world):
+        await asyncio.sleep(1)
+        driver = world.hosts["A"].driver
+        head = driver.head.header
+        header = replace(head, number=head.number + 1, coinbase=RICH)
+        block = BlockReference(header, (keccak256(payment(5)),))
+        driver._proposal_handler.disputes.on_block_executed(block, "wrong state root")
+        await until(lambda: driver.head.header.number > head.number)
+        assert not named(world)
+
+    run(scenario, 3)
