@@ -690,7 +690,10 @@ class Campaign:
         # A failed start is tried again, but a failure under load aborts the sweep.
         while not (has_started or state.is_abandoned):
             try:
-                async with self._target_for_round(state) as target:
+                async with AsyncExitStack() as stack:
+                    target = await stack.enter_async_context(
+                        self._target_for_round(state)
+                    )
                     has_started = True
                     is_new = state.spec.name not in self._waiting_targets
                     is_empty = is_new and not state.spec.is_remote
@@ -698,6 +701,11 @@ class Campaign:
                         if is_empty and self._scenario.past_orders:
                             await preload_orders(target, self._scenario, self._terminal)
                         await self._run_round(state, target, round_number)
+                    # With quotas, the trials are over, so idle CPU no longer matters.
+                    if is_new and self._has_quota and self._awaits_round(state.spec):
+                        self._waiting_targets[state.spec.name] = _WaitingTarget(
+                            target, self._setup_results, 0.0, stack.pop_all()
+                        )
             except (BenchError, OSError) as error:
                 await self._handle_target_failure(state, error)
                 # A target that has failed may no longer be idle.
@@ -747,24 +755,31 @@ class Campaign:
         )
         return self._start_and_stop_target(state, first_load)
 
+    @property
+    def _has_quota(self) -> bool:
+        return self._cpu_allowance.limit_method == CPU_LIMITED_BY_QUOTA
+
+    def _awaits_round(self, spec: TargetSpec) -> bool:
+        """Return whether a target has a further round that may reuse its processes."""
+        settings = self._scenario.knee
+        if settings is None or not (settings.after_trial and settings.keep_running):
+            return False
+        if spec.is_remote or self.cluster is not None or self._scenario.sites:
+            return False
+        return spec.name in self._open_sweeps
+
     def _may_keep_running(self, trial: PlannedTrial, idle_cores: float) -> bool:
         """Return whether a trial's target may wait for its next round. Only nearly
         idle targets may run beside a later load that has no CPU quota, because they
         would compete with it for the same cores.
         """
-        settings = self._scenario.knee
-        if settings is None or not settings.keep_running:
-            return False
-        is_remote = self._target_states[trial.target].spec.is_remote
-        if is_remote or self.cluster is not None or self._scenario.sites:
+        if not self._awaits_round(self._target_states[trial.target].spec):
             return False
         later = self._planned_trials[self._planned_trials.index(trial) + 1 :]
-        if trial.target not in self._open_sweeps or any(
-            other.target == trial.target for other in later
-        ):
+        if any(other.target == trial.target for other in later):
             return False
         idle_cores += sum(other.idle_cores for other in self._waiting_targets.values())
-        if later or self._cpu_allowance.limit_method != CPU_LIMITED_BY_QUOTA:
+        if later or not self._has_quota:
             return idle_cores <= WAITING_TARGETS_CORES_MAX
         return True
 

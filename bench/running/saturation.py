@@ -16,6 +16,7 @@ from statistics import median
 
 from chandlery.bench.clients.interface import ProgressCallback
 from chandlery.bench.load.closed_loop import ClientStatus
+from chandlery.bench.results.document import format_count
 from chandlery.bench.results.records import Observation as Observation
 from chandlery.bench.workload.scenario import CLIENTS_MAX, Scenario, SweepSettings
 
@@ -85,8 +86,8 @@ def choose_clients(
     highest = near_peak[-1]
     first_estimate = median(map(clients_at_limit, highest))
     clients = median([first_estimate, *map(clients_at_limit, counts)])
-    # Under a rate limit, spare clients are idle, and let a stalled target catch up.
-    if not highest[-1].is_rate_limited:
+    has_declined = highest is not triples[-1] and not ladder[-1].is_rate_limited
+    if has_declined:
         clients = min(clients, median(one.clients for one in highest))
     return max(1, round(clients))
 
@@ -149,7 +150,7 @@ class ClientController:
         """
         clients = self._settings.start_clients
         while True:
-            self._progress(f"trying {clients} clients")
+            self._progress(f"trying {format_count(clients, 'client')}")
             await self.settle(clients)
             is_last = await self._reaches_limit(clients)
             # One stall looks like saturation, so a second reading must confirm it.
@@ -183,7 +184,7 @@ class ClientController:
 
     async def hold_for_count(self, clients: int) -> Observation:
         """Keep `clients` busy for `knee.measured_s`."""
-        self._progress(f"counting with {clients} clients")
+        self._progress(f"counting with {format_count(clients, 'client')}")
         return await self.observe(clients, self._settings.measured_s)
 
     async def settle(self, clients: int) -> None:

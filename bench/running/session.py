@@ -330,6 +330,9 @@ class LoadSession:
             except (BenchError, OSError):
                 if attempt == AUDIT_ATTEMPTS - 1:
                     raise
+                self.report_progress(
+                    f"repeating the audit, attempt {attempt + 2} of {AUDIT_ATTEMPTS}"
+                )
                 await asyncio.sleep(AUDIT_RETRY_PAUSE_S)
         raise AssertionError("the loop returns or raises")
 

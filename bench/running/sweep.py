@@ -108,6 +108,7 @@ class TargetSweep:
         self._show_result = show_result
         self._run_load = run_load
         self._needed_sessions: dict[str, float] = {}
+        self._most_used_sessions: dict[str, float] = {}
         self.loads = read_sweep_loads(folder, target, scenario)
 
     @property
@@ -197,6 +198,10 @@ class TargetSweep:
             if loop.counted_period_s is None:
                 lasted_s = max(raw.metadata["load"]["wall_s"], 1.0)
                 needed *= max(PLAN_HEADROOM, self._first_load_s / lasted_s)
+            else:
+                # After one slow round, the next must not run out of sessions.
+                needed = max(needed, self._most_used_sessions.get(mix, 0))
+                self._most_used_sessions[mix] = needed
             self._needed_sessions[mix] = max(needed, loop.clients, 1)
             if self._has_failed_audit:
                 return

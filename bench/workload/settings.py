@@ -99,8 +99,10 @@ def _merge_inherited_settings(file_tables: TomlTables, source: str) -> TomlTable
 
 def _drop_conflicting_settings(parent: TomlTables, own: TomlTables) -> None:
     """Remove the settings of `parent` that would defeat the file's own."""
+    # A shortened observation suits only the parent's load, clients and distances.
+    has_own_timing = not own.keys().isdisjoint(("arrivals", "retry", "site"))
     for fault in parent.get("fault", ()):
-        if _values_in_tables(own.get("phases"), "after_fault_s"):
+        if has_own_timing or _values_in_tables(own.get("phases"), "after_fault_s"):
             fault.pop("hold_s", None)
         if "targets" in own:
             fault.pop("skip_targets", None)

@@ -23,7 +23,7 @@ from chandlery.bench.report.page import html_report, summary_lines
 from chandlery.bench.report.throughput import peak_text
 from chandlery.bench.results.folder import MANIFEST_FILE, RunFolder, read_json
 from chandlery.bench.results.history import read_trial
-from chandlery.bench.running.campaign import BackgroundPackageInstall
+from chandlery.bench.running.campaign import BackgroundPackageInstall, Campaign
 from chandlery.bench.running.session import run_event_loop
 from chandlery.bench.running.sweep import TargetSweep
 from chandlery.bench.targets.launch import Launcher
@@ -182,6 +182,21 @@ def test_only_an_idle_target_keeps_running_between_its_rounds(
     assert len(target.peak().rounds) == 2
     assert len(launchers) == starts
     assert not any(launcher._temp_folder.exists() for launcher in launchers)
+
+
+@pytest.mark.slow
+def test_target_that_was_stopped_after_its_trial_starts_only_once_more_under_quotas(
+    tmp_path, monkeypatch
+):
+    plant(monkeypatch, [SyntheticSettings()] * 2)  # A third start would fail.
+    monkeypatch.setattr(Campaign, "_has_quota", True)
+    monkeypatch.setattr(Campaign, "_may_keep_running", lambda *_: False)
+    sweep = SWEEP.replace("[0.8]", "[]").replace("rounds = 2", "rounds = 3")
+    sweep += "after_trial = true\nkeep_running = true\n"
+    (target,) = campaign(
+        tiny(sweep, steps=ORDER_FIRST, reruns_max="0"), tmp_path
+    ).targets
+    assert len(target.peak().rounds) == 3
 
 
 @pytest.mark.slow

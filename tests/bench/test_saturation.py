@@ -226,7 +226,7 @@ async def test_target_that_slows_down_within_the_slo_is_counted_before_it_does()
     assert await controller.find_saturation() == 16
 
 
-@pytest.mark.parametrize(("unloaded_s", "clients"), [(0.1, 32), (4, 128)])
+@pytest.mark.parametrize(("unloaded_s", "clients"), [(0.1, 32), (4, 256)])
 def test_starved_operation_limits_the_clients_but_a_slow_one_does_not(
     unloaded_s, clients
 ):
@@ -239,8 +239,8 @@ def test_starved_operation_limits_the_clients_but_a_slow_one_does_not(
 
 def test_later_rounds_correct_a_ladder_that_was_climbed_on_a_slow_machine():
     ladder = [Observation(n, 140, n / 140, False) for n in (64, 128, 256, 256)]
-    count = Observation(140, 200, 0.7, False)
-    assert [choose_clients(ladder, [count] * n, 1) for n in range(3)] == [140, 170, 200]
+    count = Observation(140, 280, 0.5, False)
+    assert [choose_clients(ladder, [count] * n, 1) for n in range(3)] == [140, 210, 280]
 
 
 @pytest.mark.parametrize(("capacity", "is_limited"), [(1000, False), (9000, True)])
