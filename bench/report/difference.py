@@ -167,8 +167,7 @@ def fault_differences(a: RunResult, b: RunResult) -> list[FaultDifference]:
 
 def have_same_workload(a: RunResult, b: RunResult) -> bool:
     """Return whether two runs count the same operations. Their code may differ."""
-    is_same_kind = a.workload.is_builtin == b.workload.is_builtin
-    return is_same_kind and {*a.workload.counted} == {*b.workload.counted}
+    return {*a.workload.counted} == {*b.workload.counted}
 
 
 def service_differences(a: RunResult, b: RunResult) -> list[str]:
