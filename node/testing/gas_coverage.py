@@ -88,16 +88,23 @@ def zeroed_branch_counts(sources: ContractRegistry) -> dict[Branch, int]:
     }
 
 
-def branches_taken(known: SourceMap, counters: Set[int]) -> Counter[Branch]:
-    """Return the branches that one call took, given its executed program counters."""
+def branches_taken(
+    known: SourceMap, counters: Set[int], taken_jumps: Set[int] | None = None
+) -> Counter[Branch]:
+    """Return the branches that one call took, given its executed program counters.
+
+    `taken_jumps` are the JUMPI instructions that jumped. Without them, a jump counts
+    whenever its target ran, although the body of an `if` can also lead there.
+    """
     branch_counts: Counter[Branch] = Counter()
     for pc in counters & known.branches_by_pc.keys():
         column, target = known.branches_by_pc[pc]
-        for is_jump, next_pc in ((False, pc + 1), (True, target)):
+        has_jumped = target in counters if taken_jumps is None else pc in taken_jumps
+        for is_jump, is_taken in ((False, pc + 1 in counters), (True, has_jumped)):
             path = known.source_file_at_pc(pc).path
             branch_counts[
                 Branch(path, known.line_numbers_by_pc[pc], column, is_jump)
-            ] += next_pc in counters
+            ] += is_taken
     return branch_counts
 
 
@@ -138,6 +145,8 @@ GasReportRowKey = tuple[str, str, str]
 """A gas table row: the contract, the function, and "transaction" or "call"."""
 SourceLineKey = tuple[str, int]
 """A source line: its path and its line number."""
+_PathCounts = Counter[tuple[bytes, frozenset[int]]]
+"""Counts calls by their program counters, packed as an array, and their taken jumps."""
 
 
 class _ExecutedCode(NamedTuple):
@@ -169,8 +178,7 @@ class GasCoverageRecorder:
             defaultdict(Counter)
         )
         """Counts the calls by selector, kind of call and gas."""
-        self._paths_by_code: dict[_ExecutedCode, Counter[bytes]] = defaultdict(Counter)
-        """Counts the calls by their executed program counters, packed as an array."""
+        self._paths_by_code: dict[_ExecutedCode, _PathCounts] = defaultdict(Counter)
         self.covered_roots: set[str] = set()
         """The folders of the projects that have lines in the results."""
         self.gas_histograms_by_function: dict[GasReportRowKey, Counter[int]] = {}
@@ -210,11 +218,12 @@ class GasCoverageRecorder:
         if traced.opcode_steps is None:
             self.untraced_call_count += 1
             return
-        for call, pcs in executed_program_counters(
+        for frame in _executed_frames(
             traced.call_trace, traced.opcode_steps, maps.did_call_execute_code
         ):
-            path = array("I", sorted(pcs)).tobytes()
-            self._paths_by_code[maps.executed_code(call)][path] += 1
+            packed_pcs = array("I", sorted(frame.program_counters)).tobytes()
+            path = packed_pcs, frozenset(frame.taken_jumps)
+            self._paths_by_code[maps.executed_code(frame.call_trace)][path] += 1
 
     def _record_call_gas(
         self, call: Mapping[str, Any], maps: "_SourceMapLookup", call_kind: str
@@ -242,7 +251,7 @@ class GasCoverageRecorder:
             self._count_gas(code, samples)
         if not self._records_line_coverage:
             return
-        paths_by_map_id: dict[int, Counter[bytes]] = defaultdict(Counter)
+        paths_by_map_id: dict[int, _PathCounts] = defaultdict(Counter)
         for code, paths in self._paths_by_code.items():
             paths_by_map_id[id(code.source_map(registry))].update(paths)
         for contract in registry.contracts:
@@ -302,7 +311,7 @@ class GasCoverageRecorder:
         self,
         contract: CompiledContract,
         root: Path,
-        paths_by_map_id: Mapping[int, Counter[bytes]],
+        paths_by_map_id: Mapping[int, _PathCounts],
     ) -> None:
         runtime_map = contract.source_map
         lines: Counter[SourceLineKey] = Counter()
@@ -310,10 +319,10 @@ class GasCoverageRecorder:
         for source_map in filter(None, (runtime_map, runtime_map.creation_source_map)):
             statements = source_map.statement_locations_by_pc()
             lines.update(dict.fromkeys(statements.values(), 0))
-            for path, count in paths_by_map_id[id(source_map)].items():
-                pcs = set(array("I", path))
+            for (packed_pcs, jumps), count in paths_by_map_id[id(source_map)].items():
+                pcs = set(array("I", packed_pcs))
                 lines.update({statements[pc]: count for pc in pcs & statements.keys()})
-                for branch, taken in branches_taken(source_map, pcs).items():
+                for branch, taken in branches_taken(source_map, pcs, jumps).items():
                     branches[branch] += taken * count
         find_file = cache(partial(own_source_file, contract=contract, root=root))
         for (name, line), count in lines.items():
@@ -411,7 +420,16 @@ class _ActiveCallFrame:
     def __init__(self, call: Mapping[str, Any]) -> None:
         self.call_trace = call
         self.program_counters: set[int] = set()
+        self.taken_jumps: set[int] = set()
         self.started_subcall_count = 0
+        self._pending_jump: int | None = None
+
+    def record_step(self, pc: int, opcode: str) -> None:
+        """Record an instruction, and whether a conditional jump has led to it."""
+        self.program_counters.add(pc)
+        if self._pending_jump is not None and pc != self._pending_jump + 1:
+            self.taken_jumps.add(self._pending_jump)
+        self._pending_jump = pc if opcode == "JUMPI" else None
 
     def next_subcall(self) -> Mapping[str, Any] | None:
         """Return the subcall that the next call instruction starts, if any."""
@@ -428,7 +446,17 @@ def executed_program_counters(
     steps: Sequence[Mapping[str, Any]],
     has_steps: Callable[[Mapping[str, Any]], bool],
 ) -> Iterator[tuple[Mapping[str, Any], set[int]]]:
-    """Yield each call in a trace that ran code, with its executed program counters.
+    """Yield each call in a trace that ran code, with its executed program counters."""
+    for frame in _executed_frames(tree, steps, has_steps):
+        yield frame.call_trace, frame.program_counters
+
+
+def _executed_frames(
+    tree: Mapping[str, Any],
+    steps: Sequence[Mapping[str, Any]],
+    has_steps: Callable[[Mapping[str, Any]], bool],
+) -> Iterator[_ActiveCallFrame]:
+    """Yield the frame of each call in a trace that ran code, once it has ended.
 
     `tree` is the call tree, and `steps` is the opcode trace. The opcode trace does not
     identify calls; it reports only their depth. So each call instruction is matched
@@ -444,18 +472,16 @@ def executed_program_counters(
     for step in steps:
         depth = step["depth"]
         while len(calls) > depth:
-            finished_call = calls.pop()
-            yield finished_call.call_trace, finished_call.program_counters
+            yield calls.pop()
         last = calls[-1]
         if last is caller and (subcall := last.next_subcall()) is not None:
             is_entered = depth > len(calls)
             last.started_subcall_count += is_entered or not has_steps(subcall)
             if is_entered:
                 calls.append(_ActiveCallFrame(subcall))
-        calls[-1].program_counters.add(step["pc"])
+        calls[-1].record_step(step["pc"], step["op"])
         caller = calls[-1] if step["op"] in CALL_OPCODES else None
-    for finished_call in calls:
-        yield finished_call.call_trace, finished_call.program_counters
+    yield from calls
 
 
 GAS_COLUMN_TITLES = ("", "by", "times", "min", "mean", "median", "max")

@@ -3,6 +3,7 @@
 import json
 import shutil
 from collections import Counter
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -10,6 +11,7 @@ import pytest
 
 from chandlery.node.devchain.sources.project import ContractRegistry
 from chandlery.node.devchain.sources.source_map import SourceMap
+from chandlery.node.testing.chain import ChainCache
 from chandlery.node.testing.gas_coverage import (
     DEPLOYMENT_LABEL,
     Branch,
@@ -82,6 +84,25 @@ def test_steps_after_a_nested_call_ends_are_attributed_to_the_caller() -> None:
     ran = executed_program_counters(tree, steps, lambda call: call is not nobody)
     found = {call["to"]: counters for call, counters in ran}
     assert found == {"first": {1}, "last": {4}, "top": {0, 2, 3}}
+
+
+@pytest.mark.parametrize("executor", ["auto", "pyevm"])
+@pytest.mark.parametrize("is_jump", [False, True])
+def test_an_if_without_else_covers_only_the_branch_that_ran(
+    tmp_path: Path, executor: str, is_jump: bool
+) -> None:
+    # CALLDATASIZE, PUSH1 6, JUMPI, a body of PC and POP, JUMPDEST, STOP
+    runtime = bytes.fromhex("3660065758505b00")
+    (tmp_path / "a.vy").touch()
+    source_map = SourceMap("a.vy", runtime, {3: 1}, {}, (), branches_by_pc={3: (0, 6)})
+    recorder = GasCoverageRecorder(ContractRegistry([source_map]), with_lines=True)
+    with closing(ChainCache(recorder.attach_to_dev_node)) as chains:
+        chain = chains.get(executor=executor)
+        chain.set_code(CALLEE, runtime)
+        chain.transact({"to": CALLEE, "data": "0x01" if is_jump else "0x"})
+    recorder.finish(set(), tmp_path)
+    taken = recorder.branch_hit_counts.elements()
+    assert [branch.is_jump_taken for branch in taken] == [is_jump]
 
 
 def test_gas_and_coverage_data_of_workers_is_merged() -> None:
