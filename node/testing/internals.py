@@ -236,9 +236,10 @@ class ContractInternals:
 
     def _find_implementation(self) -> tuple[str, bytes]:
         """Return the address and the code of the build, also behind a proxy."""
+        runtime_code = bytes.fromhex(self._build.compiled.runtime_code_hex)
         for address in self._addresses_of_code():
             code = bytes(self._chain.code_at(address))
-            if self._build.compiled.matches_runtime_code(code):
+            if code.startswith(runtime_code):
                 return address, code
         self._chain.require_contract_deployed(self._contract, "latest")
         raise make_client_side_error(

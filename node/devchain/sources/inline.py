@@ -43,7 +43,7 @@ def compile_source_text(text: str, root: Path, may_install: bool) -> CompiledCon
 
     The text counts as a file in the folder `root`. Raises SourcesError.
     """
-    text = textwrap.dedent(text)
+    text = textwrap.dedent(text.removeprefix("\N{BYTE ORDER MARK}"))
     if not text.strip():
         raise SourcesError("the source text is empty")
     stem = f"Mock_{hashlib.sha256(text.encode()).hexdigest()[:8]}"

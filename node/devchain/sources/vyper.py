@@ -36,7 +36,6 @@ from chandlery.node.devchain.sources.solidity import disassemble
 from chandlery.node.devchain.sources.source_map import (
     BRANCH_KEYWORD_PATTERN,
     JUMPI,
-    MIN_CODE_BYTES_FOR_PREFIX_MATCH,
     CompiledContract,
     SourceFile,
     SourceMap,
@@ -253,7 +252,7 @@ def _build_contract_source_map(
             name, entry["bytecode"], creation, (main_module, modules), extra_fields
         )
     code = entry["bytecode_runtime"]
-    if len(code) < 2 * MIN_CODE_BYTES_FOR_PREFIX_MATCH:
+    if not code.removeprefix("0x"):
         raise ValueError(f"{name} has no runtime code")
     extra_fields["creation_source_map"] = creation_map
     return _build_bytecode_source_map(

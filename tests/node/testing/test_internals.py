@@ -107,6 +107,15 @@ def test_a_wrapper_adds_no_lines_of_its_own_to_coverage(chain):
     assert max(lines) <= BANK.count("\n")
 
 
+def test_text_with_a_byte_order_mark_and_no_external_function_works(chain):
+    module = chain.deploy_source(
+        "\N{BYTE ORDER MARK}RATE: immutable(uint256)\r\n"
+        "@deploy\r\ndef __init__():\r\n    RATE = 3\r\n"
+        "def _rate() -> uint256:\r\n    return RATE\r\n"
+    )
+    assert module.internal._rate() == module.immutables.RATE == 3
+
+
 def test_a_function_takes_precedence_over_an_attribute_of_the_same_name(chain):
     bank = chain.deploy("Bank", 1)
     bank.storage_.storage = 7
