@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from chandlery.common.documents import did_you_mean_hint
+from chandlery.node.devchain.hardhat_errors import to_geth_error
 from chandlery.node.devchain.output import ExecutionExplanation
 from chandlery.node.devchain.sources.inline import compile_source_text
 from chandlery.node.devchain.sources.interfaces import (
@@ -139,6 +140,10 @@ LIBRARY_BYTECODE_PREFIX = "73" + "00" * 20
 INTERNALS_ATTRIBUTES = ("storage", "immutables", "internal")
 
 
+class _InternalsUnavailable(SourcesError, AttributeError):
+    """A build lacks what an attribute needs, so that `hasattr` returns False."""
+
+
 class Contract(HasAddress):
     """A deployed contract, as `deploy` and `contract` return it.
 
@@ -237,7 +242,10 @@ class Contract(HasAddress):
         if name.removesuffix("_") in INTERNALS_ATTRIBUTES and not any(
             item["name"] == name for item in self.__functions()
         ):
-            return getattr(self.__internals(), name.removesuffix("_"))()
+            try:
+                return getattr(self.__internals(), name.removesuffix("_"))()
+            except SourcesError as error:
+                raise _InternalsUnavailable(str(error)) from None
         return self[name]
 
     def __internals(self) -> ContractInternals:
@@ -1014,10 +1022,12 @@ def _extract_web3_revert_error(error: Exception) -> Mapping[str, Any] | None:
     """Return the JSON-RPC error behind a web3.py exception, if a contract failed."""
     exceptions = sys.modules.get("web3.exceptions")
     if exceptions is not None and isinstance(error, exceptions.ContractLogicError):
+        if isinstance(error.data, dict) and {"message", "data"} <= error.data.keys():
+            return to_geth_error({"message": error.data["message"], "data": error.data})
         data = error.data if isinstance(error.data, str) else "0x"
         data = data if data.startswith("0x") else "0x"
         return {"code": REVERT_ERROR_CODE, "message": str(error.message), "data": data}
     if exceptions is not None and isinstance(error, exceptions.Web3RPCError):
-        rpc_error: Mapping[str, Any] = (error.rpc_response or {}).get("error") or {}
+        rpc_error = to_geth_error((error.rpc_response or {}).get("error") or {})
         return rpc_error if is_execution_failure(rpc_error) else None
     return None

@@ -138,3 +138,6 @@ def test_the_python_api_still_matches_reasons(tmp_path):
             for method in ("eth_call", "eth_sendTransaction"):
                 with chain.reverts(reason):
                     chain.request(method, request)
+            for send in (chain.w3.eth.call, chain.w3.eth.send_transaction):
+                with chain.reverts(reason):
+                    send(request | {"to": chain.w3.to_checksum_address(CONTRACT)})
