@@ -544,8 +544,37 @@ def _open_project(
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Give the fixtures' chains the project of this test."""
-    config = item.config
-    config.stash[TEST_FOLDER_STASH_KEY] = item.path.parent
+    _use_project_of_folder(item.config, item.path.parent)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_fixture_setup(
+    fixturedef: "pytest.FixtureDef[Any]", request: pytest.FixtureRequest
+) -> Generator[None, object, object]:
+    """Give a shared fixture the project that contains all of its tests.
+
+    Otherwise, its contracts would depend on which of those tests runs first.
+    """
+    __tracebackhide__ = True
+    config = request.config
+    is_shared = fixturedef.scope in ("session", "package")
+    if not is_shared or PROJECTS_STASH_KEY not in config.stash:
+        return (yield)
+    current_folder = config.stash.get(TEST_FOLDER_STASH_KEY, config.rootpath)
+    files = {
+        test.path
+        for test in request.session.items
+        if fixturedef in _fixture_definitions(test).get(fixturedef.argname, ())
+    }
+    _use_project_of_folder(config, Path(os.path.commonpath([current_folder, *files])))
+    try:
+        return (yield)
+    finally:
+        _use_project_of_folder(config, current_folder)
+
+
+def _use_project_of_folder(config: pytest.Config, folder: Path) -> None:
+    config.stash[TEST_FOLDER_STASH_KEY] = folder
     for chain in _open_chains():
         # A project that the user has chosen stays.
         if vars(chain).get("project") in config.stash.get(PROJECTS_STASH_KEY, ()):

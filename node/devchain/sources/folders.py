@@ -3,6 +3,7 @@
 Sources: Foundry's "Config Reference", and `get_sys_paths_list` in Moccasin.
 """
 
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,7 @@ from chandlery.node.devchain.sources.build_tools import (
     HARDHAT_CONFIG_FILE_NAMES,
     foundry_settings,
 )
+from chandlery.node.devchain.sources.files import FileRevision, file_revision
 from chandlery.node.devchain.sources.source_map import SourcesError
 
 MOCCASIN_CONFIG_FILE_NAME = "moccasin.toml"
@@ -84,12 +86,19 @@ def _moccasin_settings(root: Path) -> dict[str, Any]:
         if not file.is_file():
             continue
         try:
-            table: Any = read_toml(file)
+            table: Any = _read_toml_at_revision(file, file_revision(file))
             if file.name != MOCCASIN_CONFIG_FILE_NAME:
                 table = table.get("tool", {}).get("moccasin")
             if table is not None:
                 defaults = {"src": "src", "lib": DEFAULT_LIBRARY_FOLDER}
                 settings = defaults | settings | table.get("project", {})
         except (UnreadableInputError, ValueError, TypeError, AttributeError) as error:
-            raise SourcesError(f"{file} cannot be read: {error}") from None
+            # An unreadable pyproject.toml is no sign of a Moccasin project.
+            if (root / MOCCASIN_CONFIG_FILE_NAME).is_file():
+                raise SourcesError(f"{file} cannot be read: {error}") from None
     return settings
+
+
+@lru_cache(100)
+def _read_toml_at_revision(file: Path, _revision: FileRevision) -> dict[str, Any]:
+    return read_toml(file)

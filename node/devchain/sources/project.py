@@ -884,8 +884,15 @@ def _dependency_prefixes(root: Path, index: FileIndex) -> Iterator[str]:
     ]
     libraries: list[Path] = []
     for project in dict.fromkeys(projects):
-        if not any(map(project.is_relative_to, libraries)):
+        if any(map(project.is_relative_to, libraries)):
+            continue
+        try:
             libraries += library_folders(project)
+        except SourcesError:
+            if project == root:
+                raise
+            # A nested project, which may be a template, fails only when it is built.
+            libraries += [project / name for name in DEPENDENCY_FOLDERS]
     for folder in libraries:
         yield f"{folder}{os.sep}"
 

@@ -9,7 +9,7 @@ from chandlery.node.devchain.sources.project import (
     ContractRegistry,
     SmartContractProject,
 )
-from chandlery.testing import DevChain
+from chandlery.testing import DevChain, SourcesError
 from tests.node.devchain.sources.test_builds import write
 from tests.node.devchain.sources.test_solidity import BUILD_INFO
 from tests.node.testing.test_gas_and_coverage import SUITE
@@ -146,3 +146,39 @@ def test_reports_distinguish_contracts_of_the_same_path_in_two_projects(tmp_path
         SmartContractProject(tmp_path / name, sources).find_contract("Shop")
     names = list(map(sources.display_name, sources.source_maps))
     assert names == ["aa/Shop.sol:Shop", "bb/Shop.sol:Shop"]
+
+
+SESSION_FIXTURE = """
+import pytest
+
+@pytest.fixture(scope="session")
+def root(devchain_session):
+    return devchain_session.project.root
+"""
+
+
+def test_a_shared_fixture_has_the_project_that_contains_all_its_tests(pytester):
+    files = {".git/HEAD": "", "conftest.py": SESSION_FIXTURE}
+    for name in ("aa", "bb"):
+        files[f"{name}/foundry.toml"] = ""
+        files[f"{name}/test_{name}.py"] = (
+            "def test_it(devchain, root): assert devchain.project.root.parent == root"
+        )
+    write(pytester.path, files)
+    run(pytester).assert_outcomes(passed=2)
+
+
+@pytest.mark.parametrize("file", ["pyproject.toml", "template/foundry.toml"])
+def test_unreadable_settings_of_another_tool_or_project_do_not_matter(tmp_path, file):
+    write(tmp_path, {file: "{{ name }}", "Shop.json": artifact("6001")})
+    assert SmartContractProject(tmp_path).find_contract("Shop").creation_code_hex
+
+
+def test_a_contract_without_sources_has_no_attributes_for_internals(tmp_path):
+    write(tmp_path, {"Shop.json": artifact("60015ff3")})
+    with DevChain(tmp_path) as chain:
+        shop = chain.deploy("Shop")
+        for name in ("storage", "immutables", "internal"):
+            assert not hasattr(shop, name)
+            with pytest.raises(SourcesError):
+                getattr(shop, name)
