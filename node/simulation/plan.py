@@ -48,10 +48,14 @@ INDEPENDENT_FAULTS_ONLY_PROBABILITY = 0.15
 """The probability that a simulation has only independent, temporary faults."""
 TRANSACTION_SEED_DIGITS = (3, 8)
 """Seeds that end in these digits test what becomes of transactions that are sent once.
-They choose evenly among all network sizes from one to seven.
+They choose among all network sizes from one to seven.
 """
 TUTORIAL_SEEDS = (558,)
 """Seeds that are exempt from TRANSACTION_SEED_DIGITS, as lessons need their faults."""
+LONG_OUTAGE_NETWORK_SIZES = (2, 3, 3, 3, 4, 5, 6, 7)
+"""Three validators are the most frequent. They continue without one of them although f
+is 0, so a rule that waits for more than f validators acts on a single one.
+"""
 LONG_OUTAGE_ENDS_AT_S = 50.0
 """The end of an outage that lasts for many turns of every proposer."""
 SLOW_TRANSACTION_CPU_MS = (300, 600, 1_500, 3_500, 20_000)
@@ -404,8 +408,10 @@ def _plan_with_send_once_clients(seed: int, size: int | None) -> SimulationPlan:
     """
     random = Random(f"{seed}/transactions")
     random_size = random.randint(1, 7)
-    plan = _plan_with_incident(seed, size or random_size)
     style = random.choice(("outage", "outage", "healthy", "quota", "faults", "faults"))
+    if style == "outage":
+        random_size = Random(f"{seed}/outage").choice(LONG_OUTAGE_NETWORK_SIZES)
+    plan = _plan_with_incident(seed, size or random_size)
     if style != "faults":
         plan = replace(plan.with_faults(()), joining_validator="", client_count=1)
     leaving = plan.hosts_with_fault(FaultKind.REMOVE_VALIDATOR)
