@@ -224,7 +224,7 @@ def manifest_differences(a: Mapping[str, Any], b: Mapping[str, Any]) -> list[str
 
 def _scenario_settings(manifest: Mapping[str, Any]) -> dict[str, Any]:
     """Return a run's settings under their keys in a scenario, such as `knee.rounds`."""
-    settings = {}
+    settings: dict[str, Any] = {}
     for name, value in tomllib.loads(manifest.get("scenario_source", "")).items():
         if name not in ("workload", "summary", "targets", "seed"):
             settings |= _flatten(name, value)
@@ -243,7 +243,7 @@ def _flatten(key: str, value: Any) -> dict[str, Any]:
         parts = {f"{key}[{n}]": item for n, item in zip(labels, value, strict=True)}
     else:
         return {key: value}
-    settings = {}
+    settings: dict[str, Any] = {}
     for name, item in parts.items():
         settings |= _flatten(name, item)
     return settings

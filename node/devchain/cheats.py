@@ -26,9 +26,9 @@ from chandlery.node.devchain.fork_settings import (
     parse_fork_url,
 )
 from chandlery.node.devchain.history import Snapshots
+from chandlery.node.devchain.token_storage import override_for_getter
 from chandlery.node.devchain.wallet import WalletMethods
 from chandlery.node.driver.heads import PubSubTopic
-from chandlery.node.devchain.token_storage import override_for_getter
 from chandlery.node.execution.dev import RemoteChainError
 from chandlery.node.execution.executor import (
     AccountOverride,
