@@ -619,7 +619,8 @@ class Database:
             connection.terminate,
         )
         try:
-            rows: list[Row] = await connection.fetch(sql, *values)
+            with _report_termination(connection):
+                rows: list[Row] = await connection.fetch(sql, *values)
         except STATEMENT_ERROR_TYPES as error:
             if isinstance(
                 translate_database_error(error),
@@ -710,12 +711,26 @@ class Database:
 
 
 @contextmanager
+def _report_termination(connection: asyncpg.Connection) -> Iterator[None]:
+    """Raise ConnectionError if a timeout terminates the connection between preparing
+    a statement and executing it. asyncpg itself raises AttributeError in that case.
+    """
+    try:
+        yield
+    except AttributeError as error:
+        if not connection.is_closed():
+            raise
+        raise ConnectionError("the connection was terminated") from error
+
+
+@contextmanager
 def _translate_raised_database_errors(connection: asyncpg.Connection) -> Iterator[None]:
     """Convert database errors in this block to exceptions that say whether the write
     may have committed (see `translate_database_error`).
     """
     try:
-        yield
+        with _report_termination(connection):
+            yield
     except STATEMENT_ERROR_TYPES as error:
         translated_error = translate_database_error(error)
         if translated_error is None:
