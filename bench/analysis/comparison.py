@@ -27,6 +27,10 @@ DRIFT_BETWEEN_RUNS = 0.135
 """The standard error that a change in the machine's speed adds to the ratio between
 two runs. The measurements within a run cannot show it.
 """
+CERTAIN_RATIO_OF_MAXIMA = 5.0
+"""Maxima that are further apart always differ. One bad trial also raises the scatter,
+and would otherwise hide itself, however bad it was.
+"""
 
 
 class Outcome(StrEnum):
@@ -134,7 +138,10 @@ def compare(
             _standard_error(reference, resolution),
             DRIFT_BETWEEN_RUNS if between_runs else 0.0,
         )
-        factor = max(margin, math.exp(STANDARD_ERRORS_MIN * error))
+        factor = math.exp(STANDARD_ERRORS_MIN * error)
+        if figure.uses_maximum:
+            factor = min(factor, CERTAIN_RATIO_OF_MAXIMA)
+        factor = max(factor, margin)
     is_different = higher.value + resolution > factor * (lower.value + resolution)
     worsening = 1 / factor if figure.more_is_better else factor
     return Comparison(

@@ -49,7 +49,9 @@ class FigureChange:
     after: Figure | None = None
     comparison: Comparison | None = None
     is_worse_at_face_value: bool = False
-    """Whether `after` is a lower bound that would be worse as an exact value."""
+    """Whether `after` would be worse if it were exact. It is either a lower bound, or
+    a downtime whose end was not observed.
+    """
 
     @property
     def outcome(self) -> Outcome | None:
@@ -143,8 +145,8 @@ def _compare_with(
     if reference is None or (figure := change.after) is None:
         return change
     is_worse = False
-    if figure.is_lower_bound:
-        exact = replace(figure, is_lower_bound=False)
+    if figure.is_lower_bound or math.isinf(figure.value):
+        exact = replace(figure, is_lower_bound=False, observed_up_to=math.inf)
         is_worse = compare_figures(exact, reference).outcome is Outcome.WORSE
     return replace(
         change,

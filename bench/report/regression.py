@@ -38,6 +38,7 @@ from chandlery.bench.workload.scenario import (
     Scenario,
     get_load_levels,
 )
+from chandlery.bench.workload.variants import base_target_name
 
 METRIC_NAME_BY_ALIAS = {
     "place_order_latency_ms": "order_latency_ms_p50",
@@ -88,6 +89,11 @@ def regression_conditions(
             detail = "nothing was compared; record a new baseline"
             conditions.append(_undecided(f"{target.name} no worse", detail))
         conditions += _figure_conditions(result, own)
+        is_repetition = result.scenario.source == baseline.scenario.source and (
+            base_target_name(earlier.name) == base_target_name(target.name)
+        )
+        if is_repetition:
+            conditions += _missing_figure_conditions(result, own)
         for metric in _unmeasured_primary_metrics(result, own):
             if target.trials and not _why_not_applicable(result, target, metric):
                 need = NEED_BY_PRIMARY_METRIC.get(metric, "a valid trial")
@@ -118,6 +124,19 @@ def skipped_comparisons(result: RunResult, baseline: RunResult) -> list[str]:
 
 def _undecided(name: str, detail: str) -> PassFailCondition:
     return PassFailCondition(name, None, detail, ExitCode.INVALID_MEASUREMENT)
+
+
+def _missing_figure_conditions(
+    result: RunResult, changes: Sequence[FigureChange]
+) -> Iterator[PassFailCondition]:
+    """Yield an undecided condition for each headline latency or downtime that only the
+    baseline has. The run's own conditions already require its peaks and its audit.
+    """
+    required = (Quantity.LATENCY, Quantity.DOWNTIME)
+    for change in changes:
+        if change.after is None and change.quantity in required:
+            detail = "measured only in the baseline, although the scenario is the same"
+            yield _undecided(_condition_name(result, change), detail)
 
 
 def _primary_names(result: RunResult, change: FigureChange) -> set[str]:
@@ -199,7 +218,10 @@ def _figure_conditions(
         if holds and change.is_worse_at_face_value:
             holds = None
             verdict = (
-                "much lower, but something other than the target may have limited it"
+                "observed for less than the baseline's downtime; raise fault.hold_s"
+                if change.quantity is Quantity.DOWNTIME
+                else "much lower, but something other than the target may have "
+                "limited it"
             )
         is_strict = holds and requires_equivalence(result.scenario)
         if is_strict and (difference := metric_difference(result, change)):

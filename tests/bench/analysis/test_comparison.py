@@ -93,6 +93,23 @@ def test_downtime_counts_beyond_its_resolution_and_within_its_observation(
     assert outcome is (Outcome.WORSE if is_worse else Outcome.NOT_DISTINGUISHED)
 
 
+@pytest.mark.parametrize(
+    ("before_s", "after_s", "is_worse"),
+    [
+        ([1, 1, 1], [1, 1, 1000], True),
+        ([0, 0.5, 3], [0, 5, 30], True),
+        ([0, 0, 0], [0, 0, 3], False),
+    ],
+)
+def test_scatter_does_not_hide_a_much_longer_downtime(before_s, after_s, is_worse):
+    before, after = (
+        Figure(trials, uses_maximum=True, resolution=1)
+        for trials in (before_s, after_s)
+    )
+    outcome = compare(after, before, between_runs=True).outcome
+    assert (outcome is Outcome.WORSE) == is_worse
+
+
 def test_one_lost_write_is_worse():
     one, none = Figure([1], is_exact=True), Figure([0], is_exact=True)
     assert compare(one, none, between_runs=True).outcome is Outcome.WORSE

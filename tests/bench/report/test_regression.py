@@ -174,6 +174,30 @@ def test_peak_that_fell_to_a_lower_bound_is_undecided(generate, throughput, expe
     assert code(run, generate(QUICK)) is expected
 
 
+def test_downtime_that_the_same_scenario_no_longer_yields_is_undecided(generate):
+    before = generate(replace(QUICK, primary=("orders_lost",)))
+    after = with_trials(before, faults=[])
+    assert code(after, before) is ExitCode.INVALID_MEASUREMENT
+    assert code(before, after) is ExitCode.OK
+
+
+@pytest.mark.parametrize(
+    ("observed_s", "expected"),
+    [(30, ExitCode.CHECK_FAILED), (0.5, ExitCode.INVALID_MEASUREMENT)],
+)
+def test_target_that_no_longer_recovers_never_passes(generate, observed_s, expected):
+    before = generate(QUICK)
+    [fault] = before.targets[0].trials[0].faults
+    start_s = fault.impact.fault_injected_at_s
+    end_s = start_s + observed_s
+    impact = replace(fault.impact, downtime_periods_s=((start_s, end_s),))
+    after = with_trials(
+        before, faults=[replace(fault, impact=impact)], load_duration_s=end_s
+    )
+    assert code(after, before) is expected
+    assert code(after, after) is ExitCode.OK
+
+
 def test_changed_rate_is_named_and_leaves_the_peak_comparable(generate):
     before = generate(replace(QUICK, arrivals=(ArrivalRatePoint(0, 3.0),)))
     slower = generate(QUICK, latency=10)
