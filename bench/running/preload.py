@@ -9,6 +9,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from chandlery.bench.clients.interface import Operation, ProgressCallback, TargetAdapter
+from chandlery.bench.clients.retries import jittered_retry_after_s
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.samples import RequestOutcome
 from chandlery.bench.running.session import LoadSession
@@ -103,6 +104,8 @@ async def _place_orders(adapter: TargetAdapter, sessions: Sequence[Visit]) -> No
             if result.outcome is RequestOutcome.OK:
                 break
             error = result.error
+            if result.retry_after_s:
+                await asyncio.sleep(jittered_retry_after_s(result.retry_after_s))
         else:
             raise BenchError(f"it rejected the preloaded orders: {error}")
 

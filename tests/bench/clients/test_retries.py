@@ -1,13 +1,15 @@
 """Tests of the retry rule that the shop and users' workloads share."""
 
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
 from chandlery.bench.clients.http import JsonResponse
 from chandlery.bench.clients.interface import AttemptResult, Operation, RequestError
 from chandlery.bench.clients.retries import retry_delay_ns
-from chandlery.bench.results.samples import NS_PER_MS, NS_PER_S
+from chandlery.bench.results.samples import NS_PER_MS, NS_PER_S, RequestOutcome
+from chandlery.bench.running import preload
 from chandlery.bench.shop.central import _body_of_successful_attempt
 from chandlery.bench.workload.scenario import ClientRetryPolicy
 from tests.bench.load.test_generator import OK, run, visits
@@ -45,3 +47,14 @@ async def test_shop_client_obeys_retry_after_whatever_the_reason(
     # The backoff of 10 ms would allow a retry within the patience, but the header not.
     (record,), _ = await run(tmp_path, perform, visits(1, 1), patience_ms=200)
     assert len(record.attempts) == 1
+
+
+async def test_preloading_obeys_retry_after(monkeypatch: pytest.MonkeyPatch) -> None:
+    refusal = AttemptResult(RequestOutcome.FAILED, retryable=True, retry_after_s=3)
+    adapter = AsyncMock()
+    adapter.perform.side_effect = [refusal, OK]
+    with monkeypatch.context() as patch:
+        patch.setattr(preload.asyncio, "sleep", sleep := AsyncMock())
+        await preload._place_orders(adapter, visits(1, 1))
+    [wait_s] = sleep.await_args.args
+    assert 3 <= wait_s <= 6
