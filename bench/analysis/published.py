@@ -85,7 +85,7 @@ def save_results(result: RunResult, folder: Path) -> None:
         )
         for target in result.targets
     ]
-    data = {"schema": 3, "targets": _strip_time_series(to_json_data(targets))}
+    data = {"schema": 4, "targets": _strip_time_series(to_json_data(targets))}
     (folder / RESULTS_FILE).write_bytes(orjson.dumps(data) + b"\n")
 
 
