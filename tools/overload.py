@@ -302,7 +302,7 @@ def find_max_session_rate_or_exit(
 ) -> float:
     """Find the target's maximum sustained sessions/s, or exit if there is none."""
     terminal = Terminal()
-    scenario = load_scenario(find_scenario("standard"))
+    scenario = replace(load_scenario(find_scenario("standard")), mixes=())
     terminal.activity_prefix = "the highest rate: "
     folder.mkdir(parents=True)
     max_rate = run_event_loop(

@@ -108,6 +108,9 @@ def _drop_conflicting_settings(parent: TomlTables, own: TomlTables) -> None:
             fault.pop("skip_targets", None)
     if own.get("knee") is False:
         parent.pop("mix", None)
+    if "mix" in parent:
+        own_names = _values_in_tables(own.get("knee"), "mix")
+        parent["mix"] = [mix for mix in parent["mix"] if mix["name"] not in own_names]
     if "knee" in parent and _values_in_tables(own.get("knee"), "measured_s"):
         parent["knee"].pop("step_s", None)
     if "knee" in parent and _values_in_tables(own.get("load"), "of_knee"):
