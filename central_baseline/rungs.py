@@ -14,6 +14,8 @@ from chandlery.common.documents import did_you_mean_hint
 
 MAX_BALANCERS = 2
 MIN_DB_POOL_SIZE = 4
+APP_SERVERS_WITH_FULL_POOLS = 3
+"""More app servers than this share the connections that this number would have."""
 CUSTOM_APP_DB_CONNECTIONS = 100
 """Database connections for each copy of a user's service, as PostgreSQL's default."""
 
@@ -37,6 +39,19 @@ class WebServerSizing:
             max(MIN_DB_POOL_SIZE, math.ceil(size * min(1.0, cores)))
             for size in (self.db_pool_size, self.pool_size_for_reads_on_primary)
         )
+        return replace(
+            self, db_pool_size=write_size, pool_size_for_reads_on_primary=read_size
+        )
+
+    def shared_among(self, app_servers: int) -> "WebServerSizing":
+        """Return this size with smaller pools if there are many app servers.
+
+        The database's CPU decides how many connections it can keep busy. Further ones
+        only wait for locks and delay its health checks, until the proxies disconnect.
+        """
+        share = min(1.0, APP_SERVERS_WITH_FULL_POOLS / app_servers)
+        write_size = math.ceil(self.db_pool_size * share)
+        read_size = math.ceil(self.pool_size_for_reads_on_primary * share)
         return replace(
             self, db_pool_size=write_size, pool_size_for_reads_on_primary=read_size
         )

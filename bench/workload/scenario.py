@@ -361,7 +361,8 @@ class Fault:
     """The time limit of `inject`, and of `heal`."""
     skip_targets: tuple[str, ...] = ()
     """Those of the scenario's targets that skip the extra trial, to save time. This
-    does not apply if `--target` selects other targets for the run.
+    applies only if the run has exactly the scenario's targets, which `--target`,
+    `--sites`, `--variant` and a workload for one backend can change.
     """
 
     @property

@@ -188,6 +188,7 @@ def _scale_topology_to_cores(
     if settings.cores is not None:
         largest = largest.sized_for_cpu_quota(settings.cores)
         web = largest.web_sizing.scaled_to_cores(settings.cores)
+        web = web.shared_among(max_servers)
         largest = replace(
             largest, web_sizing=web, haproxy_thread_count=web.worker_count
         )
