@@ -165,6 +165,15 @@ def test_connection_pools_shrink_when_the_cpu_limit_is_below_one_core(
     assert (settings.connections, settings.reading_connections) == sizes
 
 
+@pytest.mark.parametrize(("servers", "size"), [(3, 4), (5, 3), (8, 2)])
+def test_many_web_servers_share_the_connections_of_three(
+    servers: int, size: int, tmp_path: Path
+) -> None:
+    for worker in workers_of(composed(f"horizontal-web-{servers}", tmp_path, 0.1)):
+        assert worker.settings.connections == size
+        assert worker.settings.reading_connections == size
+
+
 @pytest.mark.parametrize("name", RUNGS)
 @pytest.mark.parametrize("cores", [0.1, 1, 8])
 def test_database_connection_limit_exceeds_the_total_size_of_all_pools(
