@@ -203,6 +203,7 @@ def _draw_load_sweep_curve(
     """
     medians = [(x, p50) for x, p50, _, _ in curve if p50]
     plot.draw_line(medians, colour, dashed=True, name="p50")
+    plot.draw_dots(medians, colour, 4)
     plot.draw_line(
         [(x, tail) for x, _, tail, _ in curve if tail], colour, name=tail_name
     )

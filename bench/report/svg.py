@@ -213,6 +213,8 @@ def _wrap(line_name: Label) -> list[str]:
 def _draw_plot(figure: Figure, plot: Plot, box: Bbox, has_x_axis: bool) -> None:
     position = box.transformed(figure.transFigure.inverted())
     axes = figure.add_axes(position.bounds, frameon=False)
+    if plot.x.is_log:
+        axes.set_xscale("log")
     if plot.y.is_log:
         axes.set_yscale("log")
     axes.set_xlim(plot.x.low, plot.x.high)

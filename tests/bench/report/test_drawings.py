@@ -153,3 +153,10 @@ def test_target_given_by_url_is_described_only_by_what_is_known(result):
     assert "validator" not in unknown.title + unknown.description
     assert "500 validators" in parsed(declared.diagram).itertext()
     assert service.colour != unknown.colour == declared.colour
+
+
+def test_logarithmic_x_axis_spaces_powers_of_ten_equally():
+    plot = Plot(logarithmic_axis("clients", [1, 256]), linear_axis("rate", [0.5]), 90)
+    texts = parsed(Drawing("Ladder", [[plot]])).iter("text")
+    x = {text.text: float(text.get("x")) for text in texts}
+    assert x["100"] - x["10"] == pytest.approx(x["10"] - x["1"], abs=0.1)
