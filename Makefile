@@ -43,7 +43,7 @@ install: .provided ## install into .venv
 	@printf '%s\n' '' 'chandlery is installed. Activate it in this shell:' '' \
 	  '    . $(BIN)/activate' '' 'Then try one of these:' '' \
 	  '    chandlery shop demo    # four validators and a candle shop to click through' \
-	  '    chandlery compare      # benchmark both backends under load and failures; 6 minutes'
+	  '    chandlery compare      # benchmark both backends under load and failures; 7 minutes'
 
 native: $(VENV)/.installed ## build or install the native executor; fails if that is not possible
 	@$(NATIVE) --again

@@ -45,6 +45,8 @@ EXPECTED_LADDER_READINGS = 20
 """Typical duration of the ladder of client counts, as a multiple of one reading."""
 EXPECTED_LOAD_OVERHEAD_S = 3.0
 """Typical time to prepare a load, to await its last responses and to audit it."""
+EXPECTED_SATURATION_OVERHEAD_S = 5.0
+"""Typical further time for the queues of a saturated target to fill and to drain."""
 FIRST_PLAN_HEADROOM = 4
 """Sessions are planned before a load, so that they can be funded and signed. The first
 round plans for this multiple of `knee.start_sessions_per_s`.
@@ -72,7 +74,8 @@ def expected_round_duration_s(scenario: Scenario, round_number: int) -> float:
     ladder_s = readings * reading_duration_s(settings)
     step_s = load_s - settings.measured_s + (settings.step_s or settings.measured_s)
     step_count = len(settings.steps) if round_number == settings.rounds else 0
-    return len(scenario.mix_names) * (ladder_s + load_s) + step_count * step_s
+    peak_s = ladder_s + load_s + EXPECTED_SATURATION_OVERHEAD_S
+    return len(scenario.mix_names) * peak_s + step_count * step_s
 
 
 def measure_machine_speed() -> float:
