@@ -9,7 +9,7 @@
 //! allocator error json simd keccak parallel phases
 //! signers rawtx receipts
 //! trie state remote genesis history store saver snapshot
-//! database limit watch overflow evm continuation machine changes tx overlay
+//! database limit budget watch overflow evm continuation machine changes tx overlay
 //! block header version propose archive window engine dev
 //! view trace scratch brief statetest
 //! ```
