@@ -99,15 +99,7 @@ def test_injected_faults_can_overlap_while_network_membership_changes(
     assert "no node 'node9'" in net.run("fault NET delay 1 node9", code=2)
     net.run("fault NET delay 100ms node1")
     net.run("fault NET partition node3")
-
-    def healthy_status() -> Any:
-        # When node3 misses its turn, node1 reports no quorum until node2's delayed
-        # round change arrives.
-        command = net.command("network status NET --json")
-        done = subprocess.run(command, capture_output=True, text=True, check=False)
-        return done.returncode == 0 and json.loads(done.stdout)
-
-    faults = wait_until(healthy_status, "a healthy status", DEADLINE_S)["faults"]
+    faults = json.loads(net.run("network status NET --json"))["faults"]
     assert faults["partition"] == [["node3"], ["node1", "node2"]]
     assert faults["node_delays_ms"] == {"node1": 100}
     assert net.status("node3")["peers"] == []
