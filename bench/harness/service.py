@@ -395,11 +395,25 @@ def _state_secrets(state: ClientState) -> list[str]:
 class ServiceWorkload(Workload[Service, ServiceUser]):
     """An application's operations on an HTTP service."""
 
+    name = ""
+    """The application's name in reports. The default is the name of the file."""
     command = ""
     """The command that starts one server of the service, in the workload's folder. It
     gets `HOST`, `PORT` and `DATABASE_URL` in its environment. A service that is given
     by URL needs no command.
     """
+    env: ClassVar[Mapping[str, str]] = {}
+    """Environment variables for `command`, `prepare` and `worker`. Variables such as
+    `$PGHOST` are expanded in the values and in those commands.
+    """
+    prepare = ""
+    """A command that prepares the empty database, such as by running migrations. It
+    runs once, and every target starts with a copy of the resulting database.
+    """
+    prepare_timeout_s: float = 600
+    """Seconds that `prepare` may take."""
+    worker = ""
+    """The command of a background worker. One copy runs on each web server."""
     health_path = HEALTH_PATH
     """The path of the health checks. Any status below 500 counts as healthy."""
     headers: ClassVar[Mapping[str, str]] = {}

@@ -81,6 +81,13 @@ class WorkloadProfile:
         )
 
     @property
+    def application_name(self) -> str:
+        """What a sentence calls the application: its declared name, if it has one."""
+        if self.is_builtin:
+            return "the shop"
+        return "the application" if self.name == Path(self.file).stem else self.name
+
+    @property
     def is_builtin(self) -> bool:
         """Whether the workload is part of chandlery, rather than a user's file."""
         return not self.file
