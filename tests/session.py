@@ -65,7 +65,7 @@ def provide_server_programs() -> None:
         [sys.executable, "-m", "chandlery.central_baseline.servers.binaries"],
         env=online_environment(),
         stdout=subprocess.PIPE,
-        check=True,
+        check=False,  # Tests that need no missing program can still run.
     )
     for program in json.loads(done.stdout).values():
         if "problem" in program:
