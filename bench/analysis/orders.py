@@ -5,6 +5,7 @@
 - unexpected: stored, although nobody requested it or its request certainly failed.
 - in doubt but stored ("recovered"): the client never learned the outcome (allowed).
 - in doubt and not stored ("unknown"): the client never learned the outcome (allowed).
+- deleted: removed by the workload itself, so that it cannot be checked (allowed).
 - altered: a shop's order was stored with another amount, quantity or customer.
 
 The check compares two lists after the run and never queries the target. The terms
@@ -27,6 +28,7 @@ from chandlery.bench.analysis.terms import (
 )
 from chandlery.bench.results.json_keys import JsonKey, get_by_json_key
 from chandlery.bench.results.samples import (
+    DELETED_WRITE_OUTCOME,
     REPEATED_WRITE_OUTCOME,
     AuditedWrite,
     AuditSnapshot,
@@ -64,6 +66,10 @@ class OrderVerdict:
     """Number of acknowledged writes that could not be looked up, for lack of an id."""
     findings: tuple[str, ...] = ()
     """The warnings of the check before the load."""
+    deleted_count: int = 0
+    """Number of further acknowledged writes, whose records the workload deleted."""
+    hidden_losses_max: int = 0
+    """Number of losses that could go unnoticed if the target has reused their ids."""
 
     @property
     def lost_operation_keys(self) -> list[str]:
@@ -161,6 +167,8 @@ def check_writes(audit: AuditSnapshot) -> OrderVerdict:
         has_several_writes_per_operation=len(set(acknowledged)) < len(acknowledged),
         unidentified_count=audit.unidentified_count,
         findings=audit.findings,
+        deleted_count=sum(write.outcome == DELETED_WRITE_OUTCOME for write in writes),
+        hidden_losses_max=audit.hidden_losses_max,
     )
 
 
@@ -229,6 +237,12 @@ def run_correctness_checks(
                 "write(s) are unknown; call user.record_id() right after the request"
             )
             checks.append(CheckResult("every write identified", None, detail))
+        if verdict.hidden_losses_max:
+            detail = (
+                f"up to {verdict.hidden_losses_max} other record(s) may have the id of "
+                "a lost write; store `user.key`, and let read_back return it"
+            )
+            checks.append(CheckResult("no loss hidden by a reused id", None, detail))
         if audit.replica_states:
             if audit.writes is not None:
                 wording = replace(wording, plural_noun="transactions")

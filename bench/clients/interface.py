@@ -71,6 +71,10 @@ EMPTY_SUCCESS_RESULT = AttemptResult(RequestOutcome.OK)
 """The result of a successful attempt that returns no data."""
 
 
+class InconclusiveAudit(BenchError):
+    """Writes are missing, but that does not show a loss. A retry would not help."""
+
+
 class RequestError(BenchError):
     """A request of a workload failed, was refused or reverted.
 

@@ -123,6 +123,8 @@ class WebClient:
     def __init__(self, urls: Sequence[str], headers: Mapping[str, str]) -> None:
         self._urls = [URL(url) for url in urls]
         self._headers = headers
+        self.added_headers: Mapping[str, str] = {}
+        """Further headers for every request, which replace those of the same name."""
         self._session: aiohttp.ClientSession | None = None
         self._limiter = InFlightRequestLimiter()
 
@@ -181,7 +183,13 @@ class WebClient:
         if len(state.jar) and (cookies := state.jar.filter_cookies(_cookie_url(path))):
             pairs = (f"{name}={cookie.coded_value}" for name, cookie in cookies.items())
             automatic["Cookie"] = "; ".join(pairs)
-        layers = [automatic, self._headers, state.headers, request.headers]
+        layers = [
+            automatic,
+            self._headers,
+            self.added_headers,
+            state.headers,
+            request.headers,
+        ]
         by_name = {item[0].lower(): item for layer in layers for item in layer.items()}
         if request.content_type.startswith("multipart/"):
             # Only this value names the boundary between the parts.

@@ -21,6 +21,7 @@ from chandlery.bench.clients.interface import (
     EMPTY_SUCCESS_RESULT,
     AttemptResult,
     CustomerShard,
+    InconclusiveAudit,
     Operation,
     ProgressCallback,
     RequestError,
@@ -34,12 +35,14 @@ from chandlery.bench.harness.definition import (
     overrides_hook,
     workload_operations,
 )
+from chandlery.bench.harness.deletions import Deletion, find_deletions
 from chandlery.bench.harness.keys import (
     IDEMPOTENCY_KEY_HEX_DIGITS,
     normalize_idempotency_keys,
 )
 from chandlery.bench.harness.matching import AuditRules, SentOperation, WriteMatcher
 from chandlery.bench.harness.mistakes import UserCode, WorkloadError
+from chandlery.bench.harness.paging import require_more_than_a_page
 from chandlery.bench.harness.precheck import READ_BACK_ATTEMPTS as READ_BACK_ATTEMPTS
 from chandlery.bench.harness.precheck import READ_BACK_PAUSE_S as READ_BACK_PAUSE_S
 from chandlery.bench.harness.precheck import Precheck
@@ -49,6 +52,7 @@ from chandlery.bench.progress import Terminal
 from chandlery.bench.results.samples import (
     NS_PER_S,
     WORKLOAD_ERROR_PREFIX,
+    AuditedWrite,
     AuditSnapshot,
     OperationRecord,
     RequestOutcome,
@@ -72,6 +76,8 @@ SETUP_RETRY_POLICY = ClientRetryPolicy(
 """The retries of requests outside the load that are known to have worked before."""
 CONFIRM_LOSS_AFTER_S = 2.0
 """Seconds in which a cache or replica may catch up before a write counts as lost."""
+BACKLOG_DELAYS_MAX = 10
+"""The longest wait for a backlog of writes, as a multiple of one write's delay."""
 ERROR_TEXT_LENGTH_MAX = 240
 NO_USER_CODE = UserCode()
 
@@ -87,6 +93,8 @@ class WorkloadAdapter(ABC):
     """Whether the target was started for the benchmark, and has no other clients."""
     entrance_count = 1
     """Number of addresses at which the check before the load tries each operation."""
+    may_read_one_page = False
+    """Whether the read-back uses an API that may return its records in pages."""
 
     def __init__(
         self, workload: Workload[Any, Any], code: UserCode = NO_USER_CODE
@@ -105,6 +113,9 @@ class WorkloadAdapter(ABC):
         self._key_prefix = ""
         self._plan: Sequence[Session] = ()
         self._sent: list[SentOperation] | None = None
+        self._deletions: list[Deletion] = []
+        self._ids_written_by_audit = Counter[str]()
+        self._progress: ProgressCallback = lambda text: None
         self._setup_session_count = 0
         self._customer_by_account: dict[str, int] = {}
 
@@ -127,6 +138,12 @@ class WorkloadAdapter(ABC):
     async def wait_for_replication(self) -> None:  # noqa: B027
         """Wait until all of the target's servers have the writes so far."""
 
+    def write_delay_s(self, operations: Sequence[SentOperation]) -> float:
+        """Return the seconds that the target may take to store these operations' writes
+        after it has acknowledged them.
+        """
+        return 0.0
+
     # Before the load
 
     async def setup(
@@ -135,6 +152,7 @@ class WorkloadAdapter(ABC):
         """Run the workload's setup, and then each operation and the read-back once.
         Raises WorkloadError if any of them fails.
         """
+        self._progress = progress
         if earlier is not None:
             await self.adopt_setup_result(earlier, ALL_CUSTOMERS_SHARD)
             # Writes of the earlier load may still be arriving.
@@ -342,13 +360,21 @@ class WorkloadAdapter(ABC):
 
     def adopt_history(self, records: Iterable[OperationRecord]) -> None:
         """Learn what all load generators have sent."""
-        self._sent = [
-            SentOperation(
-                r.operation, r.reference, r.outcome, r.writes, r.customer, r.sent_ns
-            )
-            for r in records
-            if self.operations[r.operation].is_audited
-        ]
+        self._sent = []
+        self._deletions = []
+        for record in records:
+            times_ns = record.sent_ns, record.final_ns
+            self._deletions += find_deletions(record.writes, *times_ns)
+            if self.operations[record.operation].is_audited:
+                operation = SentOperation(
+                    record.operation,
+                    record.reference,
+                    record.outcome,
+                    record.writes,
+                    record.customer,
+                    *times_ns,
+                )
+                self._sent.append(operation)
 
     async def audit(self) -> AuditSnapshot:
         """Look for this trial's writes. Raises BenchError if they cannot be read."""
@@ -362,6 +388,8 @@ class WorkloadAdapter(ABC):
             ]
         try:
             matcher = await self._match_and_confirm_losses(sent)
+            if matcher.lost:
+                await self._require_evidence_of_loss(matcher, sent)
         except WorkloadError as error:
             # The read-back worked before the load, so the target is the likely cause.
             raise BenchError(str(error)) from None
@@ -370,29 +398,90 @@ class WorkloadAdapter(ABC):
             AuditSnapshot.from_idempotency_keys(references),
             writes=None if self._sent is None else tuple(matcher.writes),
             unidentified_count=matcher.unidentified_count,
+            hidden_losses_max=matcher.hidden_losses_max,
             findings=tuple(self.audit_rules.findings),
         )
 
     async def _match_and_confirm_losses(
         self, sent: Sequence[SentOperation]
     ) -> WriteMatcher:
-        """Read the target until no write is missing, or two reads miss the same."""
+        """Read the target until no write is missing, or two reads miss the same. For
+        delayed writes, those reads must be the whole delay apart.
+        """
         stored = Counter[str]()
         transactions: set[str] = set()
         wanted = sent
         missing = None
-        for _ in range(READ_BACK_ATTEMPTS):
+        changes = 0
+        delay_s = 0.0
+        began_s = changed_s = time.monotonic()
+        while True:
+            unchanged_for_s = time.monotonic() - changed_s
             transactions |= await self.find_transactions(wanted)
-            stored |= await self.find_stored(wanted)
-            matcher = WriteMatcher(self.audit_rules, sent, stored, transactions)
-            if not matcher.lost or matcher.lost == missing:
+            stored |= await self.find_stored(wanted) - self._ids_written_by_audit
+            matcher = WriteMatcher(
+                self.audit_rules, sent, stored, transactions, self._deletions
+            )
+            lost = matcher.lost
+            if not lost or (lost == missing and unchanged_for_s >= delay_s):
                 return matcher
-            missing = matcher.lost
-            keys = {write.operation_key for write in missing}
-            wanted = [operation for operation in sent if operation.key in keys]
+            if lost != missing:
+                changes += 1
+                changed_s = time.monotonic()
+                self._limit_backlog(changes, changed_s - began_s, delay_s)
+                missing = lost
+                keys = {write.operation_key for write in lost}
+                wanted = [operation for operation in sent if operation.key in keys]
+                delay_s = self.write_delay_s(wanted)
+            if delay_s:
+                self._progress(f"waiting for {len(lost):,} delayed write(s)")
             await asyncio.sleep(CONFIRM_LOSS_AFTER_S)
-            await self.require_healthy_target()
-        raise BenchError("the target is still storing writes that it has acknowledged")
+            # A query needs no application, unless that has yet to store the writes.
+            if delay_s or not isinstance(self.workload.read_back, str):
+                await self.require_healthy_target()
+
+    def _limit_backlog(self, changes: int, waited_s: float, delay_s: float) -> None:
+        """Raise BenchError if missing writes have been arriving for too long."""
+        if changes < READ_BACK_ATTEMPTS or waited_s < BACKLOG_DELAYS_MAX * delay_s:
+            return
+        problem = "the target is still storing writes that it has acknowledged"
+        if not delay_s:
+            raise BenchError(problem)
+        raise InconclusiveAudit(
+            f"not audited: after {waited_s:.0f} s, {problem}; raise the workload's "
+            "write_delay_s, or lower the load"
+        )
+
+    async def _require_evidence_of_loss(
+        self, matcher: WriteMatcher, sent: Sequence[SentOperation]
+    ) -> None:
+        """Raise InconclusiveAudit if the workload may be why writes are missing."""
+        if self.may_read_one_page:
+            await require_more_than_a_page(
+                matcher, sent, self.find_stored, self._write_like
+            )
+        if requests := matcher.untraced_deleting_requests():
+            raise InconclusiveAudit(
+                f"not audited: {len(matcher.lost):,} write(s) are missing, but "
+                f"{requests[0]} may have deleted them; before that request, call "
+                "user.will_delete() with the key or id that read_back returns"
+            )
+
+    async def _write_like(self, write: AuditedWrite) -> SentOperation:
+        """Run a write's operation once more, and give the target time to store it."""
+        self._progress("testing whether the read-back returns a single page")
+        # A new seed keeps the operation from choosing a name that is already taken.
+        repetition = 1 + secrets.randbits(32)
+        user = self.make_setup_user(write.user, True, write.operation, repetition)
+        key = user.operation.idempotency_key
+        sent = SentOperation(write.operation, key, "ok", user._write_records)
+        try:
+            await self.run_outside_load(self.operations[sent.name].function, user)
+            await self._match_and_confirm_losses([sent])
+        finally:
+            # This record may have the id of a lost one, which a later audit must miss.
+            self._ids_written_by_audit.update(sent.ids)
+        return sent
 
     async def require_healthy_target(self) -> None:  # noqa: B027
         """Raise BenchError unless the target is fit to confirm a loss."""

@@ -39,6 +39,7 @@ class Workload(Generic[TargetT, UserT]):
     async def read_back(self, target: TargetT, /) -> Iterable[IdempotencyKey]:
         """Return the key or id of every write that the target has applied, once for
         each time that it was applied. Without this method, a service is not audited.
+        A service may instead set `read_back` to an SQL query with one column.
         """
         raise NotImplementedError
 

@@ -298,6 +298,13 @@ def _check_workload_class(workload: type[Any], code: UserCode) -> None:
         for hook in WORKLOAD_HOOK_NAMES
         if overrides_hook(workload, hook)
     }
+    if isinstance(hooks.get("read_back"), str):
+        if not issubclass(workload, ServiceWorkload):
+            raise WorkloadError(
+                f"{code.location_of_definition(workload)}: {name}.read_back must be an "
+                "`async def` method; only a service can be read back with SQL"
+            )
+        del hooks["read_back"]
     methods = hooks | {n: operation.function for n, operation in operations.items()}
     for method, function in methods.items():
         if problem := _why_workload_method_is_invalid(

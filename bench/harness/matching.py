@@ -8,11 +8,13 @@ read-back has shown that requests of its kind store their keys.
 Nothing here talks to the target.
 """
 
+import re
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
+from chandlery.bench.harness.deletions import Deletion, record_name
 from chandlery.bench.harness.keys import (
     IDEMPOTENCY_KEY_HEX_DIGITS,
     REQUEST_NUMBER_PATTERN,
@@ -20,12 +22,15 @@ from chandlery.bench.harness.keys import (
     normalize_reference,
 )
 from chandlery.bench.results.samples import (
+    DELETED_WRITE_OUTCOME,
     REPEATED_WRITE_OUTCOME,
     AuditedWrite,
     WriteRecord,
 )
 
 OUTCOMES_BY_CERTAINTY = ("failed", "unknown", "ok")
+COUNTED_ID_PATTERN = re.compile(r"\D*\d+")
+"""An id from a counter, which goes back when its database loses the newest records."""
 
 
 class KeyCarrier(NamedTuple):
@@ -51,6 +56,7 @@ class SentOperation:
     writes: Sequence[WriteRecord] = ()
     user: int = 0
     sent_ns: int = 0
+    ended_ns: int = 0
 
     @property
     def ids(self) -> list[str]:
@@ -112,7 +118,9 @@ class WriteMatcher:
         operations: Sequence[SentOperation],
         stored: Counter[str],
         transactions: Collection[str] = (),
+        deletions: Sequence[Deletion] = (),
     ) -> None:
+        self._deletions = deletions
         self._rules = rules
         self._operations = operations
         self._transactions = transactions
@@ -131,15 +139,69 @@ class WriteMatcher:
         self._storing_kinds = {carrier.without_numbers() for carrier in self._storing}
         self.writes: list[AuditedWrite] = []
         self.unidentified_count = 0
+        self.hidden_losses_max = 0
+        self._counted_id_count = 0
         for operation in operations:
             self._match_keys_and_hashes(operation)
         self._match_ids()
         self._explain_unmatched_records()
+        if deletions:
+            self._mark_deleted_writes()
 
     @property
     def lost(self) -> list[AuditedWrite]:
         """The acknowledged writes that are not stored."""
         return [w for w in self.writes if w.outcome == "ok" and not w.copies]
+
+    def untraced_deleting_requests(self) -> list[str]:
+        """Return the requests that never named an audited record, if they could account
+        for all missing writes.
+        """
+        names = {record_name(write.reference) for write in self.writes}
+        traced = {d.request for d in self._deletions if d.name in names}
+        untraced = [d for d in self._deletions if d.request not in traced]
+        lost = self.lost
+        counts = Counter(write.request for write in lost)
+        requests = set()
+        for request, reference in {w.request: w.reference for w in lost}.items():
+            found = [
+                d.request for d in untraced if d.may_be_alias_of(reference, request)
+            ]
+            if len(found) < counts[request]:
+                return []
+            requests.update(found)
+        return sorted(requests)
+
+    def _mark_deleted_writes(self) -> None:
+        """Let each deletion account for one missing write, which must have had the
+        deleted id at that time.
+        """
+        unused = defaultdict(list)
+        for deletion in sorted(self._deletions, key=lambda d: d.ended_ns):
+            unused[deletion.name].append(deletion)
+        ended_ns = {op.key: op.ended_ns for op in self._operations}
+        acknowledged = [(i, w) for i, w in enumerate(self.writes) if w.outcome == "ok"]
+        holders = defaultdict(list)
+        for _, write in acknowledged:
+            holders[write.reference, write.request].append(write)
+        for index, write in sorted(acknowledged, key=lambda item: item[1].sent_ns):
+            if write.copies:
+                continue
+            reused_ns = [
+                ended_ns[other.operation_key]
+                for other in holders[write.reference, write.request]
+                if other.sent_ns > ended_ns[write.operation_key]
+            ]
+            candidates = unused[record_name(write.reference)]
+            for deletion in candidates:
+                if (
+                    write.sent_ns <= deletion.ended_ns
+                    and all(deletion.sent_ns <= time_ns for time_ns in reused_ns)
+                    and deletion.is_in_collection_of(write.request)
+                ):
+                    candidates.remove(deletion)
+                    self.writes[index] = replace(write, outcome=DELETED_WRITE_OUTCOME)
+                    break
 
     def _sole_carriers_of_stored_keys(self) -> Iterable[KeyCarrier]:
         """Find the storing requests on paths that the check before the load missed."""
@@ -229,7 +291,12 @@ class WriteMatcher:
         for reference, claimants in claims.items():
             copies = self._unmatched.pop(reference, 0)
             surplus = max(0, copies - len(claimants) - before[reference])
+            if copies and COUNTED_ID_PATTERN.fullmatch(reference):
+                self._counted_id_count += 1
+                if before[reference] and copies < len(claimants) + before[reference]:
+                    self.hidden_losses_max += 1
             # A server that has lost a record may give its id to a later one.
+            claimants.sort(key=lambda claimant: claimant[0].ended_ns)
             for rank, (operation, write) in enumerate(reversed(claimants)):
                 self._add(operation, write, reference, int(rank < copies) + surplus)
                 surplus = 0
@@ -248,6 +315,7 @@ class WriteMatcher:
         }
         creating |= self._rules.creating_requests
         repeats = 0
+        untraced_sends = -len(records)
         for operation in self._operations:
             if operation.name not in self._rules.id_operations:
                 continue
@@ -256,6 +324,7 @@ class WriteMatcher:
                 if (operation.name, write.request) not in creating:
                     continue
                 repeats += write.unanswered
+                untraced_sends += write.unanswered
                 if write.outcome == "unknown":
                     repeats -= 1
                     reference = f"{operation.key}/{index}"
@@ -264,6 +333,9 @@ class WriteMatcher:
                 elif write.outcome == "ok" and not write.ids and not gave_all_ids:
                     self.unidentified_count += 1
                     del records[-1:]
+        # A send that left no record under a new id may have taken that of a lost one.
+        untraced_sends = max(0, untraced_sends + self.unidentified_count)
+        self.hidden_losses_max += min(untraced_sends, self._counted_id_count)
         for number, reference in enumerate(records):
             outcome = REPEATED_WRITE_OUTCOME if number < repeats else "failed"
             self.writes.append(AuditedWrite(reference, outcome, copies=1))

@@ -7,6 +7,7 @@ the target for it, or miss every loss. What only limits the audit becomes a find
 import asyncio
 import secrets
 import sys
+import time
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
@@ -27,6 +28,7 @@ from chandlery.bench.harness.keys import (
 )
 from chandlery.bench.harness.matching import AuditRules, SentOperation
 from chandlery.bench.harness.mistakes import UserCode, WorkloadError
+from chandlery.bench.harness.paging import USUAL_PAGE_SIZES
 from chandlery.bench.harness.state import pickle_workload_state, temporary_state
 from chandlery.bench.harness.user import User
 from chandlery.bench.results.samples import WriteRecord
@@ -48,6 +50,7 @@ class CheckedAdapter(Protocol):
     entrance_count: int
     is_shared: bool
     is_private: bool
+    may_read_one_page: bool
 
     def make_setup_user(
         self, number: int, is_write: bool, name: str = "", repetition: int = 0
@@ -56,6 +59,8 @@ class CheckedAdapter(Protocol):
     async def run_outside_load(self, function: Function, user: User) -> None: ...
 
     async def wait_for_replication(self) -> None: ...
+
+    def write_delay_s(self, operations: Sequence[SentOperation]) -> float: ...
 
     async def read_back(
         self, keys: Sequence[str], ids: Sequence[str | int] = ()
@@ -91,12 +96,15 @@ class Precheck:
         self._rules = adapter.audit_rules
         self._has_read_back = overrides_hook(type(adapter.workload), "read_back")
         self._sent: list[SentOperation] = []
+        self._stored_before_deletes = Counter[str]()
+        """One operation may delete the only record that another has created."""
 
     async def run(self) -> None:
         """Run all checks. Raises WorkloadError."""
         adapter = self._adapter
         with self._code.add_location_to_errors(adapter.workload.setup):
             initial_state = pickle_workload_state(adapter.workload, {})
+        initial_rows = await self._query_initial_rows()
         tried = [await self._try_operation(name) for name in adapter.operations]
         audited = [t for t in tried if adapter.operations[t.sent.name].is_audited]
         if not self._has_read_back:
@@ -104,15 +112,21 @@ class Precheck:
             return
         self._progress("trying the read-back")
         await self._wait_until_stored([t.sent for t in audited if t.needs_read_back])
+        for operation in audited:
+            if any(write.is_deferred for write in operation.sent.writes):
+                await self._wait_for_deferred_keys(operation.sent)
         await self._try_unwritten_references()
         first_stored = await adapter.find_stored(self._sent)
+        ever_stored = first_stored | self._stored_before_deletes
         for operation in audited:
-            self._learn_how_writes_are_stored(operation, first_stored)
+            self._learn_how_writes_are_stored(operation, ever_stored)
+        self._require_new_rows(ever_stored - initial_rows)
         await self._detect_generator_state(initial_state, first_stored)
         await self._try_other_entrances()
-        self._require_distinct_ids()
+        self._require_distinct_ids(ever_stored - first_stored)
         stored = await adapter.find_stored(self._sent)
         is_exclusive = self._has_only_own_records(first_stored, stored)
+        stored |= self._stored_before_deletes
         for operation in audited:
             stored = await self._repeat_one_write(operation, stored, is_exclusive)
         if is_exclusive:
@@ -122,9 +136,27 @@ class Precheck:
         elif self._rules.id_operations:
             self._rules.findings.append(
                 "read_back also returns records of other origins, so a write that is "
-                "stored again under a new id is not noticed; return only the records "
-                "of this run's audited writes, or store `user.key`"
+                "stored again under a new id is not noticed, nor is a lost one whose "
+                "id is reused by such a record; return only the records of this run's "
+                "audited writes, or store `user.key`"
             )
+
+    async def _query_initial_rows(self) -> Counter[str]:
+        if isinstance(self._adapter.workload.read_back, str):
+            # The first write may create the table. A later read reports a bad query.
+            with suppress(WorkloadError):
+                return await self._adapter.read_back([])
+        return Counter()
+
+    def _require_new_rows(self, new_rows: Counter[str]) -> None:
+        """Refuse a query of another table, whose ids would hide every loss."""
+        for sent in self._sent:
+            has_ids = sent.name in self._rules.id_operations
+            if has_ids and not any(id_ in new_rows for id_ in sent.ids):
+                raise self._read_back_error(
+                    f"returned the ids {sent.ids} even before {sent.name} created "
+                    "them; query the table and database that it writes to"
+                )
 
     async def _try_operation(self, name: str, repetition: int = 0) -> _TriedOperation:
         adapter = self._adapter
@@ -140,8 +172,8 @@ class Precheck:
         )
         if definition.is_audited:
             self._sent.append(tried.sent)
-            if self._has_read_back and not repetition:
-                user._before_write = partial(self._read_between_writes, tried)
+        if self._has_read_back and not repetition:
+            user._before_write = partial(self._read_before_write, tried)
         with self._code.forbid_blocking_calls():
             await adapter.run_outside_load(definition.function, user)
         if not user.requests:
@@ -161,29 +193,63 @@ class Precheck:
             for repetition in range(1, max(runs, self._adapter.entrance_count)):
                 await self._try_operation(name, repetition)
 
-    async def _read_between_writes(self, tried: _TriedOperation) -> None:
-        *earlier, _ = tried.sent.writes
-        if not earlier or earlier[-1].outcome != "ok":
+    async def _read_before_write(self, tried: _TriedOperation) -> None:
+        *earlier, write = tried.sent.writes
+        is_deletion = write.deletes or write.url_deletes
+        is_audited = self._adapter.operations[tried.sent.name].is_audited
+        follows_write = is_audited and earlier and earlier[-1].outcome == "ok"
+        if not is_deletion and not follows_write:
             return
         # Unlike an operation, the read-back may block.
         profiler = sys.getprofile()
         sys.setprofile(None)
         try:
             await self._adapter.wait_for_replication()
-            tried.stored_after[len(earlier)] = Counter()
             # The read-back may need a complete operation. If it is broken, the read
             # after the operation reports that.
             with suppress(WorkloadError):
-                stored = await self._adapter.find_stored([tried.sent])
-                tried.stored_after[len(earlier)] = stored
+                if follows_write:
+                    tried.stored_after[len(earlier)] = Counter()
+                    stored = await self._wait_for_deferred_keys(tried.sent)
+                    tried.stored_after[len(earlier)] = stored
+                if is_deletion:
+                    others = [sent for sent in self._sent if sent is not tried.sent]
+                    await self._wait_until_stored(others)
+                    stored = await self._adapter.find_stored(self._sent)
+                    self._stored_before_deletes |= stored
         finally:
             sys.setprofile(profiler)
+
+    async def _wait_for_deferred_keys(self, sent: SentOperation) -> Counter[str]:
+        """Return what is stored once the requests that got a 202 have had their time.
+        Otherwise they would seem to store no key, and would not be audited.
+        """
+        deadline_s = time.monotonic() + self._adapter.write_delay_s([sent])
+        while True:
+            stored = await self._adapter.find_stored([sent])
+            stored |= self._stored_before_deletes
+            stores_header = sent.key in stored and not any(
+                write.content_suffixes for write in sent.writes
+            )
+            is_pending = any(
+                sent.writes[index].is_deferred and carrier.is_header == stores_header
+                for suffix, carriers in sent.carriers_by_suffix().items()
+                if sent.key + suffix not in stored
+                for index, carrier in carriers.items()
+            )
+            if not is_pending or time.monotonic() >= deadline_s:
+                return stored
+            await asyncio.sleep(READ_BACK_PAUSE_S)
 
     async def _wait_until_stored(self, operations: Sequence[SentOperation]) -> None:
         keys = [operation.key for operation in operations]
         ids = [id_ for op in operations for write in op.writes for id_ in write.ids]
-        for _ in range(READ_BACK_ATTEMPTS):
+        deadline_s = time.monotonic() + self._adapter.write_delay_s(operations)
+        reads = 0
+        while reads < READ_BACK_ATTEMPTS or time.monotonic() < deadline_s:
+            reads += 1
             stored = await self._adapter.read_back(keys, ids)
+            stored |= self._stored_before_deletes
             missing = [op for op in operations if not _is_stored(op, stored)]
             if missing:
                 # A read-back that cannot look up suffixes gets the message below.
@@ -200,6 +266,8 @@ class Precheck:
         returned = f"{stored.total()} key(s)"
         if stored:
             returned += f", such as {[*stored][-1][:IDEMPOTENCY_KEY_HEX_DIGITS]!r}"
+        if self._adapter.may_read_one_page and stored.total() in USUAL_PAGE_SIZES:
+            returned += ", which looks like a single page"
         raise self._read_back_error(
             f"did not return {wanted} of an acknowledged {operation.name}; it returned "
             f"{returned}. Either the target lost the write, or {operation.name} must "
@@ -305,10 +373,11 @@ class Precheck:
             for sent in self._sent
         )
 
-    def _require_distinct_ids(self) -> None:
+    def _require_distinct_ids(self, deleted: Counter[str]) -> None:
         for name in self._rules.id_operations:
             first, second, *_ = (sent.ids for sent in self._sent if sent.name == name)
-            if first == second:
+            # Some databases give the id of a deleted record to the next one.
+            if first == second and not deleted.keys() >= set(first):
                 raise WorkloadError(
                     f"{self._location(name)}: {name} returned the same id twice; "
                     "return the id of a new record, or use @write(audit=False)"
@@ -341,7 +410,7 @@ class Precheck:
             return before
         after = await self._adapter.find_stored(self._sent)
         new_ids = Counter(id_ for id_ in ids if id_ not in sent.ids)
-        after |= new_ids
+        after |= new_ids | before
         if new_ids or any(
             record.startswith(sent.key)
             or (is_exclusive and not self._belongs_to_setup(record))

@@ -12,7 +12,11 @@ from typing import Any, ClassVar
 from urllib.parse import unquote, unquote_to_bytes
 
 from chandlery.bench.clients.http import JsonResponse, RequestFailed
-from chandlery.bench.clients.interface import ProgressCallback, RequestError
+from chandlery.bench.clients.interface import (
+    ProgressCallback,
+    RequestError,
+    SetupResult,
+)
 from chandlery.bench.clients.service import HEALTH_PATH, ServiceClient
 from chandlery.bench.clients.web import (
     FORM_CONTENT_TYPE,
@@ -29,6 +33,7 @@ from chandlery.bench.harness.adapter import (
 )
 from chandlery.bench.harness.database import expect_database_use
 from chandlery.bench.harness.definition import Workload
+from chandlery.bench.harness.deletions import name_deleted_by, record_name
 from chandlery.bench.harness.http import BODY_TEXT_LENGTH_MAX as BODY_TEXT_LENGTH_MAX
 from chandlery.bench.harness.http import (
     EXPECTED_HEADERS_FORMAT as EXPECTED_HEADERS_FORMAT,
@@ -57,7 +62,9 @@ from chandlery.bench.harness.keys import (
     find_key_suffixes,
     normalize_reference,
 )
+from chandlery.bench.harness.matching import SentOperation
 from chandlery.bench.harness.mistakes import UserCode, WorkloadError
+from chandlery.bench.harness.query import database_url_from_environment, query_primary
 from chandlery.bench.harness.user import TIMEOUT_RESULT, Sender, User
 from chandlery.bench.results.samples import RequestOutcome, WriteRecord
 from chandlery.bench.workload.profile import WRITE_OPERATION_KIND
@@ -74,6 +81,8 @@ hash passwords slowly on purpose, and too many would exceed a load balancer's ti
 """
 SERVICE_CLIENT_NUMBER = -1
 """Stands for `setup` and `read_back` among the users' numbers."""
+REFUSED_COOKIE_STATUSES = (400, 401, 403, 419, 422)
+"""How web frameworks refuse a session cookie that comes without a CSRF token."""
 REFUSED_HOST_STATUSES = (
     HTTPStatus.BAD_REQUEST,
     HTTPStatus.FORBIDDEN,
@@ -96,6 +105,7 @@ class _ServiceRequests(Requests):
         attempt: int,
     ) -> Response:
         """Send a request once, by the failover rule. Raises RequestError."""
+        self._adapter.apply_workload_headers()
         send = partial(self._send_to_entrance, request, rules, is_write)
         endpoints = self._adapter.client.endpoints
         try:
@@ -112,7 +122,7 @@ class _ServiceRequests(Requests):
         client = adapter.client
         state = self._client_state
         for _ in range(REDIRECTS_MAX):
-            response = await client.web_client.send(request, state, is_write, entrance)
+            response = await self._exchange(request, rules, is_write, entrance)
             has_moved = response.status in REDIRECTS_OF_REQUEST
             if not (has_moved and rules.follows_redirects):
                 break
@@ -136,8 +146,41 @@ class _ServiceRequests(Requests):
             error.args = (text,)
         raise error
 
+    async def _exchange(
+        self, request: WebRequest, rules: RequestRules, is_write: bool, entrance: int
+    ) -> Response:
+        """Send a request with or without cookies. A workload for a JSON API may rely on
+        either, so a refusal before the load decides unless the workload does.
+        """
+        adapter = self._adapter
+        workload = adapter.workload
+        send = adapter.client.web_client.send
+        state = self._client_state
+        if workload.keeps_cookies is False:
+            return await send(request, ClientState(state.headers), is_write, entrance)
+        may_drop_cookies = (
+            adapter.is_setting_up
+            and workload.keeps_cookies is None
+            and rules == RequestRules()
+            and len(state.jar) > 0
+        )
+        response = await send(request, state, is_write, entrance)
+        if not may_drop_cookies or response.status not in REFUSED_COOKIE_STATUSES:
+            return response
+        second = await send(request, ClientState(state.headers), is_write, entrance)
+        if second.status >= 300:
+            return response
+        if workload.keeps_cookies is None:
+            workload.keeps_cookies = False
+            adapter.audit_rules.findings.append(
+                f"{describe_route(request)} succeeds only without cookies, so none are "
+                "kept; set `keeps_cookies` in the workload to choose for yourself"
+            )
+        return second
+
     def _redirect_path(self, request: WebRequest, response: Response) -> str:
-        headers = {**self._adapter.workload.headers, **self.headers, **request.headers}
+        shared = self._adapter.apply_workload_headers()
+        headers = {**shared, **self.headers, **request.headers}
         host = {name.lower(): value for name, value in headers.items()}.get("host", "")
         path = self._adapter.client.web_client.redirect_path(response, host)
         if path is None:
@@ -225,6 +268,7 @@ class ServiceUser(User, _ServiceRequests):
 
     _adapter: "ServiceWorkloadAdapter"
     _used_key_count = 0
+    _names_to_delete: Sequence[str] = ()
 
     @property
     def _client_state(self) -> ClientState:
@@ -254,6 +298,14 @@ class ServiceUser(User, _ServiceRequests):
         write, _ = self._acknowledged[-1]
         write.ids += ids
 
+    def will_delete(self, *references: str | int) -> None:
+        """Tell the audit that the next write request deletes the records with these
+        keys or ids. A `DELETE` of a record's own URL needs no such call.
+        """
+        if not self._is_write_operation:
+            raise ValueError("only a @write can delete records")
+        self._names_to_delete = [*self._names_to_delete, *map(record_name, references)]
+
     async def send(
         self,
         method: str,
@@ -266,6 +318,8 @@ class ServiceUser(User, _ServiceRequests):
         operation = self.operation
         adapter = self._adapter
         self.requests += 1
+        if adapter.code.files:
+            headers = {**adapter.apply_workload_headers(), **(headers or {})}
         endpoint = await adapter.preferred_endpoint(operation.session.customer)
         try:
             return await adapter.client.request(
@@ -296,6 +350,9 @@ class ServiceUser(User, _ServiceRequests):
         self, request: WebRequest, rules: RequestRules, home: int
     ) -> Response:
         write = WriteRecord(describe_route(request))
+        write.url_deletes = name_deleted_by(request.method, request.path)
+        write.deletes = list(self._names_to_delete)
+        self._names_to_delete = ()
         write.content_suffixes = find_key_suffixes(
             self.operation.idempotency_key, _searchable_content(request)
         )
@@ -325,6 +382,7 @@ class ServiceUser(User, _ServiceRequests):
             write.outcome = "unknown" if write.unanswered else "failed"
             return response
         self.writes += 1
+        write.is_deferred = response.status == HTTPStatus.ACCEPTED
         self._acknowledged.append((write, response))
         if response._body and rules.expect is None and not self._has_ended:
             self._unchecked_writes.append(write)
@@ -377,6 +435,19 @@ def _searchable_content(request: WebRequest) -> bytes:
     return " ".join(texts).encode() + b" " + body
 
 
+def _changed_headers(owner: Any, initial: Mapping[str, str]) -> dict[str, str]:
+    """Return the new entries of `owner.headers`. A workload may also use that name for
+    a collection of each user's headers, which it passes to its requests itself.
+    """
+    if not isinstance(owner.headers, Mapping):
+        return {}
+    return {
+        name: value
+        for name, value in owner.headers.items()
+        if value != initial.get(name) and not isinstance(value, Mapping)
+    }
+
+
 def _find_secrets(headers: Iterable[tuple[str, str]]) -> list[str]:
     return [
         word
@@ -416,8 +487,16 @@ class ServiceWorkload(Workload[Service, ServiceUser]):
     """The command of a background worker. One copy runs on each web server."""
     health_path = HEALTH_PATH
     """The path of the health checks. Any status below 500 counts as healthy."""
-    headers: ClassVar[Mapping[str, str]] = {}
-    """Headers to send with every request."""
+    headers: Mapping[str, str] = {}
+    """Headers to send with every request. `setup` may add some, such as a token."""
+    keeps_cookies: bool | None = None
+    """Whether each user keeps its cookies. By default it does, unless a JSON request
+    before the load is refused with them and accepted without them.
+    """
+    write_delay_s: float = 30.0
+    """Seconds that the audit waits for a write that was answered with 202, or for any
+    write if there is a `worker`. The wait starts anew whenever a missing write arrives.
+    """
 
 
 class ServiceWorkloadAdapter(WorkloadAdapter):
@@ -435,8 +514,14 @@ class ServiceWorkloadAdapter(WorkloadAdapter):
         database_dsn: str = "",
     ) -> None:
         """`database_dsn` names the database that the service was given, if any."""
-        credentials = _find_secrets(workload.headers.items())
-        super().__init__(workload, replace(code, secrets=credentials))
+        self._credentials = _find_secrets(workload.headers.items())
+        super().__init__(workload, replace(code, secrets=self._credentials))
+        self._initial_headers = dict(workload.headers)
+        self._initial_class_headers = dict(type(workload).headers)
+        # Without a copy, a token that `setup` adds would also go to the next target.
+        workload.headers = dict(workload.headers)
+        self.may_read_one_page = not isinstance(workload.read_back, str)
+        self.is_setting_up = False
         self.client = client
         self.entrance_count = len(client.endpoints.urls)
         self.is_private = bool(database_dsn)
@@ -467,6 +552,42 @@ class ServiceWorkloadAdapter(WorkloadAdapter):
         """Return names that a service which outlives the trial has not seen before."""
         run_id = secrets.token_hex(4)
         return [f"user-{run_id}-{number}" for number in range(count)]
+
+    async def setup(
+        self, users: int, progress: ProgressCallback, earlier: SetupResult | None = None
+    ) -> SetupResult:
+        """Run the workload's setup and the check before the load."""
+        if earlier is None and isinstance(self.workload.read_back, str):
+            # A missing database is reported before anything is written.
+            with self.code.add_location_to_errors(self.workload.read_back):
+                await self._query("SELECT 1")
+        self.is_setting_up = True
+        try:
+            return await super().setup(users, progress, earlier)
+        finally:
+            self.is_setting_up = False
+
+    def apply_workload_headers(self) -> Mapping[str, str]:
+        """Pass the headers that the workload has set on itself or on its class to the
+        client, and return all of the workload's headers.
+        """
+        added = {
+            **_changed_headers(type(self.workload), self._initial_class_headers),
+            **_changed_headers(self.workload, self._initial_headers),
+        }
+        if added != self.client.web_client.added_headers:
+            if not are_valid_headers(added):
+                raise ValueError(f"self.headers must be {EXPECTED_HEADERS_FORMAT}")
+            self._credentials += _find_secrets(added.items())
+            self.client.web_client.added_headers = added
+        return self._initial_headers | added
+
+    def write_delay_s(self, operations: Sequence[SentOperation]) -> float:
+        """Return the seconds that the service may take to store acknowledged writes."""
+        worker = self.workload.worker
+        has_worker = isinstance(worker, str) and bool(worker)
+        is_deferred = any(w.is_deferred for op in operations for w in op.writes)
+        return self.workload.write_delay_s if has_worker or is_deferred else 0.0
 
     def _setup_batch_size(self, first_user_s: float) -> int:
         if first_user_s * SETUP_CONCURRENCY <= SETUP_BATCH_S:
@@ -499,7 +620,14 @@ class ServiceWorkloadAdapter(WorkloadAdapter):
     def _user_secrets(self, user: User) -> list[str]:
         return _state_secrets(self.client_states[user.number])
 
+    async def _query(self, query: str) -> list[object]:
+        dsn = self._database_dsn or database_url_from_environment()
+        return await query_primary(dsn, query)
+
     async def _call_read_back(self) -> object:
+        query: object = self.workload.read_back
+        if isinstance(query, str):
+            return await self._query(query)
         service = _ReadBackService(self)
         try:
             stored = await self.workload.read_back(service)

@@ -272,6 +272,16 @@ def audit_summary(result: RunResult) -> str:
         sentences.append(
             f"Not audited, for lack of an id: {format_count(unidentified, 'write')}."
         )
+    if deleted := sum(audit.deleted_count for audit in audits):
+        sentences.append(
+            f"The audit leaves out {format_count(deleted, 'record')} that the workload "
+            "deleted."
+        )
+    if hidden := sum(audit.hidden_losses_max for audit in audits):
+        sentences.append(
+            f"Reused ids could hide up to {format_count(hidden, 'lost write')}; an "
+            "audit by `user.key` rules that out."
+        )
     return " ".join(sentences)
 
 

@@ -19,8 +19,12 @@ NS_PER_MS = 1_000_000
 INTERRUPTED_ERROR_TEXT = "interrupted"
 REPEATED_WRITE_OUTCOME = "repeated"
 """Marks a stored record that only the retry of another write can have created."""
-AUDIT_FORMAT_VERSION = 2
-"""Version 1 has no number, and no `writes` in the audit or in the trial's history."""
+DELETED_WRITE_OUTCOME = "deleted"
+"""Marks an acknowledged write whose record the workload has or may have deleted."""
+AUDIT_FORMAT_VERSION = 3
+"""Version 1 has no number, and no `writes` in the audit or in the trial's history.
+Version 2 knows nothing of deletions, deferred writes and reused ids.
+"""
 WORKLOAD_ERROR_PREFIX = "workload: "
 """Starts the error text of an attempt that failed because of the workload's code."""
 
@@ -52,6 +56,12 @@ class WriteRecord:
     """The ids that the server gave to the records that this request created."""
     transaction_hash: str = ""
     gas_used: int = 0
+    is_deferred: bool = False
+    """Whether the response was 202, which promises to apply the write later."""
+    url_deletes: str = ""
+    """The record that the request deletes, judging by its method and URL."""
+    deletes: list[str] = field(default_factory=list)
+    """The records that the request deletes, according to the workload."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -334,6 +344,8 @@ class AuditSnapshot:
     """The delivery addresses of the shop's customers, or None if they were not read."""
     address_error: str = ""
     """Why reading the addresses failed."""
+    hidden_losses_max: int = 0
+    """Number of losses that could go unnoticed if the target has reused their ids."""
 
     @classmethod
     def from_idempotency_keys(

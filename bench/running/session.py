@@ -44,7 +44,12 @@ from chandlery.bench.clients.control import (
     SupervisorRequestError,
     make_primary_db_lookup,
 )
-from chandlery.bench.clients.interface import Operation, ProgressCallback, TargetAdapter
+from chandlery.bench.clients.interface import (
+    InconclusiveAudit,
+    Operation,
+    ProgressCallback,
+    TargetAdapter,
+)
 from chandlery.bench.clients.sites import MultiSiteClient
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.cgroups import why_no_cgroups
@@ -327,6 +332,8 @@ class LoadSession:
         for attempt in range(AUDIT_ATTEMPTS):
             try:
                 return await self.adapter.audit()
+            except InconclusiveAudit:
+                raise
             except (BenchError, OSError):
                 if attempt == AUDIT_ATTEMPTS - 1:
                     raise

@@ -128,6 +128,7 @@ async def perform(adapter, name, user=0):
     journal = RequestJournal(policy, time.monotonic_ns(), deadline_ns=10**12)
     session = Session(number, 0.0, user, name, (step,))
     operation = Operation(session, 0, step, None, attempt_number=1, journal=journal)
+    sent_ns = time.monotonic_ns()
     result = await adapter.perform(operation)
     return OperationRecord(
         session=number,
@@ -137,9 +138,9 @@ async def perform(adapter, name, user=0):
         reference=operation.idempotency_key,
         quantity=1,
         intended_ns=0,
-        sent_ns=0,
+        sent_ns=sent_ns,
         accepted_ns=None,
-        final_ns=0,
+        final_ns=time.monotonic_ns(),
         outcome=result.outcome,
         order=None,
         amount=None,

@@ -74,6 +74,28 @@ class Notes(ServiceWorkload):
                 pass
         return found
 """
+CHANGING_WORKLOAD = """
+from chandlery.workload import ServiceWorkload, write
+
+class Notes(ServiceWorkload):
+    write_delay_s = 0.5
+
+    @write(weight=3)
+    async def note(self, user):
+        id = (await user.post("/notes", {"tag": user.random.random()}))["id"]
+        self.ids = [*getattr(self, "ids", []), id]
+        return id
+
+    @write(audit=False)
+    async def discard(self, user):
+        for id in self.ids:
+            await user.delete(f"/drafts/{id}")
+        ids, self.ids = self.ids, []
+        await user.delete(f"/notes/{ids[0]}" if ids else "/drafts/0")
+
+    async def read_back(self, service):
+        return await service.get("/notes")
+"""
 CHAIN_WORKLOAD = """
 from chandlery.workload import ChainWorkload, write
 
@@ -186,6 +208,53 @@ class UnreliableService(Misbehaviour):
         return web.json_response({"id": id_}, status=201)
 
 
+class ChangingService(Misbehaviour):
+    """Deletes notes, stores some only during the audit, and lists the part `page`."""
+
+    def __init__(self, page, *arguments):
+        super().__init__(*arguments)
+        self.page = page
+        self.id_by_tag = {}
+        self.stored = []
+        self.queued = []
+        self.deleted = set()
+        self.accepted = set()
+        self.reads = 0
+
+    async def handle(self, request):
+        if not request.path.startswith("/notes"):
+            return web.Response(status=204)
+        if request.method == "DELETE":
+            return self.delete(int(request.path.rpartition("/")[2]))
+        if request.method == "POST":
+            return self.create((await request.json())["tag"])
+        self.reads += self.is_active
+        if self.reads == 3:  # Two reads are enough for a write that got a 201.
+            self.stored += self.queued
+        return web.json_response(self.stored[self.page])
+
+    def create(self, tag):
+        is_in_load = self.is_active and not self.reads
+        is_deferred = is_in_load and self.happens("defer", tag, 0.3)
+        if tag not in self.id_by_tag:
+            id_ = self.id_by_tag[tag] = len(self.id_by_tag) + 1
+            if is_in_load:
+                self.accepted.add(id_)
+            if is_in_load and not self.is_honest and self.happens("lose", tag, 0.2):
+                self.lost.add(id_)
+            else:
+                (self.queued if is_deferred else self.stored).append(id_)
+        status = 202 if is_deferred else 201
+        return web.json_response({"id": self.id_by_tag[tag]}, status=status)
+
+    def delete(self, id_):
+        if id_ not in self.stored:
+            return web.Response(status=404)
+        self.stored.remove(id_)
+        self.deleted.add(id_)
+        return web.Response(status=503 if self.happens("fail", id_, 0.3) else 204)
+
+
 class UnreliableChain(Misbehaviour):
     """A proxy before a real node. It forgets transactions whose blocks it has shown,
     and shows some events twice.
@@ -259,7 +328,15 @@ class UnreliableChain(Misbehaviour):
         return found
 
 
-async def run(target, folder, text, seed, generators):
+def service_target(url, folder):
+    endpoints = (Endpoint(url, "http", "web1"),)
+    descriptor = TargetDescriptor(
+        "central", "by URL", endpoints, None, (), (), None, "", {}
+    )
+    return RunningTarget("notes", descriptor, folder)
+
+
+async def run(target, folder, text, seed, generators, is_audited=True):
     # Debug mode records a stack for each callback, and causes timeouts under load.
     asyncio.get_running_loop().set_debug(False)
     workload = load_workload(saved(folder, text))
@@ -277,7 +354,7 @@ async def run(target, folder, text, seed, generators):
         finally:
             await pool.close()
     result = analyse_trial(read_trial(folder), scenario, 1)
-    assert result.order_verdict, result.correctness_checks
+    assert bool(result.order_verdict) == is_audited, result.correctness_checks
     return result
 
 
@@ -300,11 +377,7 @@ async def test_audit_of_a_service_reports_exactly_the_planted_anomalies(
 ):
     service = UnreliableService(mode, tmp_path, seed, is_honest)
     async with serving(service.handle) as url:
-        endpoints = (Endpoint(url, "http", "web1"),)
-        descriptor = TargetDescriptor(
-            "central", "by URL", endpoints, None, (), (), None, "", {}
-        )
-        target = RunningTarget("notes", descriptor, tmp_path)
+        target = service_target(url, tmp_path)
         text = f"MODE = {mode!r}\n{SERVICE_WORKLOAD}"
         verdict = (await run(target, tmp_path, text, seed, generators)).order_verdict
 
@@ -324,6 +397,41 @@ async def test_audit_of_a_service_reports_exactly_the_planted_anomalies(
     else:
         assert tags(verdict.duplicated) == sorted(surplus)
         assert not verdict.unexpected
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize(("is_honest", "generators"), [(True, 1), (False, 2)])
+async def test_audit_finds_exactly_the_losses_among_deleted_and_delayed_writes(
+    tmp_path, is_honest, generators, seed
+):
+    service = ChangingService(slice(None), tmp_path, seed, is_honest)
+    async with serving(service.handle) as url:
+        target = service_target(url, tmp_path)
+        result = await run(target, tmp_path, CHANGING_WORKLOAD, seed, generators)
+    verdict = result.order_verdict
+    assert service.queued
+    assert sorted(map(int, verdict.lost)) == sorted(service.lost)
+    assert verdict.passes == is_honest
+    assert verdict.deleted_count == len(service.accepted & service.deleted) > 0
+    assert verdict.acknowledged_count == len(service.accepted - service.deleted)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize(
+    ("page", "is_honest"), [(slice(-20, None), True), (slice(20), False)]
+)
+async def test_single_page_is_neither_a_loss_nor_a_pass(
+    tmp_path, page, is_honest, seed
+):
+    service = ChangingService(page, tmp_path, seed, is_honest)
+    async with serving(service.handle) as url:
+        target = service_target(url, tmp_path)
+        result = await run(target, tmp_path, CHANGING_WORKLOAD, seed, 1, False)
+    [check] = result.correctness_checks
+    assert check.passed is False
+    assert "single page" in check.detail
 
 
 @pytest.mark.system

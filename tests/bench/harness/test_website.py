@@ -387,3 +387,67 @@ async def test_error_does_not_show_a_users_credentials(site):
     adapter = await site.adapter(f"{WITH_KEY}\nassert not user.number, user.headers")
     record = await perform(adapter, "note", user=1)
     assert "Bearer ***" in record.attempts[-1].error
+
+
+API_WORKLOAD = """
+from chandlery.workload import ServiceWorkload, write
+
+class Api(ServiceWorkload):
+    async def setup(self, service):
+        {}
+
+    async def setup_user(self, user):
+        await user.post("/login")
+
+    @write
+    async def note(self, user):
+        await user.post("/notes", headers=dict(Authorization="Token t"))
+"""
+
+
+async def serve_api(site, accepts):
+    async def api(request):
+        site.requests.append(request)
+        status = 200 if request.path != "/notes" or accepts(request) else 403
+        response = web.json_response(request.headers.get("X-Token"), status=status)
+        response.set_cookie("session", "s")
+        return response
+
+    site.urls = [await site.stack.enter_async_context(serving(api))]
+
+
+@pytest.mark.parametrize("needs_cookie", [True, False])
+async def test_json_workload_runs_whether_cookies_are_needed_or_refused(
+    site, needs_cookie
+):
+    await serve_api(site, lambda request: bool(request.cookies) == needs_cookie)
+    text = API_WORKLOAD.format("pass")
+    first = await site.set_up(text)
+    assert ("keeps_cookies" in str(first.audit_rules.findings)) != needs_cookie
+    second = await site.set_up(text, site.setup)
+    assert (await perform(second, "note")).outcome == "ok"
+    assert [request.path for request in site.requests].count("/notes") == 1
+    with pytest.raises(WorkloadError, match="status 403"):
+        await site.set_up(f"{text}    keeps_cookies = {not needs_cookie}")
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        'self.headers = {"X-Token": "long-secret"}',
+        'self.headers["X-Token"] = "long-secret"',
+        'Api.headers = {"X-Token": "long-secret"}',
+    ],
+)
+async def test_headers_from_the_setup_reach_every_generator_and_no_message(
+    site, statement
+):
+    await serve_api(site, lambda request: "X-Token" in request.headers)
+    text = API_WORKLOAD.format(statement)
+    await site.set_up(text)
+    assert (await perform(await site.set_up(text, site.setup), "note")).outcome == "ok"
+    with pytest.raises(WorkloadError, match="status 403"):
+        await site.set_up(API_WORKLOAD.format("pass"))
+    await serve_api(site, lambda request: False)
+    with pytest.raises(WorkloadError, match=r'403: "\*\*\*"'):
+        await site.set_up(text)

@@ -1,0 +1,106 @@
+"""Runs a read-back that is an SQL query, on the primary of the service's database."""
+
+import asyncio
+import os
+from contextlib import ExitStack
+from decimal import Decimal
+from typing import Any
+from urllib.parse import urlsplit
+
+from chandlery.bench.errors import BenchError
+
+DATABASE_URL_VARIABLE = "CHANDLERY_READ_BACK_URL"
+CONNECT_TIMEOUT_S = 10.0
+QUERY_TIMEOUT_S = 120.0
+
+
+def database_url_from_environment() -> str:
+    """Return the database of a service that the user has started. `DATABASE_URL` is not
+    used, because a shell may have it for quite another database.
+    """
+    url = os.environ.get(DATABASE_URL_VARIABLE, "")
+    if not url.startswith(("postgresql://", "postgres://")):
+        raise BenchError(
+            "read_back is an SQL query, but the database of a service that is given by "
+            f"URL is unknown; set {DATABASE_URL_VARIABLE} to its PostgreSQL URL, or "
+            "make read_back a method"
+        )
+    return url
+
+
+async def query_primary(dsn: str, query: str) -> list[object]:
+    """Return the values of a query's only column, without NULLs. Raises BenchError."""
+    try:
+        import asyncpg  # Only the centralized targets need this package.
+    except ImportError:
+        raise BenchError("an SQL read_back needs `pip install asyncpg`") from None
+
+    try:
+        with ExitStack() as connections:
+            primary = await _connect_to_primary(dsn, connections)
+            async with asyncio.timeout(QUERY_TIMEOUT_S):
+                await primary.execute("BEGIN READ ONLY")
+                # A prepared statement is a single command, so it cannot end the
+                # transaction and then write.
+                statement = await primary.prepare(query)
+                if (count := len(statement.get_attributes())) != 1:
+                    raise BenchError(
+                        f"read_back must select one column of keys or ids, not {count}"
+                    )
+                rows = await statement.fetch()
+                await primary.execute("ROLLBACK")
+    except (
+        OSError,
+        asyncpg.PostgresError,
+        asyncpg.InterfaceError,
+        asyncpg.InternalClientError,
+    ) as error:
+        reason = " ".join(str(error).split()) or type(error).__name__
+        raise BenchError(f"the query of read_back failed: {reason}") from None
+    values = (row[0] for row in rows if row[0] is not None)
+    return [str(value) if isinstance(value, Decimal) else value for value in values]
+
+
+async def _connect_to_primary(dsn: str, connections: ExitStack) -> Any:
+    """Ask every server of a URL, because a replaced primary that has not yet stepped
+    down still shows the writes that the failover has lost.
+    """
+    import asyncpg
+
+    async def connect(url: str) -> Any:
+        connection = await asyncpg.connect(
+            url,
+            timeout=CONNECT_TIMEOUT_S,
+            target_session_attrs="primary",
+            statement_cache_size=0,
+        )
+        connections.callback(connection.terminate)
+        return connection
+
+    attempts = map(connect, _url_of_each_server(dsn))
+    results = await asyncio.gather(*attempts, return_exceptions=True)
+    primaries = [one for one in results if not isinstance(one, BaseException)]
+    if len(primaries) > 1:
+        raise BenchError(
+            f"read_back found {len(primaries)} PostgreSQL servers that act as primary"
+        )
+    if not primaries:
+        # The text of an error about a malformed URL may quote its password.
+        reasons = ", ".join(sorted({type(error).__name__ for error in results}))
+        raise BenchError(
+            f"read_back cannot connect to a PostgreSQL primary from this machine "
+            f"({reasons})"
+        )
+    return primaries[0]
+
+
+def _url_of_each_server(dsn: str) -> list[str]:
+    try:
+        authority = urlsplit(dsn).netloc
+    except ValueError:
+        raise BenchError("the database of read_back has a malformed URL") from None
+    login, at, hosts = authority.rpartition("@")
+    return [
+        dsn.replace(f"//{authority}", f"//{login}{at}{host}", 1)
+        for host in hosts.split(",")
+    ]
