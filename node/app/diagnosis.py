@@ -594,7 +594,8 @@ def _is_validator_absent(
         return True
     is_observable = row["connected"] or is_validator
     is_silent = status["consensus"]["round"] > 0 and not row["present"]
-    if is_observable and is_silent:
+    # Until the block is overdue, the validator's round change may still be on its way.
+    if is_observable and is_silent and status["head"]["overdue"]:
         return True
     # Older releases do not report the `signs` field. In their status, a validator
     # counts as absent if it is not connected.

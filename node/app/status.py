@@ -17,7 +17,7 @@ from chandlery.node.app.status_types import (
     ValidatorStatus,
 )
 from chandlery.node.chain.changes import ChainSettingsChange
-from chandlery.node.chain.genesis import Genesis
+from chandlery.node.chain.genesis import ConsensusConfig, Genesis
 from chandlery.node.chain.validators import ChainRestartRecord, quorum
 from chandlery.node.consensus.engine import EngineStatus
 from chandlery.node.driver.driver import DriverStatus
@@ -30,7 +30,8 @@ PACKAGE_VERSION = version("chandlery")
 EMPTY_PEER_DETAILS = PeerDetails()
 BLOCK_PERIODS_UNTIL_OVERDUE = 3
 """An idle chain produces an empty block at a fixed interval. After this number of
-intervals without a block, the status reports the next block as overdue.
+intervals without a block, the status reports the next block as overdue, unless a round
+change may still be under way.
 """
 
 
@@ -59,7 +60,7 @@ def status_json(
     engine = status.engine_status
     expected_s = status.consensus_config.empty_block_period_ms / 1000
     age_s = status.last_commit_age_ms / 1000
-    is_overdue = age_s > BLOCK_PERIODS_UNTIL_OVERDUE * expected_s
+    is_overdue = age_s > _overdue_after_s(status.consensus_config)
     result: NodeStatusJson = {
         "node": hex_data(own),
         "role": _node_role(status, own),
@@ -202,6 +203,18 @@ def _signing_status(engine: EngineStatus | None, status: DriverStatus) -> str:
             "waiting for peers to report which signatures of this validator they hold"
         )
     return "yes" if engine.may_sign else engine.signing_refusal_reason or "observer"
+
+
+def _overdue_after_s(consensus: ConsensusConfig) -> float:
+    """Return the age of the newest block at which the next one is overdue. Replacing a
+    failed proposer is normal operation, and can take longer than several short blocks.
+    """
+    period_ms = consensus.empty_block_period_ms
+    longest_round_ms = consensus.round_timeout_ms * consensus.round_timeout_cap_factor
+    limit_ms = max(
+        BLOCK_PERIODS_UNTIL_OVERDUE * period_ms, period_ms + longest_round_ms
+    )
+    return limit_ms / 1000
 
 
 def _validators_json(

@@ -9,6 +9,7 @@ import json
 import random
 import selectors
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
 from statistics import median
@@ -98,6 +99,7 @@ def runs(
     prepare: Callable[[Hub], None] = lambda _: None,
     size: int = 4,
     settings: DriverSettings | None = None,
+    consensus: ConsensusConfig | None = None,
 ) -> tuple[Mapping[int, list[str]], float]:
     """Run the scenario. Return each driver's event log and the virtual
     seconds elapsed.
@@ -105,7 +107,8 @@ def runs(
     loop = VirtualLoop()
     logs: dict[int, list[str]] = {n: [] for n in range(size)}
     # The executor measures its build time limit on the real clock.
-    genesis = genesis_of(size, ConsensusConfig(build_time_ms=60_000))
+    consensus = replace(consensus or ConsensusConfig(), build_time_ms=60_000)
+    genesis = genesis_of(size, consensus)
     hub = Hub(SigningDomain(CHAIN_ID, genesis.digest))
     prepare(hub)
     lanes = WorkerThreads(inline, inline, inline, inline)  # type: ignore[arg-type]

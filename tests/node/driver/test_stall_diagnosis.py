@@ -1,0 +1,64 @@
+"""Tests that the diagnosis tells a round change from a halt, in virtual time."""
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from chandlery.node.app.diagnosis import describe_faults, is_chain_halted
+from chandlery.node.app.status import status_json
+from chandlery.node.chain.genesis import ConsensusConfig
+from chandlery.node.driver.driver import Driver
+from tests.node.driver.cluster import Hub, key_of
+from tests.node.driver.test_virtual_time import runs
+
+DELAYED = key_of(1).address
+LOST = key_of(2).address
+DELAY_S = 0.1
+
+
+def status_of(driver: Driver):
+    context = driver.peer_dispatcher.context
+    own = context.ports.signer.address
+    return status_json(driver.status(), context.genesis, own, context.now_ms)
+
+
+@pytest.mark.parametrize("round_timeout_ms", [500, 2_000])
+def test_delayed_round_change_is_not_a_lost_quorum_but_lasting_silence_is(
+    round_timeout_ms: int, tmp_path: Path
+) -> None:
+    silent = set()
+
+    def delay_messages(hub: Hub) -> None:
+        def intercept(sender, receiver, message) -> bool:
+            if sender not in silent:
+                deliver = hub.meshes[receiver].deliver
+                asyncio.get_running_loop().call_later(DELAY_S, deliver, sender, message)
+            return True
+
+        hub.drop = intercept
+
+    async def scenario(drivers: list[Driver]) -> None:
+        await asyncio.sleep(3)
+        silent.add(LOST)
+        was_alone_in_a_round = False
+        for _ in range(200):
+            await asyncio.sleep(DELAY_S / 3)
+            for seen in map(status_of, drivers[:2]):
+                assert "no quorum" not in " ".join(describe_faults(seen))
+                assert not is_chain_halted(seen)
+                present = sum(row["present"] for row in seen["validators"])
+                was_alone_in_a_round |= seen["consensus"]["round"] > 0 and present == 1
+        assert was_alone_in_a_round
+
+        silent.add(DELAYED)
+        await asyncio.sleep(20)
+        assert is_chain_halted(status_of(drivers[0]))
+        assert "no quorum" in describe_faults(status_of(drivers[0]))[0]
+
+    consensus = ConsensusConfig(
+        min_block_interval_ms=300,
+        empty_block_period_ms=300,
+        round_timeout_ms=round_timeout_ms,
+    )
+    runs(tmp_path, scenario, delay_messages, size=3, consensus=consensus)
