@@ -323,6 +323,13 @@ def _add_run_arguments(parser: argparse.ArgumentParser) -> None:
         "throughput measurement needs and the machine has spare cores for)",
     )
     parser.add_argument(
+        "--max-rate",
+        type=float,
+        metavar="SESSIONS",
+        help="the highest load of any trial, in sessions per second (default: the "
+        "scenario's rate, which is lowered if it would overload your service)",
+    )
+    parser.add_argument(
         "--server-cores",
         type=float,
         metavar="CORES",
@@ -413,7 +420,12 @@ def configure_spof(parser: argparse.ArgumentParser) -> None:
 
 
 def _add_output_arguments(parser: argparse.ArgumentParser, json_help: str) -> None:
-    """Add the options that choose where results are stored, and `--json`."""
+    """Add the options that choose the workload and where its results are stored."""
+    _add_workload_arguments(
+        parser,
+        "a Python file with the operations of your own contract or service "
+        "(default: the workload of --into, or else the built-in shop)",
+    )
     parser.add_argument(
         "--into",
         type=Path,
@@ -447,8 +459,8 @@ def configure_cost(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--rate",
         type=float,
-        default=20.0,
-        help="offered load in sessions per second (default: 20)",
+        help="offered load in sessions per second (default: 20, or less if that would "
+        "overload your service)",
     )
     parser.add_argument(
         "--prices",

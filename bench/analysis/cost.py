@@ -32,6 +32,7 @@ from chandlery.bench.errors import (
 from chandlery.bench.results.descriptor import COMPONENT_ROLES
 from chandlery.bench.results.folder import read_typed_json, to_json_data, write_json
 from chandlery.bench.results.json_keys import JsonKey, as_json_dict
+from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.common.documents import parse_toml, read_text
 from chandlery.common.settings import NumberRange
 
@@ -279,7 +280,7 @@ def compute_order_cost(demand: TargetResourceDemand, prices: Prices) -> OrderCos
 
 
 COST_FILE = "cost.json"
-SCHEMA_VERSION = 1
+SCHEMA_VERSION = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -297,6 +298,8 @@ class CostResult:
         default_factory=dict
     )
     unsuccessful_operation_count: Annotated[int, JsonKey("unserved")] = 0
+    workload: WorkloadProfile | None = None
+    """The user's workload, or None for the shop."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -102,6 +102,12 @@ class Outage:
         return max(threshold_s, STALLED_BUYERS_MIN * arrival_gap_s)
 
     @property
+    def database_back_after_s(self) -> float | None:
+        """Seconds from the injection until the database was back, if that was seen."""
+        back_s = self.fault.database_back_at_s
+        return None if back_s is None else back_s - self.impact.fault_injected_at_s
+
+    @property
     def failed_buyer_count(self) -> int:
         """Number of buyers who got no order."""
         return self.impact.unserved_buyer_count

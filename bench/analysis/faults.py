@@ -58,6 +58,8 @@ from chandlery.bench.workload.scenario import Scenario, ServiceLevelObjective
 # A target counts as selling again if any of this many most recent order requests
 # succeeded.
 RECOVERY_CHECK_SAMPLE_SIZE = 10
+DATABASE_DOWN_EVENT = "database_down"
+DATABASE_BACK_EVENT = "database_back"
 
 
 @dataclass(frozen=True, slots=True)
@@ -330,6 +332,8 @@ class FaultTimeline:
     """
     orders_lost: int | None = None
     """Number of acknowledged orders lost through this fault, or None if unknown."""
+    database_back_at_s: float | None = None
+    """From when on a user's service could connect to a primary database again."""
 
 
 def fault_timelines(
@@ -459,7 +463,20 @@ def _build_timeline(
         successful_session_count=sum(session_ok.values()),
         max_order_latency_ms=max(orders_ms, default=None),
         accepts_orders_at_end=_accepts_orders_at_end(orders),
+        database_back_at_s=_database_back_at_s(events, end_s),
     )
+
+
+def _database_back_at_s(events: Sequence[dict[str, Any]], end_s: float) -> float | None:
+    """Return when the database came back, if it then stayed up until `end_s`."""
+    back_s = None
+    for event in events:
+        at_s = event["at_ns"] / NS_PER_S
+        if at_s < end_s and event["event"] == DATABASE_BACK_EVENT:
+            back_s = at_s
+        elif at_s < end_s and event["event"] == DATABASE_DOWN_EVENT:
+            back_s = None
+    return back_s
 
 
 def _accepts_orders_at_end(orders: Sequence[OperationRecord]) -> bool | None:

@@ -60,6 +60,7 @@ from chandlery.bench.results.records import (
     Manifest,
     TargetMetadata,
 )
+from chandlery.bench.workload.fitting import apply_load_fit
 from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.reading import parse_scenario
 from chandlery.bench.workload.scenario import (
@@ -414,11 +415,12 @@ def analyse_run(folder: RunFolder) -> RunResult:
 
 
 def read_manifest_and_scenario(path: Path) -> tuple[dict[str, Any], Scenario]:
-    """Read a run's manifest and scenario."""
+    """Read a run's manifest, and its scenario with the load that was run."""
     manifest = read_json(path / MANIFEST_FILE)
     with read_errors_as_bench_errors(ExitCode.STORAGE_ERROR):
         text = read_text(path / "scenario.toml")
-    return manifest, parse_scenario(text, "scenario.toml")
+    fit = Manifest.from_json(manifest, str(path / MANIFEST_FILE)).load_fit
+    return manifest, apply_load_fit(parse_scenario(text, "scenario.toml"), fit)
 
 
 def analyse_target(folder: RunFolder, name: str, scenario: Scenario) -> TargetResult:

@@ -17,7 +17,7 @@ a minute to recover gets "stops" for a 30 s fault. The matrices are stored in
 target, so that anybody can evaluate them again.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from pathlib import Path
@@ -48,6 +48,7 @@ from chandlery.bench.results.samples import (
     BrowserAction,
     OperationRecord,
 )
+from chandlery.bench.workload.profile import WorkloadProfile
 
 NOTICEABLE_DELAY_MS = 250.0
 # Minimum number of failed requests for the verdict "stops"; one failure is not proof.
@@ -104,7 +105,7 @@ class TimeSpan:
 
 def operation_verdict(
     records: Sequence[OperationRecord],
-    operation: str,
+    operation: str | Collection[str],
     span: TimeSpan,
     usual_p99_ms: float | None,
     watched_to_s: float = 0.0,
@@ -113,11 +114,13 @@ def operation_verdict(
     """Judge one operation by the requests that were sent during the fault. Its outage
     is measured until `watched_to_s`, or until the end of the fault if that is later.
     If other faults came before this one, `first_fault_s` is when the first began.
+    Several operations are judged together.
     """
+    names = [operation] if isinstance(operation, str) else operation
     requests = sorted(
         (a.sent_ns / NS_PER_S, a.ended_ns / NS_PER_S, a.outcome == "ok")
         for record in records
-        if record.operation == operation
+        if record.operation in names
         for a in record.attempts
         if span.began_at_s <= a.sent_ns / NS_PER_S < span.ended_at_s
     )
@@ -126,7 +129,7 @@ def operation_verdict(
     served.sort(key=lambda request: request[1])
     latencies = [int((e - s) * NS_PER_S) for s, e in served]
     p99_ms = nearest_rank_quantile_ms(latencies, 0.99)
-    matching = (r for r in records if r.operation == operation and not r.is_interrupted)
+    matching = (r for r in records if r.operation in names and not r.is_interrupted)
     until_s = max(span.ended_at_s, watched_to_s)
     waits = [request_timing_from_record(record) for record in matching]
     outage = measure_outage(waits, span.began_at_s, SLO_MS / 1000, until_s)
@@ -224,16 +227,17 @@ def baseline_p99s_ms(
 
 
 def mark_data_loss_in_verdicts(
-    verdicts: Mapping[str, OperationVerdict], lost: Sequence[str]
+    verdicts: Mapping[str, OperationVerdict],
+    lost: Sequence[str],
+    operations: Collection[str] = (ORDER_OPERATION,),
 ) -> dict[str, OperationVerdict]:
-    """Return the verdicts, with that of the shop's order changed to "loses data" if any
-    order was lost.
+    """Return the verdicts, with those of `operations` changed to "loses data" if any
+    write was lost.
     """
     updated = dict(verdicts)
-    if lost and ORDER_OPERATION in updated:
-        updated[ORDER_OPERATION] = replace(
-            updated[ORDER_OPERATION], impact=OperationImpact.LOSES_DATA
-        )
+    for name in operations:
+        if lost and name in updated:
+            updated[name] = replace(updated[name], impact=OperationImpact.LOSES_DATA)
     return updated
 
 
@@ -314,7 +318,7 @@ def count_duplicated_and_lost_orders(
 
 
 SPOF_FILE = "spof.json"
-SCHEMA_VERSION = 2
+SCHEMA_VERSION = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -346,6 +350,11 @@ class FaultResult:
     duplicated_orders: Annotated[tuple[str, ...], JsonKey("duplicated")] = ()
     # The effect on browser users; measured only with `--shopper browser`.
     browser_impact: Annotated[BrowserImpact | None, JsonKey("seen")] = None
+    counted_verdict: OperationVerdict | None = None
+    """The verdict on all counted operations of a user's workload together."""
+    lost_operations: tuple[str, ...] = ()
+    """The operations of a user's workload that made the lost writes."""
+    not_audited_reason: str = ""
 
     @property
     def has_lost_or_duplicated_orders(self) -> bool:
@@ -385,6 +394,9 @@ class SpofMatrix:
         dict[str, float], JsonKey("page_usual_s")
     ] = field(default_factory=dict)
     """The usual duration of each browser action without faults."""
+    workload: WorkloadProfile | None = None
+    """The user's workload, or None for the shop."""
+    sessions_per_s: float | None = None
 
     @property
     def single_points_of_failure(self) -> list[str]:

@@ -8,6 +8,8 @@ about the counted operations of any workload. Only text uses the workload's own 
 """
 
 from collections.abc import Iterable
+from dataclasses import replace
+from pathlib import Path
 
 from chandlery.bench.workload.profile import AUDIT_UNSUPPORTED_MESSAGE, WorkloadProfile
 from chandlery.bench.workload.shop import SHOP_WORDING as SHOP_WORDING
@@ -63,3 +65,12 @@ def unaudited_write_names(workload: WorkloadProfile) -> list[str]:
         for name in workload.write_operation_names
         if name in unaudited
     ]
+
+
+def profile_for_results(workload: WorkloadProfile) -> WorkloadProfile | None:
+    """Return a user's profile without its directory, for a file that may be published.
+    Return None for the shop.
+    """
+    if workload.is_builtin:
+        return None
+    return replace(workload, file=Path(workload.file).name)

@@ -55,6 +55,7 @@ from chandlery.bench.errors import (
     BenchFieldReader,
     ExitCode,
     StorageError,
+    check_range,
     format_redacted_value,
     read_errors_as_bench_errors,
     suggest_closest_name,
@@ -90,10 +91,12 @@ from chandlery.bench.results.folder import (
     MANIFEST_FILE,
     RunFolder,
     read_json,
+    to_json_data,
     write_json,
 )
 from chandlery.bench.results.json_keys import as_json_dict
 from chandlery.bench.results.machine import collect_machine_info, package_versions
+from chandlery.bench.results.records import Manifest
 from chandlery.bench.running.campaign import (
     BackgroundPackageInstall,
     Campaign,
@@ -116,15 +119,18 @@ from chandlery.bench.targets.spec import (
     target_roles_by_component,
     upgrade_targets_to_multi_region,
 )
+from chandlery.bench.workload.fitting import LOAD_FIT_KEY, LoadFit, plan_load_fit
 from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.reading import (
     find_scenario,
     load_scenario,
     parse_scenario,
+    user_setting_names,
 )
 from chandlery.bench.workload.scenario import (
     LOAD_GENERATOR_ROLE,
     SEED_MAX,
+    SESSIONS_PER_S_MAX,
     VALIDATOR_ONLY_FAULTS,
     Fault,
     Scenario,
@@ -158,13 +164,15 @@ def run(arguments: argparse.Namespace) -> int:
             terminal,
             workers,
             named_scenario,
-            _workload_options(arguments),
+            WorkloadOptions.from_arguments(arguments),
         )
         return measure_and_report(resumed_run, arguments.resume, arguments.json)
-    workload = load_chosen_workload(_workload_options(arguments))
+    workload = load_chosen_workload(WorkloadOptions.from_arguments(arguments))
     scenario, targets = _scenario_and_targets(arguments, workload)
     specs = apply_workload_to_targets(parse_targets(targets), workload)
-    defaults = targets_for_variants(scenario.targets, _workload_options(arguments))
+    defaults = targets_for_variants(
+        scenario.targets, WorkloadOptions.from_arguments(arguments)
+    )
     if not arguments.target and len(targets) < len(defaults) and workload:
         terminal.print_line(
             f"of the scenario's targets, {', '.join(targets)} can run the workload"
@@ -183,6 +191,7 @@ def run(arguments: argparse.Namespace) -> int:
     server_cores = getattr(arguments, "server_cores", None)
     if server_cores is not None:
         validate_server_cores(server_cores, scenario, specs, bool(cluster))
+    load_fit = _requested_load_fit(arguments, scenario)
     terminal.print_line(
         f"scenario {scenario.name} ({scenario.size}), seed {seed}, "
         f"{len(targets)} target(s), about {expected_run_minutes(scenario, targets)} min"
@@ -201,6 +210,7 @@ def run(arguments: argparse.Namespace) -> int:
         is_generator_count_automatic=workers is None,
         workload=workload,
         server_cores=server_cores,
+        load_fit=load_fit,
     )
     request = add_cluster_plan(request, terminal)
     folder = create_run_folder(request)
@@ -217,14 +227,6 @@ def _require_report_libraries() -> None:
             raise ModuleNotFoundError(f"No module named '{name}'", name=name)
 
 
-def _workload_options(arguments: argparse.Namespace) -> WorkloadOptions:
-    return WorkloadOptions(
-        getattr(arguments, "workload", None),
-        getattr(arguments, "service", ""),
-        tuple(getattr(arguments, "variant", None) or ()),
-    )
-
-
 def _scenario_and_targets(
     arguments: argparse.Namespace, workload: ChosenWorkload | None
 ) -> tuple[Scenario, tuple[str, ...]]:
@@ -239,7 +241,7 @@ def _scenario_and_targets(
             else scenario.targets
         )
         targets = targets_for_variants(
-            arguments.target or defaults, _workload_options(arguments)
+            arguments.target or defaults, WorkloadOptions.from_arguments(arguments)
         )
         if workload is not None and not arguments.target:
             return workload.supported_targets(targets)
@@ -254,6 +256,26 @@ def _scenario_and_targets(
         SHOP_WORKLOAD if workload is None else workload.loaded_file.workload_profile,
     )
     return scenario, choose_targets(scenario)
+
+
+def _requested_load_fit(
+    arguments: argparse.Namespace, scenario: Scenario
+) -> LoadFit | None:
+    """Return the fit for `--max-rate`, or one whose rate is still to be measured.
+    Return None if the scenario's rates apply as they are.
+    """
+    path = find_scenario(arguments.scenario or DEFAULT_SCENARIO)
+    fit = LoadFit(user_setting_names(path))
+    has_curve = len(scenario.arrivals) > 1
+    if (rate := getattr(arguments, "max_rate", None)) is not None:
+        check_range("--max-rate", rate, 0.001, SESSIONS_PER_S_MAX)
+        if has_curve:
+            raise BenchError(f"--max-rate: {scenario.name} has no constant rate")
+        return plan_load_fit(scenario, fit, rate)
+    has_own_rate = "arrivals" in fit.user_settings or "load" in fit.user_settings
+    if scenario.workload.is_builtin or has_own_rate or has_curve:
+        return None
+    return fit
 
 
 def _stored_scenario(run: Path) -> Scenario:
@@ -354,7 +376,9 @@ def _check_resume_options_unchanged(
     manifest = read_json(run / MANIFEST_FILE)
     targets = stored_targets = None
     if arguments.target:
-        targets = targets_for_variants(arguments.target, _workload_options(arguments))
+        targets = targets_for_variants(
+            arguments.target, WorkloadOptions.from_arguments(arguments)
+        )
         fields = BenchFieldReader(manifest, MANIFEST_FILE)
         stored_targets = stored_target_arguments(run, fields)
     cities = getattr(arguments, "sites", "")
@@ -364,6 +388,10 @@ def _check_resume_options_unchanged(
         "--target": (targets, stored_targets),
         "--seed": (arguments.seed, manifest.get("seed")),
         "--accounts": (arguments.accounts or None, manifest.get("accounts")),
+        "--max-rate": (
+            getattr(arguments, "max_rate", None),
+            manifest.get(LOAD_FIT_KEY, {}).get("sessions_per_s"),
+        ),
         "--server-cores": (
             getattr(arguments, "server_cores", None),
             cpu_allowance_from_manifest(manifest).cores_per_server,
@@ -433,10 +461,11 @@ def reproduce(arguments: argparse.Namespace) -> int:
             stored.workload,
             manifest,
             path.parent,
-            _workload_options(arguments),
+            WorkloadOptions.from_arguments(arguments),
             terminal.print_line,
         ),
         server_cores=cpu_allowance_from_manifest(manifest).cores_per_server,
+        load_fit=Manifest.from_json(manifest, str(path)).load_fit,
     )
     request = add_cluster_plan(request, terminal)
     folder = create_run_folder(request)
@@ -479,6 +508,8 @@ class RunRequest:
     """The user's workload. The default is the built-in shop."""
     server_cores: float | None = None
     """The CPU allowance of each server, if it overrides the scenario's."""
+    load_fit: LoadFit | None = None
+    """The limit on the scenario's rates. If it has no rate yet, the run chooses one."""
 
 
 def create_run_folder(request: RunRequest) -> RunFolder:
@@ -507,6 +538,8 @@ async def measure_all_targets(
     specs = apply_workload_to_targets(specs, request.workload)
     manifest = new_manifest(request.scenario, specs, request.seed, folder)
     manifest["accounts"] = request.accounts_file
+    if request.load_fit is not None:
+        manifest[LOAD_FIT_KEY] = to_json_data(request.load_fit)
     if request.workload is not None and request.workload.service_digest:
         manifest[SERVICE_DIGEST_KEY] = request.workload.service_digest
     if request.workload is not None and request.workload.variants_digest:

@@ -24,8 +24,10 @@ from chandlery.bench.analysis.cost import (
     save_costs,
     usage_between,
 )
+from chandlery.bench.analysis.terms import profile_for_results
 from chandlery.bench.clients.control import sample_resources
 from chandlery.bench.clients.interface import ProgressCallback
+from chandlery.bench.commands.steady_workload import choose_steady_targets
 from chandlery.bench.errors import BenchError, ExitCode, check_range
 from chandlery.bench.faults.cgroups import (
     FsyncCounter,
@@ -33,21 +35,25 @@ from chandlery.bench.faults.cgroups import (
     why_no_fsync_counter,
 )
 from chandlery.bench.progress import Terminal
-from chandlery.bench.report.costs import CAPACITY_PROJECTION_HINT, format_costs
+from chandlery.bench.report.costs import (
+    capacity_hint,
+    format_costs,
+)
 from chandlery.bench.results.folder import open_or_create_results_folder
 from chandlery.bench.results.samples import NS_PER_S
 from chandlery.bench.running.session import (
     RECOVERY_TIMEOUT_S,
     SteadyLoadPlan,
     SteadyLoadSession,
+    UserLoad,
     open_steady_load_session,
     run_event_loop,
+    steady_scenario,
 )
-from chandlery.bench.targets.spec import parse_local_targets
-from chandlery.bench.workload.shop import SHOP_WORKLOAD
 
 LOAD_DURATION_S_MAX = 3600.0
 SESSIONS_PER_S_MAX = 100_000.0
+SESSIONS_PER_S = 20.0
 WARMUP_S = 3.0
 PAUSE_BEFORE_IDLE_MEASUREMENT_S = 2.0
 # Duration of the idle measurement, as a fraction of the measurement under load.
@@ -57,18 +63,20 @@ IDLE_TO_LOAD_DURATION_RATIO = 0.5
 def run(arguments: argparse.Namespace) -> int:
     """Run the command. Return 0 if every target was measured, and 5 otherwise."""
     check_range("--seconds", arguments.seconds, 0.1, LOAD_DURATION_S_MAX)
-    check_range("--rate", arguments.rate, 0.001, SESSIONS_PER_S_MAX)
+    if arguments.rate is not None:
+        check_range("--rate", arguments.rate, 0.001, SESSIONS_PER_S_MAX)
     prices = load_prices(arguments.prices)
-    specs = parse_local_targets(tuple(arguments.targets))
-    folder = open_or_create_results_folder("cost", arguments.into, Path(arguments.out))
     terminal = Terminal()
+    targets = choose_steady_targets(arguments, terminal)
+    folder = open_or_create_results_folder("cost", arguments.into, Path(arguments.out))
+    rate = arguments.rate or targets.fit_rate(SESSIONS_PER_S, folder / "cost", terminal)
     results = []
-    for spec in specs:
+    for spec in targets.specs:
         terminal.activity_prefix = f"{spec.name}: "
         target_folder = folder / "cost" / spec.name
         load_s = arguments.seconds
         costs = measure_target_cost(
-            spec.text, target_folder, terminal, load_s, arguments.rate
+            spec.text, target_folder, terminal, load_s, rate, targets.user_load(spec)
         )
         results.append(run_event_loop(costs))
         save_costs(folder / COST_FILE, results, prices.toml_text)
@@ -80,19 +88,25 @@ def run(arguments: argparse.Namespace) -> int:
     else:
         for result in results:
             print("\n".join(["", *format_costs(result, prices)]))
-        print(
-            f"\n{CAPACITY_PROJECTION_HINT}\nwritten to {(folder / COST_FILE).resolve()}"
-        )
+        print(f"\n{capacity_hint(results[0])}")
+        print(f"written to {(folder / COST_FILE).resolve()}")
     is_complete = all(result.resource_demand is not None for result in results)
     return ExitCode.OK if is_complete else ExitCode.INVALID_MEASUREMENT
 
 
 async def measure_target_cost(
-    target: str, folder: Path, terminal: Terminal, seconds: float, sessions_per_s: float
+    target: str,
+    folder: Path,
+    terminal: Terminal,
+    seconds: float,
+    sessions_per_s: float,
+    user_load: UserLoad | None = None,
 ) -> CostResult:
     """Start a target, measure it under load and then idle, and stop it."""
     load_s = WARMUP_S + seconds + 2 * RECOVERY_TIMEOUT_S
-    load = SteadyLoadPlan(target, folder, load_s, sessions_per_s, has_cgroups=True)
+    load = SteadyLoadPlan(
+        target, folder, load_s, sessions_per_s, has_cgroups=True, user_load=user_load
+    )
     try:
         async with open_steady_load_session(load, terminal) as session:
             with ExitStack() as stack:
@@ -101,7 +115,8 @@ async def measure_target_cost(
                 )
     except (BenchError, OSError) as error:
         terminal.print_line(f"could not be measured: {error}")
-        return CostResult(target, failure_reason=str(error))
+        workload = profile_for_results(steady_scenario(load).workload)
+        return CostResult(target, failure_reason=str(error), workload=workload)
 
 
 async def _measure_load_and_idle(
@@ -119,7 +134,12 @@ async def _measure_load_and_idle(
             before, await sample_resources(session.supervisor, **counters)
         )
 
-    if await session.wait_until_healthy(RECOVERY_TIMEOUT_S) is None:
+    workload = session.scenario.workload
+    # A user's operations were each tried during the setup, and some may be rare.
+    if (
+        workload.is_builtin
+        and await session.wait_until_healthy(RECOVERY_TIMEOUT_S) is None
+    ):
         raise BenchError("not every operation worked before the measurement")
     await session.wait(WARMUP_S)
     progress(f"measuring {seconds:g} s under load")
@@ -139,11 +159,12 @@ async def _measure_load_and_idle(
         None,
         session.descriptor.durability,
         compute_resource_demand(
-            load_usage, idle_usage, ok_counts[SHOP_WORKLOAD.counted[0]]
+            load_usage, idle_usage, sum(ok_counts[name] for name in workload.counted)
         ),
         not_measured,
         dict(sorted(ok_counts.items())),
         len(records) - ok_counts.total(),
+        profile_for_results(workload),
     )
 
 

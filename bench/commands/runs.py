@@ -26,6 +26,7 @@ from chandlery.bench.report.difference import (
     service_differences,
 )
 from chandlery.bench.report.figures import run_as_json, worst_figures_as_json
+from chandlery.bench.report.fitting import unequal_rate_advice
 from chandlery.bench.report.gate import evaluate_gate_conditions, gate_exit_code
 from chandlery.bench.report.page import publish_report as publish_page
 from chandlery.bench.report.page import summary_lines, write_html_report
@@ -116,7 +117,10 @@ def _print_list(heading: str, lines: list[str]) -> None:
 
 
 def _setting_differences(a: RunResult, b: RunResult) -> list[str]:
-    return service_differences(a, b) + manifest_differences(a.manifest, b.manifest)
+    lines = service_differences(a, b) + manifest_differences(a.manifest, b.manifest)
+    if advice := unequal_rate_advice(a, b):
+        lines.append(f"rate: {advice}")
+    return lines
 
 
 def _unaudited_runs(a: RunResult, b: RunResult) -> list[str]:

@@ -19,7 +19,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from chandlery.bench.analysis.orders import check_orders
+from chandlery.bench.analysis.orders import check_orders, check_writes
 from chandlery.bench.analysis.spof import (
     SPOF_FILE,
     BrowserImpact,
@@ -35,6 +35,8 @@ from chandlery.bench.analysis.spof import (
     save_spof_matrices,
     spof_matrix_as_json,
 )
+from chandlery.bench.analysis.terms import profile_for_results, why_not_audited
+from chandlery.bench.commands.steady_workload import choose_steady_targets
 from chandlery.bench.errors import (
     BenchError,
     ExitCode,
@@ -50,20 +52,23 @@ from chandlery.bench.results.samples import BrowserAction, OperationRecord
 from chandlery.bench.running.session import (
     AUDITS_TO_CONFIRM_LOSS,
     PAUSE_BETWEEN_FAULTS_S,
+    RECENT_SUCCESS_WINDOW_S,
     RECOVERY_TIMEOUT_S,
     AuditableSession,
     SteadyLoadPlan,
     SteadyLoadSession,
+    UserLoad,
     open_steady_load_session,
     run_event_loop,
 )
 from chandlery.bench.targets.spec import (
     TargetSpec,
     describe_site_placements,
-    parse_local_targets,
     target_roles_by_component,
 )
 from chandlery.bench.workload.fault_kinds import MACHINE_LOSS_FAULT
+from chandlery.bench.workload.profile import AUDIT_UNSUPPORTED_MESSAGE, WorkloadProfile
+from chandlery.bench.workload.shop import SHOP_WORKLOAD
 from chandlery.common.install_info import extras_install_hint
 
 if TYPE_CHECKING:
@@ -71,6 +76,7 @@ if TYPE_CHECKING:
 
 # Seconds of load before the first fault, used to measure normal latency.
 BASELINE_DURATION_S = 4.0
+SESSIONS_PER_S = 12.0
 TARGET_LIFETIME_S_MAX = 1500.0
 FAULT_DURATION_S_MIN = 5.0
 FAULT_DURATION_S_MAX = 600.0
@@ -83,7 +89,10 @@ def run(arguments: argparse.Namespace) -> int:
     """Run the command. Return 0 on success, 1 if an order was lost or duplicated, and 5
     if a target could not be measured.
     """
-    specs = parse_local_targets(tuple(arguments.targets))
+    terminal = Terminal()
+    # Even a rare operation needs requests during every fault.
+    targets = choose_steady_targets(arguments, terminal, has_equal_weights=True)
+    specs = targets.specs
     cities = getattr(arguments, "sites", "")
     default_faults = DEFAULT_SITE_FAULTS if cities else DEFAULT_FAULTS
     faults = tuple(dict.fromkeys(arguments.fault or default_faults))
@@ -96,10 +105,12 @@ def run(arguments: argparse.Namespace) -> int:
         )
     check_range("--hold", arguments.hold, FAULT_DURATION_S_MIN, FAULT_DURATION_S_MAX)
     is_browser = arguments.shopper == "browser"
+    if is_browser and targets.workload is not None:
+        raise BenchError("--shopper browser works only with the built-in shop")
     if is_browser:
         _check_browser_support(specs)
     folder = open_or_create_results_folder("spof", arguments.into, Path(arguments.out))
-    terminal = Terminal()
+    rate = targets.fit_rate(SESSIONS_PER_S, folder / "spof", terminal)
     plans = [
         SpofPlan(
             spec.text,
@@ -108,6 +119,8 @@ def run(arguments: argparse.Namespace) -> int:
             tuple(arguments.component or names),
             FAULT_DURATION_S_MIN,
             arguments.hold,
+            sessions_per_s=rate,
+            user_load=targets.user_load(spec),
             uses_browser=is_browser,
             sites=cities,
         )
@@ -134,7 +147,13 @@ def run(arguments: argparse.Namespace) -> int:
         for result in m.fault_results
     ):
         return ExitCode.CHECK_FAILED
-    if any(matrix.failure_reason is not None for matrix in matrices):
+    has_failed_audit = any(
+        result.not_audited_reason
+        not in ("", why_not_audited(plan.workload, AUDIT_UNSUPPORTED_MESSAGE))
+        for plan, matrix in zip(plans, matrices, strict=True)
+        for result in matrix.fault_results
+    )
+    if has_failed_audit or any(m.failure_reason is not None for m in matrices):
         return ExitCode.INVALID_MEASUREMENT
     return ExitCode.OK
 
@@ -187,11 +206,19 @@ class SpofPlan:
     components: Sequence[str] = ()
     fault_duration_s_min: float = 5.0
     fault_duration_s_max: float = 30.0
-    sessions_per_s: float = 12.0
+    sessions_per_s: float = SESSIONS_PER_S
     uses_browser: bool = False
     """Whether browser users also visit the storefront."""
     sites: str = ""
     """A comma-separated list of cities for the target and its customers."""
+    user_load: UserLoad | None = None
+
+    @property
+    def workload(self) -> WorkloadProfile:
+        """The profile of the user's workload, or that of the shop."""
+        if self.user_load is None:
+            return SHOP_WORKLOAD
+        return self.user_load.workload.workload_profile
 
 
 @dataclass(slots=True)
@@ -203,6 +230,7 @@ class ResultsSinceTargetStart:
     lost_order_references: set[str] = field(default_factory=set)
     duplicated_order_references: set[str] = field(default_factory=set)
     browser_load_generator: "SimulatedBrowserUsers | None" = None
+    operation_by_reference: dict[str, str] = field(default_factory=dict)
 
 
 async def run_fault_matrix(plan: SpofPlan, terminal: Terminal) -> SpofMatrix:
@@ -210,7 +238,9 @@ async def run_fault_matrix(plan: SpofPlan, terminal: Terminal) -> SpofMatrix:
     measured, the result's `failure_reason` field holds the reason.
     """
     results: list[FaultResult] = []
-    matrix = SpofMatrix(plan.target, "", (), ())
+    matrix = SpofMatrix(
+        plan.target, "", (), (), workload=profile_for_results(plan.workload)
+    )
     number = 0
     try:
         is_complete = False
@@ -245,7 +275,13 @@ async def _start_target_and_run_faults(
     folder = plan.folder / stage_name
     rate = plan.sessions_per_s
     load = SteadyLoadPlan(
-        plan.target, folder, TARGET_LIFETIME_S_MAX, rate, plan.faults, sites=plan.sites
+        plan.target,
+        folder,
+        TARGET_LIFETIME_S_MAX,
+        rate,
+        plan.faults,
+        sites=plan.sites,
+        user_load=plan.user_load,
     )
     instance = ResultsSinceTargetStart()
     async with AsyncExitStack() as stack:
@@ -263,7 +299,7 @@ async def _start_target_and_run_faults(
                 browser_context
             )
         baseline_start_s = session.now_s
-        await session.wait(BASELINE_DURATION_S)
+        await session.wait(BASELINE_DURATION_S + _extra_time_s(session))
         instance.fault_free_spans.append(TimeSpan(baseline_start_s, session.now_s))
         has_primary = await session.component_with_role(PRIMARY) is not None
         for component, fault in _untested_faults(plan, session, tested, has_primary):
@@ -292,8 +328,15 @@ async def _start_target_and_run_faults(
         None,
         baseline_p99s,
         page_baseline_s,
+        profile_for_results(plan.workload),
+        rate,
     )
     return matrix, not list(_untested_faults(plan, session, tested, has_primary))
+
+
+def _extra_time_s(session: SteadyLoadSession) -> float:
+    """Return how much longer it takes to see every operation at a low rate."""
+    return session.success_window_s - RECENT_SUCCESS_WINDOW_S
 
 
 def _untested_faults(
@@ -331,14 +374,25 @@ async def _run_one_fault(
     each operation is added to the result later, by `add_operation_verdicts`.
     """
     browser_load = instance.browser_load_generator
-    limits_s = (plan.fault_duration_s_min, plan.fault_duration_s_max)
+    min_s, max_s = plan.fault_duration_s_min, plan.fault_duration_s_max
+    limits_s = (max(min_s, min(min_s + _extra_time_s(session), max_s)), max_s)
     until = None if browser_load is None else browser_load.wait_for_browse_and_purchase
     result = await inject_and_recover(
         session, component_or_role, fault, limits_s, until
     )
     if result.not_injected_reason is not None:
         return result
-    lost, duplicated = await find_new_order_anomalies(session, instance)
+    try:
+        lost, duplicated = await find_new_order_anomalies(session, instance)
+    except BenchError as error:
+        if plan.user_load is None:
+            raise
+        # A service that stays down cannot answer its read-back, but that is a result.
+        reason = why_not_audited(plan.workload, str(error)) or str(error)
+        result = dataclasses.replace(result, not_audited_reason=reason)
+        lost = duplicated = ()
+    names = instance.operation_by_reference
+    operations = {names[reference] for reference in lost if reference in names}
     browser = None
     if browser_load is not None:
         browser = BrowserImpact(
@@ -346,7 +400,11 @@ async def _run_one_fault(
         )
     await session.wait(PAUSE_BETWEEN_FAULTS_S)
     return dataclasses.replace(
-        result, lost_orders=lost, duplicated_orders=duplicated, browser_impact=browser
+        result,
+        lost_orders=lost,
+        lost_operations=tuple(sorted(operations)),
+        duplicated_orders=duplicated,
+        browser_impact=browser,
     )
 
 
@@ -411,7 +469,14 @@ async def find_new_order_anomalies(
     for attempt in range(AUDITS_TO_CONFIRM_LOSS):
         if attempt:
             await source.wait(PAUSE_BETWEEN_FAULTS_S)
-        verdict = check_orders(records, (await source.audit()).orders)
+        audit = await source.audit()
+        if audit.writes is None:
+            verdict = check_orders(records, audit.orders)
+        else:
+            verdict = check_writes(audit)
+            shown.operation_by_reference = {
+                w.reference: w.operation for w in audit.writes
+            }
         lost = {*verdict.lost, *verdict.altered} - shown.lost_order_references
         duplicated = set(verdict.duplicated) - shown.duplicated_order_references
         if not lost:
@@ -427,6 +492,7 @@ def add_operation_verdicts(
     operations: Sequence[str],
     usual: dict[str, float | None],
     first_fault_s: float | None = None,
+    workload: WorkloadProfile = SHOP_WORKLOAD,
 ) -> FaultResult:
     """Add the effect on each kind of operation to the result of one fault. `usual`
     holds each operation's p99 latency without faults, and `first_fault_s` is the time
@@ -441,12 +507,28 @@ def add_operation_verdicts(
         )
         for name in operations
     }
+    losing_operations = (
+        workload.audited if workload.is_builtin else cell.lost_operations
+    )
+    if not workload.is_builtin:
+        usual_ms = max(usual.get(name) or 0.0 for name in workload.counted)
+        counted = operation_verdict(
+            records,
+            workload.counted,
+            span,
+            usual_ms,
+            cell.observed_until_s,
+            first_fault_s,
+        )
+        cell = dataclasses.replace(cell, counted_verdict=counted)
     recovery_s = cell.recovery_time_s
     if recovery_s is not None:
         recovery_s = recovery_time_s(records, span, cell.observed_until_s)
     return dataclasses.replace(
         cell,
-        verdicts_by_operation=mark_data_loss_in_verdicts(verdicts, cell.lost_orders),
+        verdicts_by_operation=mark_data_loss_in_verdicts(
+            verdicts, cell.lost_orders, losing_operations
+        ),
         recovery_time_s=recovery_s,
     )
 
@@ -466,6 +548,7 @@ def _evaluate_operations(
             session.operation_names,
             baseline_p99s,
             first_fault_s,
+            session.scenario.workload,
         )
         for result in instance.fault_results
     ]

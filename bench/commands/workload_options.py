@@ -1,10 +1,11 @@
 """Handles `--workload`, `--service` and `--variant`, for a new or a stored run.
 
 A run stores its workload's path and the digests of its files, but no code. Only
-`--resume` and `reproduce` execute the file again. They name it first, and refuse it if
-it has changed.
+`--resume`, `--into` and `reproduce` execute the file again. They name it first, and
+refuse it if it has changed.
 """
 
+import argparse
 import hashlib
 import os
 import shlex
@@ -12,7 +13,7 @@ import shutil
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 from chandlery.bench.clients.interface import ProgressCallback
 from chandlery.bench.errors import BenchError
@@ -46,6 +47,15 @@ class WorkloadOptions:
     path: Path | None = None
     service_command: str = ""
     variants: tuple[str, ...] = ()
+
+    @classmethod
+    def from_arguments(cls, arguments: argparse.Namespace) -> Self:
+        """Return the options of a command line."""
+        return cls(
+            getattr(arguments, "workload", None),
+            getattr(arguments, "service", ""),
+            tuple(getattr(arguments, "variant", None) or ()),
+        )
 
     @property
     def service_digest(self) -> str | None:

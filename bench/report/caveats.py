@@ -226,7 +226,8 @@ def measurement_precision_caveat(result: RunResult) -> str:
     if (drift := machine_drift(result)) is not None:
         sentences.append(
             f"The machine's speed drifted by {drift * 100:.0f} % between brief "
-            "samples; the range of each peak shows the effect on whole rounds."
+            "samples. That invalidates no round, because the targets took turns and "
+            "the range of each peak covers all its rounds."
         )
     return " ".join(sentences)
 

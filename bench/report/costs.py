@@ -13,6 +13,11 @@ from chandlery.bench.analysis.cost import (
     load_costs,
     parse_prices,
 )
+from chandlery.bench.analysis.terms import (
+    SHOP_WORDING,
+    WorkloadWording,
+    workload_wording,
+)
 from chandlery.bench.results.document import (
     BulletList,
     CodeBlock,
@@ -29,22 +34,38 @@ from chandlery.bench.results.document import (
     join_with_and,
     number_cell,
 )
+from chandlery.bench.workload.shop import SHOP_WORKLOAD
 
-COST_TABLE_HEADER = (
-    "component",
-    "CPU ms/order",
-    "of which marginal",
-    "idle cores",
-    "bytes sent/order",
-    "fsyncs/order",
-    "disk bytes/order",
-)
-METHODOLOGY_NOTE = (
-    "Resources were counted under a steady load and charged to its orders, including "
-    "what browsing used. The supervisor reports CPU time and disk writes, and the "
-    "kernel counts fsyncs and bytes sent, with headers. Marginal CPU time excludes "
-    "what the component uses when idle. A figure marked n/a was not measured."
-)
+
+def _table_header(wording: WorkloadWording) -> tuple[str, ...]:
+    noun = wording.singular_noun
+    return (
+        "component",
+        f"CPU ms/{noun}",
+        "of which marginal",
+        "idle cores",
+        f"bytes sent/{noun}",
+        f"fsyncs/{noun}",
+        f"disk bytes/{noun}",
+    )
+
+
+def _methodology_note(wording: WorkloadWording) -> str:
+    return (
+        "Resources were counted under a steady load and charged to its "
+        f"{wording.plural_noun}, including what other operations used. The supervisor "
+        "reports CPU time and disk writes, and the kernel counts fsyncs and bytes "
+        "sent, with headers. Marginal CPU time excludes what the component uses when "
+        "idle. A figure marked n/a was not measured."
+    )
+
+
+def _wording(result: CostResult) -> WorkloadWording:
+    return workload_wording(result.workload or SHOP_WORKLOAD)
+
+
+COST_TABLE_HEADER = _table_header(SHOP_WORDING)
+METHODOLOGY_NOTE = _methodology_note(SHOP_WORDING)
 PRICE_SOURCE_NOTE = (
     "Prices come from an example price list, unless one was given. The price by the "
     "hour assumes one machine for each component."
@@ -52,6 +73,12 @@ PRICE_SOURCE_NOTE = (
 CAPACITY_PROJECTION_HINT = (
     "To measure capacity, run: chandlery compare --scenario scaling"
 )
+
+
+def capacity_hint(result: CostResult) -> str:
+    """Name the command that measures the capacity for the same workload."""
+    option = "" if result.workload is None else " --workload FILE"
+    return CAPACITY_PROJECTION_HINT + option
 
 
 def format_costs(result: CostResult, prices: Prices) -> list[str]:
@@ -63,15 +90,15 @@ def format_costs(result: CostResult, prices: Prices) -> list[str]:
 def cost_report_blocks(run_folder: Path) -> list[ReportBlock]:
     """Return the report blocks for a run's costs, or none if they were not measured."""
     results, prices = _load_run_costs(run_folder)
-    if prices is None:
+    if prices is None or not results:
         return []
     blocks: list[ReportBlock] = []
     for result in results:
         blocks += [Heading(result.target), *_target_cost_report_blocks(result, prices)]
     return [
-        Paragraph(METHODOLOGY_NOTE, "soft"),
+        Paragraph(_methodology_note(_wording(results[0])), "soft"),
         *blocks,
-        Paragraph(CAPACITY_PROJECTION_HINT, "soft"),
+        Paragraph(capacity_hint(results[0]), "soft"),
         CollapsedDetails(
             "The price list (an example unless you gave one)",
             [CodeBlock(prices.toml_text)],
@@ -84,7 +111,7 @@ def price_report_blocks(run_folder: Path) -> list[ReportBlock]:
     consumed and by machine hours. Return [] if costs were not measured.
     """
     results, prices = _load_run_costs(run_folder)
-    if prices is None:
+    if prices is None or not results:
         return []
     currency = prices.currency
     rows: list[ReportRow] = []
@@ -105,7 +132,7 @@ def price_report_blocks(run_folder: Path) -> list[ReportBlock]:
     header = (
         "target",
         f"machines, {currency} an hour",
-        f"1,000 orders by use, {currency}",
+        f"1,000 {_wording(results[0]).plural_noun} by use, {currency}",
         *(f"by the hour at {n:,} a day, {currency}" for n in DAILY_ORDER_VOLUMES),
     )
     return (
@@ -125,9 +152,13 @@ def _load_run_costs(run_folder: Path) -> tuple[list[CostResult], Prices | None]:
 
 def _target_cost_report_blocks(result: CostResult, prices: Prices) -> list[ReportBlock]:
     if result.resource_demand is None:
-        reason = result.failure_reason or "no order became final while it was measured"
+        noun = _wording(result).singular_noun
+        reason = (
+            result.failure_reason or f"no {noun} became final while it was measured"
+        )
         return [Paragraph(f"not measured: {reason}")]
-    table = ReportTable(COST_TABLE_HEADER, _component_rows(result.resource_demand))
+    header = _table_header(_wording(result))
+    table = ReportTable(header, _component_rows(result.resource_demand))
     return [table, BulletList(price_sentences(result, prices))]
 
 
@@ -136,6 +167,7 @@ def price_sentences(result: CostResult, prices: Prices) -> list[str]:
     demand = result.resource_demand
     assert demand is not None
     price = compute_order_cost(demand, prices)
+    plural = _wording(result).plural_noun
 
     def per_thousand(cost: float) -> str:
         return f"{format_number(cost * 1000)} {prices.currency}"
@@ -143,17 +175,17 @@ def price_sentences(result: CostResult, prices: Prices) -> list[str]:
     served = [f"{n:,} {name}" for name, n in result.success_counts_by_operation.items()]
     by_volume = [f"{per_thousand(price.cost_at_measured_rate)} at the measured rate"]
     by_volume += [
-        f"{per_thousand(cost)} at {orders:,} orders a day"
+        f"{per_thousand(cost)} at {orders:,} {plural} a day"
         for orders, cost in price.cost_by_daily_order_count.items()
     ]
     sentences = [
-        f"Billed by use, 1,000 orders cost {per_thousand(price.resource_usage_cost)}"
-        f"{_unmeasured_text(price)}.",
+        f"Billed by use, 1,000 {plural} cost "
+        f"{per_thousand(price.resource_usage_cost)}{_unmeasured_text(price)}.",
         f"The machines cost {format_number(price.hourly_machine_cost)} "
-        f"{prices.currency} an hour. Billed by the hour, 1,000 orders cost "
+        f"{prices.currency} an hour. Billed by the hour, 1,000 {plural} cost "
         f"{join_with_and(by_volume)}.",
         f"The measurement covers {format_number(demand.duration_s)} s at "
-        f"{format_number(demand.orders_per_s)} orders/s, with "
+        f"{format_number(demand.orders_per_s)} {plural}/s, with "
         f"{join_with_and(served)} operations.",
     ]
     if failed := result.unsuccessful_operation_count:

@@ -103,17 +103,44 @@ def failure_finding(result: RunResult) -> Finding | None:
         tie_note,
     ]
     shown = [*ranked, *others]
+    caveats = [_short_lease_caveat(shown)]
+    for one in downtimes:
+        if worst := main.worst_outage(one.target.name):
+            caveats.append(database_recovery_sentence(result, worst))
     return Finding(
         key="failure",
         title="Failure tolerance",
         main_clause=f"{opening}, {clause}",
         further_clauses=rest,
-        caveat=_short_lease_caveat(shown),
+        caveat=" ".join(filter(None, caveats)),
         measure=f"{label} (no completed {result.wording.plural_noun}); lower is better",
         bars=bars,
         note=_conditions_note(result, [one.experiment for one in shown]),
         spread_note=" ".join(filter(None, notes)),
     )
+
+
+def database_recovery_sentence(result: RunResult, outage: Outage) -> str:
+    """Say when the database was back, and when the application was. Return "" if the
+    database was not seen to come back.
+    """
+    if (database_s := outage.database_back_after_s) is None:
+        return ""
+    name = result.workload.application_name
+    text = f"On {outage.target.name}, the database was back after {database_s:.0f} s"
+    # A client that is waiting for a response notices nothing before its timeout.
+    margin_s = max(outage.downtime_resolution_s, result.client_timeout_s)
+    if not outage.has_recovered:
+        left_s = outage.observation_duration_s - database_s
+        if left_s <= margin_s:
+            return f"{text}, too late in the trial to see whether {name} recovers."
+        return f"{text}; {name} was not when the trial ended {left_s:.0f} s later."
+    if not outage.downtime_periods_s:
+        return f"{text}."
+    service_s = outage.downtime_periods_s[-1][1]
+    if service_s - database_s > margin_s:
+        return f"{text}, but {name} only after {service_s:.0f} s."
+    return f"{text}, and {name} after {service_s:.0f} s."
 
 
 def _split_by_timeout(

@@ -146,6 +146,11 @@ def _worst_cells(
     return cells
 
 
+def _database_back_cell(outage: Outage) -> str:
+    seconds = outage.database_back_after_s
+    return NOT_AVAILABLE if seconds is None else format_seconds(round(seconds, 1))
+
+
 def _main_fault_rows(result: RunResult, experiment: FaultExperiment) -> list[ReportRow]:
     wording = result.wording
     outages = all_outages([experiment])
@@ -170,6 +175,8 @@ def _main_fault_rows(result: RunResult, experiment: FaultExperiment) -> list[Rep
 
     slo = format_milliseconds(result.scenario.objective.order_latency_ms)
     add_row(downtime_label(outages), downtime_cell)
+    if any(outage.database_back_after_s is not None for outage in outages):
+        add_row("Database back after", _database_back_cell)
     add_count_row("not served", lambda outage: outage.failed_buyer_count)
     add_count_row(f"delayed over {slo}", lambda outage: outage.slow_buyer_count)
     if result.workload.write_operation_names:

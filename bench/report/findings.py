@@ -84,7 +84,9 @@ def throughput_finding(result: RunResult) -> Finding | None:
     if not any(target.has_sweep for target in result.targets):
         return None
     if is_scaling_run(result) and (sentence := scaling_sentence(result)):
-        return Finding("throughput", "Throughput", sentence)
+        cores = format_core_count(result.cpu_allowance.cores_per_server)
+        note = f"A server of the standard size was limited to {cores}."
+        return Finding("throughput", "Throughput", sentence, note=note)
     standings = _throughput_standings(result)
     main, rest = standings.clauses()
     bars = standings.bars()

@@ -55,7 +55,7 @@ from chandlery.bench.report.throughput import (
     peak_cell,
     peak_cpu_ms_per_order,
     per_server_throughput_cell,
-    server_count_and_size_cell,
+    server_count_cell,
     throughput_cell,
 )
 from chandlery.bench.report.trust import trust_assumptions
@@ -161,7 +161,9 @@ def _throughput_rows(result: RunResult) -> list[ReportRow]:
         title,
         *peak_rows[:1],
         *map(limit_row, limits),
-        _build_row_with_cell_per_target(result, "Servers", server_count_and_size_cell),
+        _build_row_with_cell_per_target(
+            result, "Servers", lambda target: server_count_cell(result, target)
+        ),
         _build_row_with_cell_per_target(
             result, "Per server", lambda t: per_server_throughput_cell(result, t)
         ),

@@ -17,6 +17,7 @@ from chandlery.bench.report.audit import warnings_before_load
 from chandlery.bench.report.badges import Badge, status_badges
 from chandlery.bench.report.caveats import PY_EVM_LABEL, executor_names
 from chandlery.bench.report.findings import Finding, findings
+from chandlery.bench.report.fitting import describe_load_fit, small_allowance_advice
 from chandlery.bench.report.headline import median_offered_orders_per_s
 from chandlery.bench.report.scaling import is_scaling_run
 from chandlery.bench.report.setups import Setup, describe_setups
@@ -69,7 +70,7 @@ class Overview:
     conclusion: str
     audit: str
     warnings: list[str]
-    """Why a setup may not be what its title suggests."""
+    """Why a setup or its load may not be what the reader expects."""
 
 
 def build_overview(result: RunResult) -> Overview:
@@ -98,7 +99,9 @@ def _warnings(result: RunResult) -> list[str]:
         lines.append(
             "A blockchain ran on py-evm, which is slower than the native executor."
         )
-    return lines
+    lines.append(describe_load_fit(result.typed_manifest.load_fit, result.workload))
+    lines.append(small_allowance_advice(result))
+    return [line for line in lines if line]
 
 
 def report_title(result: RunResult) -> str:
@@ -138,7 +141,8 @@ def _size_label(result: RunResult) -> str:
     if not result.measured_targets:
         return "No trials"
     if is_smoke_run(result):
-        return SMOKE_RUN_LABEL
+        is_smoke = result.scenario.name == "smoke"
+        return SMOKE_RUN_LABEL if is_smoke else "One trial per target"
     counts = {
         max(len(target.valid_trials_at(load)) for load in result.load_level_names)
         for target in result.measured_targets

@@ -31,6 +31,7 @@ from chandlery.bench.report.difference import (
     metric_difference,
     metric_label,
 )
+from chandlery.bench.report.fitting import unequal_rate_advice
 from chandlery.bench.results.document import format_count, format_number
 from chandlery.bench.workload.reading import load_scenario
 from chandlery.bench.workload.scenario import (
@@ -80,6 +81,9 @@ def regression_conditions(
         detail = "nothing was compared, because the runs share no target"
         return [_undecided("no worse", detail)]
     conditions = []
+    # A slower version gets a lighter load, which must not hide that it is slower.
+    if advice := unequal_rate_advice(baseline, result):
+        conditions.append(_undecided("equal load", advice))
     for earlier, target in pairs:
         own = [change for change in changes if change.target == target.name]
         if not all(any(t.is_valid for t in one.trials) for one in (earlier, target)):

@@ -1,5 +1,6 @@
 """Words the matrix of single points of failure, for a terminal and for the report."""
 
+from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -13,7 +14,12 @@ from chandlery.bench.analysis.spof import (
     SpofMatrix,
     load_spof_matrices,
 )
-from chandlery.bench.analysis.terms import operation_label
+from chandlery.bench.analysis.terms import (
+    SHOP_WORDING,
+    WorkloadWording,
+    operation_label,
+    workload_wording,
+)
 from chandlery.bench.report.cells import error_count_cell
 from chandlery.bench.report.fault_cells import format_downtime
 from chandlery.bench.results.document import (
@@ -40,19 +46,35 @@ CELL_STYLE_BY_IMPACT = {
     OperationImpact.LOSES_DATA: "bad",
     OperationImpact.NO_REQUESTS: "note",
 }
-METHODOLOGY_NOTE = (
-    "One component at a time fails under a light load: its machine is lost (it is "
-    "silent), or it is killed (it refuses connections), paused or partitioned. The "
-    "fault is undone when everything works again, or after a time limit. Downtime is "
-    "the total time in which buyers waited or were refused and no order completed. A "
-    f"slow buyer waited over {SLO_MS / 1000:g} s. An operation works if at least 99 % "
-    "of its requests succeed, no slower than twice the usual p99 or than 250 ms. It is "
-    "degraded if it does worse but is served again before the fault ends, and it stops "
-    "if it is never served in the last third of the fault. It loses data if an "
-    "acknowledged order is missing afterwards."
-)
+
+
+def _methodology_note(wording: WorkloadWording) -> str:
+    return (
+        "One component at a time fails under a light load: its machine is lost (it is "
+        "silent), or it is killed (it refuses connections), paused or partitioned. The "
+        "fault is undone when everything works again, or after a time limit. Downtime "
+        f"is the total time in which {wording.client_noun}s waited or were refused and "
+        f"no {wording.singular_noun} completed. A slow {wording.affected_noun} waited "
+        f"over {SLO_MS / 1000:g} s. An operation works if at least 99 % of its "
+        "requests succeed, no slower than twice the usual p99 or than 250 ms. It is "
+        "degraded if it does worse but is served again before the fault ends, and it "
+        "stops if it is never served in the last third of the fault. It loses data if "
+        f"an acknowledged {wording.singular_noun} is missing afterwards."
+    )
+
+
+def _outage_columns(wording: WorkloadWording) -> tuple[str, ...]:
+    affected = wording.affected_plural
+    return "downtime", f"{affected} not served", f"slow {affected}"
+
+
+def _wording(matrix: SpofMatrix) -> WorkloadWording:
+    return workload_wording(matrix.workload or SHOP_WORKLOAD)
+
+
+METHODOLOGY_NOTE = _methodology_note(SHOP_WORDING)
 FAULT_COLUMNS = ("component", "fault")
-ORDER_OUTAGE_COLUMNS = ("downtime", "buyers not served", "slow buyers")
+ORDER_OUTAGE_COLUMNS = _outage_columns(SHOP_WORDING)
 BROWSER_IMPACT_COLUMNS = (
     "purchase delay",
     "browsing delay",
@@ -83,10 +105,11 @@ def spof_report_blocks(run_folder: Path) -> list[ReportBlock]:
     such results.
     """
     path = run_folder / SPOF_FILE
-    if not path.is_file():
+    if not path.is_file() or not (matrices := load_spof_matrices(path)):
         return []
-    blocks: list[ReportBlock] = [Paragraph(METHODOLOGY_NOTE, "soft")]
-    for matrix in load_spof_matrices(path):
+    note = _methodology_note(_wording(matrices[0]))
+    blocks: list[ReportBlock] = [Paragraph(note, "soft")]
+    for matrix in matrices:
         blocks += [Heading(matrix.target), *_matrix_report_blocks(matrix)]
     return [*blocks, Paragraph(VERDICT_NOTE, "soft")]
 
@@ -100,8 +123,8 @@ def _matrix_report_blocks(matrix: SpofMatrix) -> list[ReportBlock]:
         return [summary]
     blocks: list[ReportBlock] = [
         summary,
-        _downtime_table(faults),
-        _operation_table(faults, matrix.operations),
+        _downtime_table(faults, _wording(matrix)),
+        _operation_table(faults, matrix),
     ]
     if matrix.baseline_s_by_browser_action:
         rows = [[*_fault_cells(f), *_browser_impact_cells(f)] for f in faults]
@@ -109,25 +132,32 @@ def _matrix_report_blocks(matrix: SpofMatrix) -> list[ReportBlock]:
     return blocks
 
 
-def _downtime_table(faults: Sequence[FaultResult]) -> ReportTable:
+def _downtime_table(
+    faults: Sequence[FaultResult], wording: WorkloadWording
+) -> ReportTable:
     """Return what each fault did to buyers. Results of earlier releases hold only the
     longest stall.
     """
-    verdicts = [fault.verdicts_by_operation.get(ORDER_OPERATION) for fault in faults]
+    verdicts = [
+        fault.counted_verdict or fault.verdicts_by_operation.get(ORDER_OPERATION)
+        for fault in faults
+    ]
     has_downtime = any(v and v.downtime_s is not None for v in verdicts)
-    columns = ORDER_OUTAGE_COLUMNS if has_downtime else ("longest stall",)
+    columns = _outage_columns(wording) if has_downtime else ("longest stall",)
     rows: list[ReportRow] = []
     for fault, verdict in zip(faults, verdicts, strict=True):
         cells = [ReportCell("-")] * len(columns)
         if verdict is not None:
-            cells = [_downtime_cell(verdict)]
+            cells = [_downtime_cell(verdict, wording)]
             if has_downtime:
                 cells += map(number_cell, (verdict.failed_count, verdict.slow_count))
         rows.append(
             [
                 *_fault_cells(fault),
                 *cells,
-                error_count_cell(len(fault.lost_orders)),
+                "not audited"
+                if fault.not_audited_reason
+                else error_count_cell(len(fault.lost_orders)),
                 _seconds_cell(fault.ended_at_s - fault.began_at_s),
                 _recovery_cell(fault),
             ]
@@ -135,16 +165,16 @@ def _downtime_table(faults: Sequence[FaultResult]) -> ReportTable:
     header = [
         *FAULT_COLUMNS,
         *columns,
-        "orders lost",
+        f"{wording.plural_noun} lost",
         "undone after",
         "then healthy in",
     ]
     return ReportTable(header, rows)
 
 
-def _operation_table(
-    faults: Sequence[FaultResult], operations: Sequence[str]
-) -> ReportTable:
+def _operation_table(faults: Sequence[FaultResult], matrix: SpofMatrix) -> ReportTable:
+    operations = matrix.operations
+    workload = matrix.workload or SHOP_WORKLOAD
     rows: list[ReportRow] = [
         [
             *_fault_cells(fault),
@@ -153,7 +183,7 @@ def _operation_table(
         ]
         for fault in faults
     ]
-    labels = [operation_label(SHOP_WORKLOAD, operation) for operation in operations]
+    labels = [operation_label(workload, operation) for operation in operations]
     return ReportTable([*FAULT_COLUMNS, *labels, "injected by"], rows)
 
 
@@ -165,10 +195,10 @@ def _downtime_or_longest_stall_s(verdict: OperationVerdict) -> float:
     return verdict.outage_s
 
 
-def _downtime_cell(verdict: OperationVerdict) -> ReportCell:
+def _downtime_cell(verdict: OperationVerdict, wording: WorkloadWording) -> ReportCell:
     """Return the downtime. It is a lower bound if only undoing the fault ended it."""
     if verdict.impact is OperationImpact.NO_REQUESTS:
-        return ReportCell("no buyer arrived")
+        return ReportCell(f"no {wording.affected_noun} arrived")
     seconds = _downtime_or_longest_stall_s(verdict)
     if verdict.impact is OperationImpact.STOPS:
         return ReportCell(f"at least {format_downtime(seconds)}", seconds, "bad")
@@ -234,15 +264,35 @@ def _matrix_summary_sentences(matrix: SpofMatrix) -> list[str]:
     if spofs := matrix.single_points_of_failure:
         count = format_count(len(spofs), "single point")
         found = f"{count} of failure: {join_with_and(spofs)}"
-    lost = sum(len(fault.lost_orders) for fault in injected)
-    duplicates = sum(len(fault.duplicated_orders) for fault in injected)
+    sentences.append(f"{faults} on {components} showed {found}.")
+    if matrix.workload is not None:
+        sentences.append(
+            f"The load was {matrix.sessions_per_s:g} sessions/s, with every kind of "
+            "session equally often."
+        )
     return [
         *sentences,
-        f"{faults} on {components} showed {found}.",
-        f"The audit found {format_count(lost, 'acknowledged order')} lost and "
-        f"{duplicates} stored twice.",
+        *_audit_sentences(injected, _wording(matrix)),
         *_browser_impact_sentences(matrix, injected),
         *skipped,
+    ]
+
+
+def _audit_sentences(
+    faults: Sequence[FaultResult], wording: WorkloadWording
+) -> list[str]:
+    sentences = []
+    reasons = Counter(fault.not_audited_reason for fault in faults)
+    if reasons.pop("", 0):
+        lost = sum(len(fault.lost_orders) for fault in faults)
+        duplicates = sum(len(fault.duplicated_orders) for fault in faults)
+        sentences.append(
+            f"The audit found {wording.count(lost, 'acknowledged')} lost and "
+            f"{duplicates} stored twice."
+        )
+    return sentences + [
+        f"Writes were not audited after {format_count(count, 'fault')}: {reason}."
+        for reason, count in reasons.items()
     ]
 
 

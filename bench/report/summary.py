@@ -78,7 +78,7 @@ def recommend_targets(result: RunResult) -> Advice:
 
 
 def conclusion_sentence(result: RunResult) -> str:
-    """Return the recommendation. A smoke run only says which targets met the SLO."""
+    """Return the recommendation. A single trial only shows who met the SLO."""
     if not result.measured_targets:
         return "Nothing was measured: no trial was completed."
     if result.has_only_medians:

@@ -51,10 +51,11 @@ def describe_cpu_allowance(allowance: CpuAllowance) -> str:
 
 def cpu_allowance_caveat(allowance: CpuAllowance) -> str:
     """Return what limits the meaning of a run's throughput figures."""
-    caveat = (
-        f" {CPU_QUOTA_CAVEAT}" if allowance.limit_method == CPU_LIMITED_BY_QUOTA else ""
-    )
-    return describe_cpu_allowance(allowance) + caveat
+    if allowance.limit_method == CPU_LIMITED_BY_QUOTA:
+        return CPU_QUOTA_CAVEAT
+    if allowance.limit_method:
+        return "Servers that are pinned to cores still share one disk and one network."
+    return describe_cpu_allowance(allowance)
 
 
 def latency_limits_ms(result: RunResult) -> list[float]:
@@ -221,6 +222,14 @@ def server_count_and_size_cell(target: TargetResult) -> str | None:
     if not (servers := cpu_limited_servers(target)):
         return None
     return f"{len(servers)} of {format_core_count(servers[0].allowed_cores or 0.0)}"
+
+
+def server_count_cell(result: RunResult, target: TargetResult) -> str | None:
+    """Format the number of a target's servers, and their size unless it is standard."""
+    servers = cpu_limited_servers(target)
+    if servers and servers[0].allowed_cores == result.cpu_allowance.cores_per_server:
+        return str(len(servers))
+    return server_count_and_size_cell(target)
 
 
 def per_server_throughput_cell(result: RunResult, target: TargetResult) -> str | None:

@@ -15,6 +15,7 @@ from typing import Annotated, Any, Self
 from chandlery.bench.results.allowance import CpuAllowance
 from chandlery.bench.results.folder import REMOTE_WORKERS_LABEL, convert_json_or_raise
 from chandlery.bench.results.json_keys import JsonKey
+from chandlery.bench.workload.fitting import LoadFit
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,6 +121,7 @@ class Manifest:
     resumed_with_releases: Annotated[
         tuple[RunResumption, ...], JsonKey("resumed_with")
     ] = ()
+    load_fit: LoadFit | None = None
 
     @classmethod
     def from_json(cls, data: Mapping[str, Any], where: str = "manifest.json") -> Self:

@@ -53,6 +53,7 @@ from chandlery.bench.errors import BenchError, StorageError
 from chandlery.bench.harness.mistakes import WorkloadError, format_error_summary
 from chandlery.bench.load.actors import WorkerLost
 from chandlery.bench.progress import Terminal
+from chandlery.bench.report.fitting import describe_load_fit
 from chandlery.bench.report.headline import trial_progress_line
 from chandlery.bench.report.throughput import sweep_result_lines
 from chandlery.bench.results.allowance import (
@@ -69,6 +70,7 @@ from chandlery.bench.results.folder import (
     SWEEP_PROBE_FOLDER_PREFIX,
     TRIAL_FOLDER_PREFIX,
     RunFolder,
+    from_json_data,
     read_json,
     to_json_data,
     write_json,
@@ -76,6 +78,7 @@ from chandlery.bench.results.folder import (
 from chandlery.bench.results.history import read_trial
 from chandlery.bench.results.machine import package_versions
 from chandlery.bench.results.records import parse_detection_timeouts
+from chandlery.bench.running.fitting import measure_capacity
 from chandlery.bench.running.preload import preload_orders
 from chandlery.bench.running.sweep import SWEEP_SEED_OFFSET as SWEEP_SEED_OFFSET
 from chandlery.bench.running.sweep import TargetSweep, expected_round_duration_s
@@ -95,6 +98,14 @@ from chandlery.bench.targets.spec import (
     target_roles_by_component,
 )
 from chandlery.bench.workload.fault_kinds import FAULT_KINDS_USING_CGROUPS
+from chandlery.bench.workload.fitting import (
+    LOAD_FIT_KEY,
+    LoadFit,
+    apply_load_fit,
+    highest_rate,
+    plan_load_fit,
+    rate_within_capacity,
+)
 from chandlery.bench.workload.scenario import (
     Fault,
     LoadLevel,
@@ -491,7 +502,10 @@ class Campaign:
         self._last_started_target = ""  # The name of the target that was started last.
         # The folder of the unfinished measurement.
         self._unfinished_measurement_folder: Path | None = None
-        self._scenario = scenario
+        self._load_fit: LoadFit | None = from_json_data(
+            LoadFit | None, manifest.get(LOAD_FIT_KEY)
+        )
+        self._scenario = apply_load_fit(scenario, self._load_fit)
         self._folder = folder
         self._manifest = manifest
         self._terminal = terminal
@@ -500,22 +514,9 @@ class Campaign:
         self._time_estimator = RunTimeEstimator()
         self._cpu_allowance = cpu_allowance_from_manifest(manifest)
         self._target_states = {
-            s.name: read_target_progress(folder, s, scenario) for s in specs
+            s.name: read_target_progress(folder, s, self._scenario) for s in specs
         }
-        # The sweeps that are neither finished nor aborted, by target.
-        self._open_sweeps = {
-            name: TargetSweep(
-                scenario, folder, name, terminal.show_status, self._run_sweep_load
-            )
-            for name, state in self._target_states.items()
-            if scenario.knee and not state.metadata.get(SWEEP_FINISHED_KEY)
-        }
-        self._planned_trials = plan_trials(
-            scenario, list(self._target_states), int(manifest["seed"])
-        )
-        self._planned_trials += plan_fault_trials(
-            scenario, specs, int(manifest["seed"])
-        )
+        self._plan_measurements()
         if all(
             self._target_states[trial.target].attempt_count_by_trial.get(trial.key)
             for trial in self._planned_trials
@@ -524,8 +525,24 @@ class Campaign:
             # invalid trials are left to repeat, so restart the time budget.
             self._elapsed_before_resume_s = 0.0
 
-    async def run(self) -> None:
-        """Run all trials and load sweeps that have not been completed yet."""
+    def _plan_measurements(self) -> None:
+        scenario = self._scenario
+        seed = int(self._manifest["seed"])
+        specs = [state.spec for state in self._target_states.values()]
+        # The sweeps that are neither finished nor aborted, by target.
+        self._open_sweeps = {
+            name: TargetSweep(
+                scenario,
+                self._folder,
+                name,
+                self._terminal.show_status,
+                self._run_sweep_load,
+            )
+            for name, state in self._target_states.items()
+            if scenario.knee and not state.metadata.get(SWEEP_FINISHED_KEY)
+        }
+        self._planned_trials = plan_trials(scenario, list(self._target_states), seed)
+        self._planned_trials += plan_fault_trials(scenario, specs, seed)
         is_single_pass = len(self._planned_trials) == len(self._target_states)
         if is_single_pass:
             is_chain = {
@@ -534,6 +551,9 @@ class Campaign:
             self._planned_trials = reorder_for_early_comparison(
                 self._planned_trials, is_chain
             )
+
+    async def run(self) -> None:
+        """Run all trials and load sweeps that have not been completed yet."""
         actors = self.worker_pool.actors if self.worker_pool is not None else None
         self._manifest["is_finished"] = False
         try:
@@ -544,6 +564,7 @@ class Campaign:
                 actors.cancel_on_worker_loss() if actors else nullcontext(),
             ):
                 await self._check_workload()
+                await self._fit_load()
                 if any(
                     load.of_knee is not None for load in get_load_levels(self._scenario)
                 ):
@@ -595,6 +616,67 @@ class Campaign:
                 self._backends_that_ran_workload.add(state.spec.backend)
             except (BenchError, OSError) as error:
                 await self._handle_target_failure(state, error)
+
+    async def _fit_load(self) -> None:
+        """Choose the arrival rate for all targets, if the run has yet to do so."""
+        fit = self._load_fit
+        if fit is None or fit.sessions_per_s is not None:
+            return
+        rate = highest_rate(self._scenario)
+        capacities = await self._measure_service_capacities()
+        if all(state.is_abandoned for state in self._target_states.values()):
+            return  # No trial will run, so a resumed run can still choose.
+        if capacities:
+            name = min(capacities, key=capacities.__getitem__)
+            rate = rate_within_capacity(rate, capacities[name])
+            fit = replace(
+                fit, capacity_sessions_per_s=capacities[name], measured_on=name
+            )
+        fit = self._load_fit = plan_load_fit(self._scenario, fit, rate)
+        self._manifest[LOAD_FIT_KEY] = to_json_data(fit)
+        self.save_manifest()
+        self._scenario = apply_load_fit(self._scenario, fit)
+        self._plan_measurements()
+        if line := describe_load_fit(fit, self._scenario.workload):
+            self._terminal.activity_prefix = ""
+            self._terminal.print_line(line)
+
+    async def _measure_service_capacities(self) -> dict[str, float]:
+        """Measure each version of the user's service on its first target. The target
+        is started only for this, so that its trial begins like those of the others.
+        """
+        assert self.workload is not None, "the shop's load is not fitted"
+        capacities = {}
+        measured_versions = set()
+        for name, state in self._target_states.items():
+            spec = state.spec
+            version = name if spec.is_remote else spec.variant
+            if spec.backend != "central" or version in measured_versions:
+                continue
+            # A running service is saturated only by a scenario that does so anyway.
+            if state.is_abandoned or (spec.is_remote and self._scenario.knee is None):
+                continue
+            self._show_time_estimate(
+                f"{name}, choosing the rate", self._estimate_remaining_run_s()
+            )
+            folder = self._folder.target_folder(name)
+            try:
+                async with self._start_and_stop_target(state, self._scenario) as target:
+                    with self.background_install.pause_temporarily():
+                        capacity = await measure_capacity(
+                            target,
+                            self._scenario,
+                            self.workload,
+                            folder,
+                            self._terminal,
+                        )
+            except (BenchError, OSError) as error:
+                await self._handle_target_failure(state, error)
+                continue
+            measured_versions.add(version)
+            if capacity:  # If nothing succeeded, the trial reports the errors.
+                capacities[name] = capacity
+        return capacities
 
     def _trial_plan(
         self, scenario: Scenario, seed: int, target: RunningTarget, folder: Path

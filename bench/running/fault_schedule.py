@@ -20,6 +20,7 @@ from chandlery.bench.results.folder import (
     INJECT_FAILED_EVENT,
 )
 from chandlery.bench.results.samples import NS_PER_S
+from chandlery.bench.running.database_watch import database_proxy_dsns, watch_database
 from chandlery.bench.running.session import LoadSession
 from chandlery.bench.workload.fault_kinds import KIND_BY_NAME, MACHINE_LOSS_FAULT
 from chandlery.bench.workload.scenario import Fault, PhaseDurations
@@ -57,6 +58,7 @@ class FaultSchedule:
         self._clock = session.clock
         self._active_faults: list[_ActiveFault] = []
         self._load_ended_event = asyncio.Event()
+        self._database_watch: asyncio.Task[None] | None = None
         self._command_fault_count = (
             0  # the number of faults that commands have injected so far
         )
@@ -89,6 +91,7 @@ class FaultSchedule:
         be running.
         """
         self._load_ended_event.set()
+        self._stop_watching_database()
         await asyncio.gather(
             *(self._end_fault(f) for f in self._active_faults if f.is_injected)
         )
@@ -155,7 +158,24 @@ class FaultSchedule:
                 else describe_exit(-SIGKILL)
             )
             self._record_event("dead", active.name, fault, exit=exit_text)
+        if role == PRIMARY:
+            self._start_watching_database(active)
         return active
+
+    def _start_watching_database(self, active: _ActiveFault) -> None:
+        def record(event: str) -> None:
+            self._record_event(event, active.name, active.fault)
+
+        self._stop_watching_database()
+        if self._session.scenario.workload.is_builtin:
+            return
+        if dsns := database_proxy_dsns(self._session.running_target.folder):
+            self._database_watch = asyncio.create_task(watch_database(dsns, record))
+
+    def _stop_watching_database(self) -> None:
+        watch, self._database_watch = self._database_watch, None
+        if watch is not None and not watch.cancel():
+            watch.result()  # Only an error ends it early.
 
     def _affected_components(self, fault: Fault, name: str) -> tuple[str, ...]:
         """Return all components that a fault on the component or site `name` hits."""
@@ -194,6 +214,7 @@ class FaultSchedule:
         for active in self._active_faults:
             if active.recovery_task is not None:
                 active.recovery_task.cancel()
+        self._stop_watching_database()
 
     async def _run_fault_commands(self, fault: Fault, start_s: float) -> None:
         """Inject a fault with its shell command, keep it for its duration, heal it."""

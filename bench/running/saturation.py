@@ -124,7 +124,13 @@ class ClientController:
         if not warmup_s:
             return
         self._progress("warming up")
-        clients = clients or await self._ramp_up()
+        await self._hold_while_warming(clients or await self._ramp_up())
+        if not clients:
+            # Under a CPU limit, the warm-up's queue would outlast the health checks.
+            await self.settle(self._settings.start_clients)
+
+    async def _hold_while_warming(self, clients: int) -> None:
+        warmup_s = self._settings.warmup_s
         window_s = min(reading_duration_s(self._settings), warmup_s / 2)
         earlier = await self.observe(clients, warmup_s - window_s)
         for _ in range(1 + EXTRA_WARMUP_OBSERVATIONS_MAX):

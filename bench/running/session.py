@@ -78,10 +78,16 @@ from chandlery.bench.results.samples import (
     iterate_records,
 )
 from chandlery.bench.targets.launch import Launcher, RunningTarget
+from chandlery.bench.targets.spec import TargetSpec
 from chandlery.bench.workload.fault_kinds import MACHINE_LOSS_FAULT
 from chandlery.bench.workload.profile import AUDIT_UNSUPPORTED_MESSAGE
 from chandlery.bench.workload.reading import parse_scenario
-from chandlery.bench.workload.scenario import ArrivalRatePoint, Scenario
+from chandlery.bench.workload.scenario import (
+    ArrivalRatePoint,
+    Scenario,
+    SessionKind,
+    ThinkTime,
+)
 from chandlery.bench.workload.schedule import Session as Visit
 from chandlery.bench.workload.schedule import make_schedule
 
@@ -98,6 +104,8 @@ FAILURE_FREE_DURATION_S_MIN = 2.0
 # A target counts as healthy only if every kind of operation has succeeded within this
 # many seconds.
 RECENT_SUCCESS_WINDOW_S = 3.0
+# At a low rate, that window grows until it holds this many of the rarest sessions.
+RECENT_SESSIONS_MIN = 4
 RECOVERY_TIMEOUT_S = 60.0  # the time allowed for recovery after a fault
 PAUSE_BETWEEN_FAULTS_S = 1.5
 # Seconds from the start signal (`SteadyLoadPlan.load_start_event`) to the start of the
@@ -375,6 +383,16 @@ async def _make_multi_site_adapter(
 
 
 @dataclass(frozen=True, slots=True)
+class UserLoad:
+    """A user's workload on one target, whose `spec` carries the application."""
+
+    spec: TargetSpec
+    workload: "WorkloadFile"
+    sessions: tuple[SessionKind, ...]
+    customers: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
 class SteadyLoadPlan:
     """The parameters of `open_steady_load_session`.
 
@@ -392,6 +410,7 @@ class SteadyLoadPlan:
       advance (None: all).
     - `scenario_text` is the text of a scenario that replaces `steady.toml`.
     - `on_component_state_change` is called whenever a component's state changes.
+    - `user_load` replaces the shop and its sessions.
     """
 
     target: str
@@ -410,6 +429,7 @@ class SteadyLoadPlan:
     presigned_session_count: int | None = None
     scenario_text: str = ""
     on_component_state_change: Callable[[], None] = lambda: None
+    user_load: UserLoad | None = None
 
 
 class SteadyLoadSession(LoadSession):
@@ -418,7 +438,10 @@ class SteadyLoadSession(LoadSession):
     def __init__(
         self, running: RunningTarget, plan: SteadyLoadPlan, progress: ProgressCallback
     ) -> None:
-        super().__init__(running, _steady_scenario(plan), plan.folder, progress)
+        workload = plan.user_load.workload if plan.user_load else None
+        super().__init__(
+            running, steady_scenario(plan), plan.folder, progress, workload
+        )
         control = self.open_supervisor_client()
         if control is None:
             raise BenchError(
@@ -431,6 +454,36 @@ class SteadyLoadSession(LoadSession):
         self._plan = plan
         self._load_and_monitor_tasks: list[asyncio.Task[Any]] = []
         self._generator: LoadGenerator
+        self._is_paused = False
+
+    @property
+    def success_window_s(self) -> float:
+        """The time in which a healthy target serves every kind of operation."""
+        if self._plan.user_load is None:
+            return RECENT_SUCCESS_WINDOW_S
+        weights = [kind.weight for kind in self.scenario.sessions]
+        rarest_per_s = self._plan.sessions_per_s * min(weights) / sum(weights)
+        return max(RECENT_SUCCESS_WINDOW_S, RECENT_SESSIONS_MIN / rarest_per_s)
+
+    async def audit(self) -> AuditSnapshot:
+        """Read the stored writes. A user's load pauses meanwhile, because a write or a
+        delete that is not in the history yet would look like a duplicate or a loss.
+        """
+        if self._plan.user_load is None:
+            return await super().audit()
+        self._is_paused = True
+        try:
+            while True:
+                await asyncio.sleep(HEALTH_POLL_INTERVAL_S)
+                if not self.pending_operations or self.background_error:
+                    break
+            self.sample_writers[HISTORY_FILE].flush()
+            return await super().audit()
+        finally:
+            self._is_paused = False
+
+    def _should_start_session(self) -> bool:
+        return not self._is_paused and self._plan.should_start_session()
 
     @property
     def records(self) -> Sequence[OperationRecord]:
@@ -464,12 +517,14 @@ class SteadyLoadSession(LoadSession):
         )
         self.report_progress("provisioning customers")
         to_presign = sessions[: self._plan.presigned_session_count]
+        if self._plan.user_load is not None:
+            await adapter.prepare_for_sessions(to_presign, self.report_progress)
         await adapter.provision(to_presign, scenario.customers, self.report_progress)
         if self.running_target.site_network is not None:
             self.running_target.site_network.enable_delays()
         sessions = self._plan.filter_planned_sessions(sessions)
         generator = LoadGenerator(
-            scenario, adapter, sessions, self._plan.should_start_session
+            scenario, adapter, sessions, self._should_start_session
         )
         self._generator, self.pending_operations = (
             generator,
@@ -544,7 +599,7 @@ class SteadyLoadSession(LoadSession):
         deadline_s = self.now_s + within_s
         while self.now_s < deadline_s:
             since_s = find_start_of_healthy_period_s(
-                self.records, self.operation_names, self.now_s
+                self.records, self.operation_names, self.now_s, self.success_window_s
             )
             if (
                 since_s is not None
@@ -577,7 +632,10 @@ class SteadyLoadSession(LoadSession):
 
 
 def find_start_of_healthy_period_s(
-    records: Sequence[OperationRecord], operations: Sequence[str], now_s: float
+    records: Sequence[OperationRecord],
+    operations: Sequence[str],
+    now_s: float,
+    window_s: float = RECENT_SUCCESS_WINDOW_S,
 ) -> float | None:
     """Return the time of the target's last recent failure, or 0 if it had none.
 
@@ -596,7 +654,7 @@ def find_start_of_healthy_period_s(
                 last_failure_s = max(last_failure_s, ended_s)
             elif record.operation in last_ok_s:
                 last_ok_s[record.operation] = max(last_ok_s[record.operation], ended_s)
-    cutoff_s = max(last_failure_s, now_s - RECENT_SUCCESS_WINDOW_S)
+    cutoff_s = max(last_failure_s, now_s - window_s)
     return (
         last_failure_s
         if all(time_s > cutoff_s for time_s in last_ok_s.values())
@@ -611,11 +669,11 @@ async def open_steady_load_session(
     """Start the target and its load; stop both afterwards."""
     plan.folder.mkdir(parents=True, exist_ok=True)
     launcher = Launcher(
-        plan.target,
+        plan.user_load.spec if plan.user_load else plan.target,
         plan.folder,
         faults=plan.fault_kinds,
         has_cgroups=plan.has_cgroups,
-        sites=_steady_scenario(plan).sites,
+        sites=steady_scenario(plan).sites,
     )
     try:
         progress("starting")
@@ -629,7 +687,8 @@ async def open_steady_load_session(
         await launcher.stop()
 
 
-def _steady_scenario(plan: SteadyLoadPlan) -> Scenario:
+def steady_scenario(plan: SteadyLoadPlan) -> Scenario:
+    """Return the scenario of a steady load."""
     default_file = files("chandlery.bench.running") / "steady.toml"
     text = plan.scenario_text or default_file.read_text(encoding="utf-8")
     if plan.sites:
@@ -637,6 +696,14 @@ def _steady_scenario(plan: SteadyLoadPlan) -> Scenario:
 
         text += site_toml_for_cities(plan.sites)
     scenario = parse_scenario(text, "steady.toml")
+    if (load := plan.user_load) is not None:
+        scenario = dataclasses.replace(
+            scenario,
+            workload=load.workload.workload_profile,
+            sessions=load.sessions,
+            customers=load.customers or scenario.customers,
+            think=ThinkTime(0.0, 0.0),  # No session may wake up during an audit.
+        )
     return dataclasses.replace(
         scenario,
         phases=scenario.phases.with_after_fault_duration(plan.max_duration_s),

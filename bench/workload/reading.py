@@ -131,6 +131,14 @@ def load_scenario(
     return scenario
 
 
+def user_setting_names(path: Path) -> tuple[str, ...]:
+    """Return the top-level keys of a scenario file, or none if it is a shipped one."""
+    if path.parent == SHIPPED_SCENARIOS_DIR:
+        return ()
+    with read_errors_as_bench_errors():
+        return tuple(parse_toml(read_text(path, SCENARIO_FILE_BYTES_MAX), path.name))
+
+
 def parse_scenario(text: str, where: str) -> Scenario:
     """Parse a scenario's text, such as that of a stored run. Unlike `load_scenario`,
     this allows settings that have no effect. Raises one BenchError that lists all

@@ -548,7 +548,7 @@ class SweepSettings:
     """A replacement for `objective.order_quantile` during the sweep."""
     orders: Annotated[int, NumberRange(20, 1_000_000)] | None = None
     """Number of orders that each step needs. By default, it is enough to estimate the
-    SLO's latency quantile. Set a lower number only for a smoke test.
+    SLO's latency quantile. Set a lower number only for a rough result.
     """
     after_trial: bool = False
     """Whether to run the first round right after the target's first valid trial,

@@ -147,6 +147,8 @@ def _build_admin_config(tier: WebTier, edges: EdgeTier, dcs: str) -> dict[str, o
         "dcs": dcs,
         "leader_lease_s": tier.detection_timeouts.leader_lease_duration_s,
     }
+    if tier.topology.runs_custom_app and not addressing.cluster_placement:
+        cluster["database_proxy_ports"] = database.proxy_ports
     return {
         "token": tier.secrets.admin_token,
         "urls": tier.admin_urls,

@@ -109,6 +109,8 @@ class DatabaseTier:
     replica_dsns: tuple[str, ...] = ()
     # Maps each cluster node's name to the URL of its Patroni REST API.
     patroni_urls: dict[str, str] = field(default_factory=dict)
+    # Maps each app server's name to the loopback port of its proxy for the primary.
+    proxy_ports: dict[str, int] = field(default_factory=dict)
 
 
 def _database_name(topology: Topology) -> str:
@@ -184,9 +186,11 @@ def build_patroni_cluster(
     setup = PatroniClusterInitializer(
         cluster, not where.is_component_local(nodes[0].name), database
     )
+    proxy_ports: dict[str, int] = {}
 
     def make_access(app: str) -> DatabaseConnectionSetup:
         port, health_port = find_free_ports(2)
+        proxy_ports[app] = port
         proxy = DatabaseProxy(
             layout.runtime_dir / f"{app}-proxy",
             layout.log_file(f"{app}-proxy"),
@@ -216,6 +220,7 @@ def build_patroni_cluster(
             _multi_host_dsn([node], "shop", secrets.shop) for node in nodes
         ),
         patroni_urls=_patroni_urls(nodes),
+        proxy_ports=proxy_ports,
     )
 
 

@@ -81,7 +81,7 @@ def test_all_formats_open_with_the_same_sentences_in_the_same_order(result):
     result = with_peaks(result, 100, 200)
     overview = build_overview(result)
     assert mentions(overview.title, "PostgreSQL", "blockchain", "candle shop")
-    parts = [overview.title, "Smoke run", "40 ms", "3 of 4 operators"]
+    parts = [overview.title, "One trial", "40 ms", "3 of 4 operators"]
     parts += [finding.main_clause for finding in overview.findings]
     parts += [overview.conclusion, overview.audit]
     terminal = summary_lines(result)

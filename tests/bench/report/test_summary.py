@@ -69,7 +69,9 @@ def test_the_summary_gives_significant_ratios_with_their_intervals(result) -> No
 
 def test_summary_of_a_single_trial_run_recommends_no_target(tmp_path: Path) -> None:
     result = analyse_run(make_run(tmp_path))
-    assert summary_lines(result)[1].startswith("Smoke run: one trial per target")
+    assert summary_lines(result)[1].startswith("One trial per target")
+    smoke = replace(result, scenario=replace(result.scenario, name="smoke"))
+    assert summary_lines(smoke)[1].startswith("Smoke run")
     headline, reason = opening_summary(result)
     assert mentions(headline, "blockchain had the lowest downtime (0 s)", "server (6 s")
     assert not re.search(r"\buse\b|times", headline + reason)

@@ -1,0 +1,82 @@
+"""Says where a run's load or CPU allowance did not suit the user's application."""
+
+import math
+from statistics import median
+
+from chandlery.bench.analysis.metrics import metric_values
+from chandlery.bench.analysis.run import RunResult
+from chandlery.bench.results.document import format_milliseconds, format_number
+from chandlery.bench.workload.fitting import LoadFit, highest_rate
+from chandlery.bench.workload.profile import WorkloadProfile
+
+SERVICE_TIME_SHARE_OF_SLO_MAX = 0.25
+"""A peak is counted with a queue of requests. If one alone takes more than this share
+of the SLO's latency limit, the queue brings requests and health checks near timeouts.
+"""
+
+
+def describe_load_fit(fit: LoadFit | None, workload: WorkloadProfile) -> str:
+    """Say to which rate the load was lowered and why, or return "" if it was not."""
+    if fit is None or not fit.is_lowered:
+        return ""
+    text = f"The load was lowered to {fit.sessions_per_s:g} sessions/s for all targets"
+    if fit.capacity_sessions_per_s is None:
+        return f"{text} by --max-rate."
+    return (
+        f"{text}, because the default rate is too high for "
+        f"{workload.application_name}: in a short measurement without a CPU limit, it "
+        f"completed about {format_number(fit.capacity_sessions_per_s, 2)} sessions/s "
+        f"on {fit.measured_on}."
+    )
+
+
+def unequal_rate_advice(before: RunResult, after: RunResult) -> str:
+    """Say how to compare two runs of one scenario whose rates were fitted differently.
+    Return "" for any other pair of runs.
+    """
+    old, new = (highest_rate(run.scenario) for run in (before, after))
+    fits = [run.typed_manifest.load_fit for run in (before, after)]
+    if old == new or not any(fit and fit.is_lowered for fit in fits):
+        return ""
+    return (
+        f"the load was fitted to the application, and was {old:g} sessions/s before "
+        f"and {new:g} now; to compare latency and downtime, repeat the later run with "
+        f"--max-rate {old}"
+    )
+
+
+def small_allowance_advice(result: RunResult) -> str:
+    """Name a sufficient `--server-cores` if the run's is too small, or return "". The
+    CPU time comes from the trials, so it is known even if no peak could be counted.
+    """
+    allowance = result.cpu_allowance
+    scenario = result.scenario
+    if result.workload.is_builtin or not allowance.limit_method:
+        return ""
+    trials = [
+        trial
+        for target in result.targets
+        if target.descriptor and target.descriptor.world == "central"
+        for trial in target.valid_trials_at(result.load_level_names[0])
+    ]
+    values_ms = metric_values(trials, result.metrics["cpu_ms_per_additional_order"])
+    if not values_ms:
+        return ""
+    counted_share = scenario.orders_per_session / scenario.requests_per_session
+    cpu_ms = median(values_ms) * counted_share
+    limit_ms = SERVICE_TIME_SHARE_OF_SLO_MAX * scenario.objective.order_latency_ms
+    limited_ms = cpu_ms / allowance.cores_per_server
+    if limited_ms <= limit_ms or allowance.cores_per_server >= 1:
+        return ""
+    # More than one core does not make a single request faster.
+    cores = min(math.ceil(10 * cpu_ms / limit_ms) / 10, 1.0)
+    text = (
+        "The CPU allowance is too small for a reliable peak of "
+        f"{result.workload.application_name}: an operation needs about "
+        f"{format_number(cpu_ms, 2)} ms of CPU, which takes "
+        f"{format_milliseconds(round(limited_ms, -1))} on such a server. Use "
+        f"--server-cores {cores:g}"
+    )
+    if (total := cores * allowance.server_count) > 1:
+        text += f", for which the largest target needs {total:g} cores"
+    return f"{text}."

@@ -1,0 +1,102 @@
+"""Measures briefly whether a user's service can take a scenario's arrival rate.
+
+The clients of a closed loop are doubled until the service is fast enough for the rate,
+or until it is saturated. A fast service therefore passes with its first reading. The
+samples only choose a rate (see `workload.fitting`), and are part of no result.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from pathlib import Path
+
+from chandlery.bench.clients.interface import ProgressCallback
+from chandlery.bench.harness.loading import WorkloadFile
+from chandlery.bench.load.closed_loop import ClosedLoopGenerator
+from chandlery.bench.results.document import format_count
+from chandlery.bench.results.folder import GENERATOR_LAG_FILE, HISTORY_FILE
+from chandlery.bench.running.saturation import (
+    ClientController,
+    Observation,
+    latency_ratio,
+)
+from chandlery.bench.running.session import LoadSession
+from chandlery.bench.targets.launch import RunningTarget
+from chandlery.bench.workload.fitting import UTILIZATION_MAX, highest_rate
+from chandlery.bench.workload.scenario import (
+    LOAD_DURATION_S_MAX,
+    Scenario,
+    SweepSettings,
+    derive_scenario_for_closed_loop,
+)
+from chandlery.bench.workload.schedule import make_schedule
+
+CAPACITY_FOLDER = "capacity"
+READING_S = 1.5
+CLIENT_COUNTS = (1, 2, 4, 8, 16, 32, 64, 128)
+RATE_LIMIT_HEADROOM = 1.5
+"""The closed loop sends at most this multiple of the throughput that it looks for."""
+
+
+async def measure_capacity(
+    target: RunningTarget,
+    scenario: Scenario,
+    workload: WorkloadFile,
+    target_folder: Path,
+    progress: ProgressCallback,
+) -> float:
+    """Return the successful sessions per second that a target reached. That is its
+    capacity only if it is too low for the scenario.
+    """
+    needed = highest_rate(scenario) / UTILIZATION_MAX
+    settings = SweepSettings(sessions_per_s_max=RATE_LIMIT_HEADROOM * needed)
+    scenario = derive_scenario_for_closed_loop(
+        replace(scenario, knee=settings, sites=()),
+        settings.sessions_per_s_max * LOAD_DURATION_S_MAX,
+    )
+    folder = target_folder / CAPACITY_FOLDER
+    folder.mkdir(parents=True, exist_ok=True)
+    session = LoadSession(target, scenario, folder, progress, workload)
+    async with session.connect_to_target():
+        setup = await session.adapter.setup(scenario.customers, progress)
+        plan = make_schedule(scenario, scenario.seed, setup.catalogue_size, kept_max=0)
+        load = ClosedLoopGenerator(scenario, session.adapter, plan)
+        await load.provision(progress)
+        controller = ClientController(load.set_clients, scenario, progress)
+
+        async def read(clients: int) -> Observation:
+            progress(f"measuring its capacity with {format_count(clients, 'client')}")
+            await controller.settle(clients)
+            return await controller.observe(clients, READING_S)
+
+        slo_s = scenario.objective.order_latency_ms / 1000
+        async with session.recording_samples(load.start_delay_s):
+            history = session.sample_writers[HISTORY_FILE]
+            lag = session.sample_writers[GENERATOR_LAG_FILE]
+            try:
+                async with asyncio.TaskGroup() as group:
+                    group.create_task(load.run(session.clock, history, lag))
+                    await session.clock.sleep_until(0)
+                    capacity = await find_capacity(read, needed, slo_s)
+                    await load.set_clients(0)
+            except BaseExceptionGroup as errors:
+                raise errors.exceptions[0] from None
+    return capacity
+
+
+async def find_capacity(
+    read: Callable[[int], Awaitable[Observation]], needed: float, slo_s: float
+) -> float:
+    """Return the first throughput that reaches `needed`, or else the mean of the two
+    best readings up to saturation. `read` measures with a number of clients.
+    """
+    ladder: list[Observation] = []
+    for clients in CLIENT_COUNTS:
+        reading = await read(clients)
+        if reading.sessions_per_s >= needed:
+            return reading.sessions_per_s
+        ladder.append(reading)
+        if latency_ratio(reading, ladder, slo_s) >= 1:
+            break
+    best = sorted(reading.sessions_per_s for reading in ladder)[-2:]
+    return sum(best) / len(best)

@@ -1,0 +1,137 @@
+"""Tests of how the load is fitted to a slow application, and of what reports say."""
+
+from dataclasses import replace
+
+import pytest
+
+from chandlery.bench.analysis.failover import group_fault_experiments
+from chandlery.bench.analysis.run import analyse_run
+from chandlery.bench.errors import ExitCode
+from chandlery.bench.report.failure_finding import database_recovery_sentence
+from chandlery.bench.report.fitting import small_allowance_advice
+from chandlery.bench.report.gate import gate_exit_code
+from chandlery.bench.report.page import summary_lines
+from chandlery.bench.report.regression import regression_conditions
+from chandlery.bench.results.allowance import CPU_LIMITED_BY_QUOTA, CpuAllowance
+from chandlery.bench.results.folder import (
+    CORES_USED_AT_IDLE_KEY,
+    MANIFEST_FILE,
+    RunFolder,
+    to_json_data,
+    write_json,
+)
+from chandlery.bench.results.records import Observation
+from chandlery.bench.running.fitting import find_capacity
+from chandlery.bench.workload.fitting import (
+    LOAD_FIT_KEY,
+    LoadFit,
+    apply_load_fit,
+    highest_rate,
+    plan_load_fit,
+    rate_within_capacity,
+)
+from chandlery.bench.workload.reading import find_scenario, load_scenario
+from tests.bench.report.test_workloads import TOKENS, stored_run
+
+QUICK = load_scenario(find_scenario("quick"), workload=TOKENS)
+
+
+@pytest.fixture(scope="module")
+def run(tmp_path_factory):
+    return analyse_run(stored_run(tmp_path_factory.mktemp("run"), TOKENS))
+
+
+@pytest.mark.parametrize(
+    ("service_s", "workers", "rate"),
+    [(0.002, 1, 28), (0.09, 1, 3.5), (0.09, 2, 7), (0.5, 100, 28), (2.0, 1, 0.21875)],
+)
+async def test_rate_follows_the_capacity_and_not_the_latency(service_s, workers, rate):
+    async def read(clients):
+        throughput = min(clients, workers) / service_s
+        return Observation(clients, throughput, clients / throughput, False)
+
+    assert rate_within_capacity(28, await find_capacity(read, 56, 1.0)) == rate
+
+
+def test_rate_that_fits_changes_nothing():
+    fit = plan_load_fit(QUICK, LoadFit(), highest_rate(QUICK))
+    assert apply_load_fit(QUICK, fit) == QUICK
+
+
+def test_lowered_rate_leaves_time_for_a_median_and_for_a_recovery():
+    fitted = apply_load_fit(QUICK, plan_load_fit(QUICK, LoadFit(), 2))
+    assert highest_rate(fitted) * fitted.orders_per_session == 1
+    assert fitted.phases.baseline_s == 40
+    assert fitted.phases.after_fault_s == QUICK.phases.after_fault_s + 10
+    assert fitted.knee.steps == ()
+
+
+def test_durations_that_the_user_set_are_kept():
+    fitted = apply_load_fit(QUICK, plan_load_fit(QUICK, LoadFit(("phases", "knee")), 2))
+    assert replace(fitted, arrivals=QUICK.arrivals) == QUICK
+
+
+def test_only_the_loads_above_the_limit_are_lowered():
+    standard = load_scenario(find_scenario("standard"), workload=TOKENS)
+    fitted = apply_load_fit(standard, plan_load_fit(standard, LoadFit(), 50))
+    assert highest_rate(fitted) == 50
+    assert (fitted.loads[0], fitted.knee) == (standard.loads[0], standard.knee)
+
+
+def test_lighter_load_is_reported_and_cannot_open_the_gate(run, tmp_path):
+    later = analyse_run(stored_run(tmp_path, TOKENS))
+    fit = to_json_data(LoadFit((), 3.5, True, 11.0, "single"))
+    write_json(later.folder / MANIFEST_FILE, later.manifest | {LOAD_FIT_KEY: fit})
+    later = analyse_run(RunFolder.open(later.folder))
+    assert "lowered to 3.5 sessions/s" in " ".join(summary_lines(later))
+    conditions = [
+        c for c in regression_conditions(later, run) if c.name == "equal load"
+    ]
+    assert gate_exit_code(conditions) is ExitCode.INVALID_MEASUREMENT
+    assert f"--max-rate {highest_rate(run.scenario)}" in conditions[0].detail
+    assert all(c.name != "equal load" for c in regression_conditions(later, later))
+
+
+@pytest.mark.parametrize(("cores", "is_too_small"), [(0.2, True), (0.4, False)])
+def test_small_allowance_names_one_that_is_sufficient(run, cores, is_too_small):
+    target = run.targets[0]
+    [trial] = target.trials
+    usage = trial.resource_usage
+    requests = usage.order_count / run.scenario.orders_per_session
+    server = replace(usage.components[0], cpu_s=0.09 * requests)
+    trial = replace(
+        trial,
+        resource_usage=replace(usage, components=(server,)),
+        raw_metadata=trial.raw_metadata | {"provisioning": {CORES_USED_AT_IDLE_KEY: 0}},
+    )
+    allowance = CpuAllowance(limit_method=CPU_LIMITED_BY_QUOTA, cores_per_server=cores)
+    limited = replace(
+        run,
+        manifest=run.manifest | {"allowance": to_json_data(allowance)},
+        targets=[replace(target, trials=[trial])],
+    )
+    assert ("--server-cores 0.4" in small_allowance_advice(limited)) == is_too_small
+
+
+@pytest.mark.parametrize(
+    ("database_s", "service_s", "words"),
+    [
+        (22, 23, "after 22 s, and the application after 23 s"),
+        (22, 33, "after 22 s, but the application only after 33 s"),
+        (22, None, "after 22 s; the application was not"),
+        (35, None, "too late in the trial"),
+    ],
+)
+def test_application_is_blamed_only_if_it_had_time(run, database_s, service_s, words):
+    outage = group_fault_experiments(run)[0].worst_outage(run.targets[0].name)
+    assert database_recovery_sentence(run, outage) == ""
+    at_s = outage.impact.fault_injected_at_s
+    periods = ((at_s, at_s + (service_s or outage.observation_duration_s)),)
+    outage = replace(
+        outage,
+        fault=replace(outage.fault, database_back_at_s=at_s + database_s),
+        impact=replace(outage.impact, downtime_periods_s=periods),
+        has_recovered=service_s is not None,
+    )
+    words = words.replace("the application", TOKENS.application_name)
+    assert words in database_recovery_sentence(run, outage)
