@@ -19,6 +19,7 @@ from chandlery.bench.harness.mistakes import WorkloadError
 from chandlery.bench.progress import Terminal
 from chandlery.bench.report.fitting import describe_load_fit
 from chandlery.bench.results.folder import RunFolder
+from chandlery.bench.results.records import Manifest
 from chandlery.bench.running.fitting import measure_capacity
 from chandlery.bench.running.session import (
     SteadyLoadPlan,
@@ -41,6 +42,7 @@ class SteadyTargets:
     """None stands for the built-in shop."""
     run_scenario: Scenario | None
     """The scenario of the run that `--into` names."""
+    run_fit: LoadFit | None
     has_equal_weights: bool
 
     def user_load(self, spec: TargetSpec) -> UserLoad | None:
@@ -64,6 +66,8 @@ class SteadyTargets:
         """Return a default rate, lowered if it would overload the user's service."""
         if self.workload is None:
             return rate
+        if (fit := self.run_fit) and fit.is_lowered and fit.sessions_per_s:
+            return min(rate, fit.sessions_per_s)
         capacities = {}
         measured_variants = set()
         for spec in self.specs:
@@ -95,17 +99,18 @@ def choose_steady_targets(
     """
     options = WorkloadOptions.from_arguments(arguments)
     specs = parse_local_targets(targets_for_variants(arguments.targets, options))
-    scenario = None
+    scenario = fit = None
     if arguments.into is None:
         workload = load_chosen_workload(options)
     else:
         run = RunFolder.open(arguments.into).path
         manifest, scenario = read_manifest_and_scenario(run)
+        fit = Manifest.from_json(manifest).load_fit
         workload = load_stored_workload(
             scenario.workload, manifest, run, options, terminal.print_line
         )
     specs = apply_workload_to_targets(specs, workload)
-    return SteadyTargets(specs, workload, scenario, has_equal_weights)
+    return SteadyTargets(specs, workload, scenario, fit, has_equal_weights)
 
 
 async def _start_and_measure(plan: SteadyLoadPlan, terminal: Terminal) -> float:

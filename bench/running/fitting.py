@@ -18,7 +18,6 @@ from chandlery.bench.results.folder import GENERATOR_LAG_FILE, HISTORY_FILE
 from chandlery.bench.running.saturation import (
     ClientController,
     Observation,
-    latency_ratio,
 )
 from chandlery.bench.running.session import LoadSession
 from chandlery.bench.targets.launch import RunningTarget
@@ -34,6 +33,8 @@ from chandlery.bench.workload.schedule import make_schedule
 CAPACITY_FOLDER = "capacity"
 READING_S = 1.5
 CLIENT_COUNTS = (1, 2, 4, 8, 16, 32, 64, 128)
+GAIN_MIN = 1.5
+"""A service is saturated if four times the clients gain no more than this factor."""
 RATE_LIMIT_HEADROOM = 1.5
 """The closed loop sends at most this multiple of the throughput that it looks for."""
 
@@ -69,7 +70,6 @@ async def measure_capacity(
             await controller.settle(clients)
             return await controller.observe(clients, READING_S)
 
-        slo_s = scenario.objective.order_latency_ms / 1000
         async with session.recording_samples(load.start_delay_s):
             history = session.sample_writers[HISTORY_FILE]
             lag = session.sample_writers[GENERATOR_LAG_FILE]
@@ -77,7 +77,7 @@ async def measure_capacity(
                 async with asyncio.TaskGroup() as group:
                     group.create_task(load.run(session.clock, history, lag))
                     await session.clock.sleep_until(0)
-                    capacity = await find_capacity(read, needed, slo_s)
+                    capacity = await find_capacity(read, needed)
                     await load.set_clients(0)
             except BaseExceptionGroup as errors:
                 raise errors.exceptions[0] from None
@@ -85,7 +85,7 @@ async def measure_capacity(
 
 
 async def find_capacity(
-    read: Callable[[int], Awaitable[Observation]], needed: float, slo_s: float
+    read: Callable[[int], Awaitable[Observation]], needed: float
 ) -> float:
     """Return the first throughput that reaches `needed`, or else the mean of the two
     best readings up to saturation. `read` measures with a number of clients.
@@ -96,7 +96,10 @@ async def find_capacity(
         if reading.sessions_per_s >= needed:
             return reading.sessions_per_s
         ladder.append(reading)
-        if latency_ratio(reading, ladder, slo_s) >= 1:
+        if (
+            len(ladder) > 2
+            and reading.sessions_per_s <= GAIN_MIN * ladder[-3].sessions_per_s
+        ):
             break
     best = sorted(reading.sessions_per_s for reading in ladder)[-2:]
     return sum(best) / len(best)

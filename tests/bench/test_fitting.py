@@ -50,7 +50,7 @@ async def test_rate_follows_the_capacity_and_not_the_latency(service_s, workers,
         throughput = min(clients, workers) / service_s
         return Observation(clients, throughput, clients / throughput, False)
 
-    assert rate_within_capacity(28, await find_capacity(read, 56, 1.0)) == rate
+    assert rate_within_capacity(28, await find_capacity(read, 56)) == rate
 
 
 def test_rate_that_fits_changes_nothing():
