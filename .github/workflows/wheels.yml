@@ -46,6 +46,10 @@ jobs:
       # test-command runs in a clean environment with the new wheel installed.
       - run: python -m pip install cibuildwheel==4.3.5
       - run: python -m cibuildwheel node/execution/rust --output-dir dist
+        env:
+          # On Intel Macs, cibuildwheel's default is 10.9. Rust needs at least 10.12,
+          # so the wheel would fail the check of its platform tag.
+          MACOSX_DEPLOYMENT_TARGET: "11.0"
       - uses: actions/upload-artifact@v5
         with:
           name: native-${{ matrix.machine }}

@@ -74,10 +74,12 @@ def locked() -> dict[str, str]:
     lines = (ROOT / "requirements.lock").read_text().splitlines()
     packages = (line.rstrip(" \\") for line in lines if re.match("[a-z]", line))
     named = [Requirement(package) for package in packages]
+    removed = re.findall(r"pip uninstall --yes (\S+)", dockerfile())
     return {
         one.name: str(one.specifier).removeprefix("==")
         for one in named
         if one.marker is None or one.marker.evaluate(image)
+        if one.name not in removed
     }
 
 

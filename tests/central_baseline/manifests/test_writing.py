@@ -4,6 +4,7 @@ clear error.
 
 import json
 import os
+import tomllib
 from dataclasses import replace
 from pathlib import Path
 
@@ -168,6 +169,15 @@ def test_dockerignore_admits_only_packages_and_build_files() -> None:
     lines = (root / ".dockerignore").read_text().splitlines()
     assert "*" in lines
     assert {line[1:] for line in lines if line[0] == "!"} == packages | files
+
+
+def test_image_builds_the_native_executor_with_the_rust_release_that_it_needs() -> None:
+    root = Path(__file__).parents[3]
+    sources = "node/execution/rust"
+    cargo = tomllib.loads((root / sources / "Cargo.toml").read_text())
+    assert f"FROM rust:{cargo['package']['rust-version']}-" in dockerfile()
+    assert f"COPY {sources} " in dockerfile()
+    assert sources not in (root / ".dockerignore").read_text().splitlines()
 
 
 def test_dockerfile_creates_a_named_user() -> None:
