@@ -22,6 +22,10 @@ from rattler.exceptions import GatewayError, InstallerError, SolverError
 from rattler.install import InstallerReporter
 from rattler.networking import RetryMiddleware
 
+from chandlery.central_baseline.servers.authorities import (
+    CERTIFICATE_REMEDY,
+    collect_authorities,
+)
 from chandlery.central_baseline.servers.builds import (
     COMPLETE_MARKER,
     MIRROR_ENV_VAR,
@@ -29,7 +33,7 @@ from chandlery.central_baseline.servers.builds import (
     Package,
     conda_platform,
 )
-from chandlery.common.documents import parse_json
+from chandlery.common.documents import parse_json, write_file_atomically
 from chandlery.common.redaction import redact_urls_in_text
 
 PROGRESS_INTERVAL_S = 2.0
@@ -130,12 +134,16 @@ class _Progress(InstallerReporter):
 
 
 async def _download_and_link(build: Build, cache: Path) -> None:
+    if authorities := collect_authorities(_note_for_failure):
+        bundle = cache / "authorities.pem"
+        write_file_atomically(bundle, authorities, 0o644)
+        os.environ["SSL_CERT_FILE"] = str(bundle)
     try:
         client = rattler.Client([RetryMiddleware()])
     except (OSError, ValueError) as error:
         raise OSError(
             f"HTTPS is not available ({error}); install the system's CA certificates, "
-            "or check SSL_CERT_FILE"
+            f"or {CERTIFICATE_REMEDY}"
         ) from None
     packages = build.packages
     if not packages:
@@ -191,6 +199,11 @@ def _report(line: str) -> None:
     print(line, flush=True)
 
 
+def _note_for_failure(line: str) -> None:
+    # The parent shows stderr only if the installation fails.
+    print(line, end="; ", file=sys.stderr, flush=True)
+
+
 def main(description: str, cache: str) -> int:
     """Install the build that a JSON text describes, and return the exit code."""
     fields = parse_json(description, "the build")
@@ -201,6 +214,8 @@ def main(description: str, cache: str) -> int:
         # Of rattler's long chain of causes, the first and the last are informative.
         first, *causes = " ".join(str(error).split()).split(" Caused by: ")
         reason = ": ".join([first, *causes[-1:]]) or type(error).__name__
+        if "invalid peer certificate" in str(error):
+            reason += f"; {CERTIFICATE_REMEDY}"
         print(redact_urls_in_text(reason), file=sys.stderr, flush=True)
         return 1
     return 0

@@ -1,0 +1,1 @@
+"""Tests of a first run: interruptions, company certificates and other platforms."""
