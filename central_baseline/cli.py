@@ -386,8 +386,10 @@ def run_up(arguments: argparse.Namespace) -> int:
     )
     from chandlery.central_baseline.config import DeploymentSettings, DirectoryLayout
     from chandlery.central_baseline.rungs import find_topology
+    from chandlery.common.disks import refuse_windows_drive
 
     folder = (arguments.dir or default_deployment_folder(arguments.rung)).absolute()
+    refuse_windows_drive(folder)
     has_cluster = find_topology(arguments.rung).replica_count > 0
     stored_dcs = DirectoryLayout(folder).stored_dcs() if has_cluster else "raft"
     settings = DeploymentSettings(
@@ -425,20 +427,21 @@ def run_up(arguments: argparse.Namespace) -> int:
         if settings.service is None
         else CUSTOM_APP_STARTUP_TIMEOUT_S
     )
-    result = daemon.start_daemon(settings, timeout_s)
-    if arguments.json:
-        print(json.dumps(result))
-    else:
+    with daemon.starting_daemon(settings, timeout_s) as result:
+        if arguments.json:
+            print(json.dumps(result))
+            return 0
         from chandlery.central_baseline.operations import owner_login_url
 
-        print(f"{arguments.rung} is up at {', '.join(result['urls'])}")
+        lines = [f"{arguments.rung} is up at {', '.join(result['urls'])}"]
         if settings.service is None:
-            print(f"  owner  {owner_login_url(settings.folder, result['urls'][0])}")
-        print(f"  folder {result['folder']}")
-        print(
-            "  stop   chandlery central down "
-            f"{arguments.rung}{_format_dir_option(arguments)}"
-        )
+            lines.append(f"  owner  {owner_login_url(folder, result['urls'][0])}")
+    print(*lines, sep="\n")
+    print(f"  folder {result['folder']}")
+    print(
+        "  stop   chandlery central down "
+        f"{arguments.rung}{_format_dir_option(arguments)}"
+    )
     return 0
 
 
@@ -585,7 +588,9 @@ def run_bench(arguments: argparse.Namespace) -> int:
     from chandlery.central_baseline.config import DeploymentSettings, DirectoryLayout
     from chandlery.central_baseline.errors import UsageError
     from chandlery.central_baseline.rungs import RUNGS
+    from chandlery.central_baseline.servers.binaries import require_linux
 
+    require_linux()
     if not 0 < arguments.within < float("inf"):
         raise UsageError("--within must be a ratio above 0")
     topology = arguments.rung
@@ -634,13 +639,13 @@ def run_bench(arguments: argparse.Namespace) -> int:
 def main() -> int:
     """Run `python -m chandlery.central_baseline` and return its exit code."""
     from chandlery.central_baseline.errors import CentralError
-    from chandlery.common.commands import RedactingArgumentParser
+    from chandlery.common.commands import CommandError, RedactingArgumentParser
 
     parser = RedactingArgumentParser(prog="central_baseline")
     configure(parser)
     arguments = parser.parse_args()
     try:
         return int(arguments.run(arguments))
-    except CentralError as error:
+    except (CentralError, CommandError) as error:
         print(f"central_baseline: {error}", file=sys.stderr)
         return error.exit_code

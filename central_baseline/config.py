@@ -32,6 +32,7 @@ from chandlery.common.documents import UnreadableInputError, read_json, write_js
 from chandlery.common.ports import LOOPBACK_HOST, find_free_ports
 from chandlery.common.processes.children import explain_why_shell_is_needed
 from chandlery.common.processes.placement import MultiHostPlacement
+from chandlery.common.user_files import add_to_gitignore
 
 MAX_APP_SERVERS = 8
 MAX_DATABASE_REPLICAS = 4
@@ -310,7 +311,8 @@ class DirectoryLayout:
             self.folder.mkdir(parents=True, exist_ok=True)
             record = read_json_if_exists(self._topology_file)
             if record is None:
-                if any(self.folder.iterdir()):
+                # An interrupted first start can leave the record's temporary file.
+                if set(os.listdir(self.folder)) - {f".{self._topology_file.name}.new"}:
                     raise UnsafeOperationError(
                         f"{self.folder} is not empty and not a topology's directory; "
                         "choose another --dir"
@@ -320,9 +322,6 @@ class DirectoryLayout:
                     {"format": DIRECTORY_FORMAT_VERSION, "rung": rung},
                     0o644,
                 )
-                # Make Git ignore this directory, so that the passwords in it are not
-                # committed by accident.
-                (self.folder / ".gitignore").write_text("*\n")
             elif (
                 self.stored_topology() != rung
                 or record.get("format") != DIRECTORY_FORMAT_VERSION
@@ -335,6 +334,9 @@ class DirectoryLayout:
                     f"{self.folder} holds the topology '{stored_name}', {mismatch}; "
                     "choose another --dir"
                 )
+            if not self._secrets_file.exists():
+                # Keep the passwords from being committed by accident.
+                add_to_gitignore(self.folder, ["*"])
             self.runtime_dir.mkdir(exist_ok=True)
             self.log_dir.mkdir(exist_ok=True)
         except OSError as error:

@@ -11,12 +11,10 @@ import json
 import logging
 import os
 import select
-import signal
-import subprocess
 import sys
 import time
-from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -34,11 +32,18 @@ from chandlery.common.install_info import PYTHON_MODULE_COMMAND
 from chandlery.common.processes.children import ProcessManager
 from chandlery.common.processes.control import send_blocking_request
 from chandlery.common.processes.descriptor import write_deployment_descriptor
+from chandlery.common.processes.launching import (
+    launch_supervisor,
+    start_lock,
+    wait_for_earlier_start,
+)
 from chandlery.common.processes.meter import ResourceMeter, is_process_alive
 from chandlery.common.processes.supervisor import kill_leftover_processes, log_to_stderr
+from chandlery.common.timing import wait_until
 
 SHUTDOWN_TIMEOUT_S = 60.0
 SHUTDOWN_POLL_INTERVAL_S = 0.05
+CONTROL_SOCKET_TIMEOUT_S = 10.0
 LOG_TAIL_CHARS = 1500
 
 ReadyCallback = Callable[[DeploymentPlan], None]
@@ -50,57 +55,54 @@ def start_daemon(settings: DeploymentSettings, timeout_s: float) -> dict[str, An
     The result has the keys "rung" (the topology name), "urls", "folder" (the data
     directory) and "control" (the path of the supervisor's control socket).
     """
+    with starting_daemon(settings, timeout_s) as result:
+        return result
+
+
+@contextmanager
+def starting_daemon(
+    settings: DeploymentSettings, timeout_s: float
+) -> Iterator[dict[str, Any]]:
+    """Yield the result of `start_daemon`. The shop stops again unless the block
+    completes, even if this process is killed.
+    """
     layout = DirectoryLayout(settings.folder)
     layout.claim_for_topology(settings.rung)
-    if layout.is_locked():
-        raise UnsafeOperationError(
-            f"{settings.rung} is already up in {settings.folder}; see "
-            "'chandlery central status'"
-        )
-    # A download shows its progress here, and does not count against the timeout.
-    provide_programs(settings)
-    settings.save(layout.settings_file)
-    read_fd, write_fd = os.pipe()
-    argv = [
-        *PYTHON_MODULE_COMMAND,
-        "chandlery.central_baseline.daemon",
-        str(layout.settings_file),
-        str(write_fd),
-        str(timeout_s),
-    ]
-    with layout.log_file("supervisor").open("ab") as log:
-        daemon = subprocess.Popen(
-            argv,
-            stdin=subprocess.DEVNULL,
-            stdout=log,
-            stderr=log,
-            pass_fds=(write_fd,),
-            start_new_session=True,
-        )
-    os.close(write_fd)
-    try:
+    with start_lock(layout.folder) as lock, ExitStack() as stack:
+        if layout.is_locked():
+            raise UnsafeOperationError(
+                f"{settings.rung} is already up in {settings.folder}; see "
+                "'chandlery central status'"
+            )
+        # A download shows its progress here, and does not count against the timeout.
+        provide_programs(settings)
+        settings.save(layout.settings_file)
+        read_fd, write_fd = os.pipe()
+        stack.callback(os.close, read_fd)
+        argv = [
+            *PYTHON_MODULE_COMMAND,
+            "chandlery.central_baseline.daemon",
+            str(layout.settings_file),
+            str(write_fd),
+            str(timeout_s),
+        ]
+        log = layout.log_file("supervisor")
+        try:
+            daemon = stack.enter_context(launch_supervisor(argv, log, lock, [write_fd]))
+        finally:
+            os.close(write_fd)
         # The daemon enforces the timeout itself, because it knows what it waits for. It
         # stops the servers before it reports a failure.
         reply = _wait_for_daemon_startup_result(read_fd, timeout_s + SHUTDOWN_TIMEOUT_S)
-    except BaseException:
-        # Do not leave the daemon running after Ctrl-C or a timeout.
-        daemon.send_signal(signal.SIGTERM)
-        daemon.wait()
-        raise
-    finally:
-        os.close(read_fd)
-    if reply is None or "error" in reply:
-        daemon.wait()
-        raise _make_start_error(reply, layout)
-    # Popen emits a ResourceWarning if its process is still running when the object is
-    # discarded. The daemon is meant to keep running, so pretend that it exited.
-    daemon.returncode = 0
-    return {
-        "rung": settings.rung,
-        "urls": reply["urls"],
-        "folder": str(layout.folder),
-        "control": str(layout.control_socket),
-    }
+        if reply is None or "error" in reply:
+            daemon.wait()
+            raise _make_start_error(reply, layout)
+        yield {
+            "rung": settings.rung,
+            "urls": reply["urls"],
+            "folder": str(layout.folder),
+            "control": str(layout.control_socket),
+        }
 
 
 def run_in_foreground(settings: DeploymentSettings, as_json: bool) -> int:
@@ -113,6 +115,7 @@ def run_in_foreground(settings: DeploymentSettings, as_json: bool) -> int:
         else:
             print(f"{plan.rung} is up at {', '.join(urls)}; Ctrl-C stops", flush=True)
 
+    wait_for_earlier_start(settings.folder)
     stopped = asyncio.run(run_deployment_until_shutdown(settings, on_ready))
     line = f"stopped {', '.join(stopped) or 'nothing'}"
     print(json.dumps({"stopped": stopped}) if as_json else line)
@@ -125,6 +128,14 @@ def stop_deployment(folder: Path) -> list[str] | None:
     Return the names of the stopped servers, or None if nothing was running.
     """
     layout = DirectoryLayout(folder)
+    # A supervisor has no control socket just after its start and just before its exit.
+    with suppress(TimeoutError):  # The request below reports a missing socket.
+        wait_until(
+            lambda: not layout.is_locked() or layout.control_socket.exists(),
+            "the control socket",
+            CONTROL_SOCKET_TIMEOUT_S,
+            SHUTDOWN_POLL_INTERVAL_S,
+        )
     if not layout.is_locked():
         # No supervisor process is running. A killed supervisor may have left servers
         # running, so stop any such servers.
@@ -186,6 +197,10 @@ async def run_deployment_until_shutdown(
     # modules. At module level, the import would slow down commands that start no
     # servers.
     from chandlery.central_baseline.composition.compose import build_deployment_plan
+    from chandlery.central_baseline.composition.databases import ETCD_HOSTS_ENV_VAR
+    from chandlery.central_baseline.servers.first_start import (
+        reset_unfinished_databases,
+    )
 
     layout = DirectoryLayout(settings.folder)
     layout.claim_for_topology(settings.rung)
@@ -193,10 +208,17 @@ async def run_deployment_until_shutdown(
         if settings.database_dsn is None:
             stack.enter_context(using_own_database())
         kill_leftover_processes(layout.folder)
+        etcd_hosts = os.environ.get(ETCD_HOSTS_ENV_VAR, "")
+        reset_unfinished_databases(
+            layout, etcd_hosts if settings.dcs == "etcd3" else None
+        )
         meter = ResourceMeter(str(layout.folder))
         plan = build_deployment_plan(settings, layout)
+        was_up = False
 
         def publish() -> None:
+            nonlocal was_up
+            was_up = True
             _publish_deployment_descriptor(plan, layout.folder)
             write_json(layout.admin_config_file, dict(plan.admin_config))
             on_ready(plan)
@@ -204,7 +226,13 @@ async def run_deployment_until_shutdown(
         supervisor = Supervisor(
             plan, ProcessManager(meter.on_process_exit), meter, start_timeout_s
         )
-        return await supervisor.supervise(layout.control_socket, publish)
+        stopped = await supervisor.supervise(layout.control_socket, publish)
+        if not was_up:
+            error = ProcessStartError(f"{settings.rung} was stopped before it was up")
+            if supervisor.received_signal is not None:
+                error.exit_code = 128 + supervisor.received_signal
+            raise error
+        return stopped
 
 
 def _publish_deployment_descriptor(plan: DeploymentPlan, folder: Path) -> None:
@@ -237,8 +265,7 @@ class _StartReport(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         log_to_stderr(record.getMessage())
-        with suppress(BrokenPipeError):  # The log has the warning.
-            self._send({"warning": record.getMessage()})
+        self._send({"warning": record.getMessage()})
 
     def finish(self, result: dict[str, object]) -> None:
         self._send(result)
@@ -248,7 +275,8 @@ class _StartReport(logging.Handler):
 
     def _send(self, message: dict[str, object]) -> None:
         if self._pipe_fd is not None:
-            os.write(self._pipe_fd, json.dumps(message).encode() + b"\n")
+            with suppress(BrokenPipeError):  # The waiting command was killed.
+                os.write(self._pipe_fd, json.dumps(message).encode() + b"\n")
 
 
 def main(settings_file: Path, report_to: int, timeout_s: float | None = None) -> int:

@@ -184,6 +184,8 @@ class Topology:
 
 
 def _available_core_count() -> int:
+    if not hasattr(os, "sched_getaffinity"):  # macOS has no CPU affinity.
+        return max(2, os.cpu_count() or 1)
     return max(2, len(os.sched_getaffinity(0)))
 
 

@@ -14,7 +14,6 @@ Source: the Web3 Secret Storage definition of ethereum.org.
 """
 
 import hmac
-import os
 import re
 import secrets
 import uuid
@@ -45,6 +44,7 @@ from chandlery.common.documents import (
     read_bytes,
 )
 from chandlery.common.passwords import candidate_password_encodings
+from chandlery.common.user_files import write_private_file
 
 _HEX_KEY_PATTERN = re.compile(r"(?:0[xX])?([0-9a-fA-F]{64})")
 _PRIVATE_KEY_FIELDS = ("private_key", "privateKey", "secretKey", "key")
@@ -327,10 +327,7 @@ def load_delivery_key(path: Path, private: bool = True) -> ec.EllipticCurvePriva
     if not path.exists():
         new_key = ec.generate_private_key(ec.SECP256R1())
         pem = new_key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-        # Never overwrite a key that another process has just created.
-        flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
-        with os.fdopen(os.open(path, flags, 0o600), "wb") as file:
-            file.write(pem)
+        write_private_file(path, pem)
         return new_key
     pem = decode_text(read_bytes(path, private=private), str(path)).strip().encode()
     try:

@@ -2,6 +2,7 @@
 
 import logging
 import os
+import tempfile
 from collections.abc import Sequence
 from itertools import count
 from pathlib import Path
@@ -41,6 +42,46 @@ def write_with_backup(path: Path, content: bytes, mode: int = 0o666) -> None:
         if previous:
             back_up_file(path)
         rewrite_file(path, content)
+
+
+def set_aside(directory: Path, leftovers: Sequence[Path]) -> None:
+    """Move what an interrupted start has left below a directory into a new subdirectory
+    such as `interrupted/1`, and report its name.
+    """
+    if not leftovers:
+        return
+    root = directory / "interrupted"
+    root.mkdir(mode=0o700, exist_ok=True)
+    add_to_gitignore(root, ["*"])  # The files may include keys.
+    folder = next(root / str(n) for n in count(1) if not (root / str(n)).exists())
+    for path in leftovers:
+        target = folder / path.relative_to(directory)
+        target.parent.mkdir(parents=True, exist_ok=True)
+        path.rename(target)
+    log.warning("moved the unfinished files of an interrupted start to %s", folder)
+
+
+def write_private_file(path: Path, content: bytes) -> None:
+    """Create a file that only its owner can read, whole or not at all. Raises
+    FileExistsError instead of replacing a file.
+    """
+    try:
+        fd, draft = tempfile.mkstemp(".new", f".{path.name}.", path.parent)
+    except OSError as error:
+        raise OSError(error.errno, error.strerror, str(path)) from None
+    try:
+        with os.fdopen(fd, "wb") as file:
+            file.write(content)
+            file.flush()
+            os.fsync(fd)
+        try:
+            os.link(draft, path)
+        except OSError:
+            # Either the name is taken, or the file system has no hard links.
+            path.touch(0o600, exist_ok=False)
+            os.replace(draft, path)
+    finally:
+        Path(draft).unlink(missing_ok=True)
 
 
 def add_to_gitignore(directory: Path, patterns: Sequence[str]) -> None:

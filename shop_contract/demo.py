@@ -81,28 +81,47 @@ def run(arguments: argparse.Namespace) -> int:
     stop = threading.Event()
     signal.signal(signal.SIGTERM, lambda *_: stop.set())
     try:
-        count = arguments.validators
-        _run_chandlery(
-            "network",
-            "up",
-            str(directory),
-            "--p2p-port",
-            "0",
-            "--rpc-port",
-            str(arguments.rpc_port),
-            *(() if count is None else ("--validators", str(count))),
-        )
-        _deploy_demo_shop(directory)
+        # A demo that was killed has left its network running.
+        was_running = _is_network_running(directory)
+        if was_running:
+            _print_progress(f"using the running network in {directory} as it is")
+        else:
+            _start_network(directory, arguments.validators, arguments.rpc_port)
+        if not (was_running and (directory / "shop.json").exists()):
+            _deploy_demo_shop(directory)
         _print_urls(directory)
         if not arguments.leave_up:
             _wait_for_interrupt(stop)
     finally:
         if not arguments.leave_up:
-            if (directory / "control.sock").exists():
+            if _is_network_running(directory):
                 _run_chandlery("network", "down", str(directory))
             if data_dir is None:
                 shutil.rmtree(directory.parent, ignore_errors=True)
     return 0
+
+
+def _start_network(directory: Path, validators: int | None, rpc_port: int) -> None:
+    options = ["--p2p-port", "0", "--rpc-port", str(rpc_port)]
+    if validators is not None:
+        options += ["--validators", str(validators)]
+    _run_chandlery("network", "up", str(directory), *options)
+
+
+def _is_network_running(directory: Path) -> bool:
+    from chandlery.common.processes.children import ControlRequestError
+    from chandlery.common.processes.control import (
+        CONTROL_SOCKET_FILE,
+        send_blocking_request,
+    )
+    from chandlery.common.processes.launching import wait_for_earlier_start
+
+    wait_for_earlier_start(directory)
+    try:
+        send_blocking_request(directory / CONTROL_SOCKET_FILE, "list")
+    except ControlRequestError:
+        return False
+    return True
 
 
 def _wait_for_interrupt(stop: threading.Event) -> None:
@@ -114,8 +133,17 @@ def _wait_for_interrupt(stop: threading.Event) -> None:
 
 
 def _run_chandlery(*cli_args: str) -> None:
-    command = [*PYTHON_MODULE_COMMAND, "chandlery", *cli_args]
-    completed = subprocess.run(command, capture_output=True, text=True, check=False)
+    from chandlery.common.processes.children import Command, make_preexec_hook
+
+    command = Command((*PYTHON_MODULE_COMMAND, "chandlery", *cli_args))
+    # The hook ends the command if the demo is killed, so that it cannot race the next.
+    completed = subprocess.run(
+        command.argv,
+        capture_output=True,
+        text=True,
+        check=False,
+        preexec_fn=make_preexec_hook(command),
+    )
     if completed.returncode:
         error_text = completed.stderr.strip().removeprefix("chandlery: ")
         raise ShopError(f"`chandlery {' '.join(cli_args)}` failed: {error_text}")

@@ -293,7 +293,8 @@ def write_shop_json(
     }
     text = json.dumps(config) + "\n"
     nodes = [path.parent for path in network.glob("*/node.toml")]
-    for folder in (network, *nodes):
+    # The network's copy comes last, because it shows that the shop is complete.
+    for folder in (*nodes, network):
         write_with_backup(folder / "shop.json", text.encode())
 
 

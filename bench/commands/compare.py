@@ -105,6 +105,7 @@ from chandlery.bench.running.campaign import (
     resume_hint,
 )
 from chandlery.bench.running.session import run_event_loop
+from chandlery.bench.targets.programs import check_platform
 from chandlery.bench.targets.remote import apply_accounts_file_to_targets
 from chandlery.bench.targets.service_record import record_service
 from chandlery.bench.targets.spec import (
@@ -516,6 +517,8 @@ def create_run_folder(request: RunRequest) -> RunFolder:
     """Create the folder of a new run and store its scenario."""
     # Unknown target names are refused before anything is created.
     specs = parse_targets(tuple(request.targets))
+    if request.cluster_plan is None:
+        check_platform(specs)
     folder = RunFolder.create(request.output_folder, request.scenario.name)
     save_target_secrets(folder, specs)
     source = scenario_without_secrets(request.scenario, specs).source

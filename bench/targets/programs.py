@@ -3,7 +3,8 @@ download shows its progress and does not count against the start timeout.
 """
 
 import asyncio
-from collections.abc import Collection
+import sys
+from collections.abc import Collection, Iterable
 
 from chandlery.bench.errors import BenchError
 from chandlery.bench.targets.spec import TargetSpec, target_roles_by_component
@@ -18,6 +19,20 @@ PROGRAM_BY_ROLE = {
     "edge": "nginx",
 }
 """The server program of each role. A target's hosts need all of its programs."""
+
+
+def check_platform(
+    specs: Iterable[TargetSpec],
+    alternative: str = "choose chain targets, such as validators-4. `chandlery central "
+    "manifests` deploys the shop in containers, which `compare --target` can measure",
+) -> None:
+    """Raise BenchError if this operating system cannot start one of the targets."""
+    names = [spec.name for spec in specs if spec.kind == "central"]
+    if names and sys.platform != "linux":
+        raise BenchError(
+            f"the centralized shop ({', '.join(names)}) runs on Linux only. Use a "
+            f"Linux virtual machine, or {alternative}"
+        )
 
 
 def programs_of_target(spec: TargetSpec) -> set[str]:
@@ -44,7 +59,7 @@ async def provide_programs(names: Collection[str]) -> dict[str, dict[str, str]]:
         if process.returncode is None:
             process.kill()
             await process.wait()
-    if process.returncode:
+    if not output:
         raise BenchError(f"{module} ended with exit code {process.returncode}")
     by_program: dict[str, dict[str, str]] = parse_json(output, module)
     return by_program

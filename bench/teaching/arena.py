@@ -30,6 +30,7 @@ from chandlery.bench.running.session import (
     open_steady_load_session,
     run_event_loop,
 )
+from chandlery.bench.targets.programs import check_platform
 from chandlery.bench.targets.spec import describe_site_placements, parse_targets
 
 ARENA_DURATION_MINUTES_MAX = 600
@@ -40,6 +41,7 @@ def run(arguments: argparse.Namespace) -> int:
     """Run the arena until Ctrl-C or the time limit."""
     targets = tuple(arguments.target or DEFAULT_ARENA_TARGETS)
     specs = parse_targets(targets)
+    check_platform(specs)
     if any(spec.is_remote for spec in specs):
         raise BenchError(
             "the arena injects faults, so it needs targets that it starts itself"

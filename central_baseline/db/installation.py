@@ -49,6 +49,13 @@ _DATABASE_COMMENTS_SQL = """
 SELECT datname, shobj_description(oid, 'pg_database') FROM pg_database
 WHERE datname = $1
 """
+_IS_OWNER_SQL = """
+SELECT pg_get_userbyid(datdba) = current_user FROM pg_database WHERE datname = $1
+"""
+_HAS_NO_RELATIONS_SQL = """
+SELECT NOT EXISTS (SELECT FROM pg_class WHERE relnamespace::regnamespace::text
+    NOT IN ('pg_catalog', 'pg_toast', 'information_schema'))
+"""
 _CURRENT_USER_PRIVILEGES_SQL = """
 SELECT rolsuper OR rolcreaterole AS "CREATEROLE", rolsuper OR rolcreatedb AS "CREATEDB"
 FROM pg_roles WHERE rolname = current_user
@@ -160,7 +167,9 @@ class _ShopDatabaseInstaller:
             _DATABASE_COMMENTS_SQL, names.database
         )
         roles = await self._read_comments_on_objects(_ROLE_COMMENTS_SQL, *names.roles)
-        await self._reject_name_conflicts(database, roles)
+        is_unfinished = await self._is_unfinished(database, roles)
+        if not is_unfinished:
+            await self._reject_name_conflicts(database, roles)
         missing_roles = [role for role in names.roles if role not in roles]
         await self._require_privileges(
             {"CREATEROLE": bool(missing_roles), "CREATEDB": not database}
@@ -179,11 +188,32 @@ class _ShopDatabaseInstaller:
                 f'CREATE DATABASE "{names.database}" TEMPLATE template0 '
                 "ENCODING 'UTF8' LC_COLLATE 'C' LC_CTYPE 'C'"
             )
+        is_new = is_unfinished or not database
+        if is_new:
             await self._mark_as_created_by_chandlery("DATABASE", names.database)
         if names.web_role in missing_roles or (
-            names.web_role in owned_roles and not database
+            names.web_role in owned_roles and is_new
         ):
             await self._set_session_defaults_for_web_role()
+
+    async def _is_unfinished(
+        self, database: Mapping[str, str | None], roles: Mapping[str, str | None]
+    ) -> bool:
+        """Return True if an installation was interrupted after CREATE DATABASE, which
+        cannot share a transaction with its COMMENT. Both roles are then marked as the
+        shop's, and the database is empty and belongs to the current user.
+        """
+        names = self._database_names
+        mark = self._ownership_comment
+        if not database or database[names.database] not in (None, mark):
+            return False
+        if any(roles.get(role) != mark for role in names.roles):
+            return False
+        if not await self._connection.fetchval(_IS_OWNER_SQL, names.database):
+            return False
+        dsn = self._admin_dsn.with_options(dbname=names.database)
+        async with admin_connection(dsn) as connection:
+            return bool(await connection.fetchval(_HAS_NO_RELATIONS_SQL))
 
     async def _read_comments_on_objects(
         self, query: str, *names: str

@@ -24,7 +24,6 @@ import glob
 import importlib.util
 import json
 import os
-import platform
 import re
 import shutil
 import signal
@@ -117,8 +116,9 @@ def require_linux() -> None:
     if sys.platform != "linux":
         raise UsageError(
             "the centralized shop runs on Linux only: its supervisor needs /proc and "
-            f"prctl, and there is no HAProxy package for {platform.system()}. To run "
-            "it in containers: chandlery central manifests RUNG"
+            f"prctl, and there is no HAProxy package for {sys.platform}. To run it in "
+            "containers, use `chandlery central manifests RUNG`. `chandlery shop demo` "
+            "runs the shop on the chain here"
         )
 
 
@@ -468,6 +468,7 @@ def detect_server_versions(
     programs = {}
     for program in wanted:
         try:
+            require_linux()
             find_non_root_account(path := find_executable(program))
             programs[program.name] = {"version": read_executable_version(path)}
         except UsageError as error:
@@ -476,7 +477,9 @@ def detect_server_versions(
 
 
 def main(names: list[str]) -> None:
-    """Provide the named programs, or all of them, and print the result as JSON."""
+    """Provide the named programs, or all of them, and print the result as JSON. The
+    exit code is 1 if a program cannot be provided.
+    """
     by_name = {program.name: program for program in SERVER_PROGRAMS}
     if not set(names) <= by_name.keys():
         sys.exit(f"the server programs are {', '.join(by_name)}")
@@ -485,6 +488,8 @@ def main(names: list[str]) -> None:
     except KeyboardInterrupt:
         sys.exit(128 + signal.SIGINT)
     print(json.dumps(versions))
+    if any("problem" in program for program in versions.values()):
+        sys.exit(1)
 
 
 # The benchmark runs this module on each host before it starts a target there.

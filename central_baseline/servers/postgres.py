@@ -5,7 +5,10 @@ The configuration is outside the data directory, so that copies of the data do n
 contain it. All logins need a password (SCRAM), also on loopback.
 """
 
+import os
+import shutil
 import signal
+import tempfile
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -36,6 +39,7 @@ READINESS_PROBE_TIMEOUT_S = 2.0
 # One syncfs call is faster than one fsync per file. Linux has reported syncfs errors
 # since version 5.8.
 INITDB_SYNC_METHOD = "syncfs"
+INITDB_DRAFT_PREFIX = "initdb-unfinished-"
 COMMAND_LINE_SETTINGS = ("listen_addresses", "port", "hba_file")
 """These differ between starts, so postgresql.conf omits them and can keep a user's
 edits. A path on the command line also needs no quoting.
@@ -92,8 +96,11 @@ class PostgresServer(ThirdPartyServer):
     async def prepare(self, run: CommandRunner) -> None:
         """Write the configuration, and initialise the data directory if it is new."""
         await super().prepare(run)
-        if not (self._data_dir / "PG_VERSION").exists():
-            await self._run_initdb(run)
+        if not os.path.lexists(self._data_dir):
+            await self._create_data_directory(run)
+        elif not (self._data_dir / "PG_VERSION").exists():
+            # This may be the user's link or mount point. initdb accepts it if empty.
+            await self._run_initdb(run, self._data_dir)
 
     def config_files(self) -> dict[str, str]:
         return {
@@ -136,13 +143,30 @@ class PostgresServer(ThirdPartyServer):
     def _superuser_dsn(self, database: str) -> str:
         return self._instance_config.dsn(SUPERUSER, self._passwords.superuser, database)
 
-    async def _run_initdb(self, run: CommandRunner) -> None:
+    async def _create_data_directory(self, run: CommandRunner) -> None:
+        """Run initdb in a temporary directory, and rename that once it is complete."""
+        # A child of a killed initdb may still be writing. Each attempt therefore has a
+        # new name, and does not depend on the removal of the earlier ones.
+        for earlier in self.state_dir.glob(f"{INITDB_DRAFT_PREFIX}*"):
+            shutil.rmtree(earlier, ignore_errors=True)
+        draft = Path(tempfile.mkdtemp(prefix=INITDB_DRAFT_PREFIX, dir=self.state_dir))
+        self.os_account.make_owner_of_path(draft)
+        await self._run_initdb(run, draft)
+        draft.rename(self._data_dir)
+        # The new name must be on disk before any order is, because drafts are deleted.
+        parent = os.open(self.state_dir, os.O_RDONLY)
+        try:
+            os.fsync(parent)
+        finally:
+            os.close(parent)
+
+    async def _run_initdb(self, run: CommandRunner, data_dir: Path) -> None:
         password_file = self.write_config_file(
             "initdb-password", self._passwords.superuser
         )
         argv = (
             str(find_companion_tool(POSTGRES, "initdb")),
-            f"--pgdata={self._data_dir}",
+            f"--pgdata={data_dir}",
             f"--username={SUPERUSER}",
             f"--pwfile={password_file}",
             "--auth=scram-sha-256",

@@ -28,6 +28,7 @@ from chandlery.central_baseline.servers.patroni_patches import (
     PATRONI_MIN_TTL_S,
     apply_patches,
 )
+from chandlery.central_baseline.servers.unfinished import set_aside_unfinished_clone
 from chandlery.common.documents import read_json
 
 LOG = logging.getLogger("chandlery.watchdog")
@@ -87,6 +88,7 @@ def main(path: Path) -> None:
     """
     config = read_json(path)
     server = config["postgresql"]
+    set_aside_unfinished_clone(Path(server["data_dir"]))
     lease_s = config["bootstrap"]["dcs"]["ttl"]
     arguments = server["listen"], server["data_dir"], max(lease_s, PATRONI_MIN_TTL_S)
     threading.Thread(target=kill_postgres_on_hang, args=arguments, daemon=True).start()

@@ -158,7 +158,7 @@ class ProcessManager:
                 group=command.os_account.gid,
                 extra_groups=None if command.os_account.uid is None else [],
                 start_new_session=True,
-                preexec_fn=_make_preexec_hook(command),
+                preexec_fn=make_preexec_hook(command),
             )
         exit_future = asyncio.get_running_loop().create_future()
         child = ChildProcess(popen.pid, exit_future, command.log_path)
@@ -246,7 +246,10 @@ def component_cgroup(name: str) -> Path | None:
     return cgroup
 
 
-def _make_preexec_hook(command: Command) -> Callable[[], None]:
+def make_preexec_hook(command: Command) -> Callable[[], None]:
+    """Return the `preexec_fn` that sets a command's parent death signal, cgroup and CPU
+    affinity.
+    """
     parent_pid = os.getpid()
 
     def prepare() -> None:

@@ -34,6 +34,7 @@ from chandlery.common.processes.component import (
     RunState,
 )
 from chandlery.common.processes.control import ControlServer
+from chandlery.common.processes.launching import call_if_start_is_abandoned
 from chandlery.common.processes.meter import (
     USAGE_SAMPLE_INTERVAL_S,
     ResourceMeter,
@@ -134,6 +135,7 @@ class ComponentSupervisor:
         self.components: dict[str, Component] = {}
         self.restart_policy = policy
         self.log_callback = say
+        self.received_signal: int | None = None
         self._process_manager = processes
         self._resource_meter = meter
         self._restart_tasks: dict[str, asyncio.Task[None]] = {}
@@ -161,7 +163,8 @@ class ComponentSupervisor:
         """
         loop = asyncio.get_running_loop()
         for signum in (signal.SIGINT, signal.SIGTERM):
-            loop.add_signal_handler(signum, self._stop_requested_event.set)
+            loop.add_signal_handler(signum, self._on_stop_signal, signum)
+        call_if_start_is_abandoned(self._stop_requested_event.set)
         control = ControlServer(socket, self.handle_request)
         await control.open()
         try:
@@ -177,6 +180,10 @@ class ComponentSupervisor:
         finally:
             await control.close()
         return stopped_names
+
+    def _on_stop_signal(self, signum: int) -> None:
+        self.received_signal = signum
+        self._stop_requested_event.set()
 
     async def _start_all_unless_interrupted(self) -> bool:
         """Start all components. Return True once they are up, or False if a stop was

@@ -117,6 +117,7 @@ def run_up(arguments: argparse.Namespace) -> int:
     a directory does not respond, or if a partition halts the chain.
     """
     from chandlery.node.cli.health import diagnose_directory
+    from chandlery.node.networks.creation import is_free_for_network
     from chandlery.node.networks.layout import (
         create_network,
         first_node_with_readable_config,
@@ -127,11 +128,13 @@ def run_up(arguments: argparse.Namespace) -> int:
     from chandlery.node.networks.supervisor import (
         is_supervisor_running,
         run_network_in_foreground,
-        start_background_network,
+        starting_background_network,
+        wait_for_abandoned_nodes,
     )
 
     directory: Path = arguments.directory
-    if not directory.exists() or not any(directory.iterdir()):
+    wait_for_abandoned_nodes(directory)
+    if is_free_for_network(directory):
         create_network(directory, network_plan_from_arguments(arguments))
     elif is_supervisor_running(directory):
         check_settings_match_network(
@@ -145,10 +148,10 @@ def run_up(arguments: argparse.Namespace) -> int:
     if arguments.foreground:
         run_network_in_foreground(directory, nodes, arguments.keep_alive)
         return 0
-    start_errors = start_background_network(directory, nodes, arguments.keep_alive)
-    diagnosis = diagnose_directory(directory)
+    with starting_background_network(directory, nodes, arguments.keep_alive) as errors:
+        diagnosis = diagnose_directory(directory)
     rows = list(map(_node_row, diagnosis.observations))
-    for message in (*start_errors, *_quorum_status_lines(directory, rows)):
+    for message in (*errors, *_quorum_status_lines(directory, rows)):
         print(message, file=sys.stderr)
     _print_network_status(directory, diagnosis, arguments.json)
     if not arguments.json:

@@ -17,8 +17,12 @@ from chandlery.node.devchain.accounts import (
     derive_accounts,
 )
 from chandlery.node.networks.calibration import benchmark_executor
+from chandlery.node.networks.creation import is_free_for_network
 from chandlery.node.networks.layout import NetworkPlan, create_network, read_network
-from chandlery.node.networks.supervisor import run_network_in_foreground
+from chandlery.node.networks.supervisor import (
+    run_network_in_foreground,
+    wait_for_abandoned_nodes,
+)
 
 
 def run_network(plan: NetworkPlan, directory: Path | None) -> int:
@@ -29,7 +33,8 @@ def run_network(plan: NetworkPlan, directory: Path | None) -> int:
                 tempfile.TemporaryDirectory(prefix="chandlery-")
             )
             directory = Path(temp_dir) / "net"
-        if not directory.exists() or not any(directory.iterdir()):
+        wait_for_abandoned_nodes(directory)
+        if is_free_for_network(directory):
             create_network(directory, plan)
         run_network_in_foreground(directory, read_network(directory), keep_alive=False)
     return 0

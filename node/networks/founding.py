@@ -19,6 +19,7 @@ from pathlib import Path
 from socket import SOCK_DGRAM, getaddrinfo, socket
 from typing import Any
 
+from chandlery.common.disks import refuse_windows_drive
 from chandlery.common.documents import (
     UnreadableInputError,
     decode_text,
@@ -65,9 +66,10 @@ from chandlery.node.storage.directory import StateDirectory, chown_to_directory_
 from chandlery.node.storage.keystore import (
     KEY_FILE,
     create_node_key,
+    is_key_unused,
     read_node_key_address,
 )
-from chandlery.node.transport.certificates import create_certificate
+from chandlery.node.transport.certificates import renew_certificate_if_damaged
 from chandlery.node.transport.settings import DialTarget, MeshError, parse_dial_target
 
 DEFAULT_P2P_PORT = 30301
@@ -76,6 +78,7 @@ KNOWN_NAMES_IN_NODE_DIRECTORY = {
     "genesis.json",
     "accounts.json",
     "shop.json",
+    "key.json",
     "password",
     "tls",
     "safety.log",
@@ -139,15 +142,18 @@ def create_node(
     to node.toml, and an existing node.toml keeps its other settings. `key` is an
     existing key to reuse. Raises NetworkError or ConfigError.
     """
-    if (directory / KEY_FILE).exists():
+    config_path = directory / "node.toml"
+    has_key = (directory / KEY_FILE).exists()
+    # Earlier releases wrote the key first, so an interruption left it without settings.
+    if has_key and (key or config_path.exists() or not is_key_unused(directory)):
         raise NetworkError(
             f"{directory} has a key already, which is never replaced; its line is "
             f"printed by `chandlery node line {directory}`"
         )
     if directory.exists() and not directory.is_dir():
         raise NetworkError(f"{directory} is a file; name a directory")
+    refuse_windows_drive(directory)
     _require_unused_directory(directory)
-    config_path = directory / "node.toml"
     if config_path.exists():
         load_config(directory, environment={})
     is_explicit = endpoint != AUTO_DETECT_P2P_ADDRESS
@@ -164,8 +170,8 @@ def create_node(
         )
     rpc_port = (settings or {}).get("rpc.port", RpcConfig().port)
     directory.mkdir(parents=True, exist_ok=True)
-    key = create_node_key(directory, key=key)
-    create_certificate(directory / "tls")
+    write_gitignore(directory)
+    renew_certificate_if_damaged(directory / "tls")
     p2p_settings = {
         "p2p.host": target.host
         if is_explicit and is_local_host(target.host)
@@ -185,8 +191,10 @@ def create_node(
         update_node_toml(config_path, {**p2p_settings, **(settings or {})})
     else:
         write_node_toml(directory, {**p2p_settings, **(settings or {})})
-    write_gitignore(directory)
-    return FoundingValidator(key.address, target.endpoint.lower())
+    # The key comes last, so that the command can be repeated until the node is whole.
+    if not has_key:
+        create_node_key(directory, key=key)
+    return FoundingValidator(read_node_key_address(directory), target.endpoint.lower())
 
 
 def _default_or_free_port() -> int:

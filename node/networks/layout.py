@@ -12,17 +12,16 @@ can read it, and no node uses it.
 import json
 import os
 import re
-import shutil
 import sys
 import time
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from importlib.metadata import version
 from itertools import permutations, product
 from pathlib import Path
 from typing import Any
 
+from chandlery.common.disks import refuse_windows_drive
 from chandlery.common.documents import (
     UnreadableInputError,
     read_json,
@@ -53,6 +52,7 @@ from chandlery.node.config import (
     NodeConfig,
     load_config,
 )
+from chandlery.node.networks.creation import creating_network, is_free_for_network
 from chandlery.node.primitives.keccak import parse_address, to_checksum_address
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import Address, hex_data
@@ -162,7 +162,7 @@ def create_network(directory: Path, plan: NetworkPlan) -> list[LocalNode]:
         for name, values in settings.items()
     }
     followers = plan.node_names[plan.validators :]
-    with _create_directory_or_roll_back(directory):
+    with creating_network(directory):
         write_gitignore(directory)
         save_genesis(directory, genesis)
         _write_accounts(directory / "accounts.json", demo_keys, genesis)
@@ -181,24 +181,6 @@ def create_network(directory: Path, plan: NetworkPlan) -> list[LocalNode]:
         ]
         write_descriptor(directory, nodes, genesis)
     return nodes
-
-
-@contextmanager
-def _create_directory_or_roll_back(directory: Path) -> Iterator[None]:
-    """Create a directory or use an empty one, and undo all changes after an error."""
-    is_new = not directory.exists()
-    directory.mkdir(parents=True, exist_ok=True)
-    # Creating this file fails if another command is filling the same directory.
-    (directory / "genesis.json").touch(exist_ok=False)
-    try:
-        yield
-    except BaseException:
-        for child in [directory] if is_new else list(directory.iterdir()):
-            if child.is_dir():
-                shutil.rmtree(child)
-            else:
-                child.unlink()
-        raise
 
 
 def write_node_directory(
@@ -308,7 +290,8 @@ def _validate_network_plan(directory: Path, plan: NetworkPlan) -> None:
         raise NetworkError("--chain-id must be between 1 and 2^53 - 1")
     if directory.exists() and not directory.is_dir():
         raise NetworkError(f"{directory} is a file; name a directory")
-    if directory.exists() and any(directory.iterdir()):
+    refuse_windows_drive(directory)
+    if not is_free_for_network(directory):
         raise NetworkError(
             f"{directory} is not empty: name a new directory, or delete this one if "
             "its network is no longer wanted"

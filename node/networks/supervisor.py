@@ -13,13 +13,14 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from http import HTTPStatus
 from pathlib import Path
 from shlex import quote
 from typing import Any
 
+from chandlery.common.disks import refuse_windows_drive
 from chandlery.common.install_info import PYTHON_MODULE_COMMAND
 from chandlery.common.jsonrpc import NoResponseError, call
 from chandlery.common.log_files import reopen_logs_on_sighup
@@ -39,11 +40,17 @@ from chandlery.common.processes.control import (
     CONTROL_SOCKET_FILE,
     send_blocking_request,
 )
+from chandlery.common.processes.launching import (
+    launch_supervisor,
+    start_lock,
+    wait_for_earlier_start,
+)
 from chandlery.common.processes.meter import ResourceMeter, is_process_alive
 from chandlery.common.processes.supervisor import (
     ComponentSupervisor,
     LogCallback,
     RestartOnCrash,
+    find_leftover_pids,
 )
 from chandlery.common.timing import wait_until
 from chandlery.node.chain.validators import quorum
@@ -304,33 +311,45 @@ def start_background_network(
     Return an error message for each node that failed to start. Raises NetworkError if
     the remaining nodes are not a quorum.
     """
-    if is_supervisor_running(directory):
-        raise NetworkError(
-            f"the network in {directory} is running; stop it with "
-            f"`chandlery network down {quote(str(directory))}`"
-        )
-    _raise_if_a_port_is_taken(directory, places)
+    with starting_background_network(directory, places, keep_alive) as startup_errors:
+        return startup_errors
+
+
+@contextmanager
+def starting_background_network(
+    directory: Path, nodes: Sequence[LocalNode], keep_alive: bool
+) -> Iterator[list[str]]:
+    """Yield the result of `start_background_network`. The network stops again unless
+    the block completes, even if this process is killed.
+    """
+    refuse_windows_drive(directory)
     command = [*PYTHON_MODULE_COMMAND, "chandlery", "network", "up", str(directory)]
     command += ["--foreground"] + (["--keep-alive"] if keep_alive else [])
-    log_path = directory / "supervisor.log"
-    with log_path.open("ab") as log:
-        supervisor = subprocess.Popen(
-            command,
-            stdin=subprocess.DEVNULL,
-            stdout=log,
-            stderr=log,
-            start_new_session=True,
-        )
-    try:
-        startup_errors = _wait_until_nodes_respond(directory, places, supervisor)
-    except BaseException:
-        supervisor.terminate()
-        supervisor.wait(STOP_TIMEOUT_S)
-        raise
-    # The supervisor process is meant to outlive this one. Setting `returncode` stops
-    # Popen from warning that the child is still running.
-    supervisor.returncode = 0
-    return startup_errors
+    with start_lock(directory) as lock:
+        if is_supervisor_running(directory):
+            raise NetworkError(
+                f"the network in {directory} is running; stop it with "
+                f"`chandlery network down {quote(str(directory))}`"
+            )
+        _raise_if_a_port_is_taken(directory, nodes)
+        with launch_supervisor(command, directory / "supervisor.log", lock) as process:
+            yield _wait_until_nodes_respond(directory, nodes, process)
+
+
+def wait_for_abandoned_nodes(directory: Path) -> None:
+    """Wait until the nodes of an interrupted start or a killed supervisor have exited.
+    They stop automatically, but hold their ports and files until then.
+    """
+    wait_for_earlier_start(directory)
+    has_socket = (directory / CONTROL_SOCKET_FILE).exists()
+    if has_socket and not is_supervisor_running(directory):
+        with suppress(TimeoutError):  # The start then names the port that is in use.
+            wait_until(
+                lambda: not find_leftover_pids(directory.absolute()),
+                "the exit of the nodes",
+                STOP_TIMEOUT_S,
+                START_STOP_POLL_INTERVAL_S,
+            )
 
 
 def stop_background_network(directory: Path) -> list[str]:
@@ -381,7 +400,7 @@ def _raise_if_a_port_is_taken(directory: Path, nodes: Sequence[LocalNode]) -> No
 
 
 def _wait_until_nodes_respond(
-    directory: Path, nodes: Sequence[LocalNode], supervisor: "subprocess.Popen[bytes]"
+    directory: Path, nodes: Sequence[LocalNode], supervisor: subprocess.Popen[bytes]
 ) -> list[str]:
     genesis_files = directory.glob("node*/genesis.json")
     genesis_mb = sum(path.stat().st_size // 1_000_000 for path in genesis_files)

@@ -59,6 +59,7 @@ from chandlery.node.storage.safety_log import (
     FileSafetyLog,
     SafetyLogCorrupt,
     SafetyLogOwner,
+    encode_header,
     scan_safety_log,
 )
 from chandlery.node.storage.system import OS_FILE_SYSTEM
@@ -82,6 +83,8 @@ LOST_SAFETY_LOG_MARKER_TEXT = (
     "The safety log of this validator was lost. The node follows the chain, and signs\n"
     "again by itself once the others have made blocks without it. Leave this file.\n"
 )
+CREATING_STORES_MARKER = ".creating-stores"
+"""A file that exists while `create` runs. No node starts on the unfinished stores."""
 RESTORE_STAGING_FOLDER = "blocks.restoring"
 COMMITTED_RESTORE_FOLDER = "blocks.restored"
 RESTORED_FOLDERS = ("blocks", "state")
@@ -117,19 +120,24 @@ class StateDirectory:
         safety log. The marker file `returning` is then written instead of a new log.
         Raises StorageFailed if the directory is already initialised.
         """
+        store_id = secrets.token_bytes(STORE_ID_BYTES)
+        owner = SafetyLogOwner(store_id, validator, genesis_hash)
+        if _is_creation_unfinished(path):
+            _delete_unfinished_stores(path, owner)
         if (path / "blocks" / BLOCKS_FILE).exists():
             raise StorageFailed(f"{path} is a node's directory already")
-        (path / UNUSED_KEY_MARKER_FILE).unlink(missing_ok=True)
-        store_id = secrets.token_bytes(STORE_ID_BYTES)
+        path.mkdir(parents=True, exist_ok=True)
+        (path / CREATING_STORES_MARKER).touch()
         SqliteBlockStore.create(path / "blocks", genesis_hash, store_id)
         if is_returning:
             (path / LOST_SAFETY_LOG_MARKER).write_text(LOST_SAFETY_LOG_MARKER_TEXT)
         else:
-            owner = SafetyLogOwner(store_id, validator, genesis_hash)
             FileSafetyLog.create(path / SAFETY_LOG_FILE, owner)
         for folder in ("state", "logs"):
             (path / folder).mkdir(exist_ok=True)
+        (path / UNUSED_KEY_MARKER_FILE).unlink(missing_ok=True)
         _write_format_version(path, DIRECTORY_FORMAT_VERSION)
+        (path / CREATING_STORES_MARKER).unlink()
 
     @classmethod
     def open(
@@ -141,6 +149,10 @@ class StateDirectory:
         """Lock the directory and migrate it to the current format. Raises StorageFailed
         or DirectoryInUse.
         """
+        if _is_creation_unfinished(path):
+            raise StorageFailed(
+                f"{path} is unfinished; repeat the command that created it"
+            )
         stored_version = _read_format_version(path)
         if stored_version > version:
             raise StorageFailed(
@@ -344,6 +356,23 @@ class StateDirectory:
         """
         chown_to_directory_owner(self.path)
         os.close(self._lock_fd)
+
+
+def _is_creation_unfinished(path: Path) -> bool:
+    was_usable = (path / "VERSION").exists() or (path / "LOCK").exists()
+    return (path / CREATING_STORES_MARKER).exists() and not was_usable
+
+
+def _delete_unfinished_stores(path: Path, owner: SafetyLogOwner) -> None:
+    """Delete what an interrupted `create` wrote. A safety log with any record is older
+    than that attempt, and stays.
+    """
+    for suffix in ("-journal", "-wal", "-shm", ""):
+        (path / "blocks" / f"{BLOCKS_FILE}{suffix}").unlink(missing_ok=True)
+    log_path = path / SAFETY_LOG_FILE
+    header, _ = encode_header(owner)
+    if log_path.exists() and log_path.stat().st_size <= len(header):
+        log_path.unlink()
 
 
 def has_lost_safety_log_marker(path: Path) -> bool:

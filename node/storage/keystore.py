@@ -6,7 +6,6 @@ password comes from the environment variable CHANDLERY_PASSWORD or from the file
 """
 
 import json
-import os
 import secrets
 from collections.abc import Iterator
 from pathlib import Path
@@ -15,6 +14,8 @@ from chandlery.common.documents import UnreadableInputError, parse_json, read_by
 from chandlery.common.keystore import encrypt, read_private_key
 from chandlery.common.passwords import PASSWORD_ENV_VAR as PASSWORD_VARIABLE
 from chandlery.common.passwords import password_from_environment, password_from_file
+from chandlery.common.user_files import back_up_file
+from chandlery.common.user_files import write_private_file as write_private_file
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import Address, address_from_bytes
 
@@ -37,15 +38,6 @@ class KeyFileError(Exception):
     exit_code = 3
 
 
-def write_private_file(path: Path, content: bytes) -> None:
-    """Create a file that only its owner can read; an existing one is not replaced."""
-    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
-    with os.fdopen(os.open(path, flags, 0o600), "wb") as file:
-        file.write(content)
-        file.flush()
-        os.fsync(file.fileno())
-
-
 def save_key(path: Path, key: PrivateKey, password: str, n: int) -> None:
     """Write the key as a v3 keystore. Raises FileExistsError."""
     keystore = encrypt(key.secret, key.address, password, n)
@@ -61,6 +53,10 @@ def create_node_key(
     if key is None:
         key = PrivateKey.generate()
         (directory / UNUSED_KEY_MARKER_FILE).write_text(key.address.hex())
+    if (directory / PASSWORD_FILE).exists() and not (directory / KEY_FILE).exists():
+        # The password is from an interrupted attempt, or opens a key that was moved.
+        back_up_file(directory / PASSWORD_FILE)
+        (directory / PASSWORD_FILE).unlink()
     password = secrets.token_urlsafe(24)
     write_private_file(directory / PASSWORD_FILE, password.encode() + b"\n")
     save_key(directory / KEY_FILE, key, password, n)

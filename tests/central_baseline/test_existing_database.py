@@ -350,3 +350,16 @@ def test_external_database_on_an_unsupported_topology_fails_startup(
     )
     with pytest.raises(ProcessStartError, match="database, vertical, horizontal"):
         daemon.start_daemon(settings, UP_TIMEOUT_S)
+
+
+async def test_empty_database_of_an_interrupted_installation_is_completed(
+    server: UsersServer, names: DatabaseAndRoleNames
+) -> None:
+    await install_shop(server.url(), PASSWORDS, names)
+    server.sql(f'DROP DATABASE "{names.database}"')
+    server.sql(f'CREATE DATABASE "{names.database}"')
+    server.sql("CREATE TABLE mine ()", database=names.database)
+    with pytest.raises(UnsafeOperationError, match="did not create"):
+        await install_shop(server.url(), PASSWORDS, names)
+    server.sql("DROP TABLE mine", database=names.database)
+    assert (await install_shop(server.url(), PASSWORDS, names)).applied_migration_count

@@ -57,6 +57,14 @@ def run(arguments: argparse.Namespace) -> int:
             f"there is no lesson '{arguments.lesson}'; there are: {', '.join(names)}"
             f"{suggest_closest_name(arguments.lesson, names)}"
         )
+    if lesson.target:
+        from chandlery.bench.targets.programs import check_platform
+        from chandlery.bench.targets.spec import parse_target
+
+        check_platform(
+            [parse_target(lesson.target)],
+            "choose a lesson that runs on validators or in the simulator",
+        )
     folder = open_or_create_results_folder(
         f"lab-{lesson.name}", None, Path(arguments.out)
     )

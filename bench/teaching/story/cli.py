@@ -60,8 +60,11 @@ def run(arguments: argparse.Namespace) -> int:
         raise BenchError("--shop-port needs --host")
     from chandlery.bench.results.folder import open_or_create_results_folder
     from chandlery.bench.running.session import run_event_loop
+    from chandlery.bench.targets.programs import check_platform
+    from chandlery.bench.targets.spec import parse_target
     from chandlery.bench.teaching.story.server import run_story
 
+    check_platform([parse_target("single")], "open the recorded tour, docs/story.html")
     folder = open_or_create_results_folder("story", None, Path(arguments.out))
     classroom = arguments.host, arguments.shop_port
     run_event_loop(run_story(folder, arguments.port, arguments.record, *classroom))

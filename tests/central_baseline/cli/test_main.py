@@ -116,6 +116,7 @@ def test_ctrl_c_during_startup_leaves_no_processes(folder: Path) -> None:
             assert process.poll() is None
         process.send_signal(signal.SIGINT)
         process.communicate(timeout=60)
+    assert process.returncode == 128 + signal.SIGINT
     assert processes_of(folder) == []
 
 

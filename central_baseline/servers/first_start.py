@@ -1,0 +1,104 @@
+"""Lets a shop begin again if its first start ended before it had created a database.
+
+The nodes' directories and the state in the lease store belong together, so all of them
+are reset. A shop that has ever been up, or that has a database on any node, is never
+reset: the rest of its setup is repeated at every start.
+"""
+
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+from chandlery.central_baseline.config import DirectoryLayout, read_json_object
+from chandlery.central_baseline.errors import ProcessStartError
+from chandlery.central_baseline.servers.binaries import postgres_data_folders
+from chandlery.central_baseline.servers.environment import (
+    ETCD_LOGIN_VARIABLES,
+    exported,
+)
+from chandlery.central_baseline.servers.patroni import (
+    CLUSTER_NAME,
+    PATRONI_RETRY_TIMEOUT_S,
+)
+from chandlery.central_baseline.servers.unfinished import (
+    has_user_objects,
+    read_system_id,
+)
+from chandlery.common.install_info import PYTHON_MODULE_COMMAND
+from chandlery.common.redaction import redact_urls_in_text
+from chandlery.common.user_files import set_aside
+
+ETCD_TIMEOUT_S = 30
+"""Patroni's client would wait forever for an etcd that does not respond."""
+
+
+def reset_unfinished_databases(layout: DirectoryLayout, etcd_hosts: str | None) -> None:
+    """Set aside what an interrupted first start has left. The caller must hold the
+    directory's lock. `etcd_hosts` is a comma-separated list, or None for a shop without
+    etcd. Raises ProcessStartError if etcd cannot be reset.
+    """
+    if layout.deployment_descriptor_file.exists():
+        return
+    nodes = [*layout.folder.glob("database"), *layout.folder.glob("db[0-9]")]
+    if not nodes or any(has_user_objects(node / "data") for node in nodes):
+        return
+    if etcd_hosts == "":
+        return  # The start fails next, and names the missing variable.
+    # The data goes last, because it proves that the keys in etcd are this shop's.
+    if etcd_hosts is not None:
+        _run_etcd_reset(layout.folder, etcd_hosts)
+    folders = [node / name for name in ("raft", "data") for node in nodes]
+    set_aside(layout.folder, [folder for folder in folders if any(folder.glob("*"))])
+
+
+def _run_etcd_reset(folder: Path, hosts: str) -> None:
+    """Use a separate process, because Patroni's client starts threads, which a
+    supervisor that forks must not have.
+    """
+    result = subprocess.run(
+        [*PYTHON_MODULE_COMMAND, __name__, str(folder)],
+        input=hosts,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    if result.returncode:
+        reason = result.stderr.strip().rpartition("\n")[2] or "it does not respond"
+        raise ProcessStartError(f"etcd cannot be used: {redact_urls_in_text(reason)}")
+
+
+def _delete_own_etcd_keys(folder: Path, hosts: list[str]) -> None:
+    """Delete the cluster from etcd, unless it has another shop's data or members."""
+    from patroni.dcs import get_dcs
+
+    login = {
+        name.removeprefix("PATRONI_ETCD3_").lower(): os.environ[name]
+        for name in exported(ETCD_LOGIN_VARIABLES)
+    }
+    store = get_dcs(
+        {
+            "scope": CLUSTER_NAME,
+            "name": "",
+            "patronictl": True,
+            "retry_timeout": PATRONI_RETRY_TIMEOUT_S,
+            "etcd3": {"hosts": hosts, **login},
+        }
+    )
+    cluster = store.get_cluster()
+    own_ids = set(map(read_system_id, postgres_data_folders(folder)))
+    own_urls = {
+        f"http://{config['restapi']['connect_address']}/patroni"
+        for config in map(read_json_object, folder.glob("db*/patroni.json"))
+    }
+    # The identifier is empty while a node is creating the cluster.
+    has_other_data = cluster.initialize and cluster.initialize not in own_ids
+    has_other_members = any(node.api_url not in own_urls for node in cluster.members)
+    if not (has_other_data or has_other_members or store.delete_cluster()):
+        sys.exit("the keys of an interrupted start could not be deleted")
+
+
+if __name__ == "__main__":
+    signal.alarm(ETCD_TIMEOUT_S)
+    _delete_own_etcd_keys(Path(sys.argv[1]), sys.stdin.read().replace(",", " ").split())

@@ -1,0 +1,58 @@
+"""Recognizes the PostgreSQL directories that an interrupted start has left unusable.
+
+initdb and pg_basebackup write PG_VERSION long before they finish, and Patroni cannot
+resume the creation of a cluster. Such directories are renamed, never deleted, and the
+servers then create them again.
+
+Source: PostgreSQL manual, "Database File Layout" and "OID Assignment".
+"""
+
+import os
+import sys
+from pathlib import Path
+
+from chandlery.common.user_files import set_aside
+
+FIRST_USER_OID = 16384
+"""PostgreSQL names the files of a user's databases and tables from this number on."""
+SYSTEM_ID_BYTES = 8
+
+
+def has_user_objects(data: Path) -> bool:
+    """Return whether a data directory has any database, table or tablespace that initdb
+    did not create. Raises OSError if it cannot be read.
+    """
+    databases = _list_if_present(data / "base")
+    names = databases + _list_if_present(data / "pg_tblspc")
+    for database in filter(str.isdecimal, databases):
+        names += os.listdir(data / "base" / database)
+    return any(name.isdecimal() and int(name) >= FIRST_USER_OID for name in names)
+
+
+def read_system_id(data: Path) -> str | None:
+    """Return the identifier that all nodes of one cluster share, or None if the data
+    directory has no control file yet.
+    """
+    try:
+        field = (data / "global/pg_control").read_bytes()[:SYSTEM_ID_BYTES]
+    except FileNotFoundError:
+        return None
+    return str(int.from_bytes(field, sys.byteorder)) if field else None
+
+
+def set_aside_unfinished_clone(data: Path) -> None:
+    """Rename a standby's partial copy of the primary, so that Patroni clones again.
+
+    A base backup receives its control file last. It never includes postmaster.opts,
+    which is in every directory in which a server has run.
+    """
+    names = _list_if_present(data)
+    if names and "postmaster.opts" not in names and read_system_id(data) is None:
+        set_aside(data.parent, [data])
+
+
+def _list_if_present(folder: Path) -> list[str]:
+    try:
+        return os.listdir(folder)
+    except FileNotFoundError:
+        return []
