@@ -109,6 +109,7 @@ def test_small_allowance_names_one_that_is_sufficient(run, cores, is_too_small):
         run,
         manifest=run.manifest | {"allowance": to_json_data(allowance)},
         targets=[replace(target, trials=[trial])],
+        scenario=QUICK,
     )
     assert ("--server-cores 0.4" in small_allowance_advice(limited)) == is_too_small
 
