@@ -166,14 +166,15 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 def _add_example_command(commands: "argparse._SubParsersAction[Any]") -> None:
     example = commands.add_parser(
-        "example", help="copy an example workload, with its contract and its service"
+        "example", help="copy an example workload into a folder"
     )
     example.add_argument(
         "folder",
         nargs="?",
         type=Path,
         default="tokens",
-        help="the directory for the files (default: tokens)",
+        help="the directory for the files; one named miniflux gets a workload for that "
+        "feed reader, and any other a token contract and service (default: tokens)",
     )
     example.set_defaults(run=_lazy_command("commands.example"))
 

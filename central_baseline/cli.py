@@ -107,9 +107,10 @@ def _add_custom_app_options(up: argparse.ArgumentParser) -> None:
     up.add_argument(
         "--service",
         metavar="COMMAND",
-        help="run this command on each app server instead of the shop (not for cached "
-        "and cdn); it must serve HTTP on $HOST:$PORT, and gets an empty database in "
-        "$DATABASE_URL and the PG variables, and its number of cores in "
+        help="run this command on each app server instead of the shop; it must serve "
+        "HTTP on $HOST:$PORT, and gets an empty database in $DATABASE_URL and the PG "
+        "variables, its standbys in $DATABASE_REPLICA_URL, any cache in $REDIS_URL, "
+        "and its number of cores in "
         "$CHANDLERY_WORKERS; {host}, {port} and {database_url} in the command are "
         "replaced, and a leading `python` is chandlery's Python",
     )
@@ -125,6 +126,55 @@ def _add_custom_app_options(up: argparse.ArgumentParser) -> None:
         type=os.path.abspath,
         help="the working directory of --service (default: the current directory)",
     )
+    up.add_argument(
+        "--service-env",
+        metavar="NAME=VALUE",
+        action="append",
+        help="set a variable for the service's commands; variables such as $PGHOST are "
+        "expanded in the value; for a secret, export CHANDLERY_SERVICE_ENV_NAME",
+    )
+    up.add_argument(
+        "--service-worker",
+        metavar="COMMAND",
+        help="also run this background worker on each app server, and restart it "
+        "whenever it exits",
+    )
+    up.add_argument(
+        "--service-prepare",
+        metavar="COMMAND",
+        help="run this command, such as migrations, once on the new database",
+    )
+    up.add_argument(
+        "--service-sql",
+        metavar="FILE",
+        type=os.path.abspath,
+        help="load this SQL file into the new database, instead of --service-prepare",
+    )
+    up.add_argument(
+        "--service-prepare-timeout-s",
+        metavar="SECONDS",
+        type=float,
+        default=600.0,
+        help="the time allowed for --service-prepare or --service-sql (default: 600)",
+    )
+
+
+def _declared_service_variables(arguments: argparse.Namespace) -> dict[str, str]:
+    """Return the service's variables from the environment and from --service-env."""
+    from chandlery.central_baseline.errors import UsageError
+    from chandlery.common.service_variables import DECLARATION_PREFIX
+
+    variables = {
+        name.removeprefix(DECLARATION_PREFIX): value
+        for name, value in os.environ.items()
+        if name.startswith(DECLARATION_PREFIX) and getattr(arguments, "service", None)
+    }
+    for assignment in getattr(arguments, "service_env", None) or ():
+        name, separator, value = assignment.partition("=")
+        if not separator:
+            raise UsageError("--service-env must be NAME=VALUE")
+        variables[name] = value
+    return variables
 
 
 def _add_address_options(up: argparse.ArgumentParser) -> None:
@@ -410,6 +460,15 @@ def run_up(arguments: argparse.Namespace) -> int:
         service=getattr(arguments, "service", None),
         service_dir=getattr(arguments, "service_dir", None),
         service_health=getattr(arguments, "service_health", None),
+        service_env=_declared_service_variables(arguments),
+        service_worker=getattr(arguments, "service_worker", None),
+        service_prepare=getattr(arguments, "service_prepare", None),
+        service_sql=getattr(arguments, "service_sql", None),
+        service_prepare_timeout_s=getattr(
+            arguments,
+            "service_prepare_timeout_s",
+            DeploymentSettings.service_prepare_timeout_s,
+        ),
     )
     settings.validate()
     topology = find_topology(settings.rung)
@@ -425,7 +484,7 @@ def run_up(arguments: argparse.Namespace) -> int:
     timeout_s = (
         SHOP_STARTUP_TIMEOUT_S
         if settings.service is None
-        else CUSTOM_APP_STARTUP_TIMEOUT_S
+        else CUSTOM_APP_STARTUP_TIMEOUT_S + settings.service_prepare_timeout_s
     )
     with daemon.starting_daemon(settings, timeout_s) as result:
         if arguments.json:

@@ -6,6 +6,7 @@ that existing orders cannot be mistaken for those of a new shop.
 """
 
 import fcntl
+import math
 import os
 import re
 import secrets
@@ -32,11 +33,13 @@ from chandlery.common.documents import UnreadableInputError, read_json, write_js
 from chandlery.common.ports import LOOPBACK_HOST, find_free_ports
 from chandlery.common.processes.children import explain_why_shell_is_needed
 from chandlery.common.processes.placement import MultiHostPlacement
+from chandlery.common.service_variables import are_valid_variables
 from chandlery.common.user_files import add_to_gitignore
 
 MAX_APP_SERVERS = 8
 MAX_DATABASE_REPLICAS = 4
 MAX_CORES = 256
+PREPARE_TIMEOUT_S = 600.0
 # Maximum length of a Unix socket path, in bytes. The kernel allows 107, but HAProxy
 # appends a suffix to the path to form a temporary name.
 MAX_SOCKET_PATH_BYTES = 96
@@ -76,6 +79,12 @@ class DeploymentSettings:
     service: str | None = field(default=None, repr=False)
     service_dir: str | None = None
     service_health: str | None = None
+    service_env: dict[str, str] = field(default_factory=dict, repr=False)
+    service_worker: str | None = field(default=None, repr=False)
+    # A command or an SQL file that fills the service's empty database.
+    service_prepare: str | None = field(default=None, repr=False)
+    service_sql: str | None = None
+    service_prepare_timeout_s: float = PREPARE_TIMEOUT_S
 
     @property
     def database_names(self) -> DatabaseAndRoleNames:
@@ -133,18 +142,27 @@ class DeploymentSettings:
         self._check_custom_app_options()
 
     def _check_custom_app_options(self) -> None:
+        commands = {
+            "--service": self.service,
+            "--service-prepare": self.service_prepare,
+            "--service-worker": self.service_worker,
+        }
         if self.service is None:
-            if self.service_dir is not None or self.service_health is not None:
-                raise UsageError("--service-dir and --service-health need --service")
+            paths = (self.service_dir, self.service_health, self.service_sql)
+            if self.service_env or {*paths, *commands.values()} != {None}:
+                raise UsageError("the --service-* options need --service")
             return
-        split_custom_app_command(self.service)
+        for flag, command in commands.items():
+            if command is not None:
+                split_custom_app_command(command, flag)
+        if not are_valid_variables(self.service_env):
+            raise UsageError("--service-env must be NAME=VALUE")
+        if not 0 < self.service_prepare_timeout_s < math.inf:
+            raise UsageError("--service-prepare-timeout-s must be a positive number")
+        if self.service_sql is not None and self.service_prepare is not None:
+            raise UsageError("give either --service-prepare or --service-sql")
         if not re.fullmatch(r"/[\w.~/?=&%:-]*", self.service_health or "/", re.ASCII):
             raise UsageError("the service's health check must be a path like /health")
-        if find_topology(self.rung).has_cache:
-            raise UsageError(
-                f"--service: {self.rung} adds caches that only the shop uses; choose "
-                "replicated or redundant"
-            )
         if self.database_dsn is not None:
             raise UsageError(
                 "--service gets a database of the topology, so it cannot be combined "
@@ -152,6 +170,8 @@ class DeploymentSettings:
             )
         if self.service_dir is not None and not os.path.isdir(self.service_dir):
             raise UsageError(f"--service-dir: {self.service_dir} is not a directory")
+        if self.service_sql is not None and not os.path.isfile(self.service_sql):
+            raise UsageError(f"--service-sql: {self.service_sql} is not a file")
 
     def save(self, path: Path) -> None:
         document = {**asdict(self), "folder": str(self.folder)}
@@ -165,18 +185,18 @@ class DeploymentSettings:
         return cls(**{**stored, "folder": Path(stored["folder"])})
 
 
-def split_custom_app_command(command: str) -> list[str]:
+def split_custom_app_command(command: str, flag: str = "--service") -> list[str]:
     """Split a service's command into words. Errors do not quote the command, because it
     may contain a secret.
     """
     try:
         argv = shlex.split(command)
     except ValueError as error:
-        raise UsageError(f"the service's command cannot be parsed: {error}") from None
+        raise UsageError(f"the command of {flag} cannot be parsed: {error}") from None
     if not argv:
-        raise UsageError("--service needs a command, such as 'node server.js'")
+        raise UsageError(f"{flag} needs a command, such as 'node server.js'")
     if reason := explain_why_shell_is_needed(argv):
-        raise UsageError(f"the service's command {reason}")
+        raise UsageError(f"the command of {flag} {reason}")
     return argv
 
 

@@ -15,6 +15,8 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
+WORKER_EXIT_MESSAGE = "chandlery: the worker exited"
+"""Marks each exit of a service's background worker in its log."""
 MAX_LOG_BYTES = 64 << 20
 """Size at which a log is rotated. One previous log is kept."""
 OUTPUT_FDS = (1, 2)

@@ -133,6 +133,7 @@ class TargetResult:
     is_sweep_aborted: bool = False
     peak_rounds: list[PeakRound] = field(default_factory=list)
     sweep_audits: list[SweepAudit] = field(default_factory=list)
+    warnings: tuple[str, ...] = ()
 
     @property
     def audited_loads(self) -> list[TrialResult | SweepAudit]:
@@ -449,6 +450,7 @@ def analyse_target(folder: RunFolder, name: str, scenario: Scenario) -> TargetRe
         _is_sweep_aborted(record, scenario, sweep),
         sweep.rounds,
         sweep.audits,
+        record.warnings,
     )
     if sweep.audits and target.no_throughput_reason:
         return replace(target, max_sustained_sessions_per_s=None)

@@ -12,7 +12,7 @@ import tempfile
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -24,8 +24,13 @@ from chandlery.bench.faults.effects import drop_packets
 from chandlery.bench.load.actors import Actor, import_distributed
 from chandlery.bench.results.machine import collect_machine_info, package_versions
 from chandlery.bench.targets.application import (
+    BYTES_SAVED_PER_LOG_MAX,
+    pack_service,
     parse_service_start_error,
+    read_log_end,
+    service_environment,
     unpack_service,
+    write_prepared_sql,
 )
 from chandlery.bench.targets.launch import (
     READINESS_POLL_INTERVAL_S,
@@ -35,7 +40,9 @@ from chandlery.bench.targets.launch import (
     find_chandlery_executable,
     make_temp_folder_for_sockets,
 )
+from chandlery.bench.targets.preparation import PreparationOutcome, run_preparation
 from chandlery.bench.targets.programs import provide_programs
+from chandlery.bench.workload.profile import UserApplication
 from chandlery.common.documents import write_file_atomically, write_json
 from chandlery.common.ports import describe_bind_error
 from chandlery.common.processes.children import ControlRequestError
@@ -48,12 +55,13 @@ from chandlery.common.processes.placement import (
     MultiHostPlacement,
 )
 from chandlery.common.processes.supervisor import kill_leftover_processes
+from chandlery.common.service_variables import secret_values
 
 TARGET_FOLDER_PLACEHOLDER = "{folder}"
 """A placeholder for the target's folder in `LaunchRequest.arguments`."""
 SERVICE_FOLDER_PLACEHOLDER = "{service folder}"
 """A placeholder for the folder where `LaunchRequest.service_archive` is unpacked."""
-LOG_BYTES_MAX = 4 << 20  # Only this much of the end of each log is returned.
+LOG_BYTES_MAX = BYTES_SAVED_PER_LOG_MAX
 CONNECT_TIMEOUT_S = 3.0
 RTT_SAMPLES = 9
 LISTEN_BACKLOG = 4096
@@ -70,7 +78,8 @@ class LaunchRequest:
     `command_arguments` are the arguments of the `chandlery` command. `input_files` are
     first written into the target's folder; None stands for a directory. The components
     are up once they all run and the files in `expected_output_files` exist.
-    `service_archive` is an archive of the folder of a user's service.
+    `service_archive` is an archive of the folder of a user's service, `service_env` has
+    its variables, and `service_sql` its prepared database.
     """
 
     command_arguments: Sequence[str]
@@ -80,6 +89,8 @@ class LaunchRequest:
     has_cgroups: bool = False
     service_archive: bytes | None = field(default=None, repr=False)
     timeout_s: float = TARGET_START_TIMEOUT_S
+    service_env: Mapping[str, str] = field(default_factory=dict, repr=False)
+    service_sql: bytes | None = field(default=None, repr=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,6 +118,8 @@ class HostAgent(Actor):
         self._cgroups: Cgroups | None = None
         self._packet_filters_by_fault: dict[int, Cgroups] = {}
         self._sent_bytes_counter = SentBytesCounter()
+        self._service_secrets: list[str] = []
+        self._preparation: asyncio.Task[PreparationOutcome] | None = None
 
     # Preflight
 
@@ -150,6 +163,22 @@ class HostAgent(Actor):
 
     # Running a target
 
+    async def prepare(
+        self, application: UserApplication, archive: bytes
+    ) -> PreparationOutcome:
+        """Run an application's `prepare` command in a copy of its folder. The outcome
+        has a new archive, which includes the files that the command wrote.
+        """
+        with tempfile.TemporaryDirectory(dir=self._worker_directory) as parent:
+            folder = Path(parent, "service")
+            await asyncio.to_thread(unpack_service, archive, folder)
+            self._preparation = asyncio.create_task(
+                run_preparation(replace(application, folder=folder))
+            )
+            outcome = await self._preparation
+            archive = await asyncio.to_thread(pack_service, folder)
+        return replace(outcome, archive=archive)
+
     async def start(self, launch: LaunchRequest) -> dict[str, bytes]:
         """Start the components and wait until they run. Return the content of the
         files in `launch.expected_output_files`. Raises TargetError.
@@ -168,7 +197,12 @@ class HostAgent(Actor):
                 )
                 for arg in launch.command_arguments
             ]
-            environment = {
+            if launch.service_sql is not None:
+                arguments += write_prepared_sql(
+                    launch.service_sql, self._launch_folder, launch.timeout_s
+                )
+            self._service_secrets = secret_values(launch.service_env)
+            environment = service_environment(launch.service_env) | {
                 PLACEMENT_ENV_VAR: str(self._launch_folder / "placement.json")
             }
             log = self._launch_folder / "up.log"
@@ -285,6 +319,10 @@ class HostAgent(Actor):
 
     async def stop(self) -> dict[str, str]:
         """Stop the components and delete their data. Return their logs by file name."""
+        if self._preparation is not None:
+            self._preparation.cancel()
+            await asyncio.wait([self._preparation])
+            self._preparation = None
         async with self._lifecycle_lock:
             child = self._supervisor_process
             self._supervisor_process = None
@@ -307,7 +345,7 @@ class HostAgent(Actor):
             paths[f"{path.parent.parent.name}.log"] = path
         paths["up.log"] = self._launch_folder / "up.log"
         return {
-            name: path.read_bytes()[-LOG_BYTES_MAX:].decode(errors="replace")
+            name: read_log_end(path, self._service_secrets)
             for name, path in paths.items()
         }
 

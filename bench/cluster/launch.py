@@ -25,6 +25,7 @@ from typing import Any, TypeVar
 import tomlkit
 
 from chandlery.bench.clients.http import HttpClient, RequestFailed
+from chandlery.bench.clients.interface import ProgressCallback
 from chandlery.bench.cluster.host import (
     SERVICE_FOLDER_PLACEHOLDER,
     TARGET_FOLDER_PLACEHOLDER,
@@ -62,7 +63,10 @@ from chandlery.bench.targets.launch import (
     up_command,
     web_server_names,
 )
+from chandlery.bench.targets.preparation import PREPARING_MESSAGE, preparation_timeout_s
+from chandlery.bench.targets.service_warnings import worker_warnings
 from chandlery.bench.targets.spec import TargetSpec, target_roles_by_component
+from chandlery.bench.workload.profile import UserApplication
 from chandlery.common.documents import read_json, write_file_atomically
 from chandlery.common.processes.children import ControlRequestError, SupervisionError
 from chandlery.common.processes.control import CONTROL_SOCKET_FILE, ControlServer
@@ -248,9 +252,29 @@ class ClusterLauncher:
         self._control_server = ControlServer(
             self._control_socket_path, self._remote_components.handle_control_request
         )
+        self.warnings: list[str] = []
+        """What a user's service did that its figures do not show; `stop` sets this."""
+
+    async def prepare(self, progress: ProgressCallback = lambda text: None) -> None:
+        """Run the `prepare` command of a user's service on the first web server's host,
+        unless an earlier target has done so. `start` does this too, but silently.
+        """
+        spec = self._target_spec
+        service = spec.application if spec.kind == "central" else None
+        if service is None or not service.needs_preparing:
+            return
+        progress(PREPARING_MESSAGE)
+        host = self._host_by_component[web_server_names(spec)[0]]
+        call = self._cluster.agents[host].prepare(
+            replace(service, prepared_by_folder={}), await _archive_of(service)
+        )
+        timeout_s = preparation_timeout_s(service) + HOST_CALL_TIMEOUT_S
+        outcome = await _call_host(host, call, timeout_s)
+        outcome.keep(service, self._log_folder)
 
     async def start(self) -> RunningTarget:
         """Start the target and wait until it is ready, or raise TargetError."""
+        await self.prepare()
         is_chain = self._target_spec.kind == "validators"
         descriptor = await (
             self._start_chain() if is_chain else self._start_central_target()
@@ -297,14 +321,17 @@ class ClusterLauncher:
             SERVICE_FOLDER_PLACEHOLDER,
         )
         application = self._target_spec.application
-        archives = {}
+        options_by_host = {}
         if application is not None:
-            archive = await asyncio.to_thread(
-                pack_service, application.folder, application.private_files
-            )
-            archives = {
-                self._host_by_component[n]: archive
-                for n in web_server_names(self._target_spec)
+            prepared = application.prepared
+            options = {
+                "service_archive": await _archive_of(application),
+                "service_env": application.env,
+                "service_sql": None if prepared is None else prepared.sql,
+            }
+            options_by_host = {
+                self._host_by_component[name]: options
+                for name in web_server_names(self._target_spec)
             }
         results = await self._launch_on_hosts(
             {
@@ -312,7 +339,7 @@ class ClusterLauncher:
                     host,
                     args,
                     expected_output_files=CENTRALIZED_TARGET_OUTPUT_FILES,
-                    service_archive=archives.get(host),
+                    **options_by_host.get(host, {}),
                 )
                 for host in self._hosts
             }
@@ -471,6 +498,7 @@ class ClusterLauncher:
         try:
             await self._control_server.close()
             await asyncio.gather(*map(self._stop_host, self._hosts))
+            self.warnings = worker_warnings(self._log_folder)
         finally:
             shutil.rmtree(self._temp_folder, ignore_errors=True)
 
@@ -484,6 +512,15 @@ class ClusterLauncher:
         for name, text in logs.items():
             with (folder / Path(name).name).open("a", encoding="utf-8") as log:
                 log.write(PASSWORD_PATTERN.sub(REDACTED, text))
+
+
+async def _archive_of(application: UserApplication) -> bytes:
+    """Return the application's folder, with any files that its preparation wrote."""
+    if application.prepared is not None and application.prepared.archive is not None:
+        return application.prepared.archive
+    return await asyncio.to_thread(
+        pack_service, application.folder, application.private_files
+    )
 
 
 async def _wait_until_urls_ready(urls: list[str], body: object = None) -> None:

@@ -29,7 +29,7 @@ from chandlery.bench.progress import Terminal
 from chandlery.bench.results.descriptor import load_descriptor
 from chandlery.bench.results.document import format_count, join_with_and
 from chandlery.bench.targets.application import (
-    executable_required_by_service,
+    executables_required_by_service,
     service_files,
 )
 from chandlery.bench.targets.launch import web_server_names
@@ -191,7 +191,7 @@ def _check_targets(
         if spec.application is not None and spec.kind == "central":
             try:
                 service_files(spec.application.folder, spec.application.private_files)
-                executable_required_by_service(spec.application)
+                executables_required_by_service(spec.application)
             except (BenchError, OSError) as error:
                 problems.add("targets", f"{spec.name}: {error}")
         if spec.size != 1:
@@ -408,13 +408,13 @@ class _PreflightChecks:
     def _executables_needed_by_service(self, host: Host) -> set[str]:
         """Return the programs that start a user's service on this host."""
         programs = (
-            executable_required_by_service(spec.application)
+            executables_required_by_service(spec.application)
             for spec in self._target_specs
             if spec.application is not None and spec.kind == "central"
             for name in web_server_names(spec)
             if self._plan.placements[spec.name][name] == host.name
         )
-        return set(filter(None, programs))
+        return set().union(*programs)
 
     def _compare_packages(self, hosts: Sequence[Host]) -> None:
         """Require the same packages and programs on all hosts that run components."""

@@ -1,4 +1,4 @@
-"""`chandlery bench example` copies the example of a workload into a folder."""
+"""`chandlery bench example` copies an example workload into a folder."""
 
 import argparse
 import shlex
@@ -6,15 +6,19 @@ from importlib.resources import files
 
 from chandlery.bench.errors import BenchError
 
-EXAMPLE_DIR = files("chandlery") / "examples" / "tokens"
+EXAMPLES = files("chandlery") / "examples"
+EXAMPLE_DIR = EXAMPLES / "tokens"
+"""The example for a folder that is not named after one."""
 
 
 def run(arguments: argparse.Namespace) -> int:
     """Copy the example's files, unless that would overwrite a changed file."""
     folder = arguments.folder
+    examples = {example.name: example for example in EXAMPLES.iterdir()}
+    example = examples.get(folder.name, EXAMPLE_DIR)
     contents = {
         folder / source.name: source.read_bytes()
-        for source in sorted(EXAMPLE_DIR.iterdir(), key=lambda source: source.name)
+        for source in sorted(example.iterdir(), key=lambda source: source.name)
         if source.is_file()
     }
     try:

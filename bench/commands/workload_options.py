@@ -20,6 +20,7 @@ from chandlery.bench.errors import BenchError
 from chandlery.bench.harness.loading import (
     WorkloadFile,
     load_workload,
+    service_setting,
     workload_files_changed_since_run,
 )
 from chandlery.bench.targets.spec import (
@@ -192,7 +193,13 @@ def load_chosen_workload(options: WorkloadOptions) -> ChosenWorkload | None:
     if (service := file.service_workload_class) is not None:
         command = _split_command(options.service_command or service.command)
         application = replace(
-            application, command=command, health_path=service.health_path
+            application,
+            command=command,
+            health_path=service.health_path,
+            env=dict(service_setting(service, "env")),
+            prepare=_split_command(service_setting(service, "prepare"), "prepare"),
+            prepare_timeout_s=service_setting(service, "prepare_timeout_s"),
+            worker=_split_command(service_setting(service, "worker"), "worker"),
         )
     elif has_service_option:
         raise BenchError(f"{flag}: {options.path} defines no ServiceWorkload")
@@ -205,11 +212,11 @@ def load_chosen_workload(options: WorkloadOptions) -> ChosenWorkload | None:
     )
 
 
-def _split_command(command: str) -> tuple[str, ...]:
+def _split_command(command: str, name: str = "command") -> tuple[str, ...]:
     try:
         return tuple(shlex.split(command))
     except ValueError as error:
-        raise BenchError(f"the service's command is incomplete: {error}") from None
+        raise BenchError(f"the service's {name} is incomplete: {error}") from None
 
 
 def _parse_variants(texts: Sequence[str]) -> dict[str, str]:

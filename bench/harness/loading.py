@@ -7,6 +7,7 @@ gets the bytes of all these files, because it may run on another machine.
 import ast
 import hashlib
 import inspect
+import math
 import shlex
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -35,6 +36,7 @@ from chandlery.bench.workload.profile import (
     WorkloadProfile,
 )
 from chandlery.common.documents import decode_text, read_bytes
+from chandlery.common.service_variables import are_valid_variables
 
 WORKLOAD_MODULE_NAME = "_chandlery_workload"
 SOURCE_BYTES_MAX = 4 << 20
@@ -52,6 +54,17 @@ CHECK_BY_WORKLOAD_ATTRIBUTE: dict[str, tuple[str, Callable[[Any], bool]]] = {
     "headers": (EXPECTED_HEADERS_FORMAT, are_valid_headers),
 }
 """What each class attribute of a workload must be, and the test for that."""
+CHECK_BY_SERVICE_SETTING: dict[str, tuple[str, Callable[[Any], bool]]] = {
+    "name": ("a string", lambda value: isinstance(value, str)),
+    "env": ("a dict of variable names and strings", are_valid_variables),
+    "prepare": ("a string", lambda value: isinstance(value, str)),
+    "prepare_timeout_s": (
+        "a positive number",
+        lambda value: type(value) in (int, float) and 0 < value < math.inf,
+    ),
+    "worker": ("a string", lambda value: isinstance(value, str)),
+}
+"""The same for the attributes that are read with `service_setting`."""
 WorkloadT = TypeVar("WorkloadT", bound=Workload[Any, Any])
 # The modules that the last workload imported from its folder.
 _workload_helper_modules: list[str] = []
@@ -119,6 +132,10 @@ def load_workload(path: Path) -> WorkloadFile:
     if chain is not None and service is not None:
         _require_same_operations(chain, service, code)
     profile = _build_workload_profile(classes, source)
+    if service is not None:
+        _check_service_settings(service, code)
+        name = service_setting(service, "name").strip()
+        profile = replace(profile, name=name or profile.name)
     extra_files = _service_files(service, path.parent) | _contract_files(
         text, path.parent
     )
@@ -157,6 +174,15 @@ def workload_files_changed_since_run(
     return changed if profile.digests else [path]
 
 
+def service_setting(service: type[ServiceWorkload], name: str) -> Any:
+    """Return a class attribute such as `prepare`. A method or property of that name is
+    the workload's own, and leaves the setting at its default.
+    """
+    value = getattr(service, name)
+    is_code = callable(value) or hasattr(value, "__get__")
+    return getattr(ServiceWorkload, name) if is_code else value
+
+
 def _sha256(data: bytes) -> str:
     return hashlib.sha256(data).hexdigest()
 
@@ -172,11 +198,14 @@ def _user_code_from_source(source: WorkloadSource) -> UserCode:
 def _service_files(
     service: type[ServiceWorkload] | None, folder: Path
 ) -> dict[str, bytes]:
-    """Return the Python files next to the workload that the service's command names."""
+    """Return the Python files next to the workload that the service's commands name."""
+    if service is None:
+        return {}
     with suppress(ValueError):  # The target reports a command with unbalanced quotes.
         return {
             arg: (folder / arg).read_bytes()
-            for arg in shlex.split(service.command if service else "")
+            for setting in ("command", "prepare", "worker")
+            for arg in shlex.split(service_setting(service, setting))
             if arg.endswith(".py") and (folder / arg).is_file()
         }
     return {}
@@ -322,6 +351,15 @@ def _check_workload_class(workload: type[Any], code: UserCode) -> None:
             raise WorkloadError(f"{location}: {name}.{attribute} must be {expected}")
     with code.add_location_to_errors(workload.__init__):
         workload()
+
+
+def _check_service_settings(service: type[ServiceWorkload], code: UserCode) -> None:
+    for name, (expected, is_valid) in CHECK_BY_SERVICE_SETTING.items():
+        if not is_valid(service_setting(service, name)):
+            location = code.location_of_definition(service)
+            raise WorkloadError(
+                f"{location}: {service.__name__}.{name} must be {expected}"
+            )
 
 
 def _why_workload_method_is_invalid(

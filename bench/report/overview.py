@@ -35,6 +35,7 @@ from chandlery.bench.results.document import (
     format_milliseconds,
     format_number,
 )
+from chandlery.bench.workload.wording import replace_control_characters
 
 SMOKE_RUN_LABEL = "Smoke run: one trial per target"
 
@@ -95,6 +96,12 @@ def build_overview(result: RunResult) -> Overview:
 
 def _warnings(result: RunResult) -> list[str]:
     lines = [line for line in warnings_before_load(result) if "PostgreSQL" in line]
+    targets_by_warning: dict[str, list[str]] = {}
+    for target in result.targets:
+        for warning in target.warnings:
+            targets_by_warning.setdefault(warning, []).append(target.name)
+    for warning, names in targets_by_warning.items():
+        lines.append(f"On {', '.join(names)}, {replace_control_characters(warning)}.")
     if any(PY_EVM_LABEL in executor_names(target) for target in result.targets):
         lines.append(
             "A blockchain ran on py-evm, which is slower than the native executor."

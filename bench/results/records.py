@@ -157,6 +157,8 @@ class TargetMetadata:
     failures: tuple[Any, ...] = ()
     is_sweep_finished: bool | None = None
     """Whether a load sweep that began has also ended; None if that was not stored."""
+    warnings: tuple[str, ...] = ()
+    """What a user's service did that the figures do not show."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -84,7 +84,7 @@ from chandlery.bench.running.sweep import SWEEP_SEED_OFFSET as SWEEP_SEED_OFFSET
 from chandlery.bench.running.sweep import TargetSweep, expected_round_duration_s
 from chandlery.bench.running.sweep import seed_for_sweep_probe as seed_for_sweep_probe
 from chandlery.bench.running.trial import TrialPlan, check_workload, run_trial
-from chandlery.bench.targets.launch import RunningTarget
+from chandlery.bench.targets.launch import Launcher, RunningTarget
 from chandlery.bench.targets.remote import (
     RemoteTarget,
     apply_external_chain_settings,
@@ -1077,11 +1077,13 @@ class Campaign:
         )
         if isinstance(launcher, RemoteTarget):
             launcher.configure_funds_check(scenario, self._terminal)
-        self._terminal("starting")
         self._setup_results = []
         self._last_started_target = state.spec.name
-        began_s = time.monotonic()
         try:
+            if isinstance(launcher, Launcher | ClusterLauncher):
+                await launcher.prepare(self._terminal)
+            self._terminal("starting")
+            began_s = time.monotonic()
             target = await launcher.start()
             startup_s = time.monotonic() - began_s
             descriptor_json = target.descriptor.as_json()
@@ -1105,6 +1107,10 @@ class Campaign:
         finally:
             self._terminal("stopping")
             await launcher.stop()
+            if isinstance(launcher, Launcher | ClusterLauncher) and launcher.warnings:
+                warnings = {*state.metadata.get("warnings", ()), *launcher.warnings}
+                state.metadata["warnings"] = sorted(warnings)
+                save_target_progress(self._folder, state)
 
     def _record_target_failure(self, state: TargetProgress, error: str) -> None:
         """Record that a target failed to start or to finish a trial.

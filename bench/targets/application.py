@@ -9,16 +9,22 @@ import os
 import re
 import shlex
 import tarfile
-from collections.abc import Collection, Iterator
-from contextlib import suppress
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import replace
 from pathlib import Path
 
 from chandlery.bench.errors import BenchError
 from chandlery.bench.workload.profile import UserApplication
-from chandlery.common.documents import UnreadableInputError, read_json
-from chandlery.common.redaction import REDACTED
+from chandlery.common.documents import read_json
+from chandlery.common.service_variables import (
+    DECLARATION_PREFIX,
+    expand_variables,
+    remove_secrets,
+)
 
 SERVICE_COMMAND_OPTION_PREFIX = "--service="
+WORKER_OPTION_PREFIX = "--service-worker="
+PREPARED_SQL_FILE = "prepared.sql"
 SERVICE_START_TIMEOUT_S = 60.0
 """Seconds that a topology allows each copy of a service for its start."""
 WEB_ROLES = ("web", "server")
@@ -43,7 +49,9 @@ MARKERS_OF_FOLDERS_TO_SKIP = (
 )
 """A folder that contains all files of one group is not copied to a cluster."""
 SERVICE_START_ERROR_PATTERN = re.compile(
-    r"(\w+: the service at [^\n;]*); log [^\n]*:\n(.*)", re.DOTALL
+    r"((?:\w+: the service at|\w+: the worker|preparing the database) [^\n;]*); "
+    r"log [^\n]*:\n(.*)",
+    re.DOTALL,
 )
 
 
@@ -51,11 +59,27 @@ def service_options(application: UserApplication, folder: str = "") -> list[str]
     """Return the options of `central up` that run the service, by default in the
     application's own folder.
     """
-    return [
+    options = [
         SERVICE_COMMAND_OPTION_PREFIX + shlex.join(application.command),
         f"--service-dir={folder or application.folder.absolute()}",
         f"--service-health={application.health_path}",
     ]
+    if application.worker:
+        options.append(WORKER_OPTION_PREFIX + shlex.join(application.worker))
+    return options
+
+
+def service_environment(env: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables that give `central up` the application's `env`."""
+    return {DECLARATION_PREFIX + name: text for name, text in env.items()}
+
+
+def write_prepared_sql(sql: bytes, folder: Path, timeout_s: float) -> list[str]:
+    """Save a prepared database, and return the options of `central up` that load it."""
+    path = folder / PREPARED_SQL_FILE
+    path.touch(0o600)
+    path.write_bytes(sql)
+    return [f"--service-sql={path}", f"--service-prepare-timeout-s={timeout_s}"]
 
 
 def parse_service_start_error(output: str) -> str | None:
@@ -66,21 +90,35 @@ def parse_service_start_error(output: str) -> str | None:
     return match and f"{match[1]}. Its last output:\n{match[2].strip()}"
 
 
-def save_service_logs(target_dir: Path, names: list[str], log_folder: Path) -> None:
-    """Append the logs of these app servers to files in `log_folder`, without the
-    topology's passwords. `target_dir` is the topology's directory.
+def topology_secrets(target_dir: Path) -> list[str]:
+    """Return the passwords and tokens of the topology in a directory."""
+    path = target_dir / "secrets.json"
+    # The file is missing if the topology failed before it started anything.
+    return list(read_json(path).values()) if path.exists() else []
+
+
+def read_log_end(path: Path, secrets: Collection[str]) -> str:
+    """Return the end of a log, without these secrets."""
+    with path.open("rb") as log:
+        if (excess := path.stat().st_size - BYTES_SAVED_PER_LOG_MAX) > 0:
+            log.seek(excess)
+            log.readline()  # The cut may have gone through a secret.
+        return remove_secrets(log.read().decode(errors="replace"), secrets)
+
+
+def save_service_logs(
+    target_dir: Path, names: list[str], log_folder: Path, secrets: Collection[str] = ()
+) -> None:
+    """Append the logs of the topology in `target_dir` to files in `log_folder`, without
+    its passwords and `secrets`. The app servers in `names` run a user's service.
     """
-    try:
-        secrets = read_json(target_dir / "secrets.json").values()
-    except UnreadableInputError:
-        return  # The topology failed before it started anything.
-    for name in names:
-        with suppress(FileNotFoundError):
-            content = (target_dir / "logs" / f"{name}.log").read_bytes()
-            for secret in secrets:
-                content = content.replace(secret.encode(), REDACTED.encode())
-            with (log_folder / f"service-{name}.log").open("ab") as log:
-                log.write(content[-BYTES_SAVED_PER_LOG_MAX:])
+    secrets = [*secrets, *topology_secrets(target_dir)]
+    for path in target_dir.glob("logs/*.log"):
+        is_service = path.stem in names
+        if (text := read_log_end(path, secrets)) or is_service:
+            name = f"service-{path.name}" if is_service else path.name
+            with (log_folder / name).open("a", encoding="utf-8") as log:
+                log.write(text)
 
 
 def service_files(folder: Path, private_files: Collection[Path] = ()) -> list[Path]:
@@ -117,7 +155,7 @@ def service_files(folder: Path, private_files: Collection[Path] = ()) -> list[Pa
 
 def _walk_service_folder(folder: Path) -> Iterator[Path]:
     for path in sorted(folder.iterdir()):
-        if _is_path_skipped(path):
+        if is_path_skipped(path):
             continue
         if path.is_symlink() or path.is_file():
             yield path
@@ -126,7 +164,8 @@ def _walk_service_folder(folder: Path) -> Iterator[Path]:
             yield from _walk_service_folder(path)
 
 
-def _is_path_skipped(path: Path) -> bool:
+def is_path_skipped(path: Path) -> bool:
+    """Return whether a path in the service's folder is not part of the service."""
     if path.name == "runs" and (path / "latest").is_symlink():
         return True  # Any other folder of that name may be part of the service.
     return path.name in SKIPPED_PATH_NAMES or (
@@ -159,12 +198,22 @@ def unpack_service(content: bytes, folder: Path) -> None:
         archive.extractall(folder)
 
 
+def executables_required_by_service(application: UserApplication) -> set[str]:
+    """Return the programs that a host must have for all of the service's commands."""
+    programs = (
+        executable_required_by_service(replace(application, command=command))
+        for command in application.commands.values()
+    )
+    return set(filter(None, programs))
+
+
 def executable_required_by_service(application: UserApplication) -> str | None:
     """Return the program that a host must have in order to run the service. Return None
     if the program is Python, or comes with the service's folder.
     """
     arguments = (arg for arg in application.command if not re.match(r"\w+=", arg))
     program = next(arguments, "python")
+    program = expand_variables(program, application.env)
     if program in ("python", "python3"):
         return None
     if os.sep in program and not os.path.isabs(program):

@@ -18,14 +18,10 @@ node's settings. Either node of a pair may dial, so each direction has its own r
 """
 
 import asyncio
-import ctypes
 import json
 import math
-import os
 import re
 import shutil
-import signal
-import sys
 import tempfile
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, ExitStack, nullcontext, suppress
@@ -40,6 +36,7 @@ from chandlery.bench.clients.control import (
     make_primary_db_lookup,
 )
 from chandlery.bench.clients.http import HttpClient, RequestFailed
+from chandlery.bench.clients.interface import ProgressCallback
 from chandlery.bench.clients.nodes import NodeClient, RpcRefusal
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.cgroups import Cgroups, why_no_cgroups
@@ -63,14 +60,41 @@ from chandlery.bench.results.descriptor import (
     load_descriptor,
 )
 from chandlery.bench.targets.application import (
-    SERVICE_COMMAND_OPTION_PREFIX,
     SERVICE_START_TIMEOUT_S,
     WEB_ROLES,
     parse_service_start_error,
     save_service_logs,
+    service_environment,
     service_options,
+    write_prepared_sql,
+)
+from chandlery.bench.targets.preparation import PREPARING_MESSAGE, run_preparation
+from chandlery.bench.targets.processes import (
+    LOG_TAIL_CHARS_MAX as LOG_TAIL_CHARS_MAX,
+)
+from chandlery.bench.targets.processes import (
+    LOG_TAIL_LINES_MAX as LOG_TAIL_LINES_MAX,
+)
+from chandlery.bench.targets.processes import (
+    PR_SET_PDEATHSIG as PR_SET_PDEATHSIG,
+)
+from chandlery.bench.targets.processes import (
+    SIGTERM_GRACE_PERIOD_S as SIGTERM_GRACE_PERIOD_S,
+)
+from chandlery.bench.targets.processes import (
+    ChildProcess as ChildProcess,
+)
+from chandlery.bench.targets.processes import (
+    TargetError as TargetError,
+)
+from chandlery.bench.targets.processes import (
+    find_chandlery_executable as find_chandlery_executable,
+)
+from chandlery.bench.targets.processes import (
+    run_command as run_command,
 )
 from chandlery.bench.targets.programs import programs_of_target, provide_programs
+from chandlery.bench.targets.service_warnings import FolderWatch, worker_warnings
 from chandlery.bench.targets.spec import (
     PROVEN_READS_OPTION,
     TargetSpec,
@@ -86,10 +110,11 @@ from chandlery.bench.workload.fault_kinds import (
 from chandlery.bench.workload.scenario import Scenario
 from chandlery.common.disks import TEMP_ROOT_PATH_BYTES_MAX as TEMP_ROOT_PATH_BYTES_MAX
 from chandlery.common.disks import find_data_root
-from chandlery.common.documents import UnreadableInputError, parse_json, read_json
+from chandlery.common.documents import read_json
 from chandlery.common.endpoints import NODE_URL_ENV_VAR
 from chandlery.common.install_info import PYTHON_MODULE_COMMAND
 from chandlery.common.ports import LOOPBACK_HOST, find_free_ports
+from chandlery.common.service_variables import secret_values
 
 if TYPE_CHECKING:
     from chandlery.bench.faults.distances import SiteNetwork
@@ -107,11 +132,6 @@ COPY_ORDERS_TIMEOUT_S = 90.0
 STOREFRONT_SETUP_TIMEOUT_S = 120.0
 ACCOUNTS_FILE = "accounts.json"
 SHOP_DEPLOYMENT_FILE = "shop.json"
-SIGTERM_GRACE_PERIOD_S = 30.0
-PR_SET_PDEATHSIG = 1
-LOG_TAIL_LINES_MAX = 12
-LOG_TAIL_CHARS_MAX = 400
-_LIBC = ctypes.CDLL(None, use_errno=True) if sys.platform == "linux" else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,6 +195,19 @@ class Launcher:
         self._environment: dict[str, str] = {}
         self._fault_tools = FaultTools()
         self._exit_stack = ExitStack()
+        self._service = self.spec.application if self.spec.kind == "central" else None
+        self._folder_watch: FolderWatch | None = None
+        self.warnings: list[str] = []
+        """What a user's service did that its figures do not show; `stop` sets this."""
+
+    async def prepare(self, progress: ProgressCallback = lambda text: None) -> None:
+        """Run the `prepare` command of a user's service, unless an earlier target has
+        done so. `start` does this too, but silently.
+        """
+        if self._service is not None and self._service.needs_preparing:
+            progress(PREPARING_MESSAGE)
+            outcome = await run_preparation(self._service)
+            outcome.keep(self._service, self._log_folder)
 
     async def start(self) -> RunningTarget:
         """Start the target and wait until it is ready, or raise TargetError."""
@@ -185,6 +218,7 @@ class Launcher:
         for program in (await provide_programs(programs_of_target(self.spec))).values():
             if "problem" in program:
                 raise TargetError(program["problem"])
+        await self.prepare()
         target_dir = self._temp_folder / "t"
         if self.spec.kind == "synthetic":
             target_dir.mkdir()
@@ -198,6 +232,12 @@ class Launcher:
             argv += ["--port", str(self._site_network.load_balancer_address[1])]
         if self._synthetic_settings is not None:
             argv.append(self._synthetic_settings)
+        if (service := self._service) is not None:
+            self._environment = self._environment | service_environment(service.env)
+            if service.prepared is not None:
+                argv += write_prepared_sql(
+                    service.prepared.sql, self._temp_folder, service.prepare_timeout_s
+                )
         log = self._log_folder / "up.log"
         child = self._target_process = ChildProcess(argv, log, self._environment)
         await child.start(pass_fds=[folder_watcher.pipe_fd])
@@ -221,6 +261,10 @@ class Launcher:
         if self._site_network is not None:
             await self._ensure_first_db_is_primary(
                 target_dir, self._site_network.site_by_component
+            )
+        if service is not None and len(web_server_names(self.spec)) > 1:
+            self._folder_watch = await asyncio.to_thread(
+                FolderWatch, service.folder, [self._log_folder, self._temp_folder]
             )
         return RunningTarget(
             self.spec.name,
@@ -395,15 +439,29 @@ class Launcher:
         tools = self._fault_tools
         for disk in tools.fillable_disk_by_component.values():
             disk.unmount()
-        if self.spec.application is not None and self.spec.kind == "central":
-            save_service_logs(
-                self._temp_folder / "t", web_server_names(self.spec), self._log_folder
+        try:
+            if self.spec.kind == "central":
+                self._save_logs_and_warnings()
+        finally:
+            await asyncio.to_thread(
+                shutil.rmtree, self._temp_folder, ignore_errors=True
             )
-        await asyncio.to_thread(shutil.rmtree, self._temp_folder, ignore_errors=True)
-        for relays in (tools.relays, self._site_network):
-            if relays is not None:
-                await relays.stop()
-        self._exit_stack.close()
+            for relays in (tools.relays, self._site_network):
+                if relays is not None:
+                    await relays.stop()
+            self._exit_stack.close()
+
+    def _save_logs_and_warnings(self) -> None:
+        target_dir = self._temp_folder / "t"
+        if self._service is None:
+            save_service_logs(target_dir, [], self._log_folder)
+            return
+        names = web_server_names(self.spec)
+        secrets = secret_values(self._service.env)
+        save_service_logs(target_dir, names, self._log_folder, secrets)
+        self.warnings = worker_warnings(self._log_folder)
+        if self._folder_watch is not None:
+            self.warnings += self._folder_watch.warnings()
 
 
 def make_temp_folder_for_sockets(prefix: str) -> Path:
@@ -424,8 +482,12 @@ def web_server_names(spec: TargetSpec) -> list[str]:
 
 def target_start_timeout_s(spec: TargetSpec) -> float:
     """Return the seconds that a target may take to start."""
-    server_count = 0 if spec.application is None else len(web_server_names(spec))
-    return TARGET_START_TIMEOUT_S + server_count * SERVICE_START_TIMEOUT_S
+    application = spec.application
+    if application is None or spec.kind != "central":
+        return TARGET_START_TIMEOUT_S
+    servers_s = len(web_server_names(spec)) * SERVICE_START_TIMEOUT_S
+    restore_s = application.prepare_timeout_s if application.prepare else 0
+    return TARGET_START_TIMEOUT_S + servers_s + restore_s
 
 
 def up_command(
@@ -716,155 +778,3 @@ def read_round_timeout_s(descriptor: TargetDescriptor) -> float | None:
         return float(genesis["config"]["qbft"]["round_timeout_ms"]) / 1000
     except (ValueError, LookupError, TypeError):
         return None
-
-
-# Processes
-
-
-class TargetError(BenchError):
-    """A target could not be started; the text includes its last output."""
-
-
-def find_chandlery_executable() -> list[str]:
-    """Return the `chandlery` script in this Python's directory, or else on PATH."""
-    sibling_script = Path(sys.executable).parent / "chandlery"
-    script = (
-        str(sibling_script) if sibling_script.is_file() else shutil.which("chandlery")
-    )
-    if script is None:
-        raise BenchError("the command 'chandlery' was not found (docs/installing.md)")
-    return [script]
-
-
-class ChildProcess:
-    """A child process whose output goes to a log file."""
-
-    def __init__(
-        self, argv: list[str], log: Path, environment: Mapping[str, str] | None = None
-    ) -> None:
-        """Prepare the command. `environment` is added to the inherited variables."""
-        self._argv = argv
-        self._log_path = log
-        self._environment = environment or {}
-        self._process: asyncio.subprocess.Process | None = None
-        self._log_size_at_start = 0
-
-    async def start(self, pass_fds: Sequence[int] = ()) -> None:
-        """Start the process, which inherits the file descriptors `pass_fds`."""
-        with self._log_path.open("ab") as log:
-            self._log_size_at_start = log.tell()
-            self._process = await asyncio.create_subprocess_exec(
-                *self._argv,
-                stdin=asyncio.subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                env={**os.environ, **self._environment},
-                pass_fds=pass_fds,
-                start_new_session=True,
-                preexec_fn=_die_with_parent,
-            )
-
-    @property
-    def exit_code(self) -> int | None:
-        """The process's exit code, or None while it runs."""
-        return None if self._process is None else self._process.returncode
-
-    @property
-    def pid(self) -> int:
-        """The process id."""
-        assert self._process is not None, "start() comes first"
-        return self._process.pid
-
-    async def wait(self, timeout_s: float) -> int:
-        """Wait for the process to exit, and return its exit code. On timeout, stop the
-        process and raise TargetError.
-        """
-        assert self._process is not None, "start() comes first"
-        try:
-            async with asyncio.timeout(timeout_s):
-                return await self._process.wait()
-        except TimeoutError:
-            await self.stop()
-            raise TargetError(
-                f"'{self.command_line}' did not finish within {timeout_s:g} s; output: "
-                f"{self.log_tail()}"
-            ) from None
-
-    async def stop(self) -> None:
-        """Send SIGTERM, and after a timeout SIGKILL to its whole process group."""
-        process = self._process
-        if process is None or process.returncode is not None:
-            return
-        with suppress(ProcessLookupError):
-            process.send_signal(signal.SIGTERM)
-        try:
-            async with asyncio.timeout(SIGTERM_GRACE_PERIOD_S):
-                await process.wait()
-        except TimeoutError:
-            with suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
-            await process.wait()
-
-    @property
-    def command_line(self) -> str:
-        """The command line as a user would type it, without a service's command,
-        which may contain a secret.
-        """
-        arguments = (
-            arg
-            for arg in self._argv[1:]
-            if not arg.startswith(SERVICE_COMMAND_OPTION_PREFIX)
-        )
-        return " ".join([Path(self._argv[0]).name, *arguments])
-
-    def read_output(self) -> str:
-        """Return what this process has written to the log."""
-        return self._log_path.read_bytes()[self._log_size_at_start :].decode(
-            errors="replace"
-        )
-
-    def read_json_output(self) -> str:
-        """Return the JSON object that the process printed, or raise TargetError."""
-        text = self.read_output()
-        start = text.find("{")
-        try:
-            return json.dumps(parse_json(text[start:], self.command_line))
-        except UnreadableInputError:
-            raise TargetError(
-                f"'{self.command_line}' did not print JSON; output: {self.log_tail()}"
-            ) from None
-
-    def log_tail(self) -> str:
-        """Return the last lines of the process's log, for an error message."""
-        text = self.read_output() if self._log_path.exists() else ""
-        lines = [line.strip() for line in text.splitlines() if line.strip(" ^~")]
-        tail = " | ".join(lines[-LOG_TAIL_LINES_MAX:]) or "(nothing)"
-        return (
-            tail
-            if len(tail) <= LOG_TAIL_CHARS_MAX
-            else "... " + tail[-LOG_TAIL_CHARS_MAX:]
-        )
-
-
-async def run_command(
-    words: Sequence[str],
-    log: Path,
-    timeout_s: float,
-    environment: Mapping[str, str] | None = None,
-) -> ChildProcess:
-    """Run a `chandlery` subcommand to completion. Raises TargetError if it fails."""
-    child = ChildProcess([*find_chandlery_executable(), *words], log, environment)
-    await child.start()
-    try:
-        if await child.wait(timeout_s) != 0:
-            raise TargetError(
-                f"'{child.command_line}' failed; output: {child.log_tail()}"
-            )
-    finally:
-        await child.stop()
-    return child
-
-
-def _die_with_parent() -> None:
-    if _LIBC is not None:
-        _LIBC.prctl(PR_SET_PDEATHSIG, signal.SIGTERM)

@@ -243,15 +243,14 @@ def _explain_incompatible_target(spec: TargetSpec) -> str:
         return "this target only imitates the shop, so it cannot run a workload"
     if spec.kind != "central":
         return ""
-    if "cache" in target_roles_by_component(spec).values():
-        return "only the shop uses this topology's caches; use replicated or redundant"
     if not spec.application.command:
         return (
             "the workload has no command that starts its service; set `command` in "
             "its ServiceWorkload class, or use --target service=URL"
         )
-    if reason := explain_why_shell_is_needed(spec.application.command):
-        return f"the service's command {reason}"
+    for name, command in spec.application.commands.items():
+        if reason := explain_why_shell_is_needed(command):
+            return f"the service's {name} {reason}"
     return ""
 
 

@@ -4,7 +4,8 @@ A run stores the profile as the `[workload]` table of its scenario. The analysis
 report take the names of operations from it, and never import the workload's file.
 """
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated
 
@@ -51,6 +52,7 @@ class WorkloadProfile:
     """What the benchmark knows about a workload without running it."""
 
     name: str
+    """The name that the application declares, or else the stem of the file's name."""
     operations: tuple[OperationProfile, ...]
     counted: tuple[str, ...]
     """The operations to which throughput, the SLO and outages refer."""
@@ -93,6 +95,16 @@ class WorkloadProfile:
         return not self.file
 
 
+@dataclass(frozen=True, slots=True, repr=False)
+class PreparedApplication:
+    """The result of an application's `prepare` command: the database as SQL, and on a
+    cluster also an archive of the application's folder.
+    """
+
+    sql: bytes
+    archive: bytes | None = None
+
+
 @dataclass(frozen=True, slots=True)
 class UserApplication:
     """What a target needs in order to run a user's application.
@@ -100,10 +112,38 @@ class UserApplication:
     `command` starts one server of the user's service in `folder`, and is empty if the
     workload names none. A server is healthy if it answers a GET request for
     `health_path` with a status below 500. `private_files` are never copied to a
-    cluster's hosts.
+    cluster's hosts. `env`, `prepare` and `worker` are those of `ServiceWorkload`.
     """
 
     folder: Path
     command: tuple[str, ...] = ()
     health_path: str = "/health"
     private_files: tuple[Path, ...] = ()
+    env: Mapping[str, str] = field(default_factory=dict, repr=False, hash=False)
+    prepare: tuple[str, ...] = ()
+    prepare_timeout_s: float = 600.0
+    worker: tuple[str, ...] = ()
+    prepared_by_folder: dict[Path, PreparedApplication] = field(
+        default_factory=dict, repr=False, compare=False
+    )
+    """Copies of this object share the results, so each version is prepared once."""
+
+    @property
+    def commands(self) -> dict[str, tuple[str, ...]]:
+        """The declared commands, by the name of their attribute."""
+        all_commands = {
+            "command": self.command,
+            "prepare": self.prepare,
+            "worker": self.worker,
+        }
+        return {name: words for name, words in all_commands.items() if words}
+
+    @property
+    def prepared(self) -> PreparedApplication | None:
+        """The result of `prepare`, once it has run."""
+        return self.prepared_by_folder.get(self.folder)
+
+    @property
+    def needs_preparing(self) -> bool:
+        """Whether there is a `prepare` command that has not run yet."""
+        return bool(self.prepare) and self.prepared is None

@@ -98,6 +98,8 @@ def derive_wording(workload: WorkloadProfile) -> WorkloadWording:
     plural = replace_control_characters(workload.plural)
     subject = workload.counted[0] if len(workload.counted) == 1 else capitalized(noun)
     title = workload.digests[0].path if workload.digests else workload.name
+    if workload.application_name == workload.name:  # The workload declares a name.
+        title = workload.name
     return WorkloadWording(
         singular_noun=noun,
         plural_noun=plural,

@@ -85,7 +85,9 @@ def build_deployment_plan(
         software["failure detection"] = summary
     database = _build_database(settings, topology, layout, secrets, addressing)
     web_cores = _choose_core_to_pin(0) if topology.is_cpu_pinned else None
-    cache = _build_cache_server(layout, addressing) if topology.has_cache else None
+    cache = None
+    if topology.has_cache:
+        cache = _build_cache_server(topology, layout, secrets, addressing)
     cache_address = cache.client_address if cache is not None else None
     tier_args = topology, layout, secrets, database, web_cores, cache_address, detection
     tier = WebTier(*tier_args)
@@ -95,6 +97,7 @@ def build_deployment_plan(
             command_args=split_custom_app_command(settings.service),
             folder=Path(settings.service_dir or "").absolute(),
             custom_app_health_path=settings.service_health or HEALTH_PATH,
+            settings=settings,
         )
     tier.public_origins = _list_failover_urls(topology, entry_points, port)
     tier.listen_addresses = addressing
@@ -172,7 +175,11 @@ def _add_edges_and_name_servers(
     edges = EdgeTier()
     if topology.edge_regions:
         edges = build_edge_tier(
-            tier.layout, topology.edge_regions, port, tier.detection_timeouts
+            tier.layout,
+            topology.edge_regions,
+            port,
+            tier.detection_timeouts,
+            topology.runs_custom_app,
         )
         graph.parallel_startup_groups.append([edges.edges, edges.name_servers])
     elif topology.web_regions:
@@ -212,7 +219,8 @@ def _scale_topology_to_cores(
             addressing.cluster_placement.cores[host]
         )
     if settings.service is not None:
-        largest = largest.sized_for_custom_app(max_servers)
+        pools_per_server = 1 if settings.service_worker is None else 2
+        largest = largest.sized_for_custom_app(max_servers * pools_per_server)
     return replace(largest, app_server_count=topology.app_server_count)
 
 
@@ -306,15 +314,20 @@ def _build_server_graph(
 
 
 def _build_cache_server(
-    layout: DirectoryLayout, addressing: ListenAddresses
+    topology: Topology,
+    layout: DirectoryLayout,
+    secrets: DeploymentSecrets,
+    addressing: ListenAddresses,
 ) -> ValkeyServer:
     listen = None
-    if addressing.cluster_placement:
+    if addressing.cluster_placement or topology.runs_custom_app:
         listen = (
             addressing.private_address("cache"),
             addressing.allocate_ports("cache", 1)[0],
         )
     password = addressing.password_if_multi_host("cache")
+    if topology.runs_custom_app:
+        password = secrets.shop
     return ValkeyServer(
         layout.runtime_dir / "cache", layout.log_file("cache"), listen, password
     )

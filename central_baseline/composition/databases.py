@@ -87,6 +87,8 @@ class DatabaseConnectionSetup:
 
     primary_dsn: str
     sidecars: list[ServerProcess] = field(default_factory=list)
+    # The URL at which a user's service reaches the standbys, if there are any.
+    replica_dsn: str = ""
 
 
 @dataclass(repr=False)
@@ -191,6 +193,8 @@ def build_patroni_cluster(
     def make_access(app: str) -> DatabaseConnectionSetup:
         port, health_port = find_free_ports(2)
         proxy_ports[app] = port
+        # The shop connects to each standby itself.
+        standby_port = find_free_ports(1)[0] if rung.runs_custom_app else None
         proxy = DatabaseProxy(
             layout.runtime_dir / f"{app}-proxy",
             layout.log_file(f"{app}-proxy"),
@@ -198,10 +202,12 @@ def build_patroni_cluster(
             nodes,
             detection.proxy_health_check_timing,
             rung.haproxy_thread_count,
+            standby_port,
         )
-        credentials = f"{database}:{secrets.shop}"
-        dsn = f"postgresql://{credentials}@{LOOPBACK_HOST}:{port}/{database}"
-        return DatabaseConnectionSetup(dsn, [proxy])
+        origin = f"postgresql://{database}:{secrets.shop}@{LOOPBACK_HOST}"
+        dsn = f"{origin}:{port}/{database}"
+        replica_dsn = f"{origin}:{standby_port}/{database}" if standby_port else ""
+        return DatabaseConnectionSetup(dsn, [proxy], replica_dsn)
 
     return DatabaseTier(
         servers=[],

@@ -13,28 +13,52 @@ hosts.
 """
 
 import asyncio
-import re
 import signal
-import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from urllib.parse import urlsplit
 
 import asyncpg
 
 from chandlery.central_baseline.addresses import is_custom_app_healthy
+from chandlery.central_baseline.composition.preparation import (
+    Preparation,
+    build_preparation,
+)
+from chandlery.central_baseline.composition.service_commands import (
+    CACHE_VARIABLE,
+    build_custom_app_environment,
+    build_service_command,
+)
+from chandlery.central_baseline.composition.service_commands import (
+    ENV_ASSIGNMENT_PATTERN as ENV_ASSIGNMENT_PATTERN,
+)
+from chandlery.central_baseline.composition.service_commands import (
+    PLACEHOLDER_PATTERN as PLACEHOLDER_PATTERN,
+)
+from chandlery.central_baseline.composition.service_commands import (
+    expand_custom_app_command as expand_custom_app_command,
+)
 from chandlery.central_baseline.composition.web_tier import WebTier
+from chandlery.central_baseline.composition.worker import WorkerProcess
+from chandlery.central_baseline.config import (
+    DeploymentSettings,
+    split_custom_app_command,
+)
 from chandlery.central_baseline.db.database import STATEMENT_ERROR_TYPES
 from chandlery.central_baseline.errors import ProcessStartError
-from chandlery.central_baseline.servers.environment import LIBPQ_VARIABLES, exported
 from chandlery.central_baseline.servers.haproxy import DatabaseProxy
 from chandlery.common.ports import LOOPBACK_HOST, WILDCARD_HOSTS
 from chandlery.common.processes.children import Command
 from chandlery.common.processes.component import CommandRunner, Component, ServerProcess
-from chandlery.common.redaction import REDACTED, format_redacted_error
+from chandlery.common.redaction import format_redacted_error
+from chandlery.common.service_variables import (
+    REFERENCE_PATTERN,
+    remove_secrets,
+    secret_values,
+)
 
 CUSTOM_APP_READY_TIMEOUT_S = 60.0
 """Seconds that a service has to respond to its first request."""
@@ -46,64 +70,14 @@ DATABASE_CONNECT_TIMEOUT_S = 5.0
 DATABASE_POLL_INTERVAL_S = 0.1
 STARTUP_ADVISORY_LOCK_ID = int.from_bytes(b"chandler")
 HEALTH_PATH = "/health"
-PLACEHOLDER_PATTERN = re.compile(r"(?<!\$)\{(host|port|database_url)\}")
-ENV_VARIABLE_PATTERN = re.compile(
-    r"\$\{?(HOST|PORT|DATABASE_URL|CHANDLERY_WORKERS)\b\}?"
-)
-ENV_ASSIGNMENT_PATTERN = re.compile(r"\w+=")
-
-
-def expand_custom_app_command(
-    argv: Sequence[str], environment: Mapping[str, str]
-) -> list[str]:
-    """Return a command with `{port}`, `$PORT` and the like replaced by their values,
-    and with chandlery's own Python in place of the program `python`.
-    """
-
-    def substitute(match: re.Match[str]) -> str:
-        return environment[match[1].upper()]
-
-    arguments = [PLACEHOLDER_PATTERN.sub(substitute, arg) for arg in argv]
-    # A word with spaces is a script for `sh -c`, which expands variables itself.
-    arguments = [
-        arg if " " in arg else ENV_VARIABLE_PATTERN.sub(substitute, arg)
-        for arg in arguments
-    ]
-    program_index = next(
-        (n for n, arg in enumerate(arguments) if not ENV_ASSIGNMENT_PATTERN.match(arg)),
-        0,
-    )
-    if arguments[program_index] in ("python", "python3"):
-        arguments[program_index] = sys.executable
-    return arguments
-
-
-def build_custom_app_environment(
-    host: str, port: int, dsn: str, workers: int
-) -> dict[str, str]:
-    """Return the variables that tell a service where to listen and to connect."""
-    url = urlsplit(dsn)
-    return {
-        "HOST": host,
-        "PORT": str(port),
-        "DATABASE_URL": dsn,
-        "PGHOST": str(url.hostname),
-        "PGPORT": str(url.port),
-        "PGUSER": str(url.username),
-        "PGPASSWORD": str(url.password),
-        "PGDATABASE": url.path.removeprefix("/"),
-        # Go's lib/pq requires TLS by default, and SQLAlchemy cannot pass this setting
-        # from a URL to asyncpg.
-        "PGSSLMODE": "disable",
-        # WEB_CONCURRENCY is not used, because it makes `uvicorn.run(app)` exit.
-        "CHANDLERY_WORKERS": str(workers),
-        "PYTHONUNBUFFERED": "1",  # The log then has the last lines before a crash.
-    }
+ENV_VARIABLE_PATTERN = REFERENCE_PATTERN
 
 
 @dataclass(repr=False)
 class CustomAppProcess:
-    """One copy of the user's service. `on_ready` is awaited after each start."""
+    """One copy of the user's service. `on_ready` is awaited after each start.
+    `environment` has the topology's variables, and `declared_env` the user's.
+    """
 
     command_args: Sequence[str]
     folder: Path
@@ -114,6 +88,8 @@ class CustomAppProcess:
     on_ready: Callable[[], Awaitable[None]] | None = None
     health_path: str = HEALTH_PATH
     start_timeout_s: float = CUSTOM_APP_READY_TIMEOUT_S
+    declared_env: Mapping[str, str] = field(default_factory=dict)
+    preparation: Preparation | None = None
 
     name = "the service"
     stop_signal = signal.SIGTERM
@@ -130,16 +106,14 @@ class CustomAppProcess:
                     await proxy.wait_until_primary_found()
 
     def command(self) -> Command:
-        # `env` applies the assignments with which a command may begin.
-        argv = ("env", *expand_custom_app_command(self.command_args, self.environment))
-        return Command(
-            argv,
-            self.environment,
-            self.folder,
-            cpu_affinity=self.cores,
-            log_path=self.log_file,
-            hidden_env=exported(LIBPQ_VARIABLES),
+        return self.build_command(self.command_args, self.log_file)
+
+    def build_command(self, argv: Sequence[str], log_file: Path) -> Command:
+        """Return a command with this copy's folder, environment and cores."""
+        command = build_service_command(
+            argv, self.folder, self.environment, self.declared_env, log_file
         )
+        return replace(command, cpu_affinity=self.cores)
 
     async def is_ready(self) -> bool:
         host = self.environment["HOST"]
@@ -157,7 +131,8 @@ class CustomAppComponent(Component):
     """An app server that runs the user's service.
 
     Its first start holds the startup lock of the database at `lock_dsn`, if one is
-    given. `password` is removed from start errors, which quote the service's log.
+    given. `password` and the declared secrets are removed from start errors, which
+    quote the service's log.
     """
 
     def __init__(
@@ -170,10 +145,26 @@ class CustomAppComponent(Component):
     ) -> None:
         super().__init__(name, role, servers)
         self._startup_lock_dsn = lock_dsn
-        self._password = password
+        self._secrets = [password]
+        for server in servers:
+            if isinstance(server, CustomAppProcess):
+                self._secrets += secret_values(server.declared_env)
+        self._running_preparation: Preparation | None = None
 
     def describe_pending_start(self) -> str:
-        return super().describe_pending_start().replace(self._password, REDACTED)
+        if self._running_preparation is not None:
+            log = self._running_preparation.command.log_path
+            return f"{self.name}: the database is being prepared; log {log}"
+        return remove_secrets(super().describe_pending_start(), self._secrets)
+
+    async def _start_server(self, server: ServerProcess) -> None:
+        if isinstance(server, CustomAppProcess) and server.preparation is not None:
+            await server.prepare(self._process_manager.run_to_completion)
+            self._running_preparation = server.preparation
+            await server.preparation.run_once(self._process_manager)
+            # A restart must not depend on the database, which may be down then.
+            server.preparation = self._running_preparation = None
+        await super()._start_server(server)
 
     async def start(self) -> None:
         dsn = self._startup_lock_dsn
@@ -185,7 +176,7 @@ class CustomAppComponent(Component):
                 async with hold_startup_lock(dsn):
                     await super().start()
         except ProcessStartError as error:
-            text = str(error).replace(self._password, REDACTED)
+            text = remove_secrets(str(error), self._secrets)
             if text.startswith(f"{self.name}: {CustomAppProcess.name}"):
                 text += (
                     "\nA service must stay in the foreground, serve HTTP on "
@@ -238,13 +229,16 @@ async def _connect_when_database_exists(dsn: str) -> asyncpg.Connection:
 
 @dataclass
 class CustomAppTier(WebTier):
-    """Creates app servers that run the command `command_args` in `folder`."""
+    """Creates app servers that run the command `command_args` in `folder`. The
+    service's variables, preparation and worker come from `settings`.
+    """
 
     command_args: Sequence[str] = field(default=(), repr=False)
     folder: Path = Path()
+    settings: DeploymentSettings | None = None
 
     def build_processes(self, name: str, port: int) -> list[ServerProcess]:
-        """Return the database proxy, if there is one, and the service."""
+        """Return the service, with its database proxy and its worker if it has them."""
         access = self.database.connection_setup_for_app_server(name)
         addressing = self.listen_addresses
         host = (
@@ -252,12 +246,18 @@ class CustomAppTier(WebTier):
             if self.topology.has_load_balancer
             else addressing.public_address(name)
         )
+        workers = self.topology.web_sizing.worker_count
+        environment = build_custom_app_environment(
+            host, port, access.primary_dsn, workers, access.replica_dsn
+        )
+        if self.cache_address is not None:
+            # Few client libraries know the scheme `valkey`, or omit an empty user.
+            url = self.cache_address.replace("valkey://", "redis://default", 1)
+            environment[CACHE_VARIABLE] = url
         service = CustomAppProcess(
             self.command_args,
             self.folder,
-            build_custom_app_environment(
-                host, port, access.primary_dsn, self.topology.web_sizing.worker_count
-            ),
+            environment,
             self.layout.log_file(name),
             self.cores,
             [proxy for proxy in access.sidecars if isinstance(proxy, DatabaseProxy)],
@@ -266,7 +266,15 @@ class CustomAppTier(WebTier):
             else None,
             self.custom_app_health_path or HEALTH_PATH,
         )
-        return [*access.sidecars, service]
+        processes: list[ServerProcess] = [*access.sidecars, service]
+        if (settings := self.settings) is not None:
+            service.declared_env = settings.service_env
+            service.preparation = build_preparation(settings, environment)
+            if settings.service_worker is not None:
+                argv = split_custom_app_command(settings.service_worker)
+                log = self.layout.log_file(f"{name}-worker")
+                processes.append(WorkerProcess(name, service.build_command(argv, log)))
+        return processes
 
     def group_processes_into_component(
         self, name: str, role: str, servers: list[ServerProcess]

@@ -696,6 +696,7 @@ def build_edge_tier(
     regions: tuple[str, ...],
     origin_port: int,
     detection: DetectionTimeouts = DEFAULT_DETECTION_TIMEOUTS,
+    runs_custom_app: bool = False,
 ) -> EdgeTier:
     """Build an edge cache for each region, and the DNS servers.
 
@@ -716,6 +717,7 @@ def build_edge_tier(
             upstreams.get(name, f"{LOOPBACK_HOST}:{origin_port}"),
             folder,
             layout.log_file(name),
+            runs_custom_app,
         )
         edges[name] = EdgeAddress(region, host, origin_port)
         tier.edges.append(Component(name, "edge", [EdgeServer(location)]))

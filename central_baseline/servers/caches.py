@@ -3,10 +3,11 @@
 nginx fetches each static file from the origin server at most once a minute. If the
 origin server fails, nginx serves stale copies for as long as their Cache-Control header
 allows. API requests are forwarded uncached and are never retried. The X-Cache-Status
-response header shows whether the cache was used.
+response header shows whether the cache was used. In front of a user's service, nginx
+forwards every path, and caches only the responses whose headers allow it.
 
 Valkey keeps everything in memory. It listens on a Unix socket, or on a TCP port with a
-password if the shop has several hosts. If Valkey fails, the app servers read from the
+password for several hosts or a user's service. If Valkey fails, the shop reads from the
 database instead.
 
 Source: ngx_http_proxy_module (proxy_cache_path: an entry that is not requested for the
@@ -40,6 +41,7 @@ class EdgeServerSettings:
     origin_address: str  # The origin's address has the form host:port.
     state_dir: Path
     log_path: Path
+    runs_custom_app: bool = False
 
 
 class EdgeServer(ThirdPartyServer):
@@ -76,12 +78,40 @@ class EdgeServer(ThirdPartyServer):
         )
 
 
+_SHOP_LOCATIONS = """\
+        location = / { include static.conf; }
+        location = /worker.js { include static.conf; }
+        location /static/ { include static.conf; }
+        location /api/ { proxy_pass http://origin; }
+        location = /openapi.json { proxy_pass http://origin; }
+        location / { return 404; }
+"""
+_CUSTOM_APP_LOCATIONS = """\
+        add_header X-Cache-Status $upstream_cache_status always;
+        underscores_in_headers on;
+        location / {
+            proxy_pass http://origin;
+            client_max_body_size 0;
+            # Accept response headers as large as the load balancer does.
+            proxy_buffer_size 16k;
+            proxy_buffers 8 16k;
+            proxy_set_header Connection "";
+            # The service needs the port for its redirects and its CSRF checks.
+            proxy_set_header Host $http_host;
+            proxy_cache edge;
+            proxy_cache_bypass $http_authorization;
+            proxy_no_cache $http_authorization;
+        }
+"""
+
+
 def edge_config(place: EdgeServerSettings) -> str:
     """Return the content of nginx.conf for an edge cache."""
     temp = "".join(
         f"    {kind}_temp_path temp/{kind};\n"
         for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
     )
+    locations = _CUSTOM_APP_LOCATIONS if place.runs_custom_app else _SHOP_LOCATIONS
     return f"""\
 worker_processes 1;
 pid nginx.pid;
@@ -106,13 +136,7 @@ http {{
         listen {place.host}:{place.port};
         add_header X-Edge {place.region} always;
         location = {EDGE_HEALTH_PATH} {{ return 200 "{place.region}\\n"; }}
-        location = / {{ include static.conf; }}
-        location = /worker.js {{ include static.conf; }}
-        location /static/ {{ include static.conf; }}
-        location /api/ {{ proxy_pass http://origin; }}
-        location = /openapi.json {{ proxy_pass http://origin; }}
-        location / {{ return 404; }}
-    }}
+{locations}    }}
 }}
 """
 

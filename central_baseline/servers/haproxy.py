@@ -293,7 +293,7 @@ def balancer_config(
     )
     return f"""\
 global
-    log stdout format raw local0 notice
+    log stdout format iso local0 notice
     stats socket {quote(str(place.admin_socket_path))} mode 600 level admin
     {_connection_limit_line(MAX_BALANCER_CONNECTIONS)}
 {_thread_limit_line(place.thread_count)}    hard-stop-after 5s
@@ -465,12 +465,14 @@ class DatabaseProxy(ThirdPartyServer):
         nodes: Sequence[DatabaseNodeConfig],
         checks: HealthCheckTiming = PRIMARY_HEALTH_CHECK_TIMING,
         threads: int = 0,
+        standby_port: int | None = None,
     ) -> None:
         """Create the proxy. `ports` is (database port, health check port)."""
         super().__init__(folder, log, f"{LOOPBACK_HOST}:{ports[0]}")
         self._database_and_health_ports = ports
         self._database_nodes = nodes
         self._thread_count = threads
+        self._standby_port = standby_port
         self._health_check_timing = checks
 
     def config_files(self) -> dict[str, str]:
@@ -480,6 +482,7 @@ class DatabaseProxy(ThirdPartyServer):
                 self._database_nodes,
                 self._health_check_timing,
                 threads=self._thread_count,
+                standby_port=self._standby_port,
             )
         }
 
@@ -517,12 +520,14 @@ def database_proxy_config(
     names_move: bool = False,
     health_host: str = LOOPBACK_HOST,
     threads: int = 0,
+    standby_port: int | None = None,
 ) -> str:
     """Return the content of haproxy.cfg for a proxy to the primary database.
 
     Pass `names_move=True` if the database nodes' IP addresses can change, so that
     HAProxy re-resolves their host names. The proxy's own health endpoint listens on
-    `health_host`. With 0 `threads`, HAProxy runs one per core.
+    `health_host`. With 0 `threads`, HAProxy runs one per core. Connections to
+    `standby_port` go to a standby, or to the primary if there is none.
     """
     port, health_port = ports
     resolvers, options = (
@@ -536,9 +541,31 @@ def database_proxy_config(
         f"tcp-ut {send_timeout_ms}ms\n"
         for node in nodes
     )
+    forwarding = f"""\
+    # Without this, shutdown-sessions leaves a connection hanging that is still opening.
+    option abortonclose
+    option clitcpka
+    option srvtcpka
+    option httpchk OPTIONS /primary
+    timeout check {checks.response_timeout_ms}ms
+    default-server {checks.haproxy_options} downinter 200ms rise 1 \
+on-marked-down shutdown-sessions{options}
+{servers}"""
+    standbys = f"""
+listen standbys
+    mode tcp
+    bind {LOOPBACK_HOST}:{standby_port}
+    balance leastconn
+    retries 2
+    option redispatch 1
+    use_backend primary if {{ nbsrv(standbys) eq 0 }}
+{forwarding}\
+    # Unlike /replica, this check costs the database no query.
+    http-check expect status 503
+"""
     return f"""\
 global
-    log stdout format raw local0 notice
+    log stdout format iso local0 notice
     {_connection_limit_line(MAX_PROXY_CONNECTIONS)}
 {_thread_limit_line(threads)}
 {resolvers}defaults
@@ -558,13 +585,6 @@ listen primary
     mode tcp
     bind {LOOPBACK_HOST}:{port}
     retries 0
-    # Without this, shutdown-sessions leaves a connection hanging that is still opening.
-    option abortonclose
-    option clitcpka
-    option srvtcpka
-    option httpchk OPTIONS /primary
+{forwarding}\
     http-check expect status 200
-    timeout check {checks.response_timeout_ms}ms
-    default-server {checks.haproxy_options} downinter 200ms rise 1 \
-on-marked-down shutdown-sessions{options}
-{servers}"""
+{standbys if standby_port else ""}"""

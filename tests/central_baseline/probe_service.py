@@ -43,6 +43,10 @@ async def count(request: web.Request) -> web.Response:
     return web.json_response(await query(statement, path))
 
 
+async def asset(request: web.Request) -> web.Response:
+    return web.Response(text="asset", headers={"Cache-Control": "max-age=600"})
+
+
 async def burn(request: web.Request) -> web.Response:
     await asyncio.to_thread(subprocess.run, [sys.executable, "-c", BURN_ONE_SECOND])
     return web.json_response({})
@@ -56,6 +60,7 @@ async def application() -> web.Application:
     app.router.add_get("/environment", environment)
     app.router.add_route("*", "/record/{name}", record)
     app.router.add_get("/count/{name}", count)
+    app.router.add_get("/asset", asset)
     app.router.add_post("/burn", burn)
     return app
 

@@ -1,12 +1,17 @@
 """Tests of a user's service as the web tier: `chandlery central up --service`."""
 
 import asyncio
+import os
+import signal
 import socket
 import sys
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
+import aiohttp
+import asyncpg
 import pytest
 
 from chandlery.central_baseline import daemon, operations
@@ -16,6 +21,9 @@ from chandlery.central_baseline.composition.service import (
     build_custom_app_environment,
     expand_custom_app_command,
     hold_startup_lock,
+)
+from chandlery.central_baseline.composition.service_commands import (
+    build_service_command,
 )
 from chandlery.central_baseline.config import (
     DeploymentSettings,
@@ -28,6 +36,7 @@ from chandlery.common.processes.children import ProcessManager
 from chandlery.common.processes.meter import ResourceMeter
 from chandlery.common.processes.supervisor import find_leftover_pids
 from tests.central_baseline.client import Client, UpRung, client_of
+from tests.central_baseline.waiting import until
 
 HERE = Path(__file__).parent
 PASSWORD = "marked-password"
@@ -38,8 +47,13 @@ UP_TIMEOUT_S = 240
 @pytest.mark.parametrize(
     ("rung", "options", "reason"),
     [
-        ("cached", {}, "only the shop uses"),
-        ("cdn", {}, "only the shop uses"),
+        ("cached", {"service_prepare": "migrate && seed"}, "--service-prepare has"),
+        ("cdn", {"service_worker": ""}, "--service-worker needs"),
+        ("single", {"service_env": {"A B": PASSWORD}}, "NAME=VALUE"),
+        ("single", {"service_prepare_timeout_s": 0}, "positive"),
+        ("single", {"service_sql": "/no/such.sql"}, "not a file"),
+        ("single", {"service_sql": __file__, "service_prepare": "x"}, "either"),
+        ("single", {"service": None, "service_worker": "x"}, "need --service"),
         ("vertical", {"database_dsn": DSN}, "--database-dsn"),
         ("single", {"service": " "}, "needs a command"),
         ("single", {"service": f"serve '{PASSWORD}"}, "cannot be parsed"),
@@ -80,6 +94,24 @@ def test_host_port_and_database_url_are_substituted_in_the_app_start_command(
         expand_custom_app_command(split_custom_app_command(command), environment)
         == words
     )
+
+
+def test_declared_variables_expand_in_order_and_in_the_command(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("INHERITED", "yes")
+    monkeypatch.delenv("REDIS_URL", raising=False)
+    declared = {
+        "JDBC": "jdbc:postgresql://$PGHOST:${PGPORT}/$PGDATABASE",
+        "OPTIONS": '{"port":$PORT} $INHERITED [$REDIS_URL] $2a$10$$unset',
+        "PORT": "",
+    }
+    provided = build_custom_app_environment(LOOPBACK_HOST, 80, DSN, 1)
+    argv = ["serve", "$JDBC", "$DATABASE_REPLICA_URL"]
+    command = build_service_command(argv, tmp_path, provided, declared, tmp_path)
+    assert command.argv[-2:] == ("jdbc:postgresql://127.0.0.1:5432/service", DSN)
+    assert command.env["OPTIONS"] == '{"port":80} yes [] $2a$10$$unset'
+    assert command.env["PORT"] == ""
 
 
 async def start_error(folder: Path, command: str, timeout_s: float = 60) -> str:
@@ -131,12 +163,18 @@ class TestReplicatedService:
         folder = tmp_path_factory.mktemp("service")
         command = "python probe_service.py {port}"
         settings = DeploymentSettings(
-            "redundant", folder, service=command, service_dir=str(HERE)
+            "cdn",
+            folder,
+            service=command,
+            service_dir=str(HERE),
+            service_env={"FOLDER": str(folder)},
+            service_prepare="sh -c 'echo prepared $PGDATABASE'",
+            service_worker="sh -c 'echo $$ >> $FOLDER/workers; exec sleep 600'",
         )
         with pytest.MonkeyPatch.context() as patch:
             patch.setenv("PGAPPNAME", "another application")
             daemon.start_daemon(settings, UP_TIMEOUT_S)
-        yield UpRung("redundant", folder)
+        yield UpRung("cdn", folder)
         daemon.stop_deployment(folder)
         assert find_leftover_pids(folder) == []
 
@@ -151,6 +189,52 @@ class TestReplicatedService:
         for name in ("app1", "app2"):
             entry = await client.rung.component(name)
             assert (entry["state"], entry["restarts"]) == ("running", 0)
+
+    def test_only_one_app_server_prepares_the_database(self, rung: UpRung) -> None:
+        assert (rung.folder / "logs/prepare.log").read_text() == "prepared service\n"
+
+    async def test_killed_worker_restarts_without_its_web_server(
+        self, rung: UpRung
+    ) -> None:
+        pids = rung.folder / "workers"
+        first, _ = pids.read_text().split()
+        os.kill(int(first), signal.SIGKILL)
+        await until(lambda: len(pids.read_text().split()) == 3)
+        assert (await rung.component("app1"))["restarts"] == 0
+        assert "code 137" in (rung.folder / "logs/app1-worker.log").read_text()
+
+    async def test_replica_url_leads_to_a_standby(self, client: Client) -> None:
+        url = (await client.ask("GET", "/environment")).body["DATABASE_REPLICA_URL"]
+        for _ in range(3):
+            connection = await asyncpg.connect(url)
+            assert await connection.fetchval("SELECT pg_is_in_recovery()")
+            await connection.close()
+
+    async def test_cache_accepts_only_the_login_in_its_url(
+        self, client: Client
+    ) -> None:
+        url = urlsplit((await client.ask("GET", "/environment")).body["REDIS_URL"])
+        reader, writer = await asyncio.open_connection(url.hostname, url.port)
+        writer.write(f"PING\r\nAUTH {url.username} {url.password}\r\n".encode())
+        assert (await reader.readline()).startswith(b"-NOAUTH")
+        assert await reader.readline() == b"+OK\r\n"
+        writer.close()
+
+    async def test_edge_forwards_uploads_and_caches_only_what_the_service_allows(
+        self, rung: UpRung
+    ) -> None:
+        edge = f"http://127.0.1.1:{urlsplit(rung.url).port}"
+        async with aiohttp.ClientSession(edge, raise_for_status=True) as http:
+
+            async def cache_status(path: str, **headers: str) -> str:
+                async with http.get(path, headers=headers) as response:
+                    await response.read()
+                    return response.headers["X-Cache-Status"]
+
+            (await http.post("/record/upload", data=bytes(100_000))).close()
+            assert [await cache_status("/count/a") for _ in range(2)] == ["MISS"] * 2
+            assert [await cache_status("/asset") for _ in range(2)] == ["MISS", "HIT"]
+            assert await cache_status("/asset", Authorization="a") == "BYPASS"
 
     async def test_startup_lock_admits_one_service_instance_at_a_time(
         self, rung: UpRung

@@ -17,7 +17,7 @@ from chandlery.node.cli.main import main
 from tests.test_packaging import ROOT, build, copy_sources
 
 EXAMPLE = ROOT / "examples/tokens"
-GUIDE = (ROOT / "docs/workloads.md").read_text()
+GUIDE = (ROOT / "docs/workloads.md").read_text().partition("## The workload")[2]
 COPY, COMPARE, *_ = (
     line.strip() for line in GUIDE.splitlines() if line.startswith("    chandlery ")
 )

@@ -59,6 +59,7 @@ TEXTS = {
     *("doctor url", "status url", "validators list url", "validators propose --rpc"),
     *("validators propose address", "shop deploy --rpc", "shop deploy --moulder"),
     *("shop deploy --rate", "central up --service", "central up --service-health"),
+    *(f"central up --service-{name}" for name in ("env", "prepare", "sql", "worker")),
     *("shop deploy --courier", "shop receipt --rpc", "shop receipt --shop"),
     *("shop page --rpc", "shop page --shop", "shop page --node"),
     *("bench run --target", "compare --target", "bench cost targets"),
@@ -217,10 +218,17 @@ LINES = {
     "bench spof --component": "bench spof single --component {}",
     "simulate --keep": "simulate --seed 1 --keep {}",
     "central up --host": "central up database --host {}",
-    # `cached` refuses a service after parsing these, so that nothing is started.
-    "central up --service": "central up cached --service {}",
-    "central up --service-dir": "central up cached --service x --service-dir {}",
-    "central up --service-health": "central up cached --service x --service-health {}",
+    # The missing folder or file is refused last, so that nothing is started.
+    "central up --service": "central up single --service {} --service-dir missing",
+    "central up --service-dir": (
+        "central up single --service x --service-sql missing --service-dir {}"
+    ),
+    **{
+        f"central up --service-{name}": (
+            f"central up single --service x --service-dir missing --service-{name} {{}}"
+        )
+        for name in ("env", "health", "prepare", "sql", "worker")
+    },
     "central up --dir": "central up database --dir {}",
     "central up --database-dsn": "central up database --database-dsn {}",
     "central up --database-name": "central up database --database-name {}",

@@ -48,8 +48,8 @@ def target(text: str, application: UserApplication | None = SERVICE) -> TargetSp
 @pytest.mark.parametrize(
     ("text", "application", "reason"),
     [
-        ("cached", SERVICE, "only the shop"),
-        ("cdn-web-3", SERVICE, "only the shop"),
+        ("cached", replace(SERVICE, prepare=("a", "&&", "b")), "prepare has '&&'"),
+        ("cdn-web-3", replace(SERVICE, worker=("a", "|", "b")), "worker has '|"),
         ("synthetic", SERVICE, "cannot run a workload"),
         ("single", UserApplication(Path()), "no command"),
         ("single", UserApplication(Path(), ("migrate", "&&", "serve")), "sh -c"),

@@ -1,0 +1,116 @@
+"""Runs the `prepare` command of a user's application, once for all targets of a run.
+
+The command gets a temporary PostgreSQL server. Every target then loads a dump of that
+database, so that all start from the same data. The dump may contain secrets, so it is
+not stored with the run, and a resumed run prepares again.
+"""
+
+import shlex
+import tempfile
+from dataclasses import dataclass
+from pathlib import Path
+
+from chandlery.bench.harness.mistakes import WorkloadError
+from chandlery.bench.machine.cleanup import remove_folder_if_killed
+from chandlery.bench.targets.application import (
+    PREPARED_SQL_FILE,
+    parse_service_start_error,
+    read_log_end,
+    topology_secrets,
+)
+from chandlery.bench.targets.processes import ChildProcess, TargetError
+from chandlery.bench.targets.programs import provide_programs
+from chandlery.bench.workload.profile import PreparedApplication, UserApplication
+from chandlery.common.disks import find_data_root
+from chandlery.common.documents import write_json
+from chandlery.common.install_info import PYTHON_MODULE_COMMAND
+from chandlery.common.service_variables import secret_values
+
+DUMP_MODULE = "chandlery.central_baseline.composition.prepared_dump"
+PREPARING_MESSAGE = "preparing the database, once for all targets"
+DATABASE_START_TIMEOUT_S = 300.0
+DUMP_MB_MAX = 1000
+"""The dump is kept in memory, and is sent to a cluster's hosts in one message."""
+
+
+@dataclass(frozen=True, slots=True, repr=False)
+class PreparationOutcome:
+    """The command's output, and either why it failed or what it produced."""
+
+    log: str
+    error: str = ""
+    sql: bytes = b""
+    archive: bytes | None = None
+
+    def keep(self, application: UserApplication, log_folder: Path) -> None:
+        """Save the log, and keep the result for later targets. Raises WorkloadError
+        after a failure, which every other target would repeat.
+        """
+        with (log_folder / "prepare.log").open("a", encoding="utf-8") as log:
+            log.write(self.log)
+        if self.error:
+            raise WorkloadError(self.error)
+        prepared = PreparedApplication(self.sql, self.archive)
+        application.prepared_by_folder[application.folder] = prepared
+
+
+def preparation_timeout_s(application: UserApplication) -> float:
+    """Return the seconds allowed for the database's start, the command and the dump."""
+    return DATABASE_START_TIMEOUT_S + 2 * application.prepare_timeout_s
+
+
+async def run_preparation(application: UserApplication) -> PreparationOutcome:
+    """Run the application's `prepare` command on this machine."""
+    if problem := (await provide_programs(["postgres"]))["postgres"].get("problem"):
+        raise TargetError(problem)
+    with (
+        tempfile.TemporaryDirectory(prefix="chandlery-", dir=find_data_root()) as name,
+        remove_folder_if_killed(Path(name)) as watcher,
+    ):
+        child = _dump_process(application, Path(name))
+        await child.start(pass_fds=[watcher.pipe_fd])
+        try:
+            code = await child.wait(preparation_timeout_s(application))
+        finally:
+            await child.stop()
+        return _read_outcome(application, Path(name), code)
+
+
+def _dump_process(application: UserApplication, folder: Path) -> ChildProcess:
+    folder.chmod(0o711)  # PostgreSQL may run as another user.
+    settings = {
+        "rung": "single",
+        "folder": str(folder / "t"),
+        "service": shlex.join(application.command),
+        "service_dir": str(application.folder.absolute()),
+        "service_env": dict(application.env),
+        "service_prepare": shlex.join(application.prepare),
+        "service_prepare_timeout_s": application.prepare_timeout_s,
+    }
+    settings_file = folder / "settings.json"
+    write_json(settings_file, settings)
+    dump = folder / PREPARED_SQL_FILE
+    output = folder / "output.log"
+    for path in (dump, output):
+        path.touch(0o600)
+    argv = [*PYTHON_MODULE_COMMAND, DUMP_MODULE, str(settings_file), str(dump)]
+    return ChildProcess(argv, output)
+
+
+def _read_outcome(
+    application: UserApplication, folder: Path, exit_code: int
+) -> PreparationOutcome:
+    secrets = [*topology_secrets(folder / "t"), *secret_values(application.env)]
+    log_file = folder / "t/logs/prepare.log"
+    log = read_log_end(log_file, secrets) if log_file.exists() else ""
+    if exit_code:
+        output = read_log_end(folder / "output.log", secrets)
+        error = parse_service_start_error(output)
+        return PreparationOutcome(
+            log, error or f"the database could not be prepared: {output.strip()}"
+        )
+    dump = folder / PREPARED_SQL_FILE
+    if dump.stat().st_size > DUMP_MB_MAX * 10**6:
+        error = f"the prepared database has over {DUMP_MB_MAX:,} MB; prepare less data"
+        return PreparationOutcome(log, error)
+    return PreparationOutcome(log, sql=dump.read_bytes())

@@ -1,0 +1,90 @@
+"""Notices what a user's service did that its figures do not show.
+
+On one machine, all web servers run in the same folder. An upload that one of them
+stores there is visible to the others, and survives the loss of its server.
+"""
+
+import os
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+
+from chandlery.bench.targets.application import (
+    SERVICE_FOLDER_FILES_MAX,
+    is_path_skipped,
+)
+from chandlery.common.log_files import WORKER_EXIT_MESSAGE
+
+PATHS_NAMED_MAX = 5
+PATH_DEPTH_NAMED_MAX = 2
+IGNORED_SUFFIXES = (".log", ".pid")
+
+
+class FolderWatch:
+    """Finds the files that are written in `folder` from now on, except in the
+    benchmark's `own_folders`.
+    """
+
+    def __init__(self, folder: Path, own_folders: Iterable[Path] = ()) -> None:
+        self._folder = folder.resolve()
+        self._own_folders = {path.resolve() for path in own_folders}
+        self._versions = self._read_versions()
+
+    def warnings(self) -> list[str]:
+        """Return a sentence that names the written files, if there are any."""
+        versions = self._read_versions()
+        if max(len(versions), len(self._versions)) > SERVICE_FOLDER_FILES_MAX:
+            return [
+                "the web servers shared a folder of more than "
+                f"{SERVICE_FOLDER_FILES_MAX:,} files, which was not checked for uploads"
+            ]
+        written = versions.items() - self._versions.items()
+        names = sorted({self._short_name(path) for path, _ in written})
+        if not names:
+            return []
+        text = ", ".join(names[:PATHS_NAMED_MAX])
+        if len(names) > PATHS_NAMED_MAX:
+            text += " and others"
+        return [
+            f"files were written in the folder that the web servers shared ({text}). "
+            "On separate machines, each server would see only its own files, and they "
+            "would be lost with it"
+        ]
+
+    def _short_name(self, path: Path) -> str:
+        folders = path.relative_to(self._folder).parent.parts[:PATH_DEPTH_NAMED_MAX]
+        name = "/".join(folders) + "/" if folders else path.name
+        return os.fsencode(name).decode(errors="replace")
+
+    def _read_versions(self) -> dict[Path, tuple[int, int]]:
+        # The user may have redirected the benchmark's own output into the folder.
+        own_output = [os.fstat(descriptor) for descriptor in (1, 2)]
+        files = (
+            (path, (status.st_mtime_ns, status.st_size))
+            for path, status in self._walk()
+            if not any(os.path.samestat(status, own) for own in own_output)
+        )
+        return dict(islice(files, SERVICE_FOLDER_FILES_MAX + 1))
+
+    def _walk(self) -> Iterator[tuple[Path, os.stat_result]]:
+        for parent, folders, names in os.walk(self._folder):
+            folders[:] = [n for n in folders if self._is_watched(Path(parent, n))]
+            for name in names:
+                if not name.endswith(IGNORED_SUFFIXES):
+                    path = Path(parent, name)
+                    with suppress(FileNotFoundError):  # It was a temporary file.
+                        yield path, path.lstat()
+
+    def _is_watched(self, folder: Path) -> bool:
+        if folder in self._own_folders or folder.name == "node_modules":
+            return False
+        return os.access(folder, os.X_OK) and not is_path_skipped(folder)
+
+
+def worker_warnings(log_folder: Path) -> list[str]:
+    """Return a sentence if a target's saved logs show that a worker has exited."""
+    logs = log_folder.rglob("*-worker.log")
+    if any(WORKER_EXIT_MESSAGE.encode() in log.read_bytes() for log in logs):
+        return ["a worker exited and was restarted; see the target's *-worker.log"]
+    return []

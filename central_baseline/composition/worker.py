@@ -1,0 +1,62 @@
+"""Runs the background worker of a user's service on an app server.
+
+The worker belongs to the app server's machine, so it shares that machine's CPU and
+faults. But many workers exit when they lose the database, and that must not take the
+web server down. A shell loop therefore restarts the worker alone, as systemd would.
+"""
+
+import signal
+import time
+from dataclasses import replace
+
+from chandlery.central_baseline.errors import ProcessStartError
+from chandlery.common.log_files import WORKER_EXIT_MESSAGE, LogTail
+from chandlery.common.processes.children import Command
+from chandlery.common.processes.component import (
+    LOG_TAIL_CHARS,
+    CommandRunner,
+    ImmediatelyReadyServer,
+)
+
+FIRST_START_WATCH_S = 1.0
+"""A worker that exits within this many seconds of its first start fails the start."""
+RESTART_SCRIPT = f"""
+trap 'kill $!; wait; exit' TERM
+while :; do
+    "$@" &
+    wait $!
+    echo "{WORKER_EXIT_MESSAGE} with code $?"
+    sleep 1 &
+    wait $!
+done
+"""
+
+
+class WorkerProcess(ImmediatelyReadyServer):
+    """The worker of the app server `server`."""
+
+    def __init__(self, server: str, command: Command) -> None:
+        loop = replace(
+            command,
+            argv=("/bin/sh", "-c", RESTART_SCRIPT, "worker", *command.argv),
+            parent_death_signal=signal.SIGTERM,
+        )
+        super().__init__("the worker", loop, server)
+        self._has_started = False
+
+    async def prepare(self, run: CommandRunner) -> None:
+        self._log = LogTail(self._command.log_path)
+        self._ready_at_s = time.monotonic() + FIRST_START_WATCH_S
+
+    async def is_ready(self) -> bool:
+        if self._has_started:
+            return True
+        if WORKER_EXIT_MESSAGE in (output := self._log.text()):
+            raise ProcessStartError(
+                f"{self.address}: the worker did not keep running; "
+                f"log {self._log.path}:\n{output[-LOG_TAIL_CHARS:].strip()}"
+            )
+        return time.monotonic() >= self._ready_at_s
+
+    async def after_ready(self) -> None:
+        self._has_started = True

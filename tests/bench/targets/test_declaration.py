@@ -1,0 +1,169 @@
+"""Tests of an application that declares variables, a preparation and a worker."""
+
+import json
+from argparse import Namespace
+from dataclasses import replace
+from pathlib import Path
+
+import asyncpg
+import pytest
+
+from chandlery.bench.commands import example
+from chandlery.bench.commands.workload_options import (
+    ChosenWorkload,
+    WorkloadOptions,
+    load_chosen_workload,
+)
+from chandlery.bench.harness.mistakes import WorkloadError
+from chandlery.bench.targets.launch import Launcher, TargetError
+from chandlery.bench.targets.service_warnings import FolderWatch, worker_warnings
+from chandlery.bench.targets.spec import parse_target
+from chandlery.bench.workload.profile import UserApplication
+from chandlery.bench.workload.wording import derive_wording
+
+WORKLOAD = """
+from chandlery.workload import ServiceWorkload, read
+class Site(ServiceWorkload):
+    command = "python -m http.server --bind $HOST $PORT"
+    @read
+    async def home(self, user): pass
+"""
+MIGRATION = """
+import asyncio, asyncpg, os
+async def main():
+    connection = await asyncpg.connect(os.environ["DB"])
+    await connection.execute('''
+        CREATE SCHEMA "My app";
+        ALTER DATABASE service SET search_path = "My app", public;
+        ALTER ROLE service SET application_name = 'a=b';
+        CREATE TABLE "My app".notes (id serial, text text);
+        INSERT INTO "My app".notes (text) VALUES ('é');
+        ALTER TABLE "My app".notes ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
+    ''')
+    print("migrated", os.environ["DB"], os.environ["API_KEY"])
+asyncio.run(main())
+"""
+ENV = 'env = {"DB": "$DATABASE_URL", "API_KEY": "marked-secret"}'
+
+
+def declare(folder: Path, *lines: str) -> ChosenWorkload:
+    path = folder / "workload.py"
+    path.write_text(WORKLOAD + "".join(f"    {line}\n" for line in lines))
+    chosen = load_chosen_workload(WorkloadOptions(path))
+    assert chosen is not None
+    return chosen
+
+
+def launcher_for(name: str, application: UserApplication) -> Launcher:
+    logs = application.folder / "logs"
+    logs.mkdir(exist_ok=True)
+    return Launcher(replace(parse_target(name), application=application), logs)
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "name = 1",
+        "env = {'A': 1}",
+        "env = {'A=': ''}",
+        "worker = ['a']",
+        "prepare_timeout_s = 0",
+    ],
+)
+def test_invalid_declaration_is_refused_by_name(tmp_path: Path, line: str) -> None:
+    with pytest.raises(WorkloadError, match=f"Site.{line.split()[0]} must be"):
+        declare(tmp_path, line)
+
+
+def test_methods_may_have_the_names_of_settings(tmp_path: Path) -> None:
+    chosen = declare(
+        tmp_path, "@read", "async def prepare(self, user): pass", "def name(self): pass"
+    )
+    assert list(chosen.application.commands) == ["command"]
+    assert chosen.loaded_file.workload_profile.name == "workload"
+
+
+def test_miniflux_example_is_short_named_and_audited(tmp_path: Path) -> None:
+    example.run(Namespace(folder=tmp_path / "miniflux"))
+    path = tmp_path / "miniflux/workload.py"
+    profile = load_chosen_workload(WorkloadOptions(path)).loaded_file.workload_profile
+    assert derive_wording(profile).title == "Miniflux"
+    assert profile.audited == ("article",)
+    assert len(path.read_text().splitlines()) <= 40
+
+
+def test_folder_watch_names_written_files_but_not_logs(tmp_path: Path) -> None:
+    def write(*names: str) -> None:
+        for name in names:
+            (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+            with (tmp_path / name).open("a") as file:
+                file.write("more")
+
+    write("app.py", "sessions.db")
+    watch = FolderWatch(tmp_path, [tmp_path / "results"])
+    write("log/production.log", "__pycache__/app.pyc", "results/trial.json")
+    assert watch.warnings() == []
+    write("sessions.db", "uploads/1", "uploads/2")
+    assert "(sessions.db, uploads/)" in watch.warnings()[0]
+
+
+@pytest.mark.system
+async def test_targets_share_one_preparation_and_keep_logs_without_secrets(
+    tmp_path: Path,
+) -> None:
+    (tmp_path / "migrate.py").write_text(MIGRATION)
+    application = declare(tmp_path, ENV, 'prepare = "python migrate.py"').application
+    for name, warning_count in (("single", 0), ("horizontal", 1)):
+        launcher = launcher_for(name, replace(application))
+        try:
+            running = await launcher.start()
+            dsn = json.loads((running.folder / "admin.json").read_text())["dsn"]
+            connection = await asyncpg.connect(dsn)
+            await connection.execute("ALTER TABLE notes DISABLE ROW LEVEL SECURITY")
+            await connection.execute("INSERT INTO notes (text) VALUES ($1)", name)
+            rows = await connection.fetch("SELECT * FROM notes ORDER BY id")
+            assert dict(rows) == {1: "é", 2: name}
+            assert await connection.fetchval("SHOW application_name") == "a=b"
+            await connection.close()
+            (tmp_path / "upload").write_text(name)
+        finally:
+            await launcher.stop()
+        assert len(launcher.warnings) == warning_count
+    (line,) = (tmp_path / "logs/prepare.log").read_text().splitlines()
+    assert line.startswith("migrated postgresql://service:***@")
+    assert line.endswith("/service ***")
+    assert (tmp_path / "logs/database.log").exists()
+    assert (tmp_path / "logs/balancer.log").exists()
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(
+    ("script", "timeout_s", "reason"),
+    [
+        ("echo bad $API_KEY; exit 3", 60, r"code 3\. Its last output:\nbad \*\*\*$"),
+        ("sleep 600", 0.1, "raise prepare_timeout_s"),
+    ],
+)
+async def test_failed_preparation_is_an_error_of_the_workload(
+    tmp_path: Path, script: str, timeout_s: float, reason: str
+) -> None:
+    lines = (f"prepare = \"sh -c '{script}'\"", f"prepare_timeout_s = {timeout_s}")
+    launcher = launcher_for("single", declare(tmp_path, ENV, *lines).application)
+    try:
+        with pytest.raises(WorkloadError, match=reason):
+            await launcher.start()
+    finally:
+        await launcher.stop()
+
+
+@pytest.mark.system
+async def test_worker_that_cannot_start_fails_the_target(tmp_path: Path) -> None:
+    application = declare(tmp_path, ENV, 'worker = "echo no $API_KEY"').application
+    launcher = launcher_for("single", application)
+    try:
+        with pytest.raises(TargetError, match=r"(?s)worker did not keep.*no \*\*\*"):
+            await launcher.start()
+    finally:
+        await launcher.stop()
+    assert worker_warnings(tmp_path / "logs")
+    assert not any("marked" in log.read_text() for log in tmp_path.glob("logs/*"))
