@@ -349,6 +349,16 @@ STATEMENT_TIMEOUT_S = 10.0
 # has not started to commit.
 LOCK_TIMEOUT_MS = 3000
 STATEMENT_CACHE_SIZE = 200
+PLANNER_SETTINGS_FOR_LOOKUPS = (
+    "SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off; SET jit = off"
+)
+"""Makes a connection plan each statement once, with an index.
+
+By default, PostgreSQL plans a statement six times on every connection, and part of a
+small batch of orders every time. It also scans a table of a few hundred rows whole,
+several times per order. Before version 18, a scan that cannot be avoided gets such a
+high cost from `enable_seqscan` that it would be compiled, so JIT is turned off.
+"""
 
 # TCP keepalive settings: idle seconds, seconds between probes, and number of probes.
 # The shop never cancels a commit. Without keepalives, a commit would hold its
@@ -450,6 +460,7 @@ class Database:
         name: str,
         patience_s: float | None = None,
         is_primary: bool = False,
+        has_only_lookups: bool = False,
     ) -> None:
         """Create the connection pool.
 
@@ -459,8 +470,12 @@ class Database:
         If `is_primary` is true, the pool refuses to use a read-only server. After a
         failover, the database proxy may still route to the former primary. That server
         may lack recently acknowledged writes.
+
+        Set `has_only_lookups` if the statements find their rows by key. The pool then
+        applies `PLANNER_SETTINGS_FOR_LOOKUPS`.
         """
         self._dsn = dsn
+        self._has_only_lookups = has_only_lookups
         self._dsn_options = {"application_name": name}
         if is_primary:
             self._dsn_options["target_session_attrs"] = "read-write"
@@ -693,7 +708,11 @@ class Database:
                 "numeric", schema="pg_catalog", encoder=str, decoder=int, format="text"
             )
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                return await is_behind_pooler(connection, settings)
+                has_pooler = await is_behind_pooler(connection, settings)
+                # A pooler would pass these settings on to other clients.
+                if self._has_only_lookups and not has_pooler:
+                    await connection.execute(PLANNER_SETTINGS_FOR_LOOKUPS)
+            return has_pooler
         except BaseException:
             connection.terminate()
             raise

@@ -44,7 +44,9 @@ from chandlery.central_baseline.db.catalogue import (
     read_catalogue_and_last_order_ids,
 )
 from chandlery.central_baseline.db.database import (
+    ANONYMOUS_ACCOUNT_ID,
     MAX_FALLBACK_STALENESS_S,
+    MAX_REPLICA_STALENESS_S,
     DatabaseOverloaded,
     DatabaseReader,
     DatabaseUnavailable,
@@ -492,15 +494,21 @@ class CachingCatalogueReader:
             await asyncio.sleep(FALLBACK_COPY_REFRESH_INTERVAL_S)
 
     async def refresh_fallback_copy(self) -> None:
-        """Read the catalogue from the primary, and keep it in memory as a fallback for
-        database outages. Do nothing if the primary does not respond.
+        """Read the catalogue and keep it in memory as a fallback for database outages.
+        Do nothing if the database does not respond.
+
+        A standby is preferred, so that more web servers do not slow down the primary.
+        The copy's age then includes the most that a standby may lag.
         """
-        started_s = time.monotonic()
+        router = self._read_router
+        reader = router.choose_reader(ANONYMOUS_ACCOUNT_ID)
+        lag_s = 0.0
+        if reader is not router.primary:
+            lag_s = router.seconds_since_primary_seen + MAX_REPLICA_STALENESS_S
+        current_at_s = time.monotonic() - lag_s
         with suppress(DatabaseUnavailable, DatabaseOverloaded):
-            self._fallback_catalogue_json = await self._read_from_database(
-                self._read_router.primary
-            )
-            self._fallback_copied_at_s = started_s
+            self._fallback_catalogue_json = await self._read_from_database(reader)
+            self._fallback_copied_at_s = current_at_s
 
     async def _read_through_cache(self, reader: DatabaseReader) -> bytes:
         self._require_readable_database()

@@ -78,11 +78,12 @@ class GroupCommit(Generic[WriteT, ResultT]):
     waits for a standby. Batching therefore raises throughput under load.
 
     The next batch starts when the current commit ends, or when
-    `QUEUE_LENGTH_THAT_FORCES_COMMIT` writes are queued. It also starts after
-    `SLOW_COMMIT_THRESHOLD_S` seconds, so that a stuck commit does not hold up other
-    writes. If two commits are slow, the database is probably saturated. More of them
-    would only wait for the same stock rows, in smaller batches and on colder
-    connections. A partial batch then waits up to `STUCK_COMMITS_THRESHOLD_S` seconds.
+    `QUEUE_LENGTH_THAT_FORCES_COMMIT` writes are queued. A stuck commit must not hold up
+    other writes, so a batch also starts once it has waited twice as long as the last
+    commit took. That wait lies between `SLOW_COMMIT_THRESHOLD_S` and
+    `STUCK_COMMITS_THRESHOLD_S` seconds, and is the longest if two commits are running.
+    A saturated database, on which all commits are slow, thus gets one at a time. More
+    of them would only wait for the same stock rows, in smaller batches.
 
     Under load, the next batch is delayed by up to `GROUP_COMMIT_LINGER_S` seconds to
     collect more writes. The delay applies if at least `MIN_WRITES_TO_DELAY_COMMIT`
@@ -113,6 +114,7 @@ class GroupCommit(Generic[WriteT, ResultT]):
         # If no commit is running, the next commit starts as soon as this many writes
         # are queued.
         self._expected_batch_size = 1
+        self._last_commit_duration_s = 0.0
         # True if a commit is scheduled to start in the next event loop iteration.
         self._is_commit_scheduled = False
         # This timer starts a commit even if too few writes are queued to fill a batch.
@@ -159,8 +161,11 @@ class GroupCommit(Generic[WriteT, ResultT]):
         if running == 0:
             return GROUP_COMMIT_LINGER_S
         # At the limit, the timer starts no commit, but rejects writes that timed out.
-        if running == 1 or running >= MAX_CONCURRENT_COMMITS:
+        if running >= MAX_CONCURRENT_COMMITS:
             return SLOW_COMMIT_THRESHOLD_S
+        if running == 1:
+            wait_s = max(2 * self._last_commit_duration_s, SLOW_COMMIT_THRESHOLD_S)
+            return min(wait_s, STUCK_COMMITS_THRESHOLD_S)
         return STUCK_COMMITS_THRESHOLD_S
 
     def _on_batch_timer_expired(self) -> None:
@@ -205,15 +210,13 @@ class GroupCommit(Generic[WriteT, ResultT]):
 
     def _on_commit_done(self, task: asyncio.Task[None]) -> None:
         self._commit_tasks.discard(task)
-        if not self._commit_tasks:
-            # No commit is running any more. Cancel the timer, which only limited how
-            # long queued writes wait behind a running commit.
-            self._cancel_batch_timer()
-            self._schedule_commit(self._expected_batch_size)
-        elif len(self._commit_tasks) == 1:
-            self._schedule_commit(1)
-        else:
-            self._schedule_commit(QUEUE_LENGTH_THAT_FORCES_COMMIT)
+        if len(self._commit_tasks) <= 1:
+            self._cancel_batch_timer()  # Its delay was chosen for more running commits.
+        self._schedule_commit(
+            QUEUE_LENGTH_THAT_FORCES_COMMIT
+            if self._commit_tasks
+            else self._expected_batch_size
+        )
 
     def _cancel_batch_timer(self) -> None:
         if self._batch_timer is not None:
@@ -224,10 +227,13 @@ class GroupCommit(Generic[WriteT, ResultT]):
         self, group: list[tuple[asyncio.Future[ResultT], WriteT]]
     ) -> None:
         results: Sequence[ResultT | BaseException]
+        loop = asyncio.get_running_loop()
+        started_s = loop.time()
         try:
             results = await self._commit_batch_callback([entry for _, entry in group])
         except BaseException as error:
             results = [error] * len(group)
+        self._last_commit_duration_s = loop.time() - started_s
         for (future, _), result in zip(group, results, strict=True):
             if future.done():
                 # The task that submitted this write was cancelled, so nobody needs the

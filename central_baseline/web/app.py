@@ -105,7 +105,9 @@ def make_shared_services(settings: WebSettings) -> SharedServices:
     """
     dsn = settings.primary_dsn
     name = settings.name
-    primary = Database(dsn, settings.connections, name, is_primary=True)
+    primary = Database(
+        dsn, settings.connections, name, is_primary=True, has_only_lookups=True
+    )
     # Reads get their own connection pool. Otherwise, commits that are waiting for a
     # standby could occupy every connection and block the reads.
     read_pool = Database(dsn, settings.reading_connections, name, is_primary=True)

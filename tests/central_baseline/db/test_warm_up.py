@@ -22,9 +22,9 @@ BACKENDS = "SELECT pid FROM pg_stat_activity WHERE application_name = $1"
 async def make_pool(shop):
     pools = []
 
-    def make(name, size=8):
+    def make(name, size=8, **options):
         dsn = superuser_dsn(shop.rung.layout, shop.rung.admin["dsn"])
-        pools.append(Database(dsn, size, name))
+        pools.append(Database(dsn, size, name, **options))
         return pools[-1]
 
     yield make
@@ -48,6 +48,19 @@ async def test_pool_is_warmed_without_a_change_and_again_after_a_disconnect(make
             await admin.read("SELECT pg_terminate_backend($1, 9000)", row["pid"])
         await until(lambda: writes.missing_connections(1))
     assert await admin.read(state) == before
+
+
+async def test_pool_for_lookups_plans_once_and_uses_the_index_of_a_small_table(
+    make_pool,
+):
+    pool = make_pool("lookups", 1, has_only_lookups=True)
+    await pool.write("CREATE TEMP TABLE small (id int PRIMARY KEY)")
+    await pool.write("ANALYZE small")
+    [step, *_] = await pool.read("EXPLAIN SELECT * FROM small WHERE id = 1")
+    assert step[0].startswith("Index")
+    await pool.read("SELECT * FROM small WHERE id = $1", 1)
+    [row] = await pool.read("SELECT sum(custom_plans) FROM pg_prepared_statements")
+    assert row[0] == 0
 
 
 async def test_idle_web_server_warms_its_read_pool_and_its_write_pool(make_pool):

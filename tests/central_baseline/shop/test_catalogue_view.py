@@ -88,18 +88,26 @@ async def test_catalogue_read_from_the_primary_is_not_marked_stale(
     assert await cluster.shows(written_ago_s=0.0) == ("1", False)
 
 
+@pytest.mark.parametrize(
+    ("standby_position", "primary_reads", "lag_s"), [(100, 0, 3.0), (99, 1, 0.0)]
+)
 async def test_in_memory_catalogue_is_served_with_age_when_all_nodes_fail(
-    cluster: Cluster,
+    cluster: Cluster, standby_position: int, primary_reads: int, lag_s: float
 ) -> None:
+    for node in cluster.nodes[1:]:
+        node.position = standby_position
     before = time.monotonic()
+    await cluster.reads.check_replicas()
+    cluster.primary.asked = 0
     await cluster.view.refresh_fallback_copy()
+    assert cluster.primary.asked == primary_reads
     between = time.monotonic()
     await cluster.loses_its_majority()
     later = time.monotonic()
     shown = await cluster.view.read_catalogue_with_fallback(cluster.primary, None)
     assert shown.serialized_json == b"1"
     assert shown.age_s is not None
-    assert later - between <= shown.age_s <= time.monotonic() - before
+    assert later - between <= shown.age_s - lag_s <= time.monotonic() - before
 
 
 async def test_catalogue_is_read_from_a_demoted_primary_rather_than_from_the_cache(

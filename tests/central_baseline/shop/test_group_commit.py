@@ -150,6 +150,29 @@ async def test_slow_commit_does_not_block_later_writes(commits: Commits) -> None
     assert await slow == 0
 
 
+async def test_database_on_which_every_commit_is_slow_gets_one_at_a_time(
+    commits: Commits, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(order_service, "SLOW_COMMIT_THRESHOLD_S", 0.001)
+    monkeypatch.setattr(order_service, "STUCK_COMMITS_THRESHOLD_S", 3600)
+    gathered = GroupCommit(commits.commit)
+    sent = [asyncio.create_task(gathered.submit(0))]
+    await commits.next()
+    loop = asyncio.get_running_loop()
+    clock = loop.time
+    monkeypatch.setattr(loop, "time", lambda: clock() + 60)
+    commits.ends[0].set()
+    await sent[0]
+    for number in (2, 4, 6):
+        sent.append(asyncio.create_task(gathered.submit(number)))
+        await asyncio.sleep(0.01)
+    for number in (1, 2):
+        await commits.next()
+        commits.ends[number].set()
+    assert commits.groups == [[0], [2], [4, 6]]
+    assert await asyncio.gather(*sent) == [0, 2, 4, 6]
+
+
 async def test_writes_behind_two_slow_commits_are_batched_until_one_of_them_ends(
     commits: Commits, monkeypatch: pytest.MonkeyPatch
 ) -> None:
