@@ -277,10 +277,10 @@ def audit_summary(result: RunResult) -> str:
             f"The audit leaves out {format_count(deleted, 'record')} that the workload "
             "deleted."
         )
-    if hidden := sum(audit.hidden_losses_max for audit in audits):
+    if any(audit.hidden_losses_max for audit in audits):
         sentences.append(
-            f"Reused ids could hide up to {format_count(hidden, 'lost write')}; an "
-            "audit by `user.key` rules that out."
+            "If the database reused ids, that could hide a loss; an audit by "
+            "user.key rules this out."
         )
     return " ".join(sentences)
 
