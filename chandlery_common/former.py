@@ -18,7 +18,8 @@ top-level name such as `node` only if no other installed package has that name.
 import mmap
 import sys
 from bisect import bisect_left
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from importlib import import_module
 from importlib.abc import InspectLoader
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
@@ -202,7 +203,10 @@ def add_former_names(module: ModuleType) -> None:
 
 def resolve_former_name(module: str, name: str) -> Any:
     """Return what an old name of a module refers to now, or raise AttributeError."""
-    location = rename_table.names(to_source_tree_path(module)).get(name)
+    names = rename_table.names(to_source_tree_path(module))
+    if name == "__all__":
+        return _names_for_star_import(sys.modules[module], names, "", None)
+    location = names.get(name)
     if location is None:
         raise AttributeError(f"module {module!r} has no attribute {name!r}")
     return _import_name(location)
@@ -297,6 +301,10 @@ def _install_alias_getattr(
     def module_getattr(name: str) -> Any:
         if name in names:
             return _import_name(names[name])
+        if name == "__all__":
+            return _names_for_star_import(
+                module, names, fallback_module, original_getattr
+            )
         if fallback_module and not name.startswith("__"):
             return getattr(import_module(fallback_module), name)
         if original_getattr is not None:
@@ -304,6 +312,32 @@ def _install_alias_getattr(
         raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
 
     vars(module)["__getattr__"] = module_getattr
+    if "__all__" in vars(module):
+        vars(module)["__all__"] = list(dict.fromkeys([*module.__all__, *names]))
+
+
+def _names_for_star_import(
+    module: ModuleType,
+    names: NewLocationByOldName,
+    fallback_module: str,
+    original_getattr: Callable[[str], Any] | None,
+) -> list[str]:
+    """Return the `__all__` of a module that defines none. Without it, `import *` would
+    miss every name that only `__getattr__` provides.
+    """
+    found = list(vars(module))
+    for name, location in names.items():
+        # A name may have moved to a module whose optional dependency is missing.
+        with suppress(ImportError):
+            _import_name(location)
+            found.append(name)
+    if fallback_module:
+        fallback = import_module(fallback_module)
+        found += getattr(fallback, "__all__", vars(fallback))
+    if original_getattr is not None:
+        with suppress(AttributeError):
+            found += original_getattr("__all__")
+    return [name for name in dict.fromkeys(found) if not name.startswith("_")]
 
 
 # The import hook depends on this module, so it cannot add this module's aliases.

@@ -54,6 +54,19 @@ SUCCESSORS = {
 """Names whose spelling is now used for something else."""
 
 
+def missing_from_star_import(path, names):
+    imported = {}
+    exec(f"from {path} import *", imported)
+    defined = vars(import_module(path))
+    # A module's own `__all__` may leave out what the module itself defines.
+    excluded = defined if "__all__" in defined else ()
+    return [
+        f"{path}.* lacks {name}"
+        for name in names
+        if name not in imported and name not in excluded
+    ]
+
+
 @pytest.mark.parametrize("room", TODAY)
 def test_symbols_of_earlier_releases_still_import_from_their_original_modules(
     room: str,
@@ -70,6 +83,8 @@ def test_symbols_of_earlier_releases_still_import_from_their_original_modules(
                     continue
                 raise
             missing += [f"{path}.{name}" for name in names if not hasattr(module, name)]
+            for spelling in (path, to_installed_path(path)):
+                missing += missing_from_star_import(spelling, names)
             prefixed = import_module(to_installed_path(path))
             different += [
                 f"{to_installed_path(path)}.{name}"

@@ -13,6 +13,9 @@ def forward_moved_names(module: str, new_module: str, names: Collection[str]) ->
     """Let programs import `names` from `module`, although `new_module` defines them."""
 
     def find(name: str) -> object:
+        if name == "__all__":  # `import *` would otherwise miss the moved names.
+            own = [key for key in vars(sys.modules[module]) if not key.startswith("_")]
+            return [*own, *names]
         if name not in names:
             raise AttributeError(f"module {module!r} has no attribute {name!r}")
         return getattr(import_module(new_module), name)

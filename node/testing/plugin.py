@@ -790,7 +790,8 @@ def _qbft_mark_arguments(request: pytest.FixtureRequest) -> dict[str, Any]:
 
 def __getattr__(name: str) -> Any:
     """Provide the inner names of earlier releases, which are looked up on demand."""
-    if name.startswith(("_", "pytest")):  # pytest probes every plugin for such names.
+    # pytest probes every plugin for such names.
+    if name.startswith(("_", "pytest")) and name != "__all__":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from chandlery.common.former import resolve_former_name
 

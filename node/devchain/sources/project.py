@@ -72,11 +72,13 @@ from chandlery.node.primitives.keccak import keccak256
 
 __all__ = [
     "DEPENDENCY_FOLDERS",
+    "MAX_ARTIFACTS",
     "PROJECT_ROOT_MARKERS",
     "ContractRegistry",
     "SmartContractProject",
     "last_program_counters_at_depth",
     "project_root",
+    "read_contracts",
 ]
 
 SOLC_COMMAND = (
