@@ -1081,7 +1081,7 @@ class Campaign:
         self._last_started_target = state.spec.name
         try:
             if isinstance(launcher, Launcher | ClusterLauncher):
-                await launcher.prepare(self._terminal)
+                await launcher.prepare(self._terminal.show_status)
             self._terminal("starting")
             began_s = time.monotonic()
             target = await launcher.start()

@@ -8,7 +8,7 @@ OPML = '<opml><body><outline text="News" xmlUrl="http://news.invalid"/></body></
 
 class Miniflux(ServiceWorkload):
     name = "Miniflux"
-    command = "LISTEN_ADDR=$HOST:$PORT PORT= DISABLE_SCHEDULER_SERVICE=1 miniflux"
+    command = "env -u PORT LISTEN_ADDR=$HOST:$PORT DISABLE_SCHEDULER_SERVICE=1 miniflux"
     env = {"CREATE_ADMIN": "1", "ADMIN_USERNAME": "admin", "ADMIN_PASSWORD": PASSWORD}
     prepare = "miniflux -migrate"
     health_path = "/liveness"
