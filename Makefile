@@ -14,13 +14,15 @@ BLOCKS ?= 0
 VISITS ?=
 # System tests spend half of their time waiting, so three processes keep two cores busy.
 PROCESSES ?= 3
+# SLOWEST is the number of slowest tests that each run of pytest lists.
+SLOWEST ?=
 # WHEELS is an optional source of native executor wheels: a directory, release page or index.
 WHEELS ?= $(wildcard wheels)
 NATIVE = $(BIN)/python node/execution/rust/provide.py --wheels "$(WHEELS)"
 
 # Tests always cache bytecode, even if PYTHONDONTWRITEBYTECODE is set. Otherwise every process
 # that they start would recompile its imports.
-PYTEST = PYTHONDONTWRITEBYTECODE= $(BIN)/pytest
+PYTEST = PYTHONDONTWRITEBYTECODE= $(BIN)/pytest $(if $(SLOWEST),--durations=$(SLOWEST))
 
 # These marker expressions select the test tiers (see CONTRIBUTING.md).
 QUICK = not (long or lint) and not (system or slow)
@@ -28,7 +30,7 @@ REST = not (long or lint) and (system or slow)
 LINT_FILES = $(shell grep -rl --include='test_*.py' pytest.mark.lint tests)
 
 .DEFAULT_GOAL := help
-.PHONY: help compare install native programs picture report-picture transcripts reference results republish test test-all test-rest test-rust test-long check fresh bench-engine bench-parts network simulate chaos flood overload soak lock clean .provided .compiled
+.PHONY: help compare install tools native programs picture report-picture transcripts reference results republish test test-all test-rest test-compare test-rust test-long check fresh bench-engine bench-parts network simulate chaos flood overload soak lock clean .provided .compiled
 
 help: ## show this list
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
@@ -45,6 +47,8 @@ install: .provided ## install into .venv
 	  '    chandlery shop demo    # four validators and a candle shop to click through' \
 	  '    chandlery compare      # benchmark both backends under load and failures; 7 minutes'
 
+tools: $(VENV)/.tools ## install the Python packages for tests and checks
+
 native: $(VENV)/.installed ## build or install the native executor; fails if that is not possible
 	@$(NATIVE) --again
 
@@ -58,6 +62,9 @@ test-all: test test-rest ## run the quick, slow, system and browser tests
 
 test-rest: $(VENV)/.tools .compiled ## run only the slow, system and browser tests
 	$(PYTEST) -n $(PROCESSES) -m '$(REST)'
+
+test-compare: $(VENV)/.tools .provided ## run the default comparison, and check its audit and report
+	$(PYTEST) -m long --capture=no tests/bench/test_default_comparison.py
 
 test-rust: ## run the native executor's own tests; needs Rust
 	cd node/execution/rust && cargo test --release --locked

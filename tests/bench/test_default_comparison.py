@@ -1,0 +1,136 @@
+"""Tests of a whole `chandlery compare` without options, for `make test-compare`.
+
+Nothing here depends on the machine's speed. On a busy machine, a target may miss its
+SLO or recover late, and a trial may be invalid. No machine may lose an order.
+"""
+
+import json
+import re
+import subprocess
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from chandlery.bench.analysis.run import analyse_run
+from chandlery.bench.analysis.verdict import Criterion, judge_run
+from chandlery.bench.results.folder import RunFolder
+from chandlery.bench.results.history import read_trial
+from chandlery.bench.workload.reading import find_scenario, load_scenario
+from chandlery.common.install_info import PYTHON_MODULE_COMMAND
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(1500)]
+
+FAILING_ROLE_BY_TARGET = {
+    "single": "server",
+    "redundant": "primary",
+    "validators-4": "validator",
+}
+ANOMALIES = ("lost", "duplicated", "unexpected", "altered")
+
+
+@dataclass(frozen=True)
+class Comparison:
+    """What a finished `chandlery compare` has stored and printed."""
+
+    folder: Path
+    exit_code: int
+    summary: str
+
+    @property
+    def figures(self) -> dict[str, Any]:
+        return json.loads((self.folder / "figures.json").read_text())
+
+    @property
+    def page(self) -> str:
+        return (self.folder / "report.html").read_text()
+
+
+@pytest.fixture(scope="module")
+def comparison(tmp_path_factory: pytest.TempPathFactory) -> Comparison:
+    home = tmp_path_factory.mktemp("compare")
+    command = [*PYTHON_MODULE_COMMAND, "chandlery", "compare"]
+    with subprocess.Popen(command, cwd=home, stdout=subprocess.PIPE, text=True) as run:
+        try:
+            summary, _ = run.communicate()
+        finally:
+            run.terminate()  # After a timeout, the command must stop its targets.
+    print(summary)
+    return Comparison(home / "runs/latest", run.returncode, " ".join(summary.split()))
+
+
+@pytest.fixture(params=FAILING_ROLE_BY_TARGET)
+def target(comparison: Comparison, request: pytest.FixtureRequest) -> dict[str, Any]:
+    targets = {target["name"]: target for target in comparison.figures["targets"]}
+    assert list(targets) == list(FAILING_ROLE_BY_TARGET)
+    assert targets[request.param]["missing"] is None
+    return targets[request.param]
+
+
+def test_run_finishes_and_its_exit_code_follows_from_the_samples(comparison) -> None:
+    verdict = judge_run(analyse_run(RunFolder(comparison.folder)))
+    assert verdict.holds(Criterion.FINISHED, Criterion.CHECKS, Criterion.AUDITED)
+    assert comparison.exit_code == comparison.figures["exit_code"] == verdict.exit_code
+    assert comparison.figures["left_out"] == []
+
+
+def test_every_acknowledged_order_is_stored_exactly_once(comparison, target) -> None:
+    audits = [load["orders"] for load in (*target["trials"], *target["sweep_audits"])]
+    for audit in audits:
+        assert [kind for kind in ANOMALIES if audit[kind]] == []
+        assert audit["there"] >= audit["acknowledged"]
+    acknowledged = sum(
+        record.operation == "place_order" and record.outcome == "ok"
+        for path in comparison.folder.glob(f"targets/{target['name']}/*/trial.json")
+        for record in read_trial(path.parent).records
+    )
+    assert sum(audit["acknowledged"] for audit in audits) == acknowledged > 0
+
+
+def test_money_stock_and_replicas_are_intact_after_the_machine_loss(target) -> None:
+    for trial in target["trials"]:
+        (fault,) = trial["faults"]
+        assert (fault["fault"], fault["not_run"]) == ("machine-loss", None)
+        assert fault["role"] == FAILING_ROLE_BY_TARGET[target["name"]]
+        checks = trial["checks"]
+        assert checks["money conserved"]["passed"]
+        assert checks["stock matches orders"]["passed"]
+        assert checks["no acknowledged address change lost"]["passed"]
+        assert checks["all copies agree"]["passed"] or target["name"] == "single"
+
+
+def test_throughput_latency_cost_and_downtime_are_measured(target) -> None:
+    rounds = load_scenario(find_scenario("quick")).knee.rounds
+    assert not target["is_sweep_aborted"]
+    assert len(target["sweep_audits"]) >= rounds
+    assert target["peak"]["orders_per_s"] > 0
+    trial = target["trials"][-1]
+    assert trial["operations"]["place_order"]["latency_ms"]["p50"] > 0
+    assert trial["cost"]["cpu_ms_per_order"] > 0
+    outage = target["outages"][-1]
+    assert outage["buyers"] > 0
+    if target["name"] == "single":
+        assert not outage["recovered"]
+
+
+def test_report_and_summary_have_all_setups_findings_and_the_audit(comparison) -> None:
+    def values_of(attribute: str) -> set[str]:
+        return set(re.findall(rf'{attribute}="([^"]+)"', comparison.page))
+
+    assert values_of("data-setup") == set(FAILING_ROLE_BY_TARGET)
+    assert values_of("data-finding") >= {"throughput", "failure"}
+    if comparison.figures["valid"]:  # Only valid trials have a latency to compare.
+        assert "latency" in values_of("data-finding") & values_of("<section id")
+        assert "Latency" in comparison.summary
+    assert values_of("<section id") >= {"throughput", "failures", "audit"}
+    assert "<svg" in comparison.page
+    acknowledged = sum(
+        load["orders"]["acknowledged"]
+        for target in comparison.figures["targets"]
+        for load in (*target["trials"], *target["sweep_audits"])
+    )
+    for text in (comparison.page, comparison.summary):
+        assert f"None of {acknowledged:,} " in text
+    for word in (*FAILING_ROLE_BY_TARGET, "Throughput", "Failure", "report.html"):
+        assert word in comparison.summary
