@@ -70,10 +70,17 @@ SHARING = (
 """
 LONG = (
     *(part for shared in SHARING for part in shared),
+    # These mostly wait, and so leave the CPU to the browser and the validators above.
+    "tests/bench/test_peak.py",
+    "tests/bench/test_campaign.py",
     "tests/node/compiled/",
     CENTRAL + "test_",
     "tests/node/testing/",
     "tests/clients/",
+    "tests/bench/cluster/",
+    "tests/test_installation.py",
+    "tests/test_documents.py",
+    "tests/node/networks/test_running.py",
 )
 """Paths of slow tests, in the order in which they are started."""
 

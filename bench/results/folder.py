@@ -260,7 +260,8 @@ def from_json_data(kind: Any, data: Any) -> Any:
     Missing dataclass fields take their defaults. Some objects, such as histograms, are
     stored as null. Those objects are restored as empty instances.
     """
-    if kind is Any:
+    # Most values are plain strings and numbers, and inspecting their type is slow.
+    if kind is Any or kind is type(data):
         return data
     type_args = get_args(kind)
     origin = get_origin(kind)

@@ -6,6 +6,7 @@ import json
 import os
 import subprocess
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -125,11 +126,24 @@ def test_cast_shows_the_revert_reason(url: str, shop: str) -> None:
     assert "not_authorized" in said
 
 
+@cache
+def solc_version() -> str:
+    """Ask the compiler only once. Forge asks often, and loading it takes seconds."""
+    node, packages = javascript("foundry")
+    environment = {"NODE_PATH": str(packages)}
+    command = [node, SOLC, "--version"]
+    return subprocess.check_output(command, env=environment, text=True).strip()
+
+
 def configure_forge(folder: Path) -> None:
     """Make a folder a Foundry project that compiles without a download."""
     node, packages = javascript("foundry")
     solc = folder / "solc"
-    solc.write_text(f'#!/bin/sh\nNODE_PATH={packages} exec {node} {SOLC} "$@"\n')
+    solc.write_text(
+        "#!/bin/sh\n"
+        f'if [ "$1" = --version ]; then echo "{solc_version()}"; exit; fi\n'
+        f'NODE_PATH={packages} exec {node} {SOLC} "$@"\n'
+    )
     solc.chmod(0o755)
     profile = f'[profile.default]\nsolc = "{solc}"\noffline = true\n'
     (folder / "foundry.toml").write_text(profile)
