@@ -182,9 +182,7 @@ class TopLevelScenarioSettings:
     targets: tuple[str, ...]
     """The targets to measure, unless `--target` is given."""
     client: Annotated[str, OneOf(*HTTP_CLIENT_LIBRARIES)] = HTTP_CLIENT_LIBRARIES[0]
-    """The HTTP library that the load generator uses. The default is `aiohttp` in a
-    fully specified scenario file, meaning one that sets every non-optional setting.
-    """
+    """The HTTP library that the load generator uses."""
     past_orders: Annotated[int, NumberRange(0, PRELOADED_ORDERS_MAX)] = 0
     """Number of orders that are placed before the load starts, to give the shop a
     history.

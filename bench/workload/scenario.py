@@ -264,8 +264,7 @@ class ClientRetryPolicy:
     """The delay before the next attempt."""
     jitter: Annotated[float, NumberRange(0, 1)] = 0.0
     """The fraction of the retry delay that is random, so that clients do not all retry
-    at the same time. The default is 0 in a fully specified scenario file, meaning one
-    that sets every non-optional setting.
+    at the same time.
     """
 
 

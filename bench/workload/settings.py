@@ -6,6 +6,10 @@ by key, lists are replaced, and `false` removes an inherited table. An inherited
 that would defeat one of the file's own is dropped, such as a fault's `hold_s` if the
 file sets `phases.after_fault_s`. Unknown keys are errors. A run stores the completed
 scenario, so changing a default never changes what a stored run means.
+
+Stored scenarios of early releases lack only optional keys, and must keep their meaning.
+A file that has no `extends` and sets every key of `bench/workload/defaults.toml`
+therefore defaults to `client = "aiohttp"` and `retry.jitter = 0`.
 """
 
 from collections.abc import Callable, Iterator

@@ -84,11 +84,12 @@ class ConsensusConfig:
 
     gathering_ms: int = 40
     """A fixed time that a proposer waits for more transactions after the first one.
-    Local networks set it to 0, and then batch transactions only under load.
+    With 0, as on local networks, blocks are produced on demand: a proposer waits only
+    under load.
     """
     min_block_interval_ms: int = 100
-    """Minimum time between blocks. Local networks set it to 1. Unless `gathering_ms` is
-    0, the value 100 turns both delays off, so that blocks are produced on demand.
+    """Minimum time between blocks. Local networks set it to 1. If `gathering_ms` is
+    above 0, the default of 100 stands for blocks on demand, and neither delay applies.
     """
     empty_block_period_ms: int = 5_000
     """The time between blocks while there are no transactions."""

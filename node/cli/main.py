@@ -28,9 +28,10 @@ GETTING_STARTED_COMMANDS = {
     "shop demo": "start a candle shop on four validators, to click through",
     "story": "take a guided tour in the browser, on real servers",
     "compare": "benchmark PostgreSQL against the chain, with failures",
+    "bench example": "copy a workload, to benchmark your own application",
     "lab": "list short lessons that break a shop and explain it",
     "network up net": "start four validators in the directory net",
-    "dev": "run a dev chain for contract tests",
+    "dev": "run a dev chain for Foundry, Hardhat or web3.py",
 }
 """The commands that the overview suggests to a new user, with their descriptions."""
 COMMAND_GROUPS = {
@@ -104,6 +105,8 @@ def _report_error(error: Exception, cli_args: list[str]) -> int:
 
 
 def _dispatch_command(cli_args: list[str]) -> int:
+    if sys.platform == "win32":
+        raise CommandError("on Windows, install and run chandlery in WSL2")
     commands = {
         entry.name: entry for entry in entry_points(group=COMMAND_ENTRY_POINT_GROUP)
     }
@@ -185,6 +188,7 @@ def _print_overview(commands: dict[str, EntryPoint]) -> None:
     for command_line, purpose in GETTING_STARTED_COMMANDS.items():
         if command_line.split()[0] in commands:
             print(f"  chandlery {command_line:<16}{purpose}")
+    print(f"  {'pytest':<26}run your contract tests, with the fixture `devchain`")
     for title, names in groups.items():
         if installed := [name for name in names if name in commands]:
             print(f"\n{title}:")

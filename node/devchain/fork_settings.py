@@ -30,7 +30,7 @@ class ForkSettings:
     block: int | None = None
     """The number of the block to fork; None selects the latest block."""
     transaction_hash: str | None = None
-    """An alternative to `block`: the fork starts right after this transaction."""
+    """The transaction right after which the fork starts, instead of a block number."""
     chain_id: int | None = None
     """The upstream's chain id. If it is None, the node is asked for it."""
     own_chain_id: int | None = None

@@ -192,8 +192,8 @@ class DevSettings:
     """The derivation path of the accounts' keys; empty selects m/44'/60'/0'/0."""
     clock: str = WALL_CLOCK_MODE
     """With "virtual", time moves only with blocks and on request. With "wall", it also
-    follows the wall clock. "auto", the default of `DevChain` and the fixtures, is
-    "wall" until the time is set or advanced, and "virtual" from then on.
+    follows the wall clock. "auto" is "wall" until the time is set or advanced, and
+    "virtual" from then on.
     """
 
     @property

@@ -92,10 +92,11 @@ def field_table(
     or JSON file.
 
     `defaults`, `types` and `keys` override the default, type and key shown for
-    individual fields.
+    individual fields. Keys without effect come last.
     """
     hints = get_type_hints(class_, include_extras=True)
     texts = docstrings_by_name(class_)
+    ordered = sorted(fields(class_), key=lambda f: "has no effect." in texts[f.name])
     return format_table(
         ("Key", "Type", "Default", "Description"),
         (
@@ -105,6 +106,6 @@ def field_table(
                 format_json_code_span((defaults or {}).get(field.name, field.default)),
                 texts[field.name],
             )
-            for field in fields(class_)
+            for field in ordered
         ),
     )

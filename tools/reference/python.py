@@ -11,6 +11,7 @@ from typing import Any, Self, cast
 from chandlery import extensions, qbft, testing, workload
 from chandlery.bench.harness import definition
 from chandlery.node.cli import main
+from chandlery.node.devchain.clock import AUTO_CLOCK_MODE
 from chandlery.node.devchain.fork_settings import ForkSettings
 from chandlery.node.devchain.node import DevSettings
 from chandlery.node.testing import plugin
@@ -97,6 +98,8 @@ EXTENSION_POINTS_BY_MODULE = {
 """The names that the API reference lists as extension points, by module. Developers use
 them to add a topology, a benchmark target or a kind of fault.
 """
+DEVCHAIN_DEFAULTS = {"clock": AUTO_CLOCK_MODE}
+"""The defaults in which `DevChain` differs from `DevSettings`."""
 INTRODUCTION = """\
 This page defines chandlery's public Python API. The [testing guide](../testing.md) has
 examples. Anything that neither page shows is internal. `DevChain` can also be
@@ -205,7 +208,8 @@ def _devchain_setting_table_rows(
 ) -> Iterator[tuple[str, str, str]]:
     texts = docstrings_by_name(class_)
     for field in fields(class_):
-        default = "" if field.default is MISSING else f"`{field.default!r}`"
+        value = DEVCHAIN_DEFAULTS.get(prefix + field.name, field.default)
+        default = "" if value is MISSING else f"`{value!r}`"
         yield f"`{prefix}{field.name}`", default, texts[field.name]
 
 
@@ -225,6 +229,8 @@ def _render_class_section(class_: type, module: str = "") -> Iterator[str]:
         texts = docstrings_by_name(base)
         for node in module_or_class_statements(base):
             if isinstance(node, FunctionDefNode) and _is_public(node.name):
+                if ".setter" in decorator_source_texts(node):
+                    continue
                 members[node.name] = (
                     f"`{node.name}{format_method_signature(node)}`",
                     texts[node.name],
