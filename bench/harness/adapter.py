@@ -46,6 +46,7 @@ from chandlery.bench.harness.paging import require_more_than_a_page
 from chandlery.bench.harness.precheck import READ_BACK_ATTEMPTS as READ_BACK_ATTEMPTS
 from chandlery.bench.harness.precheck import READ_BACK_PAUSE_S as READ_BACK_PAUSE_S
 from chandlery.bench.harness.precheck import Precheck
+from chandlery.bench.harness.query import has_query
 from chandlery.bench.harness.state import pickle_workload_state, restore_workload_state
 from chandlery.bench.harness.user import User as User
 from chandlery.bench.progress import Terminal
@@ -437,7 +438,7 @@ class WorkloadAdapter(ABC):
                 self._progress(f"waiting for {len(lost):,} delayed write(s)")
             await asyncio.sleep(CONFIRM_LOSS_AFTER_S)
             # A query needs no application, unless that has yet to store the writes.
-            if delay_s or not isinstance(self.workload.read_back, str):
+            if delay_s or not has_query(self.workload):
                 await self.require_healthy_target()
 
     def _limit_backlog(self, changes: int, waited_s: float, delay_s: float) -> None:

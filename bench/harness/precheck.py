@@ -29,6 +29,7 @@ from chandlery.bench.harness.keys import (
 from chandlery.bench.harness.matching import AuditRules, SentOperation
 from chandlery.bench.harness.mistakes import UserCode, WorkloadError
 from chandlery.bench.harness.paging import USUAL_PAGE_SIZES
+from chandlery.bench.harness.query import has_query
 from chandlery.bench.harness.state import pickle_workload_state, temporary_state
 from chandlery.bench.harness.user import User
 from chandlery.bench.results.samples import WriteRecord
@@ -142,7 +143,7 @@ class Precheck:
             )
 
     async def _query_initial_rows(self) -> Counter[str]:
-        if isinstance(self._adapter.workload.read_back, str):
+        if has_query(self._adapter.workload):
             # The first write may create the table. A later read reports a bad query.
             with suppress(WorkloadError):
                 return await self._adapter.read_back([])

@@ -14,6 +14,11 @@ CONNECT_TIMEOUT_S = 10.0
 QUERY_TIMEOUT_S = 120.0
 
 
+def has_query(workload: Any) -> bool:
+    """Return whether a workload's read-back is an SQL query rather than a method."""
+    return isinstance(workload.read_back, str)
+
+
 def database_url_from_environment() -> str:
     """Return the database of a service that the user has started. `DATABASE_URL` is not
     used, because a shell may have it for quite another database.

@@ -64,7 +64,11 @@ from chandlery.bench.harness.keys import (
 )
 from chandlery.bench.harness.matching import SentOperation
 from chandlery.bench.harness.mistakes import UserCode, WorkloadError
-from chandlery.bench.harness.query import database_url_from_environment, query_primary
+from chandlery.bench.harness.query import (
+    database_url_from_environment,
+    has_query,
+    query_primary,
+)
 from chandlery.bench.harness.user import TIMEOUT_RESULT, Sender, User
 from chandlery.bench.results.samples import RequestOutcome, WriteRecord
 from chandlery.bench.workload.profile import WRITE_OPERATION_KIND
@@ -520,7 +524,7 @@ class ServiceWorkloadAdapter(WorkloadAdapter):
         self._initial_class_headers = dict(type(workload).headers)
         # Without a copy, a token that `setup` adds would also go to the next target.
         workload.headers = dict(workload.headers)
-        self.may_read_one_page = not isinstance(workload.read_back, str)
+        self.may_read_one_page = not has_query(workload)
         self.is_setting_up = False
         self.client = client
         self.entrance_count = len(client.endpoints.urls)
@@ -557,7 +561,7 @@ class ServiceWorkloadAdapter(WorkloadAdapter):
         self, users: int, progress: ProgressCallback, earlier: SetupResult | None = None
     ) -> SetupResult:
         """Run the workload's setup and the check before the load."""
-        if earlier is None and isinstance(self.workload.read_back, str):
+        if earlier is None and has_query(self.workload):
             # A missing database is reported before anything is written.
             with self.code.add_location_to_errors(self.workload.read_back):
                 await self._query("SELECT 1")
@@ -625,9 +629,8 @@ class ServiceWorkloadAdapter(WorkloadAdapter):
         return await query_primary(dsn, query)
 
     async def _call_read_back(self) -> object:
-        query: object = self.workload.read_back
-        if isinstance(query, str):
-            return await self._query(query)
+        if has_query(self.workload):
+            return await self._query(str(self.workload.read_back))
         service = _ReadBackService(self)
         try:
             stored = await self.workload.read_back(service)
