@@ -6,6 +6,7 @@ Importing this module is cheap: each command loads its dependencies when it runs
 import argparse
 import json
 import os
+import signal
 import sys
 import tempfile
 from dataclasses import replace
@@ -708,3 +709,6 @@ def main() -> int:
     except (CentralError, CommandError) as error:
         print(f"central_baseline: {error}", file=sys.stderr)
         return error.exit_code
+    except KeyboardInterrupt:
+        print("\ncentral_baseline: stopped by Ctrl-C", file=sys.stderr)
+        return 128 + signal.SIGINT

@@ -28,6 +28,7 @@ from chandlery.bench.running.session import (
     steady_scenario,
 )
 from chandlery.bench.targets.launch import Launcher
+from chandlery.bench.targets.programs import check_platform
 from chandlery.bench.targets.spec import TargetSpec, parse_local_targets
 from chandlery.bench.workload.fitting import LoadFit, rate_within_capacity
 from chandlery.bench.workload.scenario import Scenario, SessionKind
@@ -99,6 +100,7 @@ def choose_steady_targets(
     """
     options = WorkloadOptions.from_arguments(arguments)
     specs = parse_local_targets(targets_for_variants(arguments.targets, options))
+    check_platform(specs)
     scenario = fit = None
     if arguments.into is None:
         workload = load_chosen_workload(options)

@@ -4,19 +4,25 @@ A moment is a short, seeded delay after a seeded file has appeared, so that it f
 into the same phase on slow and on fast machines.
 """
 
+import json
+import os
 import random
 import signal
 import subprocess
 import sys
 import time
-from contextlib import suppress
+from base64 import b64encode
+from contextlib import closing, suppress
 from dataclasses import dataclass
+from http.client import HTTPConnection
 from pathlib import Path
 
 import psutil
 import pytest
 
+from chandlery.central_baseline.config import DirectoryLayout
 from chandlery.central_baseline.manifests.container import run_health_check
+from chandlery.central_baseline.servers.first_start import reset_unfinished_databases
 from chandlery.common.ports import find_free_ports
 from chandlery.common.timing import wait_until
 from tests.commands import called
@@ -177,3 +183,22 @@ def test_start_succeeds_with_more_seeds(name, seed, tmp_path_factory, request):
         request.getfixturevalue("etcd")
     folder = tmp_path_factory.mktemp("first") / "d"
     check_start_after_interruptions(name, seed, 1 + seed % 3, folder)
+
+
+def test_reset_deletes_its_own_cluster_from_etcd_but_not_another(etcd, tmp_path):
+    host = os.environ["CHANDLERY_ETCD_HOSTS"]
+
+    def request(operation, **fields):
+        fields["key"] = b"/service/shop/initialize"
+        body = {name: b64encode(value).decode() for name, value in fields.items()}
+        with closing(HTTPConnection(host)) as connection:
+            connection.request("POST", f"/v3/kv/{operation}", json.dumps(body))
+            return json.load(connection.getresponse())
+
+    request("put", value=b"7")
+    control_file = tmp_path / "db1/data/global/pg_control"
+    for system_id, is_kept in ((8, True), (7, False)):
+        control_file.parent.mkdir(parents=True)
+        control_file.write_bytes(system_id.to_bytes(8, sys.byteorder))
+        reset_unfinished_databases(DirectoryLayout(tmp_path), host)
+        assert ("kvs" in request("range")) == is_kept
