@@ -63,6 +63,11 @@ CHECK_BY_SERVICE_SETTING: dict[str, tuple[str, Callable[[Any], bool]]] = {
         lambda value: type(value) in (int, float) and 0 < value < math.inf,
     ),
     "worker": ("a string", lambda value: isinstance(value, str)),
+    "write_delay_s": (
+        "a number of seconds",
+        lambda value: type(value) in (int, float) and 0 <= value < math.inf,
+    ),
+    "keeps_cookies": ("True or False", lambda value: isinstance(value, bool | None)),
 }
 """The same for the attributes that are read with `service_setting`."""
 WorkloadT = TypeVar("WorkloadT", bound=Workload[Any, Any])
