@@ -351,7 +351,7 @@ class FaultResult:
     # The effect on browser users; measured only with `--shopper browser`.
     browser_impact: Annotated[BrowserImpact | None, JsonKey("seen")] = None
     counted_verdict: OperationVerdict | None = None
-    """The verdict on all counted operations of a user's workload together."""
+    """The verdict on all counted operations together, if there are several."""
     lost_operations: tuple[str, ...] = ()
     """The operations of a user's workload that made the lost writes."""
     not_audited_reason: str = ""

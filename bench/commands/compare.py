@@ -192,7 +192,7 @@ def run(arguments: argparse.Namespace) -> int:
     server_cores = getattr(arguments, "server_cores", None)
     if server_cores is not None:
         validate_server_cores(server_cores, scenario, specs, bool(cluster))
-    load_fit = _requested_load_fit(arguments, scenario)
+    load_fit = _requested_load_fit(arguments, scenario, workload)
     terminal.print_line(
         f"scenario {scenario.name} ({scenario.size}), seed {seed}, "
         f"{len(targets)} target(s), about {expected_run_minutes(scenario, targets)} min"
@@ -260,7 +260,7 @@ def _scenario_and_targets(
 
 
 def _requested_load_fit(
-    arguments: argparse.Namespace, scenario: Scenario
+    arguments: argparse.Namespace, scenario: Scenario, workload: ChosenWorkload | None
 ) -> LoadFit | None:
     """Return the fit for `--max-rate`, or one whose rate is still to be measured.
     Return None if the scenario's rates apply as they are.
@@ -274,7 +274,7 @@ def _requested_load_fit(
             raise BenchError(f"--max-rate: {scenario.name} has no constant rate")
         return plan_load_fit(scenario, fit, rate)
     has_own_rate = "arrivals" in fit.user_settings or "load" in fit.user_settings
-    if scenario.workload.is_builtin or has_own_rate or has_curve:
+    if workload is None or has_own_rate or has_curve:
         return None
     return fit
 

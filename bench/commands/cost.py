@@ -109,6 +109,12 @@ async def measure_target_cost(
     )
     try:
         async with open_steady_load_session(load, terminal) as session:
+            # A user's operations were each tried during the setup, and may be rare.
+            if (
+                user_load is None
+                and await session.wait_until_healthy(RECOVERY_TIMEOUT_S) is None
+            ):
+                raise BenchError("not every operation worked before the measurement")
             with ExitStack() as stack:
                 return await _measure_load_and_idle(
                     session, stack, seconds, terminal.print_line
@@ -135,12 +141,6 @@ async def _measure_load_and_idle(
         )
 
     workload = session.scenario.workload
-    # A user's operations were each tried during the setup, and some may be rare.
-    if (
-        workload.is_builtin
-        and await session.wait_until_healthy(RECOVERY_TIMEOUT_S) is None
-    ):
-        raise BenchError("not every operation worked before the measurement")
     await session.wait(WARMUP_S)
     progress(f"measuring {seconds:g} s under load")
     from_s = session.now_s

@@ -507,10 +507,8 @@ def add_operation_verdicts(
         )
         for name in operations
     }
-    losing_operations = (
-        workload.audited if workload.is_builtin else cell.lost_operations
-    )
-    if not workload.is_builtin:
+    losing_operations = cell.lost_operations or workload.audited
+    if len(workload.counted) > 1:
         usual_ms = max(usual.get(name) or 0.0 for name in workload.counted)
         counted = operation_verdict(
             records,

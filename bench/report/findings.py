@@ -246,7 +246,10 @@ def _latency_finding_at(result: RunResult, load: str, metric: Metric) -> Finding
         if len(sites) > 1:
             notes.append(REGIONS_NOTE)
     if any(
-        t.descriptor and t.descriptor.rung == "cdn" for t in result.measured_targets
+        t.descriptor
+        and t.descriptor.rung == "cdn"
+        and t.name not in result.typed_manifest.services
+        for t in result.measured_targets
     ):
         notes.append(CDN_NOTE)
     return Finding(

@@ -51,7 +51,7 @@ def small_allowance_advice(result: RunResult) -> str:
     """
     allowance = result.cpu_allowance
     scenario = result.scenario
-    if result.workload.is_builtin or not allowance.limit_method:
+    if not allowance.limit_method:
         return ""
     trials = [
         trial

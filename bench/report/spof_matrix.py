@@ -4,7 +4,6 @@ from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 
-from chandlery.bench.analysis.outage import ORDER_OPERATION
 from chandlery.bench.analysis.spof import (
     SLO_MS,
     SPOF_FILE,
@@ -123,7 +122,7 @@ def _matrix_report_blocks(matrix: SpofMatrix) -> list[ReportBlock]:
         return [summary]
     blocks: list[ReportBlock] = [
         summary,
-        _downtime_table(faults, _wording(matrix)),
+        _downtime_table(faults, matrix),
         _operation_table(faults, matrix),
     ]
     if matrix.baseline_s_by_browser_action:
@@ -132,14 +131,14 @@ def _matrix_report_blocks(matrix: SpofMatrix) -> list[ReportBlock]:
     return blocks
 
 
-def _downtime_table(
-    faults: Sequence[FaultResult], wording: WorkloadWording
-) -> ReportTable:
+def _downtime_table(faults: Sequence[FaultResult], matrix: SpofMatrix) -> ReportTable:
     """Return what each fault did to buyers. Results of earlier releases hold only the
     longest stall.
     """
+    wording = _wording(matrix)
+    counted = (matrix.workload or SHOP_WORKLOAD).counted
     verdicts = [
-        fault.counted_verdict or fault.verdicts_by_operation.get(ORDER_OPERATION)
+        fault.counted_verdict or fault.verdicts_by_operation.get(counted[0])
         for fault in faults
     ]
     has_downtime = any(v and v.downtime_s is not None for v in verdicts)

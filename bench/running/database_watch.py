@@ -28,7 +28,8 @@ SELECT NOT pg_is_in_recovery() AND (
 
 def database_proxy_dsns(target_folder: Path) -> list[str]:
     """Return a read-only login through each local database proxy of a service."""
-    admin = read_json(target_folder / "admin.json")
+    path = target_folder / "admin.json"
+    admin = read_json(path) if path.is_file() else {}
     if not (ports := admin.get("database_proxy_ports")):
         return []
     url = urlsplit(admin["dsn"])

@@ -167,8 +167,6 @@ class FaultSchedule:
             self._record_event(event, active.name, active.fault)
 
         self._stop_watching_database()
-        if self._session.scenario.workload.is_builtin:
-            return
         if dsns := database_proxy_dsns(self._session.running_target.folder):
             self._database_watch = asyncio.create_task(watch_database(dsns, record))
 

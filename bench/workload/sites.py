@@ -310,11 +310,11 @@ def _explain_placement(
     explanation = f"{subject} in {centre}, the site nearest to the clients on average. "
     if standbys:
         explanation += (
-            f"The standbys are in {sites_of(standbys)}, so an acknowledged order "
+            f"The standbys are in {sites_of(standbys)}, so an acknowledged write "
             "survives the loss of any one site"
         )
     else:
-        explanation += "Losing that site loses the orders"
+        explanation += "Losing that site loses the data"
     if edges := by_role.get(EDGE_ROLE):
-        explanation += f". Edge caches in {sites_of(edges)} serve pages, but not prices"
+        explanation += f". Edge caches in {sites_of(edges)} serve what may be cached"
     return f"{explanation}."
