@@ -140,7 +140,7 @@ def load_workload(path: Path) -> WorkloadFile:
     if service is not None:
         _check_service_settings(service, code)
         name = service_setting(service, "name").strip()
-        profile = replace(profile, name=name or profile.name)
+        profile = replace(profile, declared_name=name)
     extra_files = _service_files(service, path.parent) | _contract_files(
         text, path.parent
     )

@@ -52,7 +52,6 @@ class WorkloadProfile:
     """What the benchmark knows about a workload without running it."""
 
     name: str
-    """The name that the application declares, or else the stem of the file's name."""
     operations: tuple[OperationProfile, ...]
     counted: tuple[str, ...]
     """The operations to which throughput, the SLO and outages refer."""
@@ -69,6 +68,8 @@ class WorkloadProfile:
     """The absolute path of the workload's file, or "" for the built-in workload."""
     digests: tuple[SourceFileDigest, ...] = ()
     """The workload's file, followed by the files next to it that it uses."""
+    declared_name: Annotated[str, STRING_FIELD_CHECK] = ""
+    """The `name` of the workload's service, if it has one."""
 
     @property
     def operation_names(self) -> tuple[str, ...]:
@@ -85,9 +86,7 @@ class WorkloadProfile:
     @property
     def application_name(self) -> str:
         """What a sentence calls the application: its declared name, if it has one."""
-        if self.is_builtin:
-            return "the shop"
-        return "the application" if self.name == Path(self.file).stem else self.name
+        return self.declared_name or "the application"
 
     @property
     def is_builtin(self) -> bool:

@@ -98,14 +98,12 @@ def derive_wording(workload: WorkloadProfile) -> WorkloadWording:
     plural = replace_control_characters(workload.plural)
     subject = workload.counted[0] if len(workload.counted) == 1 else capitalized(noun)
     title = workload.digests[0].path if workload.digests else workload.name
-    if workload.application_name == workload.name:  # The workload declares a name.
-        title = workload.name
     return WorkloadWording(
         singular_noun=noun,
         plural_noun=plural,
         client_noun="client",
         latency_label_prefix=replace_control_characters(subject),
-        title=replace_control_characters(title),
+        title=replace_control_characters(workload.declared_name or title),
         affected_noun=noun,
         affected_plural=plural,
         read_noun=f"{replace_control_characters(workload.main_read)} read".lstrip(),

@@ -332,3 +332,34 @@ def test_custom_workload_runs_on_a_cluster_without_losing_writes(
     workload = cluster.folder(1) / "tokens/workload.py"
     workload.write_text(workload.read_text().replace("python ", "no-such-runtime "))
     assert "the service needs no-such-runtime" in cluster.run(1, compare, 2).stderr
+
+
+DECLARED_SERVICE = """
+from chandlery.workload import ServiceWorkload, read
+class Site(ServiceWorkload):
+    command = "python -m http.server --bind $HOST $PORT"
+    env = {"API_KEY": "marked-secret"}
+    prepare = "sh -c 'echo built $API_KEY | tee asset.txt'"
+    worker = "sh -c 'echo working $API_KEY; exec sleep 600'"
+    @read
+    async def asset(self, user):
+        assert "built marked" in (await user.http.get("/asset.txt")).text
+"""
+
+
+@pytest.mark.long
+def test_prepared_files_variables_and_workers_reach_every_web_host(
+    cluster: Machines,
+) -> None:
+    light = LIGHT.replace("past_orders = 10\n", "")
+    (cluster.folder(1) / "light.toml").write_text(light + BRIEF % 4)
+    (cluster.folder(1) / "site").mkdir()
+    (cluster.folder(1) / "site/workload.py").write_text(DECLARED_SERVICE)
+    cluster.run(1, f"{COMPARE} --workload site/workload.py --target horizontal")
+    logs = latest(cluster) / "targets/horizontal"
+    assert (logs / "prepare.log").read_text() == "built ***\n"
+    for name in ("app1", "app2"):
+        (log,) = logs.glob(f"hosts/*/{name}.log")
+        assert '/asset.txt HTTP/1.1" 200' in log.read_text()
+        assert "working ***" in log.with_stem(f"{name}-worker").read_text()
+    assert cluster.leftovers() == []

@@ -80,7 +80,7 @@ def test_methods_may_have_the_names_of_settings(tmp_path: Path) -> None:
         tmp_path, "@read", "async def prepare(self, user): pass", "def name(self): pass"
     )
     assert list(chosen.application.commands) == ["command"]
-    assert chosen.loaded_file.workload_profile.name == "workload"
+    assert chosen.loaded_file.workload_profile.declared_name == ""
 
 
 def test_miniflux_example_is_short_named_and_audited(tmp_path: Path) -> None:
