@@ -30,6 +30,9 @@ def adapt_scenario_to_workload(
         tables["session"] = _adapt_sessions_to_workload(tables["session"], workload)
     if "mix" not in user_tables:
         tables.pop("mix", None)  # A shipped mix names the shop's operations.
+        own_sweep = user_tables.get("knee", {})
+        if isinstance(own_sweep, dict) and "mix" not in own_sweep:
+            tables.get("knee", {}).pop("mix", None)
     if "load" in tables and "load" not in user_tables:
         loads = [_adapt_load_to_workload(load, workload) for load in tables["load"]]
         tables["load"] = [load for load in loads if load.get("steps") != []]

@@ -136,3 +136,8 @@ def test_application_is_blamed_only_if_it_had_time(run, database_s, service_s, w
     )
     words = words.replace("the application", TOKENS.application_name)
     assert words in database_recovery_sentence(run, outage)
+
+
+def test_scaling_does_not_name_a_workload_after_the_shops_mix():
+    scaling = load_scenario(find_scenario("scaling"), workload=TOKENS)
+    assert scaling.mix_names == ["default"]
