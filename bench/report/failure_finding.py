@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 
 from chandlery.bench.analysis.comparison import Figure, Outcome, compare
 from chandlery.bench.analysis.failover import (
+    COARSE_RESOLUTION_S,
     FaultExperiment,
     Outage,
     group_fault_experiments,
@@ -140,7 +141,10 @@ def database_recovery_sentence(result: RunResult, outage: Outage) -> str:
     service_s = outage.downtime_periods_s[-1][1]
     if service_s - database_s > margin_s:
         return f"{text}, but {name} only after {service_s:.0f} s."
-    return f"{text}, and {name} after {service_s:.0f} s."
+    text += f", and {name} after {service_s:.0f} s"
+    if outage.downtime_resolution_s >= COARSE_RESOLUTION_S:
+        text += f" (accurate to {outage.downtime_resolution_s:.0f} s at this low rate)"
+    return f"{text}."
 
 
 def _split_by_timeout(
