@@ -10,12 +10,13 @@ class Miniflux(ServiceWorkload):
     name = "Miniflux"
     command = "env -u PORT LISTEN_ADDR=$HOST:$PORT DISABLE_SCHEDULER_SERVICE=1 miniflux"
     env = {"CREATE_ADMIN": "1", "ADMIN_USERNAME": "admin", "ADMIN_PASSWORD": PASSWORD}
+    env["DATABASE_MIN_CONNS"] = "20"  # By default, it keeps only one idle connection.
     prepare = "miniflux -migrate"
     health_path = "/liveness"
     read_back = "SELECT title FROM entries"
 
     async def setup(self, service):
-        self.accounts = []
+        self.logins = []
         for name in self.users[:16]:  # Users share accounts, because sign-ups are slow.
             service.headers["Authorization"] = basic("admin", PASSWORD)
             await service.post("/v1/users", {"username": name, "password": PASSWORD})
@@ -24,11 +25,10 @@ class Miniflux(ServiceWorkload):
             headers = {"X-Auth-Token": key["token"]}
             await service.post("/v1/import", data=OPML, headers=headers)
             (feed,) = await service.get("/v1/feeds", headers=headers)
-            self.accounts.append((key["token"], feed["id"]))
+            self.logins.append((key["token"], feed["id"]))
 
     async def setup_user(self, user):
-        account = self.accounts[user.number % len(self.accounts)]
-        user.headers["X-Auth-Token"], user.state["feed"] = account
+        user.headers["X-Auth-Token"], user.state["feed"] = self.logins[user.number % 16]
 
     @write(weight=1)
     async def article(self, user):
