@@ -91,9 +91,11 @@ ALIKE = {
     *(f"changes {verb} --rpc" for verb in ("propose", "vote", "withdraw")),
     *(f"changes {verb} --node" for verb in ("propose", "vote", "withdraw")),
     *("changes list url", "bench reproduce --scenario"),
-    *(f"bench {verb} --workload" for verb in ("run", "reproduce")),
-    *(f"bench {verb} --variant" for verb in ("run", "reproduce")),
-    *(f"bench {verb} --service" for verb in ("run", "reproduce")),
+    *(
+        f"bench {verb} --{option}"
+        for verb in ("run", "reproduce", "spof", "cost")
+        for option in ("workload", "variant", "service")
+    ),
     *(f"{words} --rpc" for words in ("status", "doctor")),
     *(f"{words} list --rpc" for words in ("validators", "changes")),
     *(f"network up --{name}" for name in ("config", "load-state", "fund")),
