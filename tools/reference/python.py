@@ -103,7 +103,9 @@ DEVCHAIN_DEFAULTS = {"clock": AUTO_CLOCK_MODE}
 INTRODUCTION = """\
 This page defines chandlery's public Python API. The [testing guide](../testing.md) has
 examples. Anything that neither page shows is internal. `DevChain` can also be
-imported from `chandlery` itself."""
+imported from `chandlery` itself. `dataclasses.asdict` gives a renamed field under both
+its names, and `astuple` repeats it at the end. To construct an object from an edited
+dict, change both keys or remove one."""
 
 
 def markdown_blocks() -> Iterator[str]:
