@@ -199,6 +199,7 @@ async def run_deployment_until_shutdown(
     from chandlery.central_baseline.composition.compose import build_deployment_plan
     from chandlery.central_baseline.composition.databases import ETCD_HOSTS_ENV_VAR
     from chandlery.central_baseline.servers.first_start import (
+        refuse_lost_database,
         reset_unfinished_databases,
     )
 
@@ -206,6 +207,7 @@ async def run_deployment_until_shutdown(
     layout.claim_for_topology(settings.rung)
     with layout.lock(), ExitStack() as stack:
         if settings.database_dsn is None:
+            refuse_lost_database(layout)
             stack.enter_context(using_own_database())
         kill_leftover_processes(layout.folder)
         etcd_hosts = os.environ.get(ETCD_HOSTS_ENV_VAR, "")

@@ -2,6 +2,7 @@
 
 import logging
 import os
+import shutil
 import tempfile
 from collections.abc import Sequence
 from itertools import count
@@ -57,7 +58,7 @@ def set_aside(directory: Path, leftovers: Sequence[Path]) -> None:
     for path in leftovers:
         target = folder / path.relative_to(directory)
         target.parent.mkdir(parents=True, exist_ok=True)
-        path.rename(target)
+        shutil.move(path, target)
     log.warning("moved the unfinished files of an interrupted start to %s", folder)
 
 

@@ -12,7 +12,7 @@ import sys
 from pathlib import Path
 
 from chandlery.central_baseline.config import DirectoryLayout, read_json_object
-from chandlery.central_baseline.errors import ProcessStartError
+from chandlery.central_baseline.errors import ProcessStartError, StorageError
 from chandlery.central_baseline.servers.binaries import postgres_data_folders
 from chandlery.central_baseline.servers.environment import (
     ETCD_LOGIN_VARIABLES,
@@ -23,7 +23,8 @@ from chandlery.central_baseline.servers.patroni import (
     PATRONI_RETRY_TIMEOUT_S,
 )
 from chandlery.central_baseline.servers.unfinished import (
-    has_user_objects,
+    has_user_data,
+    paths_to_set_aside,
     read_system_id,
 )
 from chandlery.common.install_info import PYTHON_MODULE_COMMAND
@@ -42,7 +43,7 @@ def reset_unfinished_databases(layout: DirectoryLayout, etcd_hosts: str | None) 
     if layout.deployment_descriptor_file.exists():
         return
     nodes = [*layout.folder.glob("database"), *layout.folder.glob("db[0-9]")]
-    if not nodes or any(has_user_objects(node / "data") for node in nodes):
+    if not nodes or any(has_user_data(node / "data") for node in nodes):
         return
     if etcd_hosts == "":
         return  # The start fails next, and names the missing variable.
@@ -50,7 +51,22 @@ def reset_unfinished_databases(layout: DirectoryLayout, etcd_hosts: str | None) 
     if etcd_hosts is not None:
         _run_etcd_reset(layout.folder, etcd_hosts)
     folders = [node / name for name in ("raft", "data") for node in nodes]
-    set_aside(layout.folder, [folder for folder in folders if any(folder.glob("*"))])
+    paths = [path for folder in folders for path in paths_to_set_aside(folder)]
+    set_aside(layout.folder, paths)
+
+
+def refuse_lost_database(layout: DirectoryLayout) -> None:
+    """Raise StorageError if a shop's only database server has lost its data, which
+    would otherwise look like a first start. A cluster's lease store prevents that.
+    """
+    data = layout.folder / "database/data"
+    descriptor = layout.deployment_descriptor_file
+    has_run = descriptor.exists() and data.parent.exists()
+    if has_run and not (data / "PG_VERSION").exists():
+        raise StorageError(
+            f"{data} has no database, although this shop has run before. Mount or "
+            f"restore it, or delete {descriptor} to start with an empty database"
+        )
 
 
 def _run_etcd_reset(folder: Path, hosts: str) -> None:

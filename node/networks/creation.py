@@ -30,7 +30,8 @@ def is_free_for_network(directory: Path) -> bool:
     """Return whether a directory is missing, empty or holds an unfinished network."""
     if not directory.exists() or not any(directory.iterdir()):
         return True
-    if any(directory.glob("node*/LOCK")):
+    # A backup of a node that has run may lack its lock file.
+    if any(directory.glob("node*/LOCK")) or any(directory.glob("node*/state/*")):
         return False
     is_marked = (directory / CREATING_MARKER_FILE).exists()
     return is_marked or _is_unfinished_without_marker(directory)
@@ -38,7 +39,8 @@ def is_free_for_network(directory: Path) -> bool:
 
 def _is_unfinished_without_marker(directory: Path) -> bool:
     """Recognize the leftovers of earlier releases. They wrote an empty genesis.json
-    first, then .gitignore, then one node after another, and descriptor.json last.
+    first, then .gitignore and accounts.json, then one node after another, and
+    descriptor.json last.
     """
     names = {path.name for path in directory.iterdir()} - {"supervisor.log"}
     if "descriptor.json" in names or "genesis.json" not in names:
@@ -49,6 +51,8 @@ def _is_unfinished_without_marker(directory: Path) -> bool:
         return not (directory / "genesis.json").stat().st_size or (
             ".gitignore" in names and (directory / ".gitignore").read_bytes() == b"*\n"
         )
+    if not {".gitignore", "accounts.json"} <= names:
+        return False  # An operator has put these nodes next to their genesis.
     try:
         peers = read_toml(directory / "node1/node.toml")["p2p"]["peers"]
     except (UnreadableInputError, KeyError):

@@ -135,9 +135,8 @@ class StateDirectory:
             FileSafetyLog.create(path / SAFETY_LOG_FILE, owner)
         for folder in ("state", "logs"):
             (path / folder).mkdir(exist_ok=True)
-        (path / UNUSED_KEY_MARKER_FILE).unlink(missing_ok=True)
         _write_format_version(path, DIRECTORY_FORMAT_VERSION)
-        (path / CREATING_STORES_MARKER).unlink()
+        _complete_creation(path)
 
     @classmethod
     def open(
@@ -166,6 +165,7 @@ class StateDirectory:
                     raise StorageFailed(f"{path} has layout {step}, too old to migrate")
                 migrations[step](path)
                 _write_format_version(path, step + 1)
+            _complete_creation(path)
             _complete_restore(path)
         except BaseException:
             os.close(lock)
@@ -361,6 +361,18 @@ class StateDirectory:
 def _is_creation_unfinished(path: Path) -> bool:
     was_usable = (path / "VERSION").exists() or (path / "LOCK").exists()
     return (path / CREATING_STORES_MARKER).exists() and not was_usable
+
+
+def _complete_creation(path: Path) -> None:
+    """Remove the markers of a new directory, which must happen before its node signs.
+
+    The key counts as unused until VERSION exists. Otherwise, a repeated creation would
+    assume a lost safety log, and the founder would wait for blocks that need its vote.
+    """
+    if (path / CREATING_STORES_MARKER).exists():
+        (path / UNUSED_KEY_MARKER_FILE).unlink(missing_ok=True)
+        OS_FILE_SYSTEM.sync_folder(path)
+        (path / CREATING_STORES_MARKER).unlink(missing_ok=True)
 
 
 def _delete_unfinished_stores(path: Path, owner: SafetyLogOwner) -> None:

@@ -1,5 +1,7 @@
 """Tests of what the next command does with the files of an interrupted one."""
 
+import errno
+import os
 import shutil
 import sys
 from collections.abc import Callable
@@ -16,10 +18,19 @@ from chandlery.node.chain.genesis import load_genesis, make_genesis
 from chandlery.node.networks.creation import CREATING_MARKER_FILE, is_free_for_network
 from chandlery.node.networks.founding import create_node, install_genesis
 from chandlery.node.networks.layout import NetworkPlan, create_network, read_network
-from chandlery.node.storage.directory import StateDirectory
-from chandlery.node.storage.keystore import load_node_key, read_node_key_address
+from chandlery.node.storage.directory import (
+    StateDirectory,
+    may_have_unlogged_signatures,
+)
+from chandlery.node.storage.keystore import (
+    is_key_unused,
+    load_node_key,
+    read_node_key_address,
+)
+from tests.commands import called
 
 PLAN = NetworkPlan(validators=1, accounts=1, rpc_port=0, p2p_port=0)
+SHARED_FILES = ("genesis.json", ".gitignore", "accounts.json")
 FILE_CALLS = {"open", "mkdir", "replace", "link", "unlink", "fsync", "executescript"}
 
 
@@ -79,13 +90,23 @@ def test_unmarked_partial_network_is_set_aside_with_its_keys(tmp_path):
     "names",
     [
         ("genesis.json", ".gitignore"),
-        ("genesis.json", "node1/key.json", "notes.txt"),
+        ("genesis.json", "node1/key.json"),
+        (*SHARED_FILES, "node1/key.json", "notes.txt"),
+        (*SHARED_FILES, "node1/state/accounts"),
+        ("genesis.json", "node1/state/accounts", CREATING_MARKER_FILE),
         ("genesis.json", "node1/LOCK", CREATING_MARKER_FILE),
     ],
 )
 def test_users_files_and_nodes_that_ran_are_not_leftovers(tmp_path, names):
     write(tmp_path, *names)
     assert not is_free_for_network(tmp_path)
+
+
+def test_validator_that_was_copied_to_its_own_host_is_not_a_leftover(tmp_path):
+    create_network(tmp_path / "net", NetworkPlan(validators=2, rpc_port=0, p2p_port=0))
+    shutil.copytree(tmp_path / "net/node1", tmp_path / "host/node1")
+    shutil.copy(tmp_path / "net/genesis.json", tmp_path / "host")
+    assert not is_free_for_network(tmp_path / "host")
 
 
 @pytest.mark.slow
@@ -109,11 +130,15 @@ def test_genesis_is_installed_after_a_crash_at_any_write(tmp_path):
     genesis = make_genesis(7101, [founder.address], {}, PLAN.consensus, 1)
 
     def install(folder):
-        install_genesis(folder, genesis, [founder])
+        install_genesis(
+            folder, genesis, [founder], may_have_unlogged_signatures(folder)
+        )
 
     for folder in crash_states(tmp_path / "n", install):
         install(folder)
         assert can_sign(folder)
+        assert not is_key_unused(folder)
+        assert list(folder.glob(".creating*")) == []
 
 
 def test_delivery_key_is_whole_or_missing_after_a_crash(tmp_path):
@@ -138,11 +163,13 @@ def test_shop_directory_is_claimed_after_a_crash_at_any_write(tmp_path):
         ("db2/data/base/5/16390", False),
         ("db2/data/base/16388/PG_VERSION", False),
         ("db2/data/pg_tblspc/16390", False),
+        ("db3/data/base.tar.gz", False),
+        ("db3/data/data/base/16388/PG_VERSION", False),
         ("descriptor.json", False),
     ],
 )
 def test_cluster_is_reset_only_if_it_was_never_used(tmp_path, evidence, is_reset):
-    files = ("db1/data/PG_VERSION", "db1/raft/journal", evidence)
+    files = ("db1/data/PG_VERSION", "db2/data/PG_VERSION", "db1/raft/journal", evidence)
     write(tmp_path, *files)
     reset_unfinished_databases(DirectoryLayout(tmp_path), None)
     place = tmp_path / "interrupted/1" if is_reset else tmp_path
@@ -154,3 +181,49 @@ def test_only_a_partial_clone_that_never_ran_is_set_aside(tmp_path, name):
     write(tmp_path / "data", "backup_label", name)
     set_aside_unfinished_clone(tmp_path / "data")
     assert (tmp_path / "data").exists() == (name != "PG_VERSION")
+
+
+@pytest.mark.parametrize(
+    "names", [("base.tar.gz",), ("data/PG_VERSION",), ("PG_VERSION", "base/16388/1")]
+)
+def test_badly_restored_backup_is_not_a_partial_clone(tmp_path, names):
+    write(tmp_path / "data", *names)
+    set_aside_unfinished_clone(tmp_path / "data")
+    assert all((tmp_path / "data" / name).exists() for name in names)
+
+
+@pytest.mark.parametrize("is_clone", [False, True])
+def test_data_directory_stays_on_the_disk_to_which_it_is_linked(
+    tmp_path, monkeypatch, is_clone
+):
+    write(tmp_path, "disk/PG_VERSION", "disk/base/1/1259", "shop/db1/pgpass")
+    data = tmp_path / "shop/db1/data"
+    data.symlink_to(tmp_path / "disk")
+    rename = os.rename
+
+    def rename_within_one_disk(source, target):
+        if Path(source).parent == data:
+            raise OSError(errno.EXDEV, os.strerror(errno.EXDEV))
+        rename(source, target)
+
+    monkeypatch.setattr(os, "rename", rename_within_one_disk)
+    if is_clone:
+        set_aside_unfinished_clone(data)
+    else:
+        reset_unfinished_databases(DirectoryLayout(tmp_path / "shop"), None)
+    assert data.is_symlink()
+    assert list(data.iterdir()) == []
+    assert any(tmp_path.glob("shop/**/interrupted/1/**/base/1/1259"))
+
+
+@pytest.mark.system
+def test_shop_whose_disk_is_not_mounted_does_not_start_empty(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("shop")
+    DirectoryLayout(folder).claim_for_topology("single")
+    (folder / "descriptor.json").write_text("{}")
+    (folder / "database/data").mkdir(parents=True)
+    result = called("central", "up", "single", "--dir", str(folder))
+    called("central", "down", "--dir", str(folder))
+    assert result.returncode == 4
+    assert "has no database" in result.stderr
+    assert list(folder.glob("database/data/*")) == []
