@@ -80,21 +80,24 @@ def run(arguments: argparse.Namespace) -> int:
     directory = data_dir or Path(tempfile.mkdtemp(prefix="chandlery-demo-")) / "network"
     stop = threading.Event()
     signal.signal(signal.SIGTERM, lambda *_: stop.set())
+    # A network that was already running may be in use, so an error does not stop it.
+    should_stop_network = False
     try:
         # A demo that was killed has left its network running.
-        was_running = _is_network_running(directory)
-        if was_running:
+        if _is_network_running(directory):
             _print_progress(f"using the running network in {directory} as it is")
         else:
+            should_stop_network = True
             _start_network(directory, arguments.validators, arguments.rpc_port)
-        if not (was_running and (directory / "shop.json").exists()):
+        if not (directory / "shop.json").exists():
             _deploy_demo_shop(directory)
         _print_urls(directory)
         if not arguments.leave_up:
+            should_stop_network = True
             _wait_for_interrupt(stop)
     finally:
         if not arguments.leave_up:
-            if _is_network_running(directory):
+            if should_stop_network and _is_network_running(directory):
                 _run_chandlery("network", "down", str(directory))
             if data_dir is None:
                 shutil.rmtree(directory.parent, ignore_errors=True)

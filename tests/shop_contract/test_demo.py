@@ -15,6 +15,7 @@ import pytest
 
 from chandlery.shop_contract.demo import configure
 from chandlery.shop_contract.jsonrpc import ShopError
+from tests.commands import called
 
 DEADLINE_S = 60
 
@@ -58,3 +59,23 @@ def test_leaving_the_demo_network_running_requires_the_dir_option() -> None:
     arguments = parser.parse_args(["--leave-up"])
     with pytest.raises(ShopError, match="--leave-up needs --dir"):
         arguments.run(arguments)
+
+
+def test_repeated_demo_keeps_its_shop_and_a_failed_one_keeps_the_network_up(
+    tmp_path_factory: pytest.TempPathFactory,
+) -> None:
+    directory = tmp_path_factory.mktemp("demo")
+    command = [sys.executable, "-m", "chandlery", "shop", "demo", "--validators", "1"]
+    command += ["--dir", str(directory)]
+    try:
+        subprocess.run([*command, "--leave-up"], check=True)
+        shop = (directory / "shop.json").read_text()
+        called("network", "down", str(directory))
+        subprocess.run([*command, "--leave-up"], check=True)
+        assert (directory / "shop.json").read_text() == shop
+
+        (directory / "accounts.json").unlink()
+        assert subprocess.run(command, timeout=DEADLINE_S, check=False).returncode != 0
+        assert (directory / "control.sock").exists()
+    finally:
+        called("network", "down", str(directory))
