@@ -128,7 +128,7 @@ class ResourceUsage:
     role: str
     duration_s: float
     cpu_s: float
-    written_bytes: float
+    written_bytes: float | None
     sent_bytes: float | None
     fsyncs: float | None
 
@@ -143,7 +143,7 @@ class ResourceUsage:
             self.role,
             seconds,
             self.cpu_s * factor,
-            self.written_bytes * factor,
+            None if self.written_bytes is None else self.written_bytes * factor,
             None if self.sent_bytes is None else self.sent_bytes * factor,
             None if self.fsyncs is None else self.fsyncs * factor,
         )
@@ -157,8 +157,12 @@ def usage_between(
     """
     seconds = (last["at_ns"] - first["at_ns"]) / 1e9
     before = {component["name"]: component for component in first["components"]}
+    # Where the system does not count disk writes, as on macOS, all counters stay at 0.
+    counts_writes = any(c.get("write_bytes") for c in last["components"])
 
     def delta(component: Mapping[str, Any], counter: str) -> Any:
+        if counter == "write_bytes" and not counts_writes:
+            return None
         total = component.get(counter)
         previous = before.get(component["name"], {}).get(counter, 0)
         return None if total is None or previous is None else total - previous
@@ -183,7 +187,7 @@ class ComponentResourceDemand:
     name: str
     role: str
     cpu_s_per_order: float
-    written_bytes_per_order: float
+    written_bytes_per_order: float | None
     sent_bytes_per_order: float | None
     fsyncs_per_order: float | None
     marginal_cpu_s_per_order: Annotated[float, JsonKey("demand_s")]
@@ -227,7 +231,7 @@ def compute_resource_demand(
                 name,
                 usage.role,
                 usage.cpu_time_per_order(orders),
-                usage.written_bytes / orders,
+                None if usage.written_bytes is None else usage.written_bytes / orders,
                 None if usage.sent_bytes is None else usage.sent_bytes / orders,
                 None if usage.fsyncs is None else usage.fsyncs / orders,
                 # Clamp at zero. If orders do not use a component, measurement noise can
@@ -270,10 +274,11 @@ def compute_order_cost(demand: TargetResourceDemand, prices: Prices) -> OrderCos
     usage_cost += (written or 0.0) / BYTES_PER_GIGABYTE * prices.per_gigabyte_written
     usage_cost += (sent or 0.0) / BYTES_PER_GIGABYTE * prices.per_gigabyte_sent
     by_day = {orders: per_hour * 24 / orders for orders in DAILY_ORDER_VOLUMES}
+    amounts = {"bytes written": written, "bytes sent": sent}
     return OrderCost(
         per_hour,
         usage_cost,
-        () if sent is not None else ("bytes sent",),
+        tuple(name for name, amount in amounts.items() if amount is None),
         per_hour / HOUR_S / demand.orders_per_s,
         by_day,
     )

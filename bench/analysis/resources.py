@@ -21,7 +21,7 @@ class ComponentResourceUsage:
     name: str
     role: str
     cpu_s: float
-    written_bytes: float
+    written_bytes: float | None
     rss_bytes: int
     cpu_ms_per_order: float | None
     written_bytes_per_order: float | None
@@ -58,10 +58,11 @@ class BaselineResourceUsage:
 
     @property
     def written_bytes_per_order(self) -> float | None:
-        """The bytes written per order by all components, or None without orders."""
-        if self.excludes_external_database or not self.order_count:
+        """The bytes written per order by all components, or None if unknown."""
+        written = [component.written_bytes for component in self.components]
+        if self.excludes_external_database or not self.order_count or None in written:
             return None
-        return sum(c.written_bytes for c in self.components) / self.order_count
+        return sum(filter(None, written)) / self.order_count
 
 
 def baseline_resource_usage(
@@ -89,7 +90,9 @@ def baseline_resource_usage(
             usage.written_bytes,
             rss_bytes[name],
             usage.cpu_time_per_order(orders, 1000) if orders else None,
-            usage.written_bytes / orders if orders else None,
+            usage.written_bytes / orders
+            if orders and usage.written_bytes is not None
+            else None,
             usage.sent_bytes / orders
             if orders and usage.sent_bytes is not None
             else None,

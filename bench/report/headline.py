@@ -246,7 +246,11 @@ def metric_cell(target: TargetResult, load: str, metric_name: str) -> str | None
     """
     if target.unmetered_components_text and metric_name in RESOURCE_TOTAL_METRIC_NAMES:
         return NOT_MEASURED
-    return median_cell(target.valid_trials_at(load), metric_name)
+    trials = target.valid_trials_at(load)
+    cell = median_cell(trials, metric_name)
+    if metric_name == "disk_kb_per_order" and median_cell(trials, "cpu_ms_per_order"):
+        return cell or NOT_MEASURED
+    return cell
 
 
 def median_offered_orders_per_s(trials: Sequence[TrialResult]) -> float:

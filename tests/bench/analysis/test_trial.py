@@ -80,6 +80,17 @@ def test_cost_per_order_is_computed_from_the_baseline_phase_only() -> None:
     assert cost.written_bytes_per_order == pytest.approx(20.0)
 
 
+@pytest.mark.parametrize(("counter", "per_order"), [(0, None), (4096, 0)])
+def test_disk_writes_are_not_measured_if_no_counter_has_ever_moved(counter, per_order):
+    first = sample("baseline_start", 2.0, {"a": 1.0, "b": 0.0})
+    last = sample("baseline_end", 6.0, {"a": 1.4, "b": 0.0})
+    for line in (first, last):
+        line["components"][0]["write_bytes"] = counter
+    assert (
+        baseline_resource_usage(raw(first, last)).written_bytes_per_order == per_order
+    )
+
+
 def test_cost_includes_all_cpu_time_of_a_component_started_mid_baseline() -> None:
     cost = baseline_resource_usage(
         raw(
