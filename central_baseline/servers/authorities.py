@@ -53,25 +53,30 @@ def collect_authorities(warn: Warn) -> bytes:
         if value.lower() in SWITCH_VALUES:
             continue
         path = Path(os.path.expanduser(os.path.expandvars(value)))
-        try:
-            found = _read_certificates(path)
-        except OSError as error:
-            warn(f"{setting} names {path}, which cannot be read: {error.strerror}")
-            continue
-        if not found:
-            warn(f"{setting} names {path}, which has no certificate in PEM format")
-        certificates += found
+        certificates += _read_certificates(path, setting, warn)
     # As in OpenSSL, SSL_CERT_FILE replaces the system's file.
     if certificates and not os.environ.get("SSL_CERT_FILE"):
         for bundle in (ssl.get_default_verify_paths().openssl_cafile, *SYSTEM_BUNDLES):
             if os.access(bundle, os.R_OK):
-                certificates += _read_certificates(Path(bundle))
+                certificates += _read_certificates(Path(bundle), "the system", warn)
     return b"".join(pem + b"\n" for pem in dict.fromkeys(certificates))
 
 
-def _read_certificates(path: Path) -> list[bytes]:
-    files = filter(Path.is_file, sorted(path.iterdir())) if path.is_dir() else [path]
-    return CERTIFICATE_PATTERN.findall(b"\n".join(map(Path.read_bytes, files)))
+def _read_certificates(path: Path, setting: str, warn: Warn) -> list[bytes]:
+    """Read a file, or each file of a directory. Some of those may be only for root."""
+    found: list[bytes] = []
+    try:
+        if path.is_dir():
+            for file in filter(os.path.isfile, sorted(path.iterdir())):
+                found += _read_certificates(file, setting, warn)
+        else:
+            found = CERTIFICATE_PATTERN.findall(path.read_bytes())
+    except OSError as error:
+        warn(f"{setting} names {path}, which cannot be read: {error.strerror}")
+        return []
+    if not found:
+        warn(f"{setting} names {path}, which has no certificate in PEM format")
+    return found
 
 
 def _read_settings(warn: Warn) -> dict[str, str]:

@@ -5,6 +5,7 @@ import subprocess
 import threading
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 
 import certifi
 import pytest
@@ -53,6 +54,22 @@ def test_configuration_file_names_a_ca(tmp_path, name, text):
     (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
     (tmp_path / name).write_text(text)
     assert PEM in collect_authorities(print)
+
+
+def test_unreadable_file_does_not_hide_the_rest_of_its_directory(tmp_path, monkeypatch):
+    (tmp_path / "private.key").touch()
+    read_bytes = Path.read_bytes
+
+    def read_without_root(path):
+        if path.name == "private.key":
+            raise PermissionError
+        return read_bytes(path)
+
+    monkeypatch.setattr(Path, "read_bytes", read_without_root)
+    monkeypatch.setenv("PIP_CERT", str(tmp_path))
+    warnings = []
+    assert PEM in collect_authorities(warnings.append)
+    assert any("private.key" in warning for warning in warnings)
 
 
 @pytest.mark.slow
