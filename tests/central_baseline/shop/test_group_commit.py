@@ -78,6 +78,7 @@ async def test_only_a_full_batch_starts_committing_before_the_previous_commit_en
     commits: Commits, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(order_service, "SLOW_COMMIT_THRESHOLD_S", 60)
+    monkeypatch.setattr(order_service, "STUCK_COMMITS_THRESHOLD_S", 60)
     gathered = GroupCommit(commits.commit)
     sent = [asyncio.create_task(gathered.submit(0))]
     await commits.next()
