@@ -10,6 +10,7 @@ import hashlib
 import os
 import shlex
 import shutil
+import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -20,9 +21,9 @@ from chandlery.bench.errors import BenchError
 from chandlery.bench.harness.loading import (
     WorkloadFile,
     load_workload,
-    service_setting,
     workload_files_changed_since_run,
 )
+from chandlery.bench.harness.settings import ignored_setting_warnings, service_setting
 from chandlery.bench.targets.spec import (
     TargetSpec,
     explain_incompatible_targets,
@@ -191,6 +192,9 @@ def load_chosen_workload(options: WorkloadOptions) -> ChosenWorkload | None:
     file = load_workload(options.path)
     application = UserApplication(file.source.path.parent)
     if (service := file.service_workload_class) is not None:
+        for warning in ignored_setting_warnings(service):
+            location = file.user_code.location_of_definition(service)
+            print(f"warning: {location}: {warning}", file=sys.stderr)
         command = _split_command(options.service_command or service.command)
         application = replace(
             application,

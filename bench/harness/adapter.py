@@ -156,15 +156,16 @@ class WorkloadAdapter(ABC):
         self._progress = progress
         if earlier is not None:
             await self.adopt_setup_result(earlier, ALL_CUSTOMERS_SHARD)
-            # Writes of the earlier load may still be arriving.
-            self.audit_rules.stored_before = None
+            if not self.audit_rules.is_settled:
+                # Writes of the earlier load may still be arriving.
+                self.audit_rules.stored_before = None
+            self.audit_rules.is_settled = False
             return self._finish_setup()
         workload = self.workload
         self.user_ids = await self.create_users(users, progress)
         workload.users = list(self.user_ids)
         progress("running the workload's setup")
-        with self.code.add_location_to_errors(workload.setup):
-            await workload.setup(self.target())
+        await self._run_workload_setup()
         if overrides_hook(type(workload), "setup_user"):
             await self._run_setup_for_each_user(progress)
             await self.wait_for_replication()
@@ -172,6 +173,31 @@ class WorkloadAdapter(ABC):
         warn = progress.print_line if isinstance(progress, Terminal) else progress
         for finding in self.audit_rules.findings:
             warn(f"warning: {finding}")
+        return self._finish_setup()
+
+    async def _run_workload_setup(self) -> None:
+        with self.code.add_location_to_errors(self.workload.setup):
+            await self.workload.setup(self.target())
+
+    async def extend_setup(self, records: Iterable[OperationRecord]) -> SetupResult:
+        """Count an unmeasured load as part of the setup. The audit of the next load can
+        then still tell this load's records from duplicates under new ids.
+        """
+        self.adopt_history(records)
+        sent = self._sent or []
+        rules = self.audit_rules
+        has_unanswered = any(write.unanswered for op in sent for write in op.writes)
+        rules.is_settled = not has_unanswered and not self.write_delay_s(sent)
+        if rules.stored_before is not None and rules.is_settled:
+            rules.setup_keys.update(operation.key for operation in sent)
+            rules.stored_before |= Counter({id_ for op in sent for id_ in op.ids})
+            rules.stored_before |= await self.find_stored(sent)
+        elif rules.stored_before is not None and rules.id_operations:
+            rules.findings.append(
+                "writes from choosing the rate may arrive late, so a write that is "
+                "stored again under a new id is not noticed; give --max-rate, or "
+                "store `user.key`"
+            )
         return self._finish_setup()
 
     async def check_before_load(self, progress: ProgressCallback) -> None:

@@ -15,6 +15,8 @@ from chandlery.bench.results.samples import WriteRecord
 
 FORMAT_SUFFIX_PATTERN = re.compile(r"\.(json|xml)$")
 DIGEST_HEX_DIGITS = 32
+CREATING_FORM_NAMES = ("new", "add", "create")
+"""An HTML form often has a URL of its own within its collection, as `/notes/new`."""
 
 
 def record_name(reference: object) -> str:
@@ -96,5 +98,7 @@ def _is_same_collection(segments: list[str], creating_request: str) -> bool:
     """
     wanted = [segment for segment in segments if segment != "*"]
     created = [s for s in _segments(creating_request.partition(" ")[2]) if s != "*"]
+    if created and created[-1] in CREATING_FORM_NAMES:
+        del created[-1]
     remaining = iter(created)
     return wanted[-1:] == created[-1:] and all(s in remaining for s in wanted)

@@ -7,7 +7,6 @@ gets the bytes of all these files, because it may run on another machine.
 import ast
 import hashlib
 import inspect
-import math
 import shlex
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -28,6 +27,7 @@ from chandlery.bench.harness.definition import (
 from chandlery.bench.harness.http import EXPECTED_HEADERS_FORMAT, are_valid_headers
 from chandlery.bench.harness.mistakes import UserCode, WorkloadError
 from chandlery.bench.harness.service import ServiceWorkload
+from chandlery.bench.harness.settings import COMMAND_SETTINGS, service_setting
 from chandlery.bench.workload.profile import (
     READ_OPERATION_KIND,
     WRITE_OPERATION_KIND,
@@ -36,7 +36,6 @@ from chandlery.bench.workload.profile import (
     WorkloadProfile,
 )
 from chandlery.common.documents import decode_text, read_bytes
-from chandlery.common.service_variables import are_valid_variables
 
 WORKLOAD_MODULE_NAME = "_chandlery_workload"
 SOURCE_BYTES_MAX = 4 << 20
@@ -54,22 +53,6 @@ CHECK_BY_WORKLOAD_ATTRIBUTE: dict[str, tuple[str, Callable[[Any], bool]]] = {
     "headers": (EXPECTED_HEADERS_FORMAT, are_valid_headers),
 }
 """What each class attribute of a workload must be, and the test for that."""
-CHECK_BY_SERVICE_SETTING: dict[str, tuple[str, Callable[[Any], bool]]] = {
-    "name": ("a string", lambda value: isinstance(value, str)),
-    "env": ("a dict of variable names and strings", are_valid_variables),
-    "prepare": ("a string", lambda value: isinstance(value, str)),
-    "prepare_timeout_s": (
-        "a positive number",
-        lambda value: type(value) in (int, float) and 0 < value < math.inf,
-    ),
-    "worker": ("a string", lambda value: isinstance(value, str)),
-    "write_delay_s": (
-        "a number of seconds",
-        lambda value: type(value) in (int, float) and 0 <= value < math.inf,
-    ),
-    "keeps_cookies": ("True or False", lambda value: isinstance(value, bool | None)),
-}
-"""The same for the attributes that are read with `service_setting`."""
 WorkloadT = TypeVar("WorkloadT", bound=Workload[Any, Any])
 # The modules that the last workload imported from its folder.
 _workload_helper_modules: list[str] = []
@@ -138,7 +121,6 @@ def load_workload(path: Path) -> WorkloadFile:
         _require_same_operations(chain, service, code)
     profile = _build_workload_profile(classes, source)
     if service is not None:
-        _check_service_settings(service, code)
         name = service_setting(service, "name").strip()
         profile = replace(profile, declared_name=name)
     extra_files = _service_files(service, path.parent) | _contract_files(
@@ -179,15 +161,6 @@ def workload_files_changed_since_run(
     return changed if profile.digests else [path]
 
 
-def service_setting(service: type[ServiceWorkload], name: str) -> Any:
-    """Return a class attribute such as `prepare`. A method or property of that name is
-    the workload's own, and leaves the setting at its default.
-    """
-    value = getattr(service, name)
-    is_code = callable(value) or hasattr(value, "__get__")
-    return getattr(ServiceWorkload, name) if is_code else value
-
-
 def _sha256(data: bytes) -> str:
     return hashlib.sha256(data).hexdigest()
 
@@ -206,11 +179,12 @@ def _service_files(
     """Return the Python files next to the workload that the service's commands name."""
     if service is None:
         return {}
+    commands = [service_setting(service, name) for name in COMMAND_SETTINGS]
     with suppress(ValueError):  # The target reports a command with unbalanced quotes.
         return {
             arg: (folder / arg).read_bytes()
-            for setting in ("command", "prepare", "worker")
-            for arg in shlex.split(service_setting(service, setting))
+            for command in (service.command, *commands)
+            for arg in shlex.split(command)
             if arg.endswith(".py") and (folder / arg).is_file()
         }
     return {}
@@ -356,15 +330,6 @@ def _check_workload_class(workload: type[Any], code: UserCode) -> None:
             raise WorkloadError(f"{location}: {name}.{attribute} must be {expected}")
     with code.add_location_to_errors(workload.__init__):
         workload()
-
-
-def _check_service_settings(service: type[ServiceWorkload], code: UserCode) -> None:
-    for name, (expected, is_valid) in CHECK_BY_SERVICE_SETTING.items():
-        if not is_valid(service_setting(service, name)):
-            location = code.location_of_definition(service)
-            raise WorkloadError(
-                f"{location}: {service.__name__}.{name} must be {expected}"
-            )
 
 
 def _why_workload_method_is_invalid(

@@ -105,6 +105,8 @@ class AuditRules:
     stored_before: Counter[str] | None = None
     """What was stored before the load, or None if others may add records."""
     findings: list[str] = field(default_factory=list)
+    is_settled: bool = False
+    """Whether `stored_before` includes all writes of an earlier load."""
 
 
 class WriteMatcher:

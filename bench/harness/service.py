@@ -1,6 +1,7 @@
 """Workloads for an HTTP service."""
 
 import asyncio
+import math
 import re
 import secrets
 from collections import defaultdict
@@ -99,6 +100,7 @@ class _ServiceRequests(Requests):
 
     _adapter: "ServiceWorkloadAdapter"
     _entrance: int | None = None
+    _has_ended = False
 
     async def _attempt(
         self,
@@ -165,11 +167,16 @@ class _ServiceRequests(Requests):
         may_drop_cookies = (
             adapter.is_setting_up
             and workload.keeps_cookies is None
+            and not self._has_ended  # The check's repeat of a write may be refused.
             and rules == RequestRules()
             and len(state.jar) > 0
         )
         response = await send(request, state, is_write, entrance)
         if not may_drop_cookies or response.status not in REFUSED_COOKIE_STATUSES:
+            return response
+        has_token = "authorization" in map(str.lower, request.headers)
+        if adapter.code.may_catch_errors() and not has_token:
+            # The workload expects refusals, and would be another user without cookies.
             return response
         second = await send(request, ClientState(state.headers), is_write, entrance)
         if second.status >= 300:
@@ -439,17 +446,9 @@ def _searchable_content(request: WebRequest) -> bytes:
     return " ".join(texts).encode() + b" " + body
 
 
-def _changed_headers(owner: Any, initial: Mapping[str, str]) -> dict[str, str]:
-    """Return the new entries of `owner.headers`. A workload may also use that name for
-    a collection of each user's headers, which it passes to its requests itself.
-    """
-    if not isinstance(owner.headers, Mapping):
-        return {}
-    return {
-        name: value
-        for name, value in owner.headers.items()
-        if value != initial.get(name) and not isinstance(value, Mapping)
-    }
+def is_duration(value: Any) -> bool:
+    """Return whether a workload's attribute is a number of seconds."""
+    return type(value) in (int, float) and 0 <= value < math.inf
 
 
 def _find_secrets(headers: Iterable[tuple[str, str]]) -> list[str]:
@@ -522,8 +521,11 @@ class ServiceWorkloadAdapter(WorkloadAdapter):
         super().__init__(workload, replace(code, secrets=self._credentials))
         self._initial_headers = dict(workload.headers)
         self._initial_class_headers = dict(type(workload).headers)
-        # Without a copy, a token that `setup` adds would also go to the next target.
-        workload.headers = dict(workload.headers)
+        if "headers" not in vars(workload) and isinstance(workload.headers, dict):
+            # Without a copy, a token from `setup` would also go to the next target.
+            workload.headers = workload.headers.copy()
+        self._setup_headers: dict[str, str] = {}
+        self._is_in_workload_setup = False
         self.may_read_one_page = not has_query(workload)
         self.is_setting_up = False
         self.client = client
@@ -571,27 +573,62 @@ class ServiceWorkloadAdapter(WorkloadAdapter):
         finally:
             self.is_setting_up = False
 
+    async def _run_workload_setup(self) -> None:
+        self._is_in_workload_setup = True
+        await super()._run_workload_setup()
+        self.apply_workload_headers()
+        self._is_in_workload_setup = False
+        headers = self.workload.headers
+        if headers and not self._are_shared_headers(headers):
+            self.audit_rules.findings.append(
+                "what setup has put into self.headers is not sent by itself, because "
+                "it does not map header names to ASCII strings without line breaks"
+            )
+
     def apply_workload_headers(self) -> Mapping[str, str]:
-        """Pass the headers that the workload has set on itself or on its class to the
-        client, and return all of the workload's headers.
+        """Pass the headers that `setup` has set on the workload or on its class to the
+        client, and return all of the workload's headers. Later changes do not count,
+        because they are made for one user.
         """
-        added = {
-            **_changed_headers(type(self.workload), self._initial_class_headers),
-            **_changed_headers(self.workload, self._initial_headers),
+        if self._is_in_workload_setup:
+            workload = self.workload
+            self._setup_headers = {
+                # An earlier setup may have changed the class in this process only.
+                **self._initial_headers,
+                **self._changed_headers(type(workload), self._initial_class_headers),
+                **self._changed_headers(workload, self._initial_headers),
+            }
+        if self._setup_headers != self.client.web_client.added_headers:
+            self._credentials += _find_secrets(self._setup_headers.items())
+            self.client.web_client.added_headers = self._setup_headers
+        return self._initial_headers | self._setup_headers
+
+    def _changed_headers(
+        self, owner: Any, initial: Mapping[str, str]
+    ) -> dict[str, str]:
+        if not self._are_shared_headers(owner.headers):
+            return {}
+        return {
+            name: value
+            for name, value in owner.headers.items()
+            if value != initial.get(name)
         }
-        if added != self.client.web_client.added_headers:
-            if not are_valid_headers(added):
-                raise ValueError(f"self.headers must be {EXPECTED_HEADERS_FORMAT}")
-            self._credentials += _find_secrets(added.items())
-            self.client.web_client.added_headers = added
-        return self._initial_headers | added
+
+    def _are_shared_headers(self, headers: Any) -> bool:
+        """Tell headers from a collection of each user's headers or tokens, which the
+        workload passes to its requests itself.
+        """
+        return are_valid_headers(headers) and headers.keys().isdisjoint(self.user_ids)
 
     def write_delay_s(self, operations: Sequence[SentOperation]) -> float:
         """Return the seconds that the service may take to store acknowledged writes."""
-        worker = self.workload.worker
+        worker = type(self.workload).worker
         has_worker = isinstance(worker, str) and bool(worker)
         is_deferred = any(w.is_deferred for op in operations for w in op.writes)
-        return self.workload.write_delay_s if has_worker or is_deferred else 0.0
+        if not (has_worker or is_deferred):
+            return 0.0
+        delay_s = self.workload.write_delay_s
+        return delay_s if is_duration(delay_s) else ServiceWorkload.write_delay_s
 
     def _setup_batch_size(self, first_user_s: float) -> int:
         if first_user_s * SETUP_CONCURRENCY <= SETUP_BATCH_S:
@@ -618,6 +655,7 @@ class ServiceWorkloadAdapter(WorkloadAdapter):
         return super().state_for_load_generators() | {
             "client_states": self.client_states,
             "id_locators": self.id_locators,
+            "_setup_headers": self._setup_headers,
             "statuses_of_missing_records": self.statuses_of_missing_records,
         }
 

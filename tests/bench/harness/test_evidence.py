@@ -197,3 +197,29 @@ async def test_unanswered_write_that_may_have_taken_a_lost_id_is_reported(
     await table.run("note")
     verdict = await table.verdict()
     assert (len(verdict.lost), verdict.hidden_losses_max) == expected
+
+
+async def test_record_from_a_form_with_its_own_url_can_be_deleted(table):
+    text = WORKLOAD.format(column="id").replace("notes.json", "notes/new/")
+    discard = DISCARD.format('await user.post(f"/notes/{self.id}/delete/")')
+    client = await table.set_up(text + discard)
+    records = [await perform(client, name) for name in ("note", "discard")]
+    verdict = await verdict_of(client, *records)
+    assert (verdict.lost, verdict.deleted_count) == ((), 1)
+
+
+@pytest.mark.parametrize(("status", "unexpected"), [(201, ("99",)), (503, ())])
+async def test_load_that_chose_the_rate_hides_no_extra_record_without_a_warning(
+    table, status, unexpected
+):
+    await table.start()
+    table.status = status
+    await table.run("note", "note")
+    setup = await table.client.extend_setup(table.records)
+    client = await table.set_up(WORKLOAD.format(column="id"), setup)
+    table.status = 201
+    record = await perform(client, "note")
+    table.notes.append({"id": 99, "delay": 0})
+    verdict = await verdict_of(client, record)
+    assert verdict.unexpected == unexpected
+    assert bool(verdict.findings) != bool(unexpected)

@@ -451,3 +451,45 @@ async def test_headers_from_the_setup_reach_every_generator_and_no_message(
     await serve_api(site, lambda request: False)
     with pytest.raises(WorkloadError, match=r'403: "\*\*\*"'):
         await site.set_up(text)
+
+
+@pytest.mark.parametrize(
+    ("hook", "statement"),
+    [
+        ("setup", 'self.headers = {name: "own" for name in self.users}'),
+        ("setup", 'self.headers = {0: "own"}'),
+        ("setup_user", 'self.headers = {"X-Token": "own"}'),
+        ("setup_user", 'self.headers[user.id]["X-Token"] = "own"'),
+    ],
+)
+async def test_headers_that_a_workload_keeps_for_single_users_are_not_sent(
+    site, hook, statement
+):
+    await serve_api(site, lambda request: "own" not in request.headers.values())
+    text = f"""{API_WORKLOAD.format("pass")}
+    from collections import defaultdict
+    headers = defaultdict(dict)
+
+    async def {hook}(self, user):
+        {statement}
+"""
+    assert (await perform(await site.set_up(text), "note")).outcome == "ok"
+
+
+@pytest.mark.parametrize(
+    ("second_request", "statuses"),
+    [
+        ("", [None, None, 422]),  # The third request is the check's repeat.
+        (f"with suppress(RequestError): {WITH_ID}", [None, 422]),
+        (f"try: {WITH_ID}\nexcept RequestError: pass", [None, 422]),
+    ],
+)
+async def test_expected_refusal_does_not_drop_the_cookies(
+    site, second_request, statuses
+):
+    site.script["PUT /notes"] = script = list(statuses)
+    method = f'note = await user.put("/notes")\n{second_request}\nreturn note["id"]'
+    adapter = await site.adapter(method)
+    assert not script
+    await perform(adapter, "note")
+    assert site.requests[0].cookies

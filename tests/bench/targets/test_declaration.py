@@ -68,11 +68,20 @@ def launcher_for(name: str, application: UserApplication) -> Launcher:
         "env = {'A=': ''}",
         "worker = ['a']",
         "prepare_timeout_s = 0",
+        "env = 'staging'",
+        "worker = 'gevent'; options = f'-k {worker}'",
     ],
 )
-def test_invalid_declaration_is_refused_by_name(tmp_path: Path, line: str) -> None:
-    with pytest.raises(WorkloadError, match=f"Site.{line.split()[0]} must be"):
-        declare(tmp_path, line)
+def test_constant_that_is_no_declaration_is_ignored_with_a_warning(
+    tmp_path: Path, line: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert declare(tmp_path, line).application == declare(tmp_path).application
+    [warning] = capsys.readouterr().err.splitlines()
+    assert f"Site.{line.split()[0]} is not used" in warning
+
+
+def test_worker_may_be_a_single_word(tmp_path: Path) -> None:
+    assert declare(tmp_path, "worker = 'sidekiq'").application.worker == ("sidekiq",)
 
 
 def test_methods_may_have_the_names_of_settings(tmp_path: Path) -> None:
