@@ -21,6 +21,20 @@ DEFAULT_ARENA_TARGETS = ("replicated", "validators-4")
 DEFAULT_FAULT_DURATION_S_MAX = 30.0
 
 
+class _StoreExactRate(argparse.Action):
+    """Stores `--rate`, which unlike its default is never lowered."""
+
+    def __call__(
+        self,
+        parser: argparse.ArgumentParser,
+        namespace: argparse.Namespace,
+        values: Any,
+        option_string: str | None = None,
+    ) -> None:
+        namespace.rate = values
+        namespace.may_lower_rate = False
+
+
 def _lazy_command(
     module: str, function: str = "run"
 ) -> Callable[[argparse.Namespace], int]:
@@ -460,6 +474,8 @@ def configure_cost(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--rate",
         type=float,
+        default=20.0,
+        action=_StoreExactRate,
         help="offered load in sessions per second (default: 20, or less if that would "
         "overload your service)",
     )
@@ -470,7 +486,7 @@ def configure_cost(parser: argparse.ArgumentParser) -> None:
         help="a price list in TOML (default: the shipped example prices)",
     )
     _add_output_arguments(parser, "print the results as JSON")
-    parser.set_defaults(run=_lazy_command("commands.cost"))
+    parser.set_defaults(run=_lazy_command("commands.cost"), may_lower_rate=True)
 
 
 def configure_sustained_load(parser: argparse.ArgumentParser) -> None:

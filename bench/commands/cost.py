@@ -53,7 +53,6 @@ from chandlery.bench.running.session import (
 
 LOAD_DURATION_S_MAX = 3600.0
 SESSIONS_PER_S_MAX = 100_000.0
-SESSIONS_PER_S = 20.0
 WARMUP_S = 3.0
 PAUSE_BEFORE_IDLE_MEASUREMENT_S = 2.0
 # Duration of the idle measurement, as a fraction of the measurement under load.
@@ -63,13 +62,14 @@ IDLE_TO_LOAD_DURATION_RATIO = 0.5
 def run(arguments: argparse.Namespace) -> int:
     """Run the command. Return 0 if every target was measured, and 5 otherwise."""
     check_range("--seconds", arguments.seconds, 0.1, LOAD_DURATION_S_MAX)
-    if arguments.rate is not None:
-        check_range("--rate", arguments.rate, 0.001, SESSIONS_PER_S_MAX)
+    check_range("--rate", arguments.rate, 0.001, SESSIONS_PER_S_MAX)
     prices = load_prices(arguments.prices)
     terminal = Terminal()
     targets = choose_steady_targets(arguments, terminal)
     folder = open_or_create_results_folder("cost", arguments.into, Path(arguments.out))
-    rate = arguments.rate or targets.fit_rate(SESSIONS_PER_S, folder / "cost", terminal)
+    rate = arguments.rate
+    if getattr(arguments, "may_lower_rate", False):
+        rate = targets.fit_rate(rate, folder / "cost", terminal)
     results = []
     for spec in targets.specs:
         terminal.activity_prefix = f"{spec.name}: "

@@ -21,6 +21,7 @@ from chandlery.bench.report.fitting import describe_load_fit
 from chandlery.bench.results.folder import RunFolder
 from chandlery.bench.results.records import Manifest
 from chandlery.bench.running.fitting import measure_capacity
+from chandlery.bench.running.preparing import prepare_with_progress
 from chandlery.bench.running.session import (
     SteadyLoadPlan,
     UserLoad,
@@ -68,7 +69,10 @@ class SteadyTargets:
         if self.workload is None:
             return rate
         if (fit := self.run_fit) and fit.is_lowered and fit.sessions_per_s:
-            return min(rate, fit.sessions_per_s)
+            rate = min(rate, fit.sessions_per_s)
+            # A slow operation that was rare in the run may now overload the service.
+            if not self._changes_run_weights():
+                return rate
         capacities = {}
         measured_variants = set()
         for spec in self.specs:
@@ -90,6 +94,10 @@ class SteadyTargets:
         if line := describe_load_fit(fit, self.workload.loaded_file.workload_profile):
             terminal.print_line(line)
         return chosen
+
+    def _changes_run_weights(self) -> bool:
+        sessions = self.run_scenario.sessions if self.run_scenario else ()
+        return self.has_equal_weights and len({kind.weight for kind in sessions}) > 1
 
 
 def choose_steady_targets(
@@ -121,6 +129,7 @@ async def _start_and_measure(plan: SteadyLoadPlan, terminal: Terminal) -> float:
     plan.folder.mkdir(parents=True, exist_ok=True)
     launcher = Launcher(plan.user_load.spec, plan.folder)
     try:
+        await prepare_with_progress(launcher.prepare, terminal)
         terminal("starting")
         target = await launcher.start()
         return await measure_capacity(

@@ -106,6 +106,18 @@ def cost_report_blocks(run_folder: Path) -> list[ReportBlock]:
     ]
 
 
+def shop_cost_warning_blocks(run_folder: Path) -> list[ReportBlock]:
+    """Return a warning for a user's run if its stored costs are those of the shop."""
+    results, _ = _load_run_costs(run_folder)
+    if not results or results[0].workload is not None:
+        return []
+    warning = (
+        "The following costs are of the built-in shop, and not of this run's workload. "
+        "Repeat chandlery bench cost --into to replace them."
+    )
+    return [Paragraph(warning)]
+
+
 def price_report_blocks(run_folder: Path) -> list[ReportBlock]:
     """Return a report table with each target's cost of 1,000 orders, both by resources
     consumed and by machine hours. Return [] if costs were not measured.

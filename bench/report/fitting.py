@@ -72,11 +72,11 @@ def small_allowance_advice(result: RunResult) -> str:
     cores = min(math.ceil(10 * cpu_ms / limit_ms) / 10, 1.0)
     text = (
         "The CPU allowance is too small for a reliable peak of "
-        f"{result.workload.application_name}: an operation needs about "
+        f"{result.workload.application_name}: an average operation needs about "
         f"{format_number(cpu_ms, 2)} ms of CPU, which takes "
         f"{format_milliseconds(round(limited_ms, -1))} on such a server. Use "
         f"--server-cores {cores:g}"
     )
     if (total := cores * allowance.server_count) > 1:
-        text += f", for which the largest target needs {total:g} cores"
+        text += f" on a machine that can spare {total:g} cores for the servers"
     return f"{text}."

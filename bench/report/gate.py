@@ -26,11 +26,13 @@ from chandlery.bench.analysis.verdict import (
     Finding,
     judge_run,
 )
+from chandlery.bench.errors import ExitCode
 from chandlery.bench.report.condition import (
     TOO_FEW_TRIALS_PHRASE as TOO_FEW_TRIALS_PHRASE,
 )
 from chandlery.bench.report.condition import PassFailCondition as PassFailCondition
 from chandlery.bench.report.condition import gate_exit_code as gate_exit_code
+from chandlery.bench.report.fitting import describe_load_fit
 from chandlery.bench.report.regression import (
     METRIC_NAME_BY_ALIAS as METRIC_NAME_BY_ALIAS,
 )
@@ -62,6 +64,9 @@ def evaluate_gate_conditions(
             name += f", trial {finding.trial.number}"
         code = finding.criterion.failure_code
         conditions.append(PassFailCondition(name, finding.holds, detail, code))
+    if lowered := describe_load_fit(result.typed_manifest.load_fit, result.workload):
+        detail = f"{lowered} The other conditions apply only to that load."
+        conditions.append(PassFailCondition("load", True, detail, ExitCode.OK))
     if earlier is not None:
         conditions += regression_conditions(result, earlier)
     return conditions

@@ -24,7 +24,11 @@ from chandlery.bench.report.cells import (
     percent_cell,
 )
 from chandlery.bench.report.chapters import Chapter
-from chandlery.bench.report.costs import cost_report_blocks, price_report_blocks
+from chandlery.bench.report.costs import (
+    cost_report_blocks,
+    price_report_blocks,
+    shop_cost_warning_blocks,
+)
 from chandlery.bench.report.failures import failed_operations_section, failures_section
 from chandlery.bench.report.headline import (
     metric_cell,
@@ -160,8 +164,9 @@ def _throughput_chapter(result: RunResult) -> Chapter:
 
 def _latency_and_failure_chapters(result: RunResult) -> list[Chapter]:
     latency = [_latency_section(result), _build_all_metrics_section(result)]
+    spof_blocks = spof_report_blocks(result.folder, result.workload.is_builtin)
     failures = [
-        Section("Single points of failure", spof_report_blocks(result.folder)),
+        Section("Single points of failure", spof_blocks),
         failed_operations_section(result),
     ]
     if any(target.fault_trials for target in result.targets):
@@ -463,6 +468,8 @@ def _percentile_charts(result: RunResult) -> list[Chart]:
 
 def _cost_section(result: RunResult) -> Section:
     price_blocks = price_report_blocks(result.folder)
+    if not result.workload.is_builtin:
+        price_blocks = shop_cost_warning_blocks(result.folder) + price_blocks
     cost_charts = (
         [cpu_versus_load_chart(result), charts.cost_chart(result)]
         if result.measured_targets

@@ -99,7 +99,7 @@ def format_spof_matrix(matrix: SpofMatrix) -> list[str]:
     return lines
 
 
-def spof_report_blocks(run_folder: Path) -> list[ReportBlock]:
+def spof_report_blocks(run_folder: Path, is_shop_run: bool = True) -> list[ReportBlock]:
     """Return the report content on single points of failure, or [] if the run has no
     such results.
     """
@@ -108,6 +108,12 @@ def spof_report_blocks(run_folder: Path) -> list[ReportBlock]:
         return []
     note = _methodology_note(_wording(matrices[0]))
     blocks: list[ReportBlock] = [Paragraph(note, "soft")]
+    if not is_shop_run and matrices[0].workload is None:
+        warning = (
+            "These tables are of the built-in shop, and not of this run's workload. "
+            "Repeat chandlery bench spof --into to replace them."
+        )
+        blocks.insert(0, Paragraph(warning))
     for matrix in matrices:
         blocks += [Heading(matrix.target), *_matrix_report_blocks(matrix)]
     return [*blocks, Paragraph(VERDICT_NOTE, "soft")]

@@ -80,6 +80,7 @@ from chandlery.bench.results.machine import package_versions
 from chandlery.bench.results.records import parse_detection_timeouts
 from chandlery.bench.running.fitting import measure_capacity
 from chandlery.bench.running.preload import preload_orders
+from chandlery.bench.running.preparing import prepare_with_progress
 from chandlery.bench.running.sweep import SWEEP_SEED_OFFSET as SWEEP_SEED_OFFSET
 from chandlery.bench.running.sweep import TargetSweep, expected_round_duration_s
 from chandlery.bench.running.sweep import seed_for_sweep_probe as seed_for_sweep_probe
@@ -495,6 +496,8 @@ class Campaign:
         self.workload: WorkloadFile | None = None
         # The workload's setup on the running target.
         self._setup_results: list[SetupResult] = []
+        # The setups on the user's running services, from choosing the rate.
+        self._remote_setups: dict[str, list[SetupResult]] = {}
         self._waiting_targets: dict[str, _WaitingTarget] = {}
         self._exit_stack = AsyncExitStack()  # It is closed when the run ends.
         # The backends on which the workload has run.
@@ -669,10 +672,12 @@ class Campaign:
                             self.workload,
                             folder,
                             self._terminal,
+                            self._setup_results if spec.is_remote else None,
                         )
             except (BenchError, OSError) as error:
                 await self._handle_target_failure(state, error)
                 continue
+            self._remote_setups[name] = self._setup_results
             measured_versions.add(version)
             if capacity:  # If nothing succeeded, the trial reports the errors.
                 capacities[name] = capacity
@@ -1077,11 +1082,11 @@ class Campaign:
         )
         if isinstance(launcher, RemoteTarget):
             launcher.configure_funds_check(scenario, self._terminal)
-        self._setup_results = []
+        self._setup_results = self._remote_setups.pop(state.spec.name, [])
         self._last_started_target = state.spec.name
         try:
             if isinstance(launcher, Launcher | ClusterLauncher):
-                await launcher.prepare(self._terminal.show_status)
+                await prepare_with_progress(launcher.prepare, self._terminal)
             self._terminal("starting")
             began_s = time.monotonic()
             target = await launcher.start()

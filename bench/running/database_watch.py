@@ -1,12 +1,12 @@
 """Observes when a user's service could use its database again after a fault.
 
-The probe opens a new connection through the database proxy of every web server, as the
-service would. A report can therefore tell a slow failover from an application that does
-not reconnect, and never blames the application for a proxy.
+The probe opens a new connection through the database proxy of every working web server,
+as the service would. A report can therefore tell a slow failover from an application
+that does not reconnect, and never blames the application for a proxy.
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -26,25 +26,32 @@ SELECT NOT pg_is_in_recovery() AND (
 """
 
 
-def database_proxy_dsns(target_folder: Path) -> list[str]:
-    """Return a read-only login through each local database proxy of a service."""
+def database_proxy_dsns(target_folder: Path) -> dict[str, str]:
+    """Return a read-only login through the database proxy of each web server."""
     path = target_folder / "admin.json"
     admin = read_json(path) if path.is_file() else {}
     if not (ports := admin.get("database_proxy_ports")):
-        return []
+        return {}
     url = urlsplit(admin["dsn"])
     login = url.netloc.rpartition("@")[0]
-    return [
-        f"postgresql://{login}@{LOOPBACK_HOST}:{port}{url.path}"
-        for port in ports.values()
-    ]
+    return {
+        server: f"postgresql://{login}@{LOOPBACK_HOST}:{port}{url.path}"
+        for server, port in ports.items()
+    }
 
 
-async def watch_database(dsns: Sequence[str], record: Callable[[str], None]) -> None:
+async def watch_database(
+    dsn_by_server: Mapping[str, str],
+    failed_components: Callable[[], Collection[str]],
+    record: Callable[[str], None],
+) -> None:
     """Record an event whenever the database goes down or is back, until cancelled."""
     was_up = True
     while True:
-        is_up = all(await asyncio.gather(*map(_is_ready, dsns)))
+        # Another fault may have hit a web server, and with it that server's proxy.
+        failed = failed_components()
+        dsns = [dsn for server, dsn in dsn_by_server.items() if server not in failed]
+        is_up = all(await asyncio.gather(*map(_is_ready, dsns))) if dsns else was_up
         if is_up != was_up:
             record(DATABASE_BACK_EVENT if is_up else DATABASE_DOWN_EVENT)
         was_up = is_up

@@ -166,9 +166,13 @@ class FaultSchedule:
         def record(event: str) -> None:
             self._record_event(event, active.name, active.fault)
 
+        def failed_components() -> set[str]:
+            return {name for other in self._active_faults for name in other.components}
+
         self._stop_watching_database()
         if dsns := database_proxy_dsns(self._session.running_target.folder):
-            self._database_watch = asyncio.create_task(watch_database(dsns, record))
+            watch = watch_database(dsns, failed_components, record)
+            self._database_watch = asyncio.create_task(watch)
 
     def _stop_watching_database(self) -> None:
         watch, self._database_watch = self._database_watch, None

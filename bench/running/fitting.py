@@ -10,11 +10,13 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from pathlib import Path
 
-from chandlery.bench.clients.interface import ProgressCallback
+from chandlery.bench.clients.interface import ProgressCallback, SetupResult
+from chandlery.bench.harness.adapter import WorkloadAdapter
 from chandlery.bench.harness.loading import WorkloadFile
 from chandlery.bench.load.closed_loop import ClosedLoopGenerator
 from chandlery.bench.results.document import format_count
 from chandlery.bench.results.folder import GENERATOR_LAG_FILE, HISTORY_FILE
+from chandlery.bench.results.samples import iterate_records
 from chandlery.bench.running.saturation import (
     ClientController,
     Observation,
@@ -45,9 +47,11 @@ async def measure_capacity(
     workload: WorkloadFile,
     target_folder: Path,
     progress: ProgressCallback,
+    setup_results: list[SetupResult] | None = None,
 ) -> float:
     """Return the successful sessions per second that a target reached. That is its
-    capacity only if it is too low for the scenario.
+    capacity only if it is too low for the scenario. For a target that keeps running,
+    `setup_results` receives the setup with which its next load continues.
     """
     needed = highest_rate(scenario) / UTILIZATION_MAX
     settings = SweepSettings(sessions_per_s_max=RATE_LIMIT_HEADROOM * needed)
@@ -81,6 +85,10 @@ async def measure_capacity(
                     await load.set_clients(0)
             except BaseExceptionGroup as errors:
                 raise errors.exceptions[0] from None
+        if setup_results is not None:
+            assert isinstance(session.adapter, WorkloadAdapter), "there are no sites"
+            records = iterate_records(folder / HISTORY_FILE)
+            setup_results.append(await session.adapter.extend_setup(records))
     return capacity
 
 

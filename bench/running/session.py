@@ -77,6 +77,7 @@ from chandlery.bench.results.samples import (
     OperationRecord,
     iterate_records,
 )
+from chandlery.bench.running.preparing import prepare_with_progress
 from chandlery.bench.targets.launch import Launcher, RunningTarget
 from chandlery.bench.targets.spec import TargetSpec
 from chandlery.bench.workload.fault_kinds import MACHINE_LOSS_FAULT
@@ -676,6 +677,7 @@ async def open_steady_load_session(
         sites=steady_scenario(plan).sites,
     )
     try:
+        await prepare_with_progress(launcher.prepare, progress)
         progress("starting")
         target = await launcher.start()
         if plan.on_target_started is not None:

@@ -23,7 +23,7 @@ from chandlery.bench.analysis.run import read_sweep_loads
 from chandlery.bench.clients.interface import ProgressCallback
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.allowance import SERVER_CORES_KEY
-from chandlery.bench.results.document import format_number
+from chandlery.bench.results.document import format_count, format_number
 from chandlery.bench.results.folder import (
     SWEEP_PROBE_FOLDER_PREFIX,
     TRIAL_FILE,
@@ -228,7 +228,7 @@ class TargetSweep:
         counted = self.loads.rounds[-1]
         unit = f"{self._scenario.workload.plural}/s"
         rate = format_number(counted.orders_per_s)
-        text = f"{rate} {unit} with {counted.clients} clients"
+        text = f"{rate} {unit} with {format_count(counted.clients, 'client')}"
         if counted.invalid_reason:
             text = f"INVALID: {counted.invalid_reason}"
         self._show_result(f"{counted.mix}: {text}" if self._scenario.mixes else text)

@@ -1,17 +1,29 @@
 """Tests of how the load is fitted to a slow application, and of what reports say."""
 
+import asyncio
+from argparse import ArgumentParser
 from dataclasses import replace
 
 import pytest
 
+from chandlery.bench.analysis.cost import COST_FILE, CostResult, load_prices, save_costs
 from chandlery.bench.analysis.failover import group_fault_experiments
 from chandlery.bench.analysis.run import analyse_run
+from chandlery.bench.analysis.spof import SPOF_FILE, SpofMatrix, save_spof_matrices
+from chandlery.bench.cli import configure_cost
+from chandlery.bench.commands import steady_workload
+from chandlery.bench.commands.workload_options import (
+    WorkloadOptions,
+    load_chosen_workload,
+)
 from chandlery.bench.errors import ExitCode
+from chandlery.bench.progress import Terminal
 from chandlery.bench.report.failure_finding import database_recovery_sentence
 from chandlery.bench.report.fitting import small_allowance_advice
-from chandlery.bench.report.gate import gate_exit_code
+from chandlery.bench.report.gate import evaluate_gate_conditions, gate_exit_code
 from chandlery.bench.report.page import summary_lines
 from chandlery.bench.report.regression import regression_conditions
+from chandlery.bench.report.sections import _cost_section, _latency_and_failure_chapters
 from chandlery.bench.results.allowance import CPU_LIMITED_BY_QUOTA, CpuAllowance
 from chandlery.bench.results.folder import (
     CORES_USED_AT_IDLE_KEY,
@@ -21,7 +33,9 @@ from chandlery.bench.results.folder import (
     write_json,
 )
 from chandlery.bench.results.records import Observation
+from chandlery.bench.running import database_watch, preparing
 from chandlery.bench.running.fitting import find_capacity
+from chandlery.bench.targets.spec import parse_target
 from chandlery.bench.workload.fitting import (
     LOAD_FIT_KEY,
     LoadFit,
@@ -31,6 +45,7 @@ from chandlery.bench.workload.fitting import (
     rate_within_capacity,
 )
 from chandlery.bench.workload.reading import find_scenario, load_scenario
+from tests.bench.harness.files import saved
 from tests.bench.report.test_workloads import TOKENS, stored_run
 
 QUICK = load_scenario(find_scenario("quick"), workload=TOKENS)
@@ -84,6 +99,7 @@ def test_lighter_load_is_reported_and_cannot_open_the_gate(run, tmp_path):
     write_json(later.folder / MANIFEST_FILE, later.manifest | {LOAD_FIT_KEY: fit})
     later = analyse_run(RunFolder.open(later.folder))
     assert "lowered to 3.5 sessions/s" in " ".join(summary_lines(later))
+    assert "lowered to 3.5" in evaluate_gate_conditions(later, None)[-1].detail
     conditions = [
         c for c in regression_conditions(later, run) if c.name == "equal load"
     ]
@@ -141,3 +157,70 @@ def test_application_is_blamed_only_if_it_had_time(run, database_s, service_s, w
 def test_scaling_does_not_name_a_workload_after_the_shops_mix():
     scaling = load_scenario(find_scenario("scaling"), workload=TOKENS)
     assert scaling.mix_names == ["default"]
+
+
+@pytest.mark.parametrize("options", [[], ["--rate", "20"]])
+def test_cost_may_lower_only_its_default_rate(options):
+    parser = ArgumentParser()
+    configure_cost(parser)
+    arguments = parser.parse_args(["single", *options])
+    assert (arguments.rate, arguments.may_lower_rate) == (20, not options)
+
+
+@pytest.mark.parametrize(("has_equal_weights", "rate"), [(False, 7), (True, 1.75)])
+def test_rate_of_a_run_is_measured_again_for_other_weights(
+    tmp_path, monkeypatch, has_equal_weights, rate
+):
+    async def measure(plan, terminal):
+        return 4.0
+
+    monkeypatch.setattr(steady_workload, "_start_and_measure", measure)
+    workload = load_chosen_workload(WorkloadOptions(saved(tmp_path)))
+    profile = workload.loaded_file.workload_profile
+    scenario = load_scenario(find_scenario("quick"), workload=profile)
+    fit = LoadFit((), 7, True, 20.0, "single")
+    targets = steady_workload.SteadyTargets(
+        [parse_target("single")], workload, scenario, fit, has_equal_weights
+    )
+    assert targets.fit_rate(12, tmp_path, Terminal()) == rate
+
+
+@pytest.mark.parametrize("workload", [None, TOKENS])
+def test_shops_tables_in_a_users_run_are_labelled(run, tmp_path, workload):
+    matrix = SpofMatrix("single", "", (), (), workload=workload)
+    save_spof_matrices(tmp_path / SPOF_FILE, [matrix])
+    costs = [CostResult("single", workload=workload)]
+    save_costs(tmp_path / COST_FILE, costs, load_prices(None).toml_text)
+    run = replace(run, folder=tmp_path, targets=[])
+    for part in (_cost_section(run), _latency_and_failure_chapters(run)):
+        assert ("built-in shop" in repr(part)) == (workload is None)
+
+
+async def test_database_is_back_although_a_web_server_is_still_lost(monkeypatch):
+    working = set()
+
+    async def is_ready(dsn):
+        return dsn in working
+
+    monkeypatch.setattr(database_watch, "_is_ready", is_ready)
+    events = asyncio.Queue()
+    watch = database_watch.watch_database(
+        {"web1": "a", "web2": "b"}, lambda: {"web1"}, events.put_nowait
+    )
+    async with asyncio.timeout(60), asyncio.TaskGroup() as group:
+        task = group.create_task(watch)
+        assert await events.get() == "database_down"
+        working.add("b")
+        assert await events.get() == "database_back"
+        task.cancel()
+
+
+async def test_long_preparation_keeps_reporting_progress(monkeypatch):
+    monkeypatch.setattr(preparing, "UPDATE_INTERVAL_S", 0)
+    lines = asyncio.Queue()
+
+    async def prepare(progress):
+        for _ in range(2):
+            assert "preparing" in await asyncio.wait_for(lines.get(), 60)
+
+    await preparing.prepare_with_progress(prepare, lines.put_nowait)
