@@ -546,7 +546,7 @@ def database_proxy_config(
     option abortonclose
     option clitcpka
     option srvtcpka
-    option httpchk OPTIONS /primary
+    http-check expect status 200
     timeout check {checks.response_timeout_ms}ms
     default-server {checks.haproxy_options} downinter 200ms rise 1 \
 on-marked-down shutdown-sessions{options}
@@ -559,10 +559,8 @@ listen standbys
     retries 2
     option redispatch 1
     use_backend primary if {{ nbsrv(standbys) eq 0 }}
-{forwarding}\
-    # Unlike /replica, this check costs the database no query.
-    http-check expect status 503
-"""
+    option httpchk OPTIONS /replica
+{forwarding}"""
     return f"""\
 global
     log stdout format iso local0 notice
@@ -585,6 +583,6 @@ listen primary
     mode tcp
     bind {LOOPBACK_HOST}:{port}
     retries 0
+    option httpchk OPTIONS /primary
 {forwarding}\
-    http-check expect status 200
 {standbys if standby_port else ""}"""

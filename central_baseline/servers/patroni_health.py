@@ -8,7 +8,8 @@ down the primary, and the standbys for which every commit waits.
 The answer depends only on the leader lease; the query merely shows that PostgreSQL does
 not hang. Patroni's main loop shows that too, because it queries PostgreSQL in each run.
 While that loop is on time, this patch therefore answers a check from the current lease,
-in the thread that accepts connections.
+in the thread that accepts connections. The proxies of a user's service also ask for
+running standbys, which the patch answers from the state that the loop last saw.
 
 Source: patroni/api.py (do_GET, do_GET_liveness, process_request).
 """
@@ -35,11 +36,15 @@ def activate_server(server: Any) -> None:
 
 def process_request(server: Any, client: socket.socket, address: Any) -> None:
     """Answer a proxy's health check if possible, and leave the rest to Patroni."""
-    if not (_can_answer_from_lease(server) and _is_primary_check(client)):
+    request = _peek_request(client) if _can_answer_from_lease(server) else b""
+    if request.startswith(b"OPTIONS /primary "):
+        has_role = server.patroni.ha.is_leader()
+    elif request.startswith(b"OPTIONS /replica "):
+        has_role = _is_running_standby(server.patroni)
+    else:
         _ORIGINAL_PROCESS_REQUEST(server, client, address)
         return
-    is_primary = server.patroni.ha.is_leader()
-    status = b"200 OK" if is_primary else b"503 Service Unavailable"
+    status = b"200 OK" if has_role else b"503 Service Unavailable"
     try:
         client.recv(MAX_CHECK_BYTES)
         client.sendall(b"HTTP/1.0 " + status + b"\r\n\r\n")
@@ -56,13 +61,19 @@ def _can_answer_from_lease(server: Any) -> bool:
     return bool(time.time() < server.patroni.next_run + MAX_LOOP_DELAY_S)
 
 
-def _is_primary_check(client: socket.socket) -> bool:
-    """Return whether a whole health check has arrived, without consuming it."""
+def _is_running_standby(patroni: Any) -> bool:
+    database = patroni.postgresql
+    is_running_replica = (database.state, database.role) == ("running", "replica")
+    return is_running_replica and not patroni.noloadbalance
+
+
+def _peek_request(client: socket.socket) -> bytes:
+    """Return the request without consuming it, or b"" unless it has fully arrived."""
     try:
         request = client.recv(MAX_CHECK_BYTES, socket.MSG_PEEK | socket.MSG_DONTWAIT)
     except (OSError, ValueError):  # Nothing has arrived, or the socket uses TLS.
-        return False
-    return request.startswith(b"OPTIONS /primary ") and request.endswith(b"\r\n\r\n")
+        return b""
+    return request if request.endswith(b"\r\n\r\n") else b""
 
 
 def answer_checks_from_lease() -> None:

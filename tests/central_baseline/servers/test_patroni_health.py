@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 from patroni.api import RestApiHandler, RestApiServer
+from patroni.postgresql.misc import PostgresqlRole, PostgresqlState
 
 from chandlery.central_baseline.servers import patroni_health
 from chandlery.common.ports import find_free_ports
@@ -65,5 +66,17 @@ def test_check_queries_postgresql_while_the_main_loop_is_stuck(node):
 
 
 def test_other_requests_are_answered_by_patroni(node):
-    assert [node.check(), node.check("/replica")] == [200, 503]
+    assert [node.check(), node.check("/standby-leader")] == [200, 503]
     assert node.queries == 1
+
+
+def test_only_a_running_standby_passes_the_replica_check_without_a_query(node):
+    for state, role, status in (
+        (PostgresqlState.RUNNING, PostgresqlRole.REPLICA, 200),
+        (PostgresqlState.STARTING, PostgresqlRole.REPLICA, 503),
+        (PostgresqlState.STOPPED, PostgresqlRole.DEMOTED, 503),
+        (PostgresqlState.RUNNING, PostgresqlRole.PRIMARY, 503),
+    ):
+        node.postgresql = SimpleNamespace(state=state, role=role)
+        assert node.check("/replica") == status
+    assert node.queries == 0

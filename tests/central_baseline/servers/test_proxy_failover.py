@@ -3,7 +3,7 @@
 import asyncio
 import socket
 from collections.abc import AsyncIterator
-from contextlib import ExitStack, asynccontextmanager, closing, suppress
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, closing, suppress
 from pathlib import Path
 
 import pytest
@@ -104,3 +104,57 @@ async def test_connection_to_a_silent_server_ends_when_it_is_marked_down(
                 async with asyncio.timeout(DEADLINE_S):
                     await writer.drain()
                     assert await reader.read(10) in (b"", b"HTTP/1.1 5")
+
+
+class DatabaseNode(HealthEndpoint):
+    """Passes only the health check of its role, and tells clients that role."""
+
+    def __init__(self, role: bytes) -> None:
+        super().__init__()
+        self.role = role
+
+    async def serve(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        with closing(writer), suppress(OSError, asyncio.IncompleteReadError):
+            status = 200 if self.role in await reader.readuntil(b"\r\n\r\n") else 503
+            writer.write(b"HTTP/1.0 %d %s\r\n\r\n" % (status, self.role))
+            self.checks += 1
+
+
+async def test_standby_port_avoids_starting_nodes_and_falls_back_to_the_primary(
+    tmp_path: Path,
+) -> None:
+    nodes = [DatabaseNode(role) for role in (b"primary", b"replica", b"starting")]
+    port, health_port, standby_port, *node_ports = find_free_ports(6)
+    configs = [
+        DatabaseNodeConfig(f"db{n}", tmp_path, tmp_path, LOOPBACK_HOST, n, n, 0)
+        for n in node_ports
+    ]
+    text = database_proxy_config(
+        (port, health_port), configs, CHECKS, standby_port=standby_port
+    )
+    (file := tmp_path / "haproxy.cfg").write_text(text)
+
+    async def roles_reached() -> set[bytes]:
+        await asyncio.gather(*(node.until_checked(16) for node in nodes))
+        roles = set()
+        for _ in range(6):
+            reader, writer = await asyncio.open_connection(LOOPBACK_HOST, standby_port)
+            with closing(writer):
+                writer.write(b"\r\n\r\n")
+                roles.add((await reader.read()).split()[-1])
+        return roles
+
+    async with AsyncExitStack() as stack:
+        for node, node_port in zip(nodes, node_ports, strict=True):
+            server = await asyncio.start_server(node.serve, LOOPBACK_HOST, node_port)
+            await stack.enter_async_context(server)
+        process = await asyncio.create_subprocess_exec(
+            find_executable(HAPROXY), "-db", "-f", file
+        )
+        stack.push_async_callback(process.wait)
+        stack.callback(process.kill)
+        assert await roles_reached() == {b"replica"}
+        nodes[1].role = b"starting"
+        assert await roles_reached() == {b"primary"}
