@@ -163,13 +163,13 @@ def _add_custom_app_options(up: argparse.ArgumentParser) -> None:
 def _declared_service_variables(arguments: argparse.Namespace) -> dict[str, str]:
     """Return the service's variables from the environment and from --service-env."""
     from chandlery.central_baseline.errors import UsageError
-    from chandlery.common.service_variables import DECLARATION_PREFIX
+    from chandlery.common.service_variables import exported_declarations
 
-    variables = {
-        name.removeprefix(DECLARATION_PREFIX): value
-        for name, value in os.environ.items()
-        if name.startswith(DECLARATION_PREFIX) and getattr(arguments, "service", None)
-    }
+    try:
+        has_service = getattr(arguments, "service", None)
+        variables = exported_declarations() if has_service else {}
+    except ValueError as error:
+        raise UsageError(str(error)) from None
     for assignment in getattr(arguments, "service_env", None) or ():
         name, separator, value = assignment.partition("=")
         if not separator:

@@ -17,6 +17,8 @@ from pathlib import Path
 
 WORKER_EXIT_MESSAGE = "chandlery: the worker exited"
 """Marks each exit of a service's background worker in its log."""
+SERVICE_EXIT_MESSAGE = "the service exited unexpectedly"
+"""Marks each exit of a user's running service in its supervisor's log."""
 MAX_LOG_BYTES = 64 << 20
 """Size at which a log is rotated. One previous log is kept."""
 OUTPUT_FDS = (1, 2)

@@ -176,6 +176,8 @@ class HostAgent(Actor):
                 run_preparation(replace(application, folder=folder))
             )
             outcome = await self._preparation
+            if outcome.error:
+                return outcome
             archive = await asyncio.to_thread(pack_service, folder)
         return replace(outcome, archive=archive)
 

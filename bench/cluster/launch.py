@@ -64,7 +64,7 @@ from chandlery.bench.targets.launch import (
     web_server_names,
 )
 from chandlery.bench.targets.preparation import PREPARING_MESSAGE, preparation_timeout_s
-from chandlery.bench.targets.service_warnings import worker_warnings
+from chandlery.bench.targets.service_warnings import restart_warnings
 from chandlery.bench.targets.spec import TargetSpec, target_roles_by_component
 from chandlery.bench.workload.profile import UserApplication
 from chandlery.common.documents import read_json, write_file_atomically
@@ -498,7 +498,7 @@ class ClusterLauncher:
         try:
             await self._control_server.close()
             await asyncio.gather(*map(self._stop_host, self._hosts))
-            self.warnings = worker_warnings(self._log_folder)
+            self.warnings = restart_warnings(self._log_folder)
         finally:
             shutil.rmtree(self._temp_folder, ignore_errors=True)
 

@@ -5,6 +5,7 @@ folder, and `unpack_service` restores it on each host that runs an app server.
 """
 
 import io
+import json
 import os
 import re
 import shlex
@@ -17,7 +18,7 @@ from chandlery.bench.errors import BenchError
 from chandlery.bench.workload.profile import UserApplication
 from chandlery.common.documents import read_json
 from chandlery.common.service_variables import (
-    DECLARATION_PREFIX,
+    DECLARATIONS_ENV_VAR,
     expand_variables,
     remove_secrets,
 )
@@ -71,7 +72,7 @@ def service_options(application: UserApplication, folder: str = "") -> list[str]
 
 def service_environment(env: Mapping[str, str]) -> dict[str, str]:
     """Return the variables that give `central up` the application's `env`."""
-    return {DECLARATION_PREFIX + name: text for name, text in env.items()}
+    return {DECLARATIONS_ENV_VAR: json.dumps(dict(env))}
 
 
 def write_prepared_sql(sql: bytes, folder: Path, timeout_s: float) -> list[str]:
@@ -209,15 +210,19 @@ def executables_required_by_service(application: UserApplication) -> set[str]:
 
 def executable_required_by_service(application: UserApplication) -> str | None:
     """Return the program that a host must have in order to run the service. Return None
-    if the program is Python, or comes with the service's folder.
+    if the program is Python, comes with the service's folder, or cannot be checked yet:
+    `prepare` may build it, and its path may depend on the host's environment.
     """
     arguments = (arg for arg in application.command if not re.match(r"\w+=", arg))
     program = next(arguments, "python")
     program = expand_variables(program, application.env)
-    if program in ("python", "python3"):
+    if program in ("python", "python3") or "$" in program:
         return None
     if os.sep in program and not os.path.isabs(program):
         path = Path(os.path.normpath(application.folder / program))
+        is_after_prepare = application.prepare not in ((), application.command)
+        if is_after_prepare and not path.exists():
+            return None
         if path in service_files(application.folder, application.private_files):
             return None
         raise BenchError(

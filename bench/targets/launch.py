@@ -94,7 +94,7 @@ from chandlery.bench.targets.processes import (
     run_command as run_command,
 )
 from chandlery.bench.targets.programs import programs_of_target, provide_programs
-from chandlery.bench.targets.service_warnings import FolderWatch, worker_warnings
+from chandlery.bench.targets.service_warnings import FolderWatch, restart_warnings
 from chandlery.bench.targets.spec import (
     PROVEN_READS_OPTION,
     TargetSpec,
@@ -459,7 +459,7 @@ class Launcher:
         names = web_server_names(self.spec)
         secrets = secret_values(self._service.env)
         save_service_logs(target_dir, names, self._log_folder, secrets)
-        self.warnings = worker_warnings(self._log_folder)
+        self.warnings = restart_warnings(self._log_folder)
         if self._folder_watch is not None:
             self.warnings += self._folder_watch.warnings()
 

@@ -14,11 +14,12 @@ from chandlery.bench.targets.application import (
     SERVICE_FOLDER_FILES_MAX,
     is_path_skipped,
 )
-from chandlery.common.log_files import WORKER_EXIT_MESSAGE
+from chandlery.common.log_files import SERVICE_EXIT_MESSAGE, WORKER_EXIT_MESSAGE
 
 PATHS_NAMED_MAX = 5
 PATH_DEPTH_NAMED_MAX = 2
 IGNORED_SUFFIXES = (".log", ".pid")
+IGNORED_FOLDER_NAMES = ("log", "logs", "node_modules")
 
 
 class FolderWatch:
@@ -77,14 +78,28 @@ class FolderWatch:
                         yield path, path.lstat()
 
     def _is_watched(self, folder: Path) -> bool:
-        if folder in self._own_folders or folder.name == "node_modules":
+        if folder in self._own_folders or folder.name in IGNORED_FOLDER_NAMES:
             return False
         return os.access(folder, os.X_OK) and not is_path_skipped(folder)
 
 
-def worker_warnings(log_folder: Path) -> list[str]:
-    """Return a sentence if a target's saved logs show that a worker has exited."""
-    logs = log_folder.rglob("*-worker.log")
-    if any(WORKER_EXIT_MESSAGE.encode() in log.read_bytes() for log in logs):
-        return ["a worker exited and was restarted; see the target's *-worker.log"]
-    return []
+def restart_warnings(log_folder: Path) -> list[str]:
+    """Return a sentence each if a target's saved logs show that the service or a
+    worker has exited.
+    """
+
+    def is_logged(message: str, pattern: str) -> bool:
+        logs = log_folder.rglob(pattern)
+        return any(message.encode() in log.read_bytes() for log in logs)
+
+    warnings = []
+    if is_logged(SERVICE_EXIT_MESSAGE, "up.log"):
+        warnings.append(
+            "the service exited unexpectedly. Any downtime includes its restarts and "
+            "the delays between them; see the target's up.log"
+        )
+    if is_logged(WORKER_EXIT_MESSAGE, "*-worker.log"):
+        warnings.append(
+            "a worker exited and was restarted; see the target's *-worker.log"
+        )
+    return warnings

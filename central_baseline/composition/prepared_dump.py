@@ -46,6 +46,12 @@ SELECT format(
 )
 FROM pg_db_role_setting, unnest(setconfig) AS setting
 """
+# pg_dump also omits the planner's statistics, and autovacuum would collect them only
+# during the trial. Statistics of a nearly empty table would soon mislead the planner.
+ANALYZE_QUERY = """
+SELECT format('ANALYZE %I.%I;', schemaname, relname) FROM pg_stat_user_tables
+WHERE pg_relation_size(relid) > current_setting('block_size')::int
+"""
 
 
 async def dump_prepared_database(settings: DeploymentSettings, output: Path) -> None:
@@ -73,17 +79,18 @@ async def dump_prepared_database(settings: DeploymentSettings, output: Path) -> 
             await server.start()
             await preparation.run_once(processes)
             await processes.run_to_completion(dump, preparation.timeout_s)
-            statements = await _read_stored_settings(dsn)
+            statements = await _statements_omitted_by_dump(dsn)
         finally:
             await server.stop()
     with output.open("a", encoding="utf-8") as file:
         file.writelines(f"{statement}\n" for statement in statements)
 
 
-async def _read_stored_settings(dsn: str) -> list[str]:
+async def _statements_omitted_by_dump(dsn: str) -> list[str]:
     connection = await asyncpg.connect(dsn)
     try:
-        return [row[0] for row in await connection.fetch(SETTINGS_QUERY)]
+        rows = await connection.fetch(f"{SETTINGS_QUERY} UNION ALL {ANALYZE_QUERY}")
+        return [row[0] for row in rows]
     finally:
         await connection.close()
 

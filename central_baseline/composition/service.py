@@ -50,9 +50,11 @@ from chandlery.central_baseline.config import (
 from chandlery.central_baseline.db.database import STATEMENT_ERROR_TYPES
 from chandlery.central_baseline.errors import ProcessStartError
 from chandlery.central_baseline.servers.haproxy import DatabaseProxy
+from chandlery.common.log_files import SERVICE_EXIT_MESSAGE
 from chandlery.common.ports import LOOPBACK_HOST, WILDCARD_HOSTS
-from chandlery.common.processes.children import Command
+from chandlery.common.processes.children import ChildProcess, Command
 from chandlery.common.processes.component import CommandRunner, Component, ServerProcess
+from chandlery.common.processes.supervisor import log_to_stderr
 from chandlery.common.redaction import format_redacted_error
 from chandlery.common.service_variables import (
     REFERENCE_PATTERN,
@@ -165,6 +167,11 @@ class CustomAppComponent(Component):
             # A restart must not depend on the database, which may be down then.
             server.preparation = self._running_preparation = None
         await super()._start_server(server)
+
+    async def _handle_crash(self, child: ChildProcess) -> None:
+        if child is self._children.get(CustomAppProcess.name):
+            log_to_stderr(f"{self.name}: {SERVICE_EXIT_MESSAGE}")
+        await super()._handle_crash(child)
 
     async def start(self) -> None:
         dsn = self._startup_lock_dsn

@@ -2,13 +2,15 @@
 
 The worker belongs to the app server's machine, so it shares that machine's CPU and
 faults. But many workers exit when they lose the database, and that must not take the
-web server down. A shell loop therefore restarts the worker alone, as systemd would.
+web server down. A small loop therefore restarts the worker alone, as systemd would.
 """
 
 import signal
+import sys
 import time
 from dataclasses import replace
 
+from chandlery.central_baseline.composition import restart_loop
 from chandlery.central_baseline.errors import ProcessStartError
 from chandlery.common.log_files import WORKER_EXIT_MESSAGE, LogTail
 from chandlery.common.processes.children import Command
@@ -20,16 +22,8 @@ from chandlery.common.processes.component import (
 
 FIRST_START_WATCH_S = 1.0
 """A worker that exits within this many seconds of its first start fails the start."""
-RESTART_SCRIPT = f"""
-trap 'kill $!; wait; exit' TERM
-while :; do
-    "$@" &
-    wait $!
-    echo "{WORKER_EXIT_MESSAGE} with code $?"
-    sleep 1 &
-    wait $!
-done
-"""
+RESTART_COMMAND = (sys.executable, "-I", "-S", restart_loop.__file__)
+"""With these options, the loop ignores the Python settings of the service."""
 
 
 class WorkerProcess(ImmediatelyReadyServer):
@@ -38,7 +32,7 @@ class WorkerProcess(ImmediatelyReadyServer):
     def __init__(self, server: str, command: Command) -> None:
         loop = replace(
             command,
-            argv=("/bin/sh", "-c", RESTART_SCRIPT, "worker", *command.argv),
+            argv=(*RESTART_COMMAND, WORKER_EXIT_MESSAGE, *command.argv),
             parent_death_signal=signal.SIGTERM,
         )
         super().__init__("the worker", loop, server)

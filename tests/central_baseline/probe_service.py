@@ -44,7 +44,8 @@ async def count(request: web.Request) -> web.Response:
 
 
 async def asset(request: web.Request) -> web.Response:
-    return web.Response(text="asset", headers={"Cache-Control": "max-age=600"})
+    headers = {"Cache-Control": "max-age=600", **request.query}
+    return web.Response(text="asset", headers=headers)
 
 
 async def burn(request: web.Request) -> web.Response:

@@ -80,6 +80,8 @@ def test_invalid_settings_for_a_custom_app_server_are_rejected_with_a_reason(
         ("serve --bind {host}:{port}", ["serve", "--bind", "127.0.0.1:80"]),
         ("serve -p $PORT -b ${HOST}", ["serve", "-p", "80", "-b", "127.0.0.1"]),
         ("serve $PORTS {other}", ["serve", "$PORTS", "{other}"]),
+        ("serve ${PORT:8080} $2a$10$x", ["serve", "${PORT:8080}", "$2a$10$x"]),
+        ("serve $HOME ${port} {}", ["serve", "$HOME", "${port}", "{}"]),
         ("serve --db={database_url}", ["serve", f"--db={DSN}"]),
         ("sh -c 'serve $DATABASE_URL'", ["sh", "-c", "serve $DATABASE_URL"]),
         ("MODE=fast python3 app.py", ["MODE=fast", sys.executable, "app.py"]),
@@ -235,6 +237,14 @@ class TestReplicatedService:
             assert [await cache_status("/count/a") for _ in range(2)] == ["MISS"] * 2
             assert [await cache_status("/asset") for _ in range(2)] == ["MISS", "HIT"]
             assert await cache_status("/asset", Authorization="a") == "BYPASS"
+            for header in (
+                "Cache-Control=max-age=600,private",
+                "Set-Cookie=a=b",
+                "Vary=Cookie",
+            ):
+                for cookie in ("user=1", "user=2"):
+                    status = await cache_status(f"/asset?{header}", Cookie=cookie)
+                    assert status == "MISS"
 
     async def test_startup_lock_admits_one_service_instance_at_a_time(
         self, rung: UpRung

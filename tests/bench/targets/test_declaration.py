@@ -1,6 +1,9 @@
 """Tests of an application that declares variables, a preparation and a worker."""
 
 import json
+import os
+import signal
+import sys
 from argparse import Namespace
 from dataclasses import replace
 from pathlib import Path
@@ -8,18 +11,24 @@ from pathlib import Path
 import asyncpg
 import pytest
 
+from chandlery.bench.clients.control import SupervisorClient
 from chandlery.bench.commands import example
 from chandlery.bench.commands.workload_options import (
     ChosenWorkload,
     WorkloadOptions,
     load_chosen_workload,
 )
+from chandlery.bench.errors import BenchError
 from chandlery.bench.harness.mistakes import WorkloadError
+from chandlery.bench.targets import launch
+from chandlery.bench.targets.application import executables_required_by_service
 from chandlery.bench.targets.launch import Launcher, TargetError
-from chandlery.bench.targets.service_warnings import FolderWatch, worker_warnings
+from chandlery.bench.targets.service_warnings import FolderWatch, restart_warnings
 from chandlery.bench.targets.spec import parse_target
 from chandlery.bench.workload.profile import UserApplication
 from chandlery.bench.workload.wording import derive_wording
+from chandlery.common.service_variables import secret_values
+from tests.central_baseline.waiting import until
 
 WORKLOAD = """
 from chandlery.workload import ServiceWorkload, read
@@ -33,6 +42,10 @@ import asyncio, asyncpg, os
 async def main():
     connection = await asyncpg.connect(os.environ["DB"])
     await connection.execute('''
+        CREATE EXTENSION pg_trgm;
+        CREATE TABLE words AS SELECT md5(n::text) FROM generate_series(1, 500) AS n;
+        ALTER TABLE words SET (autovacuum_enabled = false);
+        CREATE INDEX ON words USING gin (md5 gin_trgm_ops);
         CREATE SCHEMA "My app";
         ALTER DATABASE service SET search_path = "My app", public;
         ALTER ROLE service SET application_name = 'a=b';
@@ -111,6 +124,7 @@ def test_folder_watch_names_written_files_but_not_logs(tmp_path: Path) -> None:
     write("app.py", "sessions.db")
     watch = FolderWatch(tmp_path, [tmp_path / "results"])
     write("log/production.log", "__pycache__/app.pyc", "results/trial.json")
+    write("server.log", "logs/server.info.2027-01-02")
     assert watch.warnings() == []
     write("sessions.db", "uploads/1", "uploads/2")
     assert "(sessions.db, uploads/)" in watch.warnings()[0]
@@ -133,6 +147,9 @@ async def test_targets_share_one_preparation_and_keep_logs_without_secrets(
             rows = await connection.fetch("SELECT * FROM notes ORDER BY id")
             assert dict(rows) == {1: "é", 2: name}
             assert await connection.fetchval("SHOW application_name") == "a=b"
+            assert await connection.fetchval("SELECT similarity('a', 'a')") == 1
+            analyzed = "SELECT relname FROM pg_stat_user_tables WHERE analyze_count > 0"
+            assert [row[0] for row in await connection.fetch(analyzed)] == ["words"]
             await connection.close()
             (tmp_path / "upload").write_text(name)
         finally:
@@ -174,5 +191,71 @@ async def test_worker_that_cannot_start_fails_the_target(tmp_path: Path) -> None
             await launcher.start()
     finally:
         await launcher.stop()
-    assert worker_warnings(tmp_path / "logs")
+    assert restart_warnings(tmp_path / "logs")
     assert not any("marked" in log.read_text() for log in tmp_path.glob("logs/*"))
+
+
+def test_inherited_secret_that_a_variable_uses_is_redacted(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("API_TOKEN", "marked-secret")
+    monkeypatch.setenv("PWD", "/srv/application")
+    declared = {"JAVA_TOOL_OPTIONS": "-Dapi=${API_TOKEN} -Dhome=$PWD"}
+    assert secret_values(declared) == ["marked-secret"]
+
+
+def test_cluster_accepts_programs_that_only_the_host_can_find(tmp_path: Path) -> None:
+    application = UserApplication(
+        tmp_path,
+        ("build/serve",),
+        env={"JAVA": "$JAVA_HOME/bin/java"},
+        prepare=("make",),
+        worker=("$JAVA",),
+    )
+    assert executables_required_by_service(application) == {"make"}
+    with pytest.raises(BenchError, match="bin/migrate is not among"):
+        executables_required_by_service(replace(application, prepare=("bin/migrate",)))
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("is_shell_script", [False, True])
+async def test_worker_gets_dotted_variables_that_were_expanded_in_order(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_shell_script: bool
+) -> None:
+    if is_shell_script:  # pip installs such a script if Python's path has a space.
+        argv = ["/bin/sh", "-c", 'exec "$@"', "sh", *launch.find_chandlery_executable()]
+        monkeypatch.setattr(launch, "find_chandlery_executable", lambda: argv)
+    script = "import os, time\nprint(os.environ['db.name'])\ntime.sleep(600)"
+    (tmp_path / "work.py").write_text(script)
+    env = 'env = {"B": "$PGDATABASE", "A": "$B", "C": "$A", "db.name": "$C"}'
+    application = declare(tmp_path, env, 'worker = "python work.py"').application
+    launcher = launcher_for("single", application)
+    try:
+        log = (await launcher.start()).folder / "logs/server-worker.log"
+        await until(lambda: "\n" in log.read_text())
+    finally:
+        await launcher.stop()
+    assert (tmp_path / "logs" / log.name).read_text() == "service\n"
+    assert launcher.warnings == []
+
+
+@pytest.mark.system
+async def test_exit_of_the_service_is_reported_but_an_injected_fault_is_not(
+    tmp_path: Path,
+) -> None:
+    script = f"echo $$ > pid; exec {sys.executable} -m http.server -b $HOST $PORT"
+    launcher = launcher_for("single", UserApplication(tmp_path, ("sh", "-c", script)))
+    log = tmp_path / "logs/up.log"
+    try:
+        running = await launcher.start()
+        control = SupervisorClient(running.descriptor.control)
+        await control.kill("server", 0)
+        await control.close()
+        await until(lambda: "running again" in log.read_text())
+        assert restart_warnings(log.parent) == []
+        os.kill(int((tmp_path / "pid").read_text()), signal.SIGTERM)
+        await until(lambda: "dead (signal 15)" in log.read_text())
+    finally:
+        await launcher.stop()
+    (warning,) = launcher.warnings
+    assert "service exited" in warning
