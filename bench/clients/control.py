@@ -21,7 +21,7 @@ import aiohttp
 
 from chandlery.bench.errors import BenchError
 from chandlery.bench.machine.cpu import read_machine_cpu
-from chandlery.common.documents import UnreadableInputError, read_json
+from chandlery.common.documents import UnreadableInputError, parse_json, read_json
 from chandlery.common.processes import children as errors
 from chandlery.common.processes import control
 from chandlery.common.processes.control import ComponentState, parse_component_state
@@ -60,17 +60,44 @@ def make_primary_db_lookup(folder: Path) -> ComponentByRoleLookup | None:
     """Return a function that finds the current primary database, or None if the target
     has no database cluster.
     """
-    try:
-        agents = read_json(folder / "admin.json").get("agents")
-    except (UnreadableInputError, AttributeError):
-        return None
-    if not agents:
+    if not (agents := _read_agents(folder)):
         return None
 
     async def locate(role: str) -> str | None:
         return await _find_primary(agents) if role == "primary" else None
 
     return locate
+
+
+def _read_agents(folder: Path) -> dict[str, str]:
+    try:
+        return read_json(folder / "admin.json").get("agents") or {}
+    except (UnreadableInputError, AttributeError):
+        return {}
+
+
+async def has_all_standbys(folder: Path) -> bool:
+    """Return whether every other node of a target's database cluster could confirm the
+    primary's commits. That is also true for a target without such a cluster.
+    """
+    if not (agents := _read_agents(folder)):
+        return True
+    if (primary := await _find_primary(agents)) is None:
+        return False
+    timeout = aiohttp.ClientTimeout(total=PRIMARY_LOOKUP_TIMEOUT_S)
+    try:
+        # `/cluster` lists a failed node until its lease ends, so ask PostgreSQL itself.
+        url = f"{agents[primary]}/patroni"
+        async with aiohttp.request("GET", url, timeout=timeout) as response:
+            status = parse_json(await response.read(), url)
+    except (aiohttp.ClientError, TimeoutError):
+        return False
+    standbys = {
+        row["application_name"]
+        for row in status.get("replication", ())
+        if row["state"] == "streaming" and row["sync_state"] != "async"
+    }
+    return agents.keys() <= {primary, *standbys}
 
 
 async def _find_primary(agents: dict[str, str]) -> str | None:

@@ -14,6 +14,7 @@ from aiohttp.test_utils import TestServer
 from chandlery.bench.clients.control import (
     SupervisorClient,
     SupervisorRequestError,
+    has_all_standbys,
     make_primary_db_lookup,
 )
 
@@ -127,3 +128,32 @@ def test_primary_database_lookup_is_unavailable_without_patroni(tmp_path: Path) 
     assert make_primary_db_lookup(tmp_path) is None
     (tmp_path / "admin.json").write_text("{}")
     assert make_primary_db_lookup(tmp_path) is None
+
+
+@pytest.mark.parametrize(
+    ("third", "is_complete"),
+    [
+        (("db3", "streaming", "quorum"), True),
+        (("db3", "streaming", "async"), False),
+        (("db3", "catchup", "quorum"), False),
+        (("pg_basebackup", "streaming", "quorum"), False),
+    ],
+)
+async def test_cluster_is_complete_only_if_every_standby_can_confirm_commits(
+    tmp_path, third, is_complete
+):
+    async def respond(request):
+        keys = ("application_name", "state", "sync_state")
+        rows = [("db1", "streaming", "quorum"), third]
+        status = {"replication": [dict(zip(keys, row, strict=True)) for row in rows]}
+        is_primary = request.match_info["node"] == "db2"
+        return web.json_response(status) if is_primary else web.Response(status=503)
+
+    assert await has_all_standbys(tmp_path)
+    app = web.Application()
+    app.router.add_get("/{node}/{route}", respond)
+    async with TestServer(app) as server:
+        agents = {n: str(server.make_url(f"/{n}")) for n in ("db1", "db2", "db3")}
+        (tmp_path / "admin.json").write_text(json.dumps({"agents": agents}))
+        assert await has_all_standbys(tmp_path) == is_complete
+    assert not await has_all_standbys(tmp_path)
