@@ -78,6 +78,7 @@ if TYPE_CHECKING:
 # Seconds of load before the first fault, used to measure normal latency.
 BASELINE_DURATION_S = 4.0
 SESSIONS_PER_S = 12.0
+STAGE_FOLDER_TEMPLATE = "stage-{}"
 TARGET_LIFETIME_S_MAX = 1500.0
 FAULT_DURATION_S_MIN = 5.0
 FAULT_DURATION_S_MAX = 600.0
@@ -247,6 +248,8 @@ async def run_fault_matrix(plan: SpofPlan, terminal: Terminal) -> SpofMatrix:
         is_complete = False
         while not is_complete:
             number += 1
+            if (plan.folder / STAGE_FOLDER_TEMPLATE.format(number)).exists():
+                continue  # The writes of an earlier command would count as lost.
             count_before = len(results)
             matrix, is_complete = await _start_target_and_run_faults(
                 plan, number, results, terminal
@@ -272,7 +275,7 @@ async def _start_target_and_run_faults(
 
     Return the results so far, and whether all faults have been tested.
     """
-    stage_name = f"stage-{number}"
+    stage_name = STAGE_FOLDER_TEMPLATE.format(number)
     folder = plan.folder / stage_name
     rate = plan.sessions_per_s
     load = SteadyLoadPlan(
@@ -307,7 +310,7 @@ async def _start_target_and_run_faults(
             if not await _wait_for_standbys(session):
                 if not instance.fault_results:
                     raise BenchError("a standby was missing before the first fault")
-                terminal.print_line("a database did not rejoin; starting a new target")
+                terminal.print_line("a database did not rejoin its cluster")
                 break
             terminal(f"{fault} {component}")
             result = await _run_one_fault(plan, session, component, fault, instance)

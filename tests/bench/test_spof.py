@@ -45,6 +45,9 @@ def test_fault_injection_identifies_a_lone_server_as_a_single_point_of_failure(
         fault_duration_s_max=3.0,
         sessions_per_s=24.0,  # Every operation then runs during each fault.
     )
+    earlier_history = tmp_path / "stage-1" / "history.jsonl"
+    earlier_history.parent.mkdir()
+    earlier_history.write_text("of an earlier command\n")
     matrix = run_event_loop(run_fault_matrix(plan, Terminal()))
     assert isinstance(matrix, SpofMatrix)
     assert matrix.failure_reason is None
@@ -69,7 +72,9 @@ def test_fault_injection_identifies_a_lone_server_as_a_single_point_of_failure(
         assert cut.not_injected_reason is not None
     assert delayed.not_injected_reason is not None
     assert delayed.verdicts_by_operation == {}
-    assert (tmp_path / "stage-1" / "history.jsonl").stat().st_size > 0
+    assert killed.stage_folder_name == "stage-2"
+    assert (tmp_path / "stage-2" / "history.jsonl").stat().st_size > 0
+    assert earlier_history.read_text() == "of an earlier command\n"
 
 
 def test_spof_analysis_of_an_unknown_component_lists_the_valid_components(
