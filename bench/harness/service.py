@@ -496,6 +496,10 @@ class ServiceWorkload(Workload[Service, ServiceUser]):
     """Whether each user keeps its cookies. By default it does, unless a JSON request
     before the load is refused with them and accepted without them.
     """
+    read_back: Any
+    """An SQL query with one column, or an `async def read_back(self, service)`. It
+    returns the key or id of every applied write, as often as it was applied.
+    """
     write_delay_s: float = 30.0
     """Seconds that the audit waits for a write that was answered with 202, or for any
     write if there is a `worker`. The wait starts anew whenever a missing write arrives.

@@ -1,6 +1,6 @@
 from aiohttp import encode_basic_auth as basic
 
-from chandlery.workload import ServiceWorkload, read, write
+from chandlery.workload import Service, ServiceUser, ServiceWorkload, read, write
 
 PASSWORD = "only-for-benchmarks"
 OPML = '<opml><body><outline text="News" xmlUrl="http://news.invalid"/></body></opml>'
@@ -15,7 +15,7 @@ class Miniflux(ServiceWorkload):
     health_path = "/liveness"
     read_back = "SELECT title FROM entries"
 
-    async def setup(self, service):
+    async def setup(self, service: Service) -> None:
         self.logins = []
         for name in self.users[:16]:  # Users share accounts, because sign-ups are slow.
             service.headers["Authorization"] = basic("admin", PASSWORD)
@@ -27,14 +27,14 @@ class Miniflux(ServiceWorkload):
             (feed,) = await service.get("/v1/feeds", headers=headers)
             self.logins.append((key["token"], feed["id"]))
 
-    async def setup_user(self, user):
+    async def setup_user(self, user: ServiceUser) -> None:
         user.headers["X-Auth-Token"], user.state["feed"] = self.logins[user.number % 16]
 
     @write(weight=1)
-    async def article(self, user):
+    async def article(self, user: ServiceUser) -> None:
         entry = {"title": user.key, "url": f"http://news.invalid/{user.key}"}
         await user.post(f"/v1/feeds/{user.state['feed']}/entries/import", entry)
 
     @read(weight=3)
-    async def feeds(self, user):
+    async def feeds(self, user: ServiceUser) -> None:
         assert await user.get("/v1/feeds")
