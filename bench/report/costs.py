@@ -34,6 +34,7 @@ from chandlery.bench.results.document import (
     join_with_and,
     number_cell,
 )
+from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.shop import SHOP_WORKLOAD
 
 
@@ -106,13 +107,16 @@ def cost_report_blocks(run_folder: Path) -> list[ReportBlock]:
     ]
 
 
-def shop_cost_warning_blocks(run_folder: Path) -> list[ReportBlock]:
-    """Return a warning for a user's run if its stored costs are those of the shop."""
+def other_workload_blocks(
+    run_folder: Path, workload: WorkloadProfile
+) -> list[ReportBlock]:
+    """Return a warning if a run's stored costs are not those of its workload."""
     results, _ = _load_run_costs(run_folder)
-    if not results or results[0].workload is not None:
+    measured = (results[0].workload or SHOP_WORKLOAD) if results else workload
+    if measured.name == workload.name:
         return []
     warning = (
-        "The following costs are of the built-in shop, and not of this run's workload. "
+        f"The following costs are of the {measured.name}, not of this run's workload. "
         "Repeat chandlery bench cost --into to replace them."
     )
     return [Paragraph(warning)]

@@ -175,9 +175,6 @@ def _prices(result: RunResult, target: TargetResult) -> dict[str, str]:
         prices[f"CPU per {noun}"] = f"{cpu} at {rate}/s"
         if (peak_ms := peak_cpu_ms_per_order(target)) is not None:
             prices[f"CPU per {noun}"] += f", {format_milliseconds(peak_ms)} at peak"
-        has_others = set(result.scenario.operations) - set(result.workload.counted)
-        if has_others and not result.workload.is_builtin:
-            prices[f"CPU per {noun}"] += " (with its share of the other operations)"
     if descriptor is not None:
         prices["You must trust"] = _trust_text(descriptor)
     return prices

@@ -26,8 +26,8 @@ from chandlery.bench.report.cells import (
 from chandlery.bench.report.chapters import Chapter
 from chandlery.bench.report.costs import (
     cost_report_blocks,
+    other_workload_blocks,
     price_report_blocks,
-    shop_cost_warning_blocks,
 )
 from chandlery.bench.report.failures import failed_operations_section, failures_section
 from chandlery.bench.report.headline import (
@@ -164,7 +164,7 @@ def _throughput_chapter(result: RunResult) -> Chapter:
 
 def _latency_and_failure_chapters(result: RunResult) -> list[Chapter]:
     latency = [_latency_section(result), _build_all_metrics_section(result)]
-    spof_blocks = spof_report_blocks(result.folder, result.workload.is_builtin)
+    spof_blocks = spof_report_blocks(result.folder, result.workload)
     failures = [
         Section("Single points of failure", spof_blocks),
         failed_operations_section(result),
@@ -467,9 +467,8 @@ def _percentile_charts(result: RunResult) -> list[Chart]:
 
 
 def _cost_section(result: RunResult) -> Section:
-    price_blocks = price_report_blocks(result.folder)
-    if not result.workload.is_builtin:
-        price_blocks = shop_cost_warning_blocks(result.folder) + price_blocks
+    price_blocks = other_workload_blocks(result.folder, result.workload)
+    price_blocks += price_report_blocks(result.folder)
     cost_charts = (
         [cpu_versus_load_chart(result), charts.cost_chart(result)]
         if result.measured_targets

@@ -36,6 +36,7 @@ from chandlery.bench.results.document import (
     number_cell,
 )
 from chandlery.bench.results.samples import BROWSER_ACTION_KINDS
+from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.shop import SHOP_WORKLOAD
 
 CELL_STYLE_BY_IMPACT = {
@@ -99,7 +100,9 @@ def format_spof_matrix(matrix: SpofMatrix) -> list[str]:
     return lines
 
 
-def spof_report_blocks(run_folder: Path, is_shop_run: bool = True) -> list[ReportBlock]:
+def spof_report_blocks(
+    run_folder: Path, workload: WorkloadProfile | None = None
+) -> list[ReportBlock]:
     """Return the report content on single points of failure, or [] if the run has no
     such results.
     """
@@ -108,9 +111,10 @@ def spof_report_blocks(run_folder: Path, is_shop_run: bool = True) -> list[Repor
         return []
     note = _methodology_note(_wording(matrices[0]))
     blocks: list[ReportBlock] = [Paragraph(note, "soft")]
-    if not is_shop_run and matrices[0].workload is None:
+    measured = matrices[0].workload or SHOP_WORKLOAD
+    if workload is not None and measured.name != workload.name:
         warning = (
-            "These tables are of the built-in shop, and not of this run's workload. "
+            f"These tables are of the {measured.name}, not of this run's workload. "
             "Repeat chandlery bench spof --into to replace them."
         )
         blocks.insert(0, Paragraph(warning))

@@ -193,7 +193,7 @@ def test_shops_tables_in_a_users_run_are_labelled(run, tmp_path, workload):
     save_costs(tmp_path / COST_FILE, costs, load_prices(None).toml_text)
     run = replace(run, folder=tmp_path, targets=[])
     for part in (_cost_section(run), _latency_and_failure_chapters(run)):
-        assert ("built-in shop" in repr(part)) == (workload is None)
+        assert ("shop, not of this" in repr(part)) == (workload is None)
 
 
 async def test_database_is_back_although_a_web_server_is_still_lost(monkeypatch):
