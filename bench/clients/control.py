@@ -49,6 +49,8 @@ class SupervisorClient(control.ControlClient):
 PRIMARY_LOOKUP_GRACE_S = 0.1
 """Seconds that other nodes get to respond once the primary is found."""
 PRIMARY_LOOKUP_TIMEOUT_S = 2.0
+REJOIN_TIMEOUT_S = 60.0
+REJOIN_POLL_INTERVAL_S = 0.5
 
 ComponentByRoleLookup = Callable[[str], Awaitable[str | None]]
 """A function that returns the component that currently holds a role such as "primary",
@@ -74,6 +76,20 @@ def _read_agents(folder: Path) -> dict[str, str]:
         return read_json(folder / "admin.json").get("agents") or {}
     except (UnreadableInputError, AttributeError):
         return {}
+
+
+async def wait_for_standbys(folder: Path, progress: Callable[[str], None]) -> bool:
+    """Wait for `has_all_standbys`, and return False on timeout. After a fault, requests
+    work long before the failed database has rejoined its cluster.
+    """
+    clock = asyncio.get_running_loop().time
+    deadline_s = clock() + REJOIN_TIMEOUT_S
+    while not await has_all_standbys(folder):
+        if clock() >= deadline_s:
+            return False
+        progress("waiting for the failed database to rejoin")
+        await asyncio.sleep(REJOIN_POLL_INTERVAL_S)
+    return True
 
 
 async def has_all_standbys(folder: Path) -> bool:

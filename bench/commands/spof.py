@@ -36,7 +36,7 @@ from chandlery.bench.analysis.spof import (
     spof_matrix_as_json,
 )
 from chandlery.bench.analysis.terms import profile_for_results, why_not_audited
-from chandlery.bench.clients.control import has_all_standbys
+from chandlery.bench.clients.control import wait_for_standbys
 from chandlery.bench.commands.steady_workload import choose_steady_targets
 from chandlery.bench.errors import (
     BenchError,
@@ -307,7 +307,8 @@ async def _start_target_and_run_faults(
         instance.fault_free_spans.append(TimeSpan(baseline_start_s, session.now_s))
         has_primary = await session.component_with_role(PRIMARY) is not None
         for component, fault in _untested_faults(plan, session, tested, has_primary):
-            if not await _wait_for_standbys(session):
+            # Otherwise, the next fault would be a second failure.
+            if not await wait_for_standbys(session.running_target.folder, terminal):
                 if not instance.fault_results:
                     raise BenchError("a standby was missing before the first fault")
                 terminal.print_line("a database did not rejoin its cluster")
@@ -341,19 +342,6 @@ async def _start_target_and_run_faults(
         rate,
     )
     return matrix, not list(_untested_faults(plan, session, tested, has_primary))
-
-
-async def _wait_for_standbys(session: SteadyLoadSession) -> bool:
-    """Wait until all standbys replicate, and return False on timeout. Requests work
-    before a failed database has rejoined, but the next fault would be a second failure.
-    """
-    deadline_s = session.now_s + RECOVERY_TIMEOUT_S
-    while not await has_all_standbys(session.running_target.folder):
-        if session.now_s >= deadline_s:
-            return False
-        session.report_progress("waiting for the last failed database to rejoin")
-        await session.wait(PAUSE_BETWEEN_FAULTS_S)
-    return True
 
 
 def _extra_time_s(session: SteadyLoadSession) -> float:

@@ -47,6 +47,7 @@ from chandlery.bench.analysis.run import (
 from chandlery.bench.analysis.sweep import knee_sessions_per_s
 from chandlery.bench.analysis.trial import TrialResult, analyse_trial
 from chandlery.bench.capacity.allowance import CpuLimiter
+from chandlery.bench.clients.control import wait_for_standbys
 from chandlery.bench.clients.interface import SetupResult
 from chandlery.bench.cluster.launch import Cluster, ClusterLauncher
 from chandlery.bench.errors import BenchError, StorageError
@@ -919,12 +920,12 @@ class Campaign:
         for line in sweep_result_lines(self._scenario, result):
             self._terminal.print_line(line)
 
-    def _should_sweep_after_trial(
-        self, trial: PlannedTrial, result: TrialResult
+    async def _should_sweep_after_trial(
+        self, trial: PlannedTrial, result: TrialResult, target: RunningTarget
     ) -> bool:
         """Return whether to run the sweep's first round right after this trial, without
-        restarting the target. The trial must be valid and pass its checks, which shows
-        that every component has recovered and caught up.
+        restarting the target. The trial must be valid and pass its checks, and every
+        component must have recovered and caught up.
         """
         settings = self._scenario.knee
         sweep = self._open_sweeps.get(trial.target)
@@ -933,7 +934,11 @@ class Campaign:
         if sweep is None or 1 not in sweep.pending_rounds:
             return False
         is_separate = trial.load_level.name in self._scenario.fault_trial_names
-        return result.is_valid and result.passes_all_checks and not is_separate
+        if is_separate or not (result.is_valid and result.passes_all_checks):
+            return False
+        # The audit of a user's service reads only the primary.
+        is_remote = self._target_states[trial.target].spec.is_remote
+        return is_remote or await wait_for_standbys(target.folder, self._terminal)
 
     # The trials
 
@@ -1021,7 +1026,7 @@ class Campaign:
             if raw.list_reasons_for_event(HEAL_FAILED_EVENT):
                 state.metadata["missing"] = "its fault may not be healed"
                 save_target_progress(self._folder, state)
-            if self._should_sweep_after_trial(trial, result):
+            if await self._should_sweep_after_trial(trial, result, target):
                 self._show_round(state, 1)
                 with self._abort_sweep_on_failure(trial.target):
                     await self._run_round(state, target, 1)

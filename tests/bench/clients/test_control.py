@@ -16,6 +16,7 @@ from chandlery.bench.clients.control import (
     SupervisorRequestError,
     has_all_standbys,
     make_primary_db_lookup,
+    wait_for_standbys,
 )
 
 STATE = {"name": "a", "role": "web", "state": "running", "pid": 1, "cpu_seconds": 2.5}
@@ -140,7 +141,7 @@ def test_primary_database_lookup_is_unavailable_without_patroni(tmp_path: Path) 
     ],
 )
 async def test_cluster_is_complete_only_if_every_standby_can_confirm_commits(
-    tmp_path, third, is_complete
+    tmp_path, monkeypatch, third, is_complete
 ):
     async def respond(request):
         keys = ("application_name", "state", "sync_state")
@@ -155,5 +156,6 @@ async def test_cluster_is_complete_only_if_every_standby_can_confirm_commits(
     async with TestServer(app) as server:
         agents = {n: str(server.make_url(f"/{n}")) for n in ("db1", "db2", "db3")}
         (tmp_path / "admin.json").write_text(json.dumps({"agents": agents}))
-        assert await has_all_standbys(tmp_path) == is_complete
+        monkeypatch.setattr("chandlery.bench.clients.control.REJOIN_TIMEOUT_S", 0)
+        assert await wait_for_standbys(tmp_path, print) == is_complete
     assert not await has_all_standbys(tmp_path)
