@@ -28,6 +28,7 @@ from chandlery.common.documents import (
     did_you_mean_hint,
     read_toml,
 )
+from chandlery.common.service_variables import DECLARATION_PREFIX
 from chandlery.common.settings import (
     FieldCheck,
     FieldReader,
@@ -42,6 +43,10 @@ NON_CONFIG_ENV_VAR_HELP = {
     "`status`, `validators` and `shop`. Unlike an argument, it is not visible to other "
     "users of the machine.",
     "WORKERS": "Set for a benchmarked service: the number of cores that it may use.",
+    "READ_BACK_URL": "The PostgreSQL database on which an SQL read-back runs, if the "
+    "target is `service=URL`.",
+    "SERVICE_ENV": "The variables for `central up --service`, as a JSON object. "
+    "`CHANDLERY_SERVICE_ENV_NAME` sets only the variable `NAME`.",
     "PASSWORD": "The password of key files, instead of a prompt or a password file.",
     "DEBUG": "If not empty, errors are printed with their traceback.",
     "INTERPRETED": "If not empty, the node runs from source even if it is compiled.",
@@ -449,6 +454,7 @@ def unknown_environment_variables(environment: Mapping[str, str]) -> list[str]:
         for name, value in sorted(environment.items())
         if name.startswith(ENV_PREFIX) and not _is_kubernetes_variable(name, value)
         if name.removeprefix(ENV_PREFIX).upper() not in known_variables
+        if not name.startswith(DECLARATION_PREFIX)
     ]
 
 
