@@ -43,7 +43,8 @@ def on_macos(tmp_path_factory):
         return subprocess.run(
             [sys.executable, "-m", "chandlery", *command.split()],
             cwd=folder,
-            env={**os.environ, "PYTHONPATH": str(folder)},
+            # A node that was compiled on Linux has no branches for other platforms.
+            env={**os.environ, "PYTHONPATH": str(folder), "CHANDLERY_INTERPRETED": "1"},
             capture_output=True,
             text=True,
             timeout=120,
