@@ -199,6 +199,7 @@ def test_reset_deletes_its_own_cluster_from_etcd_but_not_another(etcd, tmp_path)
     control_file = tmp_path / "db1/data/global/pg_control"
     for system_id, is_kept in ((8, True), (7, False)):
         control_file.parent.mkdir(parents=True)
+        (tmp_path / "db1/data/PG_VERSION").write_text("18\n")
         control_file.write_bytes(system_id.to_bytes(8, sys.byteorder))
         reset_unfinished_databases(DirectoryLayout(tmp_path), host)
         assert ("kvs" in request("range")) == is_kept
