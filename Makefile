@@ -110,7 +110,7 @@ transcripts: $(VENV)/.tools .provided ## run the manual's console examples and s
 reference: $(VENV)/.tools ## regenerate the pages in docs/reference from the code
 	$(BIN)/python -m tools.reference
 
-results: $(VENV)/.tools .provided ## measure and publish all results; takes over two hours on an idle machine, and can be resumed
+results: programs .provided ## measure and publish all results; takes over two hours on an idle machine, and can be resumed
 	@$(BIN)/python -m tools.results
 	@$(BIN)/python -m tools.report_picture
 

@@ -47,6 +47,9 @@ PATHS_NOT_AFFECTING_RESULTS = (
     "docs",
     "tests",
     "bench/report",
+    "tools/manual_examples.py",
+    "tools/readme_findings.py",
+    "tools/report_picture.py",
     "tools/republish.py",
 )
 """Git pathspecs of the files that cannot affect a measurement: documents, tests, and
@@ -344,13 +347,12 @@ def main() -> int:
             raise BenchError("the native executor is missing; run `make native`")
         check_cpu_allowance()
         with locked_work_dir(WORK_DIR) as lock:
-            store_measurements(
-                WORK_DIR,
-                run_unfinished_measurements(
-                    REPOSITORY_ROOT, WORK_DIR, PythonModuleRunner(lock)
-                ),
-            )
-            republish.main()
+            run = PythonModuleRunner(lock)
+            provenance = run_unfinished_measurements(REPOSITORY_ROOT, WORK_DIR, run)
+            store_measurements(WORK_DIR, provenance)
+            # Only a new process sees formatting code that was edited meanwhile.
+            if run("tools.republish"):
+                raise BenchError("the data is stored, but `make republish` failed")
     except BenchError as error:
         print(f"results: {error}", file=sys.stderr)
         return int(error.exit_code)
