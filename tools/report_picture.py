@@ -1,8 +1,11 @@
-"""Takes the manual's screenshot of the sample report's first screen.
+"""Takes a screenshot of a report's first screen.
 
-Run it with `make report-picture`.
+    python -m tools.report_picture [REPORT [PICTURE]]
+
+`make report-picture` runs it without arguments, for the manual's sample report.
 """
 
+import argparse
 import base64
 from pathlib import Path
 
@@ -21,7 +24,11 @@ IS_LOADED_SCRIPT = (
 
 def main() -> None:
     """Write the picture and print its path."""
-    url = SAMPLE_REPORT_PATH.resolve(strict=True).as_uri()
+    parser = argparse.ArgumentParser(description=str(__doc__).splitlines()[0])
+    parser.add_argument("report", nargs="?", type=Path, default=SAMPLE_REPORT_PATH)
+    parser.add_argument("picture", nargs="?", type=Path, default=PICTURE_PATH)
+    args = parser.parse_args()
+    url = args.report.resolve(strict=True).as_uri()
     browser = open_chromium()
     try:
         browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", VIEWPORT)
@@ -36,8 +43,8 @@ def main() -> None:
         screenshot = browser.execute_cdp_cmd("Page.captureScreenshot", options)
     finally:
         close_chromium(browser)
-    PICTURE_PATH.write_bytes(base64.b64decode(screenshot["data"]))
-    print(PICTURE_PATH.relative_to(DOCS_DIR.parent))
+    args.picture.write_bytes(base64.b64decode(screenshot["data"]))
+    print(args.picture)
 
 
 if __name__ == "__main__":

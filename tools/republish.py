@@ -41,7 +41,7 @@ from chandlery.bench.report.page import (
     release_label,
 )
 from chandlery.bench.report.plot import SOFT_TEXT_OPACITY, SVG_WIDTH_PX
-from chandlery.bench.report.scaling import scaling_chart, scaling_sentence
+from chandlery.bench.report.scaling import scaling_chart
 from chandlery.bench.report.setups import setup_names
 from chandlery.bench.report.throughput import (
     describe_cpu_allowance,
@@ -68,6 +68,7 @@ from chandlery.bench.results.document import (
 from chandlery.bench.results.folder import RunFolder, read_json
 from tools.contract_figures import comparison_blocks
 from tools.manual_examples import pages_with_output
+from tools.readme_findings import findings_blocks
 
 REPOSITORY_ROOT = Path(__file__).parents[1]
 RESULTS_DIR = REPOSITORY_ROOT / "docs" / "results"
@@ -175,7 +176,6 @@ def render_index_page(runs: RunsByScenario) -> str:
         line if len(names) == len(runs) else f"{line} (In {join_with_and(names)}.)"
         for line, names in caveats_shared_by_runs(runs).items()
     ]
-    trust = [trust_table(run) for run in runs.values()]
     intro: list[ReportBlock] = [
         ReportTable(("run", "scenario", "release", "machine", "invalid trials"), rows),
         Paragraph(
@@ -192,20 +192,26 @@ def render_index_page(runs: RunsByScenario) -> str:
                 "Trust",
                 [
                     Paragraph(trust_note(next(iter(runs.values())))),
-                    replace(trust[0], rows=_merge_equal_rows(trust)),
+                    _merged_trust_table(runs, slice(1, -1)),
+                    _merged_trust_table(runs, slice(-1, None)),
                 ],
             ),
         ]
     )
 
 
-def _merge_equal_rows(tables: Sequence[ReportTable]) -> list[ReportRow]:
-    """Return one row for all targets that differ only in their names."""
+def _merged_trust_table(runs: RunsByScenario, columns: slice) -> ReportTable:
+    """Return some columns of the trust tables. Targets that agree share a row."""
+    tables = [trust_table(run) for run in runs.values()]
     by_target = {str(row[0]): row for table in tables for row in table.rows}
     names_by_cells: dict[tuple[ReportCell | str, ...], list[str]] = {}
     for name, row in by_target.items():
-        names_by_cells.setdefault(tuple(row[1:]), []).append(name)
-    return [[", ".join(names), *cells] for cells, names in names_by_cells.items()]
+        names_by_cells.setdefault(tuple(row[columns]), []).append(name)
+    header = tables[0].header
+    return ReportTable(
+        (header[0], *header[columns]),
+        [[", ".join(names), *cells] for cells, names in names_by_cells.items()],
+    )
 
 
 def _invalid_trial_count_text(run: RunResult) -> str:
@@ -222,9 +228,8 @@ def _invalid_trial_count_text(run: RunResult) -> str:
 
 def readme_findings_blocks(run: RunResult) -> list[ReportBlock]:
     """Return the sentences and the picture with which the README opens."""
-    lines = [f"**{f.title}:** {escape_markdown(f.sentence)}" for f in findings(run)]
     picture = f"![{FINDINGS_TITLE}](docs/results/{FINDINGS_SVG})"
-    return [BulletList(lines), Paragraph(picture)]
+    return [*findings_blocks(run), Paragraph(picture)]
 
 
 def findings_picture(run: RunResult) -> str:
@@ -248,6 +253,7 @@ def readme_result_blocks(run: RunResult) -> list[ReportBlock]:
         f"Order latency {_tail_latency_percentile_label(run)}, ms",
         "Buyers not served after the failure",
         f"Buyers delayed over {slo}",
+        "Observed for",
         "Detection timeout",
         "Orders lost",
     )
@@ -261,13 +267,19 @@ def readme_result_blocks(run: RunResult) -> list[ReportBlock]:
             f"[full report]({folder}/README.md), or download it "
             f"[as HTML]({folder}/{SAMPLE_REPORT_FILE})."
         ),
+        Paragraph(
+            "`make compare` chooses the CPU allowance to fit your machine, so its "
+            "peaks differ from these. For the same allowance, run `chandlery compare "
+            f"--server-cores {run.cpu_allowance.cores_per_server:g}`. Add `--scenario "
+            "standard` to repeat the whole run."
+        ),
     ]
 
 
 def readme_scaling_blocks(run: RunResult) -> list[ReportBlock]:
-    """Return the README's scaling chart, with its finding and a link to its report."""
+    """Return the README's scaling chart, with a link to its report."""
     folder = "docs/results/scaling"
-    blocks: list[ReportBlock] = [Heading("Scaling"), Paragraph(scaling_sentence(run))]
+    blocks: list[ReportBlock] = [Heading("Scaling")]
     if chart := scaling_chart(run):
         blocks.append(replace(chart, svg_file_name=f"{folder}/{chart.svg_file_name}"))
     origin = (
@@ -334,6 +346,7 @@ def _readme_results_row(run: RunResult, target: TargetResult) -> ReportRow:
         median_cell(trials, f"order_latency_ms_{_tail_latency_percentile_label(run)}"),
         worst_count(lambda outage: outage.failed_buyer_count),
         worst_count(lambda outage: outage.slow_buyer_count),
+        outage and f"{outage.observation_duration_s:.0f} s",
         outage and (outage.detection or NOT_AVAILABLE),
         anomaly_count_cell(audits, "lost") if audits else None,
     ]
