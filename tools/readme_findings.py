@@ -33,7 +33,7 @@ NAME_BY_TARGET = {
 PEAK_SUBJECT_BY_TARGET = {
     "validators-4": "The chain",
     "redundant": "Replicated PostgreSQL",
-    "replicated-web-4": "With twice the web servers, PostgreSQL",
+    "replicated-web-6": "With more web servers, PostgreSQL",
 }
 FAILOVER_TARGETS = ("redundant", "validators-4")
 FAILOVER_TRIAL_PREFIX = "node failure"

@@ -224,7 +224,7 @@ def measure_group_of_components(
 
 def _cpu_allowance_options(name: str) -> tuple[str, ...]:
     """Return the options that give a scenario's load sweep the CPU allowance of
-    `scaling`, which has the largest setups. All published peaks are then comparable.
+    `scaling`. All published peaks are then comparable.
     """
     if load_scenario(find_scenario(name)).knee is None:
         return ()
@@ -235,11 +235,14 @@ def _cpu_allowance_options(name: str) -> tuple[str, ...]:
 
 def check_cpu_allowance() -> None:
     """Raise BenchError unless this machine can enforce the published CPU allowance."""
-    scenario = load_scenario(find_scenario("scaling"))
-    cores = scenario.knee.server_cores if scenario.knee else None
+    sweep = load_scenario(find_scenario("scaling")).knee
+    cores = sweep.server_cores if sweep else None
     assert cores is not None, "the scenario sets the allowance"
-    specs = parse_targets(scenario.targets)
-    validate_server_cores(cores, scenario, specs, is_cluster=False)
+    for name in PUBLISHED_SCENARIO_NAMES:
+        scenario = load_scenario(find_scenario(name))
+        if scenario.knee is not None:
+            specs = parse_targets(scenario.targets)
+            validate_server_cores(cores, scenario, specs, is_cluster=False)
 
 
 def measure_scenario(name: str, folder: Path, run: PythonModuleRunner) -> None:

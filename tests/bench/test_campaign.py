@@ -423,7 +423,7 @@ def test_standard_scenario_injects_one_fault_per_trial_for_each_server_role() ->
     roles = {t.faults[0].roles[0] for name, t in trials if name == "redundant"}
     assert roles == {"primary", "standby", "web", "balancer"}
     matched = [name for name, trial in trials if trial.faults[0].detection_s == 3]
-    assert matched == ["redundant", "replicated-web-4", "validators-4"] * 3
+    assert matched == ["redundant", "replicated-web-6", "validators-4"] * 3
     assert STANDARD.faults[0].detection_s == 3
     assert not any(cell.has_fault for cell in plan_trials(STANDARD, TARGETS, 7))
 
@@ -431,10 +431,10 @@ def test_standard_scenario_injects_one_fault_per_trial_for_each_server_role() ->
 def test_target_skips_fault_trials_only_if_the_user_did_not_select_it() -> None:
     def trial_names(targets: tuple[str, ...]) -> set[str]:
         cells = plan_fault_trials(STANDARD, parse_targets(targets), 7)
-        return {c.load_level.name for c in cells if c.target == "replicated-web-4"}
+        return {c.load_level.name for c in cells if c.target == "replicated-web-6"}
 
     assert trial_names(STANDARD.targets) == {STANDARD.fault_trial_names[0]}
-    assert trial_names(("replicated-web-4",)) == {*STANDARD.fault_trial_names}
+    assert trial_names(("replicated-web-6",)) == {*STANDARD.fault_trial_names}
 
 
 def test_standard_scenario_uses_the_same_fault_times_for_all_targets() -> None:
