@@ -42,8 +42,8 @@ FAILOVER_TRIAL_PREFIX = "node failure"
 def findings_blocks(run: RunResult) -> list[ReportBlock]:
     """Return the two lists of findings. Figures that the run lacks are left out."""
     latency = [
-        "**The chain has the highest latency**, because its validators vote on every "
-        "block.",
+        "**The chain has the highest order latency**, because its validators vote on "
+        "every block.",
         *_latency_sentences(run),
     ]
     scaling = [
