@@ -30,8 +30,8 @@ DISTANT_NODE_RTT_MARGIN_S = 0.02
 the nearest node's.
 """
 RTT_SAMPLES_MIN = 3
-"""Number of round trips measured before a node can count as far away. A single
-measurement could be slow by chance.
+"""Number of round trips measured before a node can count as far away. Only the
+shortest one counts, because the others may include time in a busy node's queue.
 """
 RECONNECT_TIMEOUT_S = 2.0
 """Seconds before the check of a node that is down is cancelled. A late response still
@@ -94,11 +94,11 @@ class FailoverEndpoints(ABC):
         """
         if (
             not self._shortest_rtts_s[node]
-            or self._shortest_rtts_s[node][-1] <= DISTANT_NODE_RTT_MARGIN_S
+            or self._shortest_rtts_s[node][0] <= DISTANT_NODE_RTT_MARGIN_S
         ):
             return 0.0
         rtts_s = [
-            t[-1] if len(t) == RTT_SAMPLES_MIN else 0.0 for t in self._shortest_rtts_s
+            t[0] if len(t) == RTT_SAMPLES_MIN else 0.0 for t in self._shortest_rtts_s
         ]
         up_rtts_s = [
             s

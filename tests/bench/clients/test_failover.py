@@ -109,3 +109,11 @@ async def test_high_latency_server_is_used_only_for_retries(
     for server, took_s in [(0, 0.002), (1, 0.2)] * 3:
         endpoints.record_rtt(server, took_s)
     assert (endpoints.choose_node(1), endpoints.choose_node(0, attempt=2)) == (0, 1)
+
+
+@pytest.mark.parametrize("rtts_s", [(0.2, 0.002, 0.002), (0.002, 0.2, 0.2)])
+async def test_server_that_was_briefly_busy_keeps_its_customers(endpoints, rtts_s):
+    for rtt_s in rtts_s:
+        endpoints.record_rtt(0, 0.002)
+        endpoints.record_rtt(1, rtt_s)
+    assert [endpoints.choose_node(home) for home in (0, 1)] == [0, 1]
