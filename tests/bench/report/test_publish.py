@@ -203,6 +203,20 @@ def test_released_results_keep_their_sustained_rates_and_longest_stalls(tmp_path
     assert bench("gate", str(tmp_path)).returncode == 0
 
 
+@pytest.mark.parametrize(
+    ("name", "figures"),
+    [
+        ("scaling", "27.6 orders/s on 1 server to 133 on 6 servers"),
+        ("world", "| 32 s | no recovery within 100 s | 1.3 s |"),
+    ],
+)
+def test_results_of_format_3_keep_their_peaks_and_downtimes(tmp_path, name, figures):
+    """The archive holds the data of these runs at the release f9683ab."""
+    shutil.unpack_archive(Path(__file__).with_name("released_results_v3.zip"), tmp_path)
+    assert read_json(tmp_path / name / RESULTS_FILE)["schema"] == 3
+    assert figures in markdown_report(read_run(RunFolder.open(tmp_path / name)))
+
+
 @pytest.mark.slow
 def test_report_command_rejects_a_published_results_folder(
     tmp_path: Path,
