@@ -130,11 +130,13 @@ class FailoverEndpoints(ABC):
 
     def time_to_next_health_check_s(self, node: int) -> float:
         """Return the seconds until a node's next health check. Return 0 while the node
-        is down, or more checks are needed to measure its round-trip time.
+        is down, or more checks are needed to measure its round-trip time. That includes
+        a node that seems far away, because it may only have been busy.
         """
         if (
             self._is_down_by_node[node]
             or len(self._shortest_rtts_s[node]) < RTT_SAMPLES_MIN
+            or self.extra_rtt_vs_nearest_node_s(node)
         ):
             return 0.0
         return self._last_heard_at_s[node] + HEALTH_CHECK_PERIOD_S - time.monotonic()

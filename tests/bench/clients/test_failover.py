@@ -117,3 +117,12 @@ async def test_server_that_was_briefly_busy_keeps_its_customers(endpoints, rtts_
         endpoints.record_rtt(0, 0.002)
         endpoints.record_rtt(1, rtt_s)
     assert [endpoints.choose_node(home) for home in (0, 1)] == [0, 1]
+
+
+async def test_server_that_seems_distant_is_checked_although_it_is_active(endpoints):
+    for server, rtt_s in [(0, 0.002), (1, 0.2)] * 3:
+        endpoints.record_rtt(server, rtt_s)
+    endpoints.record_activity(1)
+    assert endpoints.time_to_next_health_check_s(1) == 0
+    endpoints.record_rtt(1, 0.002)
+    assert endpoints.choose_node(1) == 1
