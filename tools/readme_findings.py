@@ -5,6 +5,8 @@ follows from the architectures from what follows from settings. The explanations
 fixed text, and tests/tools/test_readme_findings.py checks them against the data.
 """
 
+from collections.abc import Sequence
+
 from chandlery.bench.analysis.failover import (
     FaultExperiment,
     Outage,
@@ -36,6 +38,7 @@ PEAK_SUBJECT_BY_TARGET = {
     "replicated-web-6": "With more web servers, PostgreSQL",
 }
 FAILOVER_TARGETS = ("redundant", "validators-4")
+REPLICATED_DATABASE_TARGETS = ("redundant", "replicated-web-6")
 FAILOVER_TRIAL_PREFIX = "node failure"
 
 
@@ -105,7 +108,7 @@ def _latency_sentences(run: RunResult) -> list[str]:
 def _throughput_sentences(run: RunResult) -> list[str]:
     targets = {target.name: target for target in run.targets}
     cores = format_core_count(run.cpu_allowance.cores_per_server)
-    sentences = [f"Here each has {cores}."]
+    sentences = [f"Here each has {cores}, and visitors both browse and order."]
     for name, subject in PEAK_SUBJECT_BY_TARGET.items():
         if name in targets and (peak := targets[name].peak()):
             server_count = len(cpu_limited_servers(targets[name]))
@@ -124,7 +127,8 @@ def _downtime_sentences(run: RunResult) -> list[str]:
         if len(timeouts) < len(outages):
             continue
         lease, timer = (format_seconds(timeout.seconds) for timeout in timeouts)
-        database, chain = map(_downtime_text, filter(None, outages))
+        database = _longest_downtime_text(experiment, REPLICATED_DATABASE_TARGETS)
+        chain = _longest_downtime_text(experiment, ["validators-4"])
         if lease == timer:
             sentences.append(
                 f"With {lease} on both, PostgreSQL is down for up to {database} and "
@@ -143,10 +147,15 @@ def _downtime_sentences(run: RunResult) -> list[str]:
     return sentences
 
 
-def _downtime_text(outage: Outage) -> str:
+def _longest_downtime_text(experiment: FaultExperiment, targets: Sequence[str]) -> str:
+    outages = filter(None, map(experiment.worst_outage, targets))
+    return f"{rounded(max(map(_downtime_s, outages)))} s"
+
+
+def _downtime_s(outage: Outage) -> float:
     if outage.downtime_s is None or not outage.has_recovered:
         raise BenchError(
             f"{outage.target.name} was not seen to recover; rewrite the findings in "
             "tools/readme_findings.py"
         )
-    return f"{rounded(outage.downtime_s)} s"
+    return outage.downtime_s

@@ -27,6 +27,7 @@ from chandlery.bench.report.fault_cells import (
     FAULT_LABEL_BY_KIND,
     count_with_share,
     describe_fault_conditions,
+    downtime_cell,
     downtime_note,
 )
 from chandlery.bench.report.findings import findings
@@ -251,7 +252,8 @@ def readme_result_blocks(run: RunResult) -> list[ReportBlock]:
         "Setup",
         "Peak throughput, orders/s",
         f"Order latency {_tail_latency_percentile_label(run)}, ms",
-        "Buyers not served after the failure",
+        "Downtime after the failure",
+        "Buyers not served",
         f"Buyers delayed over {slo}",
         "Observed for",
         "Detection timeout",
@@ -344,6 +346,7 @@ def _readme_results_row(run: RunResult, target: TargetResult) -> ReportRow:
         f"{setup_names(run)[target.name]} (`{target.name}`)",
         peak_cell(run, target) or throughput_cell(run, target),
         median_cell(trials, f"order_latency_ms_{_tail_latency_percentile_label(run)}"),
+        outage and downtime_cell(outage).text,
         worst_count(lambda outage: outage.failed_buyer_count),
         worst_count(lambda outage: outage.slow_buyer_count),
         outage and f"{outage.observation_duration_s:.0f} s",

@@ -454,7 +454,11 @@ def _failure_detection_caveats(result: RunResult) -> Iterator[str]:
         if DETECTION_TIMEOUTS_KEY in target.descriptor.software
     ]
     if timers:
-        yield f"The failure detection timeouts were {'; '.join(timers)}."
+        text = f"The failure detection timeouts were {'; '.join(timers)}."
+        faults = result.scenario.faults
+        if names := sorted({f'"{f.trial}"' for f in faults if f.detection_s}):
+            text += f" The trials of {join_with_and(names)} set their own."
+        yield text
 
 
 def _significance_caveats(result: RunResult) -> Iterator[str]:

@@ -7,7 +7,12 @@ import pytest
 
 from chandlery.bench.analysis.comparison import Outcome, compare
 from chandlery.bench.analysis.headline import headline_figures
-from tools.readme_findings import FAILOVER_TARGETS, failover_experiments, rounded
+from tools.readme_findings import (
+    FAILOVER_TARGETS,
+    failover_experiments,
+    findings_blocks,
+    rounded,
+)
 from tools.republish import published_runs
 
 
@@ -52,6 +57,15 @@ def test_replicated_backends_survive_a_machine_loss(runs, target):
     run = runs["standard"]
     outages = [o for e in failover_experiments(run) for o in e.valid_outages(target)]
     assert {outage.has_recovered for outage in outages} == {True}
+
+
+@pytest.mark.lint
+def test_stated_downtime_covers_every_replicated_database(runs):
+    run = runs["standard"]
+    experiment = failover_experiments(run)[0]
+    names = {target.name for target in run.targets} - {"single", "validators-4"}
+    worst_s = max(max(experiment.downtimes_s(name)) for name in names)
+    assert f"down for up to {rounded(worst_s)} s" in str(findings_blocks(run))
 
 
 @pytest.mark.lint
