@@ -40,6 +40,7 @@ from chandlery.central_baseline.config import (
 from chandlery.central_baseline.db.database import (
     ELECTION_TIMEOUT_S,
     MAX_FALLBACK_STALENESS_S,
+    RAISE_DEADLOCK_PRIORITY_SQL,
 )
 from chandlery.central_baseline.errors import (
     CentralError,
@@ -63,6 +64,7 @@ from chandlery.central_baseline.servers.patroni import (
     fetch_running_members,
 )
 from chandlery.central_baseline.servers.postgres import SUPERUSER
+from chandlery.central_baseline.web.sessions import ACCOUNT_CHANGE_POLL_INTERVAL_S
 from chandlery.common.documents import UnreadableInputError, did_you_mean_hint
 from chandlery.common.processes.control import (
     request_over_new_connection,
@@ -509,14 +511,31 @@ PG_DUMP_RETRY_TIMEOUT_S = 40.0
 # own record of applied migrations.
 SCHEMA_VERSIONS_TABLE = "schema_versions"
 DESTINATION_NOT_EMPTY_MESSAGE = "it has orders of its own"
-TRUNCATE_TARGET_DATABASE_SQL = f"""DO $$ BEGIN
+# The target's requests queue behind the copy, so it must not wait for a lock forever.
+COPY_LOCK_TIMEOUT_S = 20
+# The first check avoids blocking a shop that is in use. The second one finds orders
+# that committed while the locks were awaited.
+TRUNCATE_TARGET_DATABASE_SQL = f"""DO $$ DECLARE
+    shop_tables text := (
+        SELECT string_agg(quote_ident(tablename), ', ' ORDER BY tablename)
+        FROM pg_tables WHERE schemaname = 'public'
+        AND tablename <> '{SCHEMA_VERSIONS_TABLE}');
+BEGIN
+    IF NOT EXISTS (SELECT FROM orders) THEN
+        EXECUTE 'LOCK TABLE ' || shop_tables;
+    END IF;
     IF EXISTS (SELECT FROM orders) THEN
         RAISE EXCEPTION '{DESTINATION_NOT_EMPTY_MESSAGE}';
     END IF;
-    EXECUTE (SELECT 'TRUNCATE ' || string_agg(quote_ident(tablename), ', ')
-        FROM pg_tables WHERE schemaname = 'public'
-        AND tablename <> '{SCHEMA_VERSIONS_TABLE}');
+    CREATE TEMPORARY TABLE replaced_state ON COMMIT DROP AS TABLE shop_state;
+    EXECUTE 'TRUNCATE ' || shop_tables;
 END $$"""
+# The account ids now belong to other customers. A change that names no account makes
+# the web servers drop all cached sessions.
+EVICT_CACHED_SESSIONS_SQL = """
+UPDATE public.shop_state SET changed_accounts = '{}',
+    changes = (SELECT changes + 1 FROM pg_temp.replaced_state)
+"""
 COUNT_ORDERS_SQL = "SELECT count(*) FROM public.orders"
 PSQL_QUIET_OPTIONS = ("--no-psqlrc", "--quiet", "--tuples-only", "--no-align")
 PSQL_SINGLE_TRANSACTION_OPTIONS = ("--single-transaction", "--set=ON_ERROR_STOP=1")
@@ -536,8 +555,12 @@ def copy_orders_between_deployments(source: Path, target: Path) -> int:
         dump_file = Path(temp_dir) / "book.sql"
         _dump_shop_data(DirectoryLayout(source), dump_file)
         steps = (
+            "--command=SET TRANSACTION ISOLATION LEVEL READ COMMITTED",
+            f"--command=SET LOCAL lock_timeout = '{COPY_LOCK_TIMEOUT_S}s'",
+            f"--command={RAISE_DEADLOCK_PRIORITY_SQL}",
             f"--command={TRUNCATE_TARGET_DATABASE_SQL}",
             f"--file={dump_file}",
+            f"--command={EVICT_CACHED_SESSIONS_SQL}",
             f"--command={COUNT_ORDERS_SQL}",
         )
         result = run_postgres_tool(
@@ -553,6 +576,8 @@ def copy_orders_between_deployments(source: Path, target: Path) -> int:
         )
     if result.returncode:
         raise CentralError(f"{target} was left as it is: {result.stderr.strip()}")
+    # Give the web servers time to drop their cached sessions.
+    time.sleep(2 * ACCOUNT_CHANGE_POLL_INTERVAL_S)
     return int(result.stdout.split()[-1])
 
 

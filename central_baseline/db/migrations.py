@@ -16,6 +16,7 @@ from importlib.resources import files
 import asyncpg
 
 from chandlery.central_baseline.db.database import (
+    RAISE_DEADLOCK_PRIORITY_SQL,
     DatabaseOverloaded,
     DatabaseReader,
     DatabaseUnavailable,
@@ -112,6 +113,7 @@ async def migrate(
         connection.transaction(isolation="read_committed"),
     ):
         await connection.execute("SET LOCAL search_path = public")
+        await connection.execute(RAISE_DEADLOCK_PRIORITY_SQL)
         await connection.execute(
             "SELECT pg_advisory_xact_lock($1)", MIGRATION_ADVISORY_LOCK_ID
         )

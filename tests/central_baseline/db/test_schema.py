@@ -26,6 +26,7 @@ from chandlery.central_baseline.errors import UnsafeOperationError
 from chandlery.central_baseline.shop.order_service import validate_purchase
 from chandlery.shop_contract.rules import Design, OrderRequest, default_catalogue
 from tests.central_baseline.client import Client, no_database
+from tests.central_baseline.locks import run_into_deadlock
 from tests.central_baseline.web_shop import superuser_dsn
 from tools.schema import CURRENT_SCHEMA_PATH, dump_schema_sql
 
@@ -162,6 +163,16 @@ async def test_migration_keeps_existing_orders_and_allows_new_ones(
     assert await orders.read_order(database, before.id) == before
     assert None not in await orders.insert_purchases(database, bought[1:])
     assert len(await orders.read_account_orders_page(database, alice.id, 0, 9)) == 3
+
+
+async def test_migration_survives_a_deadlock_with_an_older_web_server(older):
+    dsn, database = older
+    request = await asyncpg.connect(dsn)
+    try:
+        await run_into_deadlock(migrate(dsn), request, ("accounts", "shop_state"))
+    finally:
+        await request.close()
+    assert not await has_pending_migrations(database)
 
 
 async def test_migration_keeps_accounts_whose_names_differ_only_in_case(
