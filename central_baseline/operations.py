@@ -39,8 +39,8 @@ from chandlery.central_baseline.config import (
 )
 from chandlery.central_baseline.db.database import (
     ELECTION_TIMEOUT_S,
+    LOCK_TIMEOUT_MS,
     MAX_FALLBACK_STALENESS_S,
-    RAISE_DEADLOCK_PRIORITY_SQL,
 )
 from chandlery.central_baseline.errors import (
     CentralError,
@@ -513,6 +513,10 @@ SCHEMA_VERSIONS_TABLE = "schema_versions"
 DESTINATION_NOT_EMPTY_MESSAGE = "it has orders of its own"
 # The target's requests queue behind the copy, so it must not wait for a lock forever.
 COPY_LOCK_TIMEOUT_S = 20
+# Requests use the tables in different orders, so no order of locks avoids deadlocks.
+# PostgreSQL aborts the transaction that detects a deadlock. The copy therefore checks
+# for one only after the request has stopped waiting.
+COPY_DEADLOCK_TIMEOUT_MS = 2 * LOCK_TIMEOUT_MS
 # The first check avoids blocking a shop that is in use. The second one finds orders
 # that committed while the locks were awaited.
 TRUNCATE_TARGET_DATABASE_SQL = f"""DO $$ DECLARE
@@ -531,11 +535,13 @@ BEGIN
     EXECUTE 'TRUNCATE ' || shop_tables;
 END $$"""
 # The account ids now belong to other customers. A change that names no account makes
-# the web servers drop all cached sessions.
-EVICT_CACHED_SESSIONS_SQL = """
-UPDATE public.shop_state SET changed_accounts = '{}',
-    changes = (SELECT changes + 1 FROM pg_temp.replaced_state)
-"""
+# the web servers drop all cached sessions. Schemas before 0006 record no changes.
+EVICT_CACHED_SESSIONS_SQL = """DO $$ BEGIN
+    IF EXISTS (SELECT FROM public.schema_versions WHERE version = 6) THEN
+        UPDATE public.shop_state SET changed_accounts = '{}',
+            changes = (SELECT changes + 1 FROM pg_temp.replaced_state);
+    END IF;
+END $$"""
 COUNT_ORDERS_SQL = "SELECT count(*) FROM public.orders"
 PSQL_QUIET_OPTIONS = ("--no-psqlrc", "--quiet", "--tuples-only", "--no-align")
 PSQL_SINGLE_TRANSACTION_OPTIONS = ("--single-transaction", "--set=ON_ERROR_STOP=1")
@@ -557,7 +563,7 @@ def copy_orders_between_deployments(source: Path, target: Path) -> int:
         steps = (
             "--command=SET TRANSACTION ISOLATION LEVEL READ COMMITTED",
             f"--command=SET LOCAL lock_timeout = '{COPY_LOCK_TIMEOUT_S}s'",
-            f"--command={RAISE_DEADLOCK_PRIORITY_SQL}",
+            f"--command=SET LOCAL deadlock_timeout = '{COPY_DEADLOCK_TIMEOUT_MS}ms'",
             f"--command={TRUNCATE_TARGET_DATABASE_SQL}",
             f"--file={dump_file}",
             f"--command={EVICT_CACHED_SESSIONS_SQL}",

@@ -348,16 +348,6 @@ STATEMENT_TIMEOUT_S = 10.0
 # Maximum wait for a database lock. Aborting this wait is safe, because the transaction
 # has not started to commit.
 LOCK_TIMEOUT_MS = 3000
-RAISE_DEADLOCK_PRIORITY_SQL = f"""
-SELECT set_config('deadlock_timeout', '{2 * LOCK_TIMEOUT_MS}ms', true)
-WHERE current_setting('is_superuser')::boolean
-"""
-"""Makes this transaction survive a deadlock with a web server's request.
-
-Requests use the tables in different orders, so no order of table locks avoids
-deadlocks. PostgreSQL aborts the transaction that detects the deadlock, and this one
-checks only after the request has stopped waiting. The setting needs a superuser.
-"""
 STATEMENT_CACHE_SIZE = 200
 PLANNER_SETTINGS_FOR_LOOKUPS = (
     "SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off; SET jit = off"
@@ -399,6 +389,8 @@ def retry_on_conflict(
         for _ in range(MAX_TRANSACTION_ATTEMPTS - 1):
             try:
                 return await transact(*arguments, **kwargs)
+            except _TRANSACTION_CONFLICT_ERRORS:
+                continue  # Only a `Database` translates the driver's errors.
             except DatabaseOverloaded as error:
                 if not isinstance(error.__cause__, _TRANSACTION_CONFLICT_ERRORS):
                     raise

@@ -16,11 +16,11 @@ from importlib.resources import files
 import asyncpg
 
 from chandlery.central_baseline.db.database import (
-    RAISE_DEADLOCK_PRIORITY_SQL,
     DatabaseOverloaded,
     DatabaseReader,
     DatabaseUnavailable,
     admin_connection,
+    retry_on_conflict,
 )
 from chandlery.central_baseline.dsn import (
     DEFAULT_DATABASE_NAMES,
@@ -99,6 +99,7 @@ def load_migration_files() -> list[Migration]:
     return sorted(migrations, key=lambda migration: migration.version)
 
 
+@retry_on_conflict
 async def migrate(
     dsn: str,
     catalogue: Catalogue | None = None,
@@ -113,7 +114,6 @@ async def migrate(
         connection.transaction(isolation="read_committed"),
     ):
         await connection.execute("SET LOCAL search_path = public")
-        await connection.execute(RAISE_DEADLOCK_PRIORITY_SQL)
         await connection.execute(
             "SELECT pg_advisory_xact_lock($1)", MIGRATION_ADVISORY_LOCK_ID
         )

@@ -1,9 +1,9 @@
 """Helpers that make a task collide with an open database transaction."""
 
 import asyncio
+from contextlib import suppress
 
 import asyncpg
-import pytest
 
 from chandlery.central_baseline.db.database import LOCK_TIMEOUT_MS
 
@@ -26,18 +26,16 @@ async def start_until_blocked(work, blocker):
 async def run_into_deadlock(work, request, tables):
     """Return the result of `work`, which locks the two `tables` in the given order.
 
-    The connection `request` reads them in the opposite order, and must be aborted.
+    The connection `request` reads them in the opposite order. It can lose the
+    deadlock or time out, as a web server's request can.
     """
     first, second = tables
     await request.execute(f"BEGIN; SELECT FROM {second}")
     task = await start_until_blocked(work, request)
     try:
         await request.execute(f"SET LOCAL lock_timeout = {LOCK_TIMEOUT_MS}")
-        with pytest.raises(
-            (asyncpg.DeadlockDetectedError, asyncpg.LockNotAvailableError)
-        ):
+        with suppress(asyncpg.DeadlockDetectedError, asyncpg.LockNotAvailableError):
             await request.execute(f"SELECT FROM {first}")
     finally:
         await request.execute("ROLLBACK")
-        result = await task
-    return result
+    return await task

@@ -112,7 +112,7 @@ async def test_copy_gives_up_if_a_transaction_keeps_a_table_locked(
         assert (await client.buy(token)).status == 201
 
 
-async def test_session_of_a_replaced_account_cannot_act_as_a_copied_customer(
+async def test_first_poll_after_a_copy_evicts_the_sessions_of_replaced_accounts(
     shop, bigger, monkeypatch
 ):
     await shop.provision()

@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator
 import asyncpg
 import pytest
 
+from chandlery.central_baseline import operations
 from chandlery.central_baseline.db import accounts, migrations, orders
 from chandlery.central_baseline.db.accounts import Account
 from chandlery.central_baseline.db.catalogue import read_catalogue
@@ -173,6 +174,14 @@ async def test_migration_survives_a_deadlock_with_an_older_web_server(older):
     finally:
         await request.close()
     assert not await has_pending_migrations(database)
+
+
+async def test_statements_of_a_copy_work_on_an_older_schema(older):
+    _, database = older
+    async with database.transaction() as connection:
+        await connection.execute(operations.TRUNCATE_TARGET_DATABASE_SQL)
+        await connection.execute(operations.EVICT_CACHED_SESSIONS_SQL)
+    assert await database.read("SELECT FROM accounts") == []
 
 
 async def test_migration_keeps_accounts_whose_names_differ_only_in_case(
