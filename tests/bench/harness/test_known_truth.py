@@ -17,6 +17,8 @@ import pytest
 from aiohttp import web
 
 from chandlery.bench.analysis.trial import analyse_trial
+from chandlery.bench.harness import paging
+from chandlery.bench.harness.adapter import IDEMPOTENCY_KEY_PREFIX_DIGITS
 from chandlery.bench.harness.loading import load_workload
 from chandlery.bench.load.workers import LoadWorker, WorkerPool
 from chandlery.bench.results.descriptor import Endpoint, TargetDescriptor
@@ -162,8 +164,18 @@ class UnreliableService(Misbehaviour):
         self.id_by_tag = {}
         self.copies = Counter()
         self.accepted = set()
+        self.load_prefix = None
+
+    def is_in_load(self, request):
+        """Return False for a write of the setup or of the audit."""
+        if not self.is_active:
+            return False
+        prefix = request.headers["Idempotency-Key"][:IDEMPOTENCY_KEY_PREFIX_DIGITS]
+        self.load_prefix = self.load_prefix or prefix
+        return prefix == self.load_prefix
 
     def apply(self, request, body):
+        is_in_load = self.is_in_load(request)
         tag = body["tag"]
         if self.is_honest and tag in self.id_by_tag:
             return self.id_by_tag[tag]
@@ -174,12 +186,12 @@ class UnreliableService(Misbehaviour):
         }[self.mode]
         self.id_by_tag[tag] = id_
         self.tag_by_id[str(id_).removeprefix("0x")] = tag
-        if not self.is_honest and self.happens("lose", tag, 0.15):
+        if is_in_load and not self.is_honest and self.happens("lose", tag, 0.15):
             self.lost.add(tag)
         else:
             self.stored.append(id_)
-            self.copies[tag] += self.is_active
-        if self.is_active:
+            self.copies[tag] += is_in_load
+        if is_in_load:
             self.accepted.add(tag)
         return id_
 
@@ -191,9 +203,10 @@ class UnreliableService(Misbehaviour):
             found = [id_ for id_ in self.stored if wanted in ("", str(id_))]
             return web.json_response(found, status=404 if wanted and not found else 200)
         body = await request.json()
-        if self.happens("reject", body["tag"], 0.1):
+        is_in_load = self.is_in_load(request)
+        if is_in_load and self.happens("reject", body["tag"], 0.1):
             return web.Response(status=422)
-        fault = self.next_fault(body["tag"])
+        fault = self.next_fault(body["tag"]) if is_in_load else None
         if fault == "refuse":
             return web.Response(status=429)
         id_ = None
@@ -373,8 +386,11 @@ def patient_generators(monkeypatch):
 @pytest.mark.parametrize("is_honest", [True, False])
 @pytest.mark.parametrize("mode", ["body", "header", "id"])
 async def test_audit_of_a_service_reports_exactly_the_planted_anomalies(
-    tmp_path, mode, is_honest, generators, seed
+    tmp_path, monkeypatch, mode, is_honest, generators, seed
 ):
+    if generators == 2:
+        # By chance, the list can have the size of a page. The audit then writes too.
+        monkeypatch.setattr(paging, "USUAL_PAGE_SIZES", range(10_000))
     service = UnreliableService(mode, tmp_path, seed, is_honest)
     async with serving(service.handle) as url:
         target = service_target(url, tmp_path)
