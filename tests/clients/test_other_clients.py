@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from chandlery.common.ports import LOOPBACK_HOST, find_free_ports
 from tests.clients.chains import dev_process, websocket_of
 from tests.programs import javascript, python
 
@@ -68,7 +69,9 @@ def test_ape_starts_the_dev_chain_in_place_of_anvil(tmp_path: Path) -> None:
     )
     (tmp_path / "anvil").write_text(f'#!/bin/sh\nexec {command} "$@"\n')
     (tmp_path / "anvil").chmod(0o755)
-    run_ape(tmp_path, "auto")
+    # With "auto", ape picks an ephemeral port without checking that it is free.
+    [port] = find_free_ports(1)
+    run_ape(tmp_path, f"http://{LOOPBACK_HOST}:{port}")
 
 
 # The titanoboa workflows deploy Vyper source, call it, read storage and revert. They
