@@ -59,6 +59,7 @@ PUBLISHED_METADATA_KEYS = (
     "sessions_per_s",
     "detection",
     "timeouts",
+    "notices",
 )
 """The keys of a trial's `raw_metadata` that are kept when a run is published."""
 TRIAL_KEYS_WITHOUT_TIME_SERIES = ("workload", "operations", "facts")

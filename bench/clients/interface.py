@@ -106,6 +106,8 @@ class SetupResult:
 
     catalogue_items: tuple[dict[str, Any], ...] = ()
     adapter_state: bytes = field(default=b"", repr=False)
+    notices: tuple[str, ...] = ()
+    """What the run's summary must say about how the workload was interpreted."""
 
     @property
     def catalogue_size(self) -> int:

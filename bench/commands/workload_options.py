@@ -23,7 +23,7 @@ from chandlery.bench.harness.loading import (
     load_workload,
     workload_files_changed_since_run,
 )
-from chandlery.bench.harness.settings import ignored_setting_warnings, service_setting
+from chandlery.bench.harness.settings import read_declarations
 from chandlery.bench.targets.spec import (
     TargetSpec,
     explain_incompatible_targets,
@@ -192,7 +192,8 @@ def load_chosen_workload(options: WorkloadOptions) -> ChosenWorkload | None:
     file = load_workload(options.path)
     application = UserApplication(file.source.path.parent)
     if (service := file.service_workload_class) is not None:
-        for warning in ignored_setting_warnings(service):
+        declared = read_declarations(service)
+        for warning in declared.notices:
             location = file.user_code.location_of_definition(service)
             print(f"warning: {location}: {warning}", file=sys.stderr)
         command = _split_command(options.service_command or service.command)
@@ -200,10 +201,12 @@ def load_chosen_workload(options: WorkloadOptions) -> ChosenWorkload | None:
             application,
             command=command,
             health_path=service.health_path,
-            env=dict(service_setting(service, "env")),
-            prepare=_split_command(service_setting(service, "prepare"), "prepare"),
-            prepare_timeout_s=service_setting(service, "prepare_timeout_s"),
-            worker=_split_command(service_setting(service, "worker"), "worker"),
+            env=declared.values["env"],
+            prepare=_split_command(declared.values.get("prepare", ""), "prepare"),
+            prepare_timeout_s=declared.values.get(
+                "prepare_timeout_s", application.prepare_timeout_s
+            ),
+            worker=_split_command(declared.values.get("worker", ""), "worker"),
         )
     elif has_service_option:
         raise BenchError(f"{flag}: {options.path} defines no ServiceWorkload")

@@ -111,6 +111,8 @@ class WorkloadAdapter(ABC):
         self.ids: list[str | int] = []
         """The server's ids that the next read-back is about."""
         self.audit_rules = AuditRules()
+        self.notices: list[str] = []
+        """How the setup has interpreted the workload, where that may be a surprise."""
         self._key_prefix = ""
         self._plan: Sequence[Session] = ()
         self._sent: list[SentOperation] | None = None
@@ -211,7 +213,8 @@ class WorkloadAdapter(ABC):
             return SetupResult(
                 adapter_state=pickle_workload_state(
                     workload, self.state_for_load_generators()
-                )
+                ),
+                notices=tuple(self.notices),
             )
 
     async def _run_setup_for_each_user(self, progress: ProgressCallback) -> None:
@@ -276,7 +279,7 @@ class WorkloadAdapter(ABC):
         """Return the adapter's attributes that `adopt_setup_result` sets in other load
         generators.
         """
-        names = "user_ids", "user_states", "_key_prefix", "audit_rules"
+        names = "user_ids", "user_states", "_key_prefix", "audit_rules", "notices"
         return {name: getattr(self, name) for name in names}
 
     async def adopt_setup_result(

@@ -27,7 +27,7 @@ from chandlery.bench.harness.definition import (
 from chandlery.bench.harness.http import EXPECTED_HEADERS_FORMAT, are_valid_headers
 from chandlery.bench.harness.mistakes import UserCode, WorkloadError
 from chandlery.bench.harness.service import ServiceWorkload
-from chandlery.bench.harness.settings import COMMAND_SETTINGS, service_setting
+from chandlery.bench.harness.settings import COMMAND_SETTINGS, read_declarations
 from chandlery.bench.workload.profile import (
     READ_OPERATION_KIND,
     WRITE_OPERATION_KIND,
@@ -121,7 +121,11 @@ def load_workload(path: Path) -> WorkloadFile:
         _require_same_operations(chain, service, code)
     profile = _build_workload_profile(classes, source)
     if service is not None:
-        name = service_setting(service, "name").strip()
+        declared = read_declarations(service)
+        if declared.errors:
+            location = code.location_of_definition(service)
+            raise WorkloadError(f"{location}: {'; '.join(declared.errors)}")
+        name = declared.values.get("name", "").strip()
         profile = replace(profile, declared_name=name)
     extra_files = _service_files(service, path.parent) | _contract_files(
         text, path.parent
@@ -179,7 +183,8 @@ def _service_files(
     """Return the Python files next to the workload that the service's commands name."""
     if service is None:
         return {}
-    commands = [service_setting(service, name) for name in COMMAND_SETTINGS]
+    declared = read_declarations(service).values
+    commands = [declared.get(name, "") for name in COMMAND_SETTINGS]
     with suppress(ValueError):  # The target reports a command with unbalanced quotes.
         return {
             arg: (folder / arg).read_bytes()

@@ -1,6 +1,5 @@
 """Finds mistakes in a workload's code, and names the line of the user's file."""
 
-import ast
 import inspect
 import os
 import socket
@@ -98,16 +97,6 @@ class UserCode:
         function_text = "" if name.startswith("<") else f" in {name}:"
         return f"{location}:{function_text} {_format_error_message(error, self.redact)}"
 
-    def may_catch_errors(self) -> bool:
-        """Return whether the user's code has made the current call from the body of a
-        `try` with an `except`, or from that of a `with`, such as `suppress`.
-        """
-        return any(
-            _is_guarded(Path(frame.f_code.co_filename), line)
-            for frame, line in traceback.walk_stack(inspect.currentframe())
-            if self.contains_file(frame.f_code.co_filename)
-        )
-
     def _user_frames(self, error: BaseException | None) -> list[traceback.FrameSummary]:
         frames = traceback.extract_tb(error.__traceback__) if error else []
         return [frame for frame in frames if self.contains_file(frame.filename)]
@@ -183,15 +172,6 @@ def _is_blocking_function(function: Callable[..., Any]) -> bool:
     if isinstance(owner, socket.socket):
         return function.__name__ in BLOCKING_SOCKET_METHODS and owner.getblocking()
     return function in (time.sleep, os.system, os.waitpid)
-
-
-def _is_guarded(file: Path, line: int) -> bool:
-    bodies = (
-        node.body
-        for node in ast.walk(ast.parse(file.read_bytes()))
-        if isinstance(node, ast.With) or (isinstance(node, ast.Try) and node.handlers)
-    )
-    return any(body[0].lineno <= line <= (body[-1].end_lineno or 0) for body in bodies)
 
 
 def _format_error_message(error: BaseException, redact: Callable[[str], str]) -> str:

@@ -1,7 +1,6 @@
 """Workloads for an HTTP service."""
 
 import asyncio
-import math
 import re
 import secrets
 from collections import defaultdict
@@ -9,6 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property, partial
 from http import HTTPStatus
+from os import PathLike
 from typing import Any, ClassVar
 from urllib.parse import unquote, unquote_to_bytes
 
@@ -35,6 +35,7 @@ from chandlery.bench.harness.adapter import (
 from chandlery.bench.harness.database import expect_database_use
 from chandlery.bench.harness.definition import Workload
 from chandlery.bench.harness.deletions import name_deleted_by, record_name
+from chandlery.bench.harness.guesses import REFUSED_COOKIE_STATUSES, expects_refusal
 from chandlery.bench.harness.http import BODY_TEXT_LENGTH_MAX as BODY_TEXT_LENGTH_MAX
 from chandlery.bench.harness.http import (
     EXPECTED_HEADERS_FORMAT as EXPECTED_HEADERS_FORMAT,
@@ -70,6 +71,7 @@ from chandlery.bench.harness.query import (
     has_query,
     query_primary,
 )
+from chandlery.bench.harness.settings import is_duration, read_declarations
 from chandlery.bench.harness.user import TIMEOUT_RESULT, Sender, User
 from chandlery.bench.results.samples import RequestOutcome, WriteRecord
 from chandlery.bench.workload.profile import WRITE_OPERATION_KIND
@@ -86,8 +88,6 @@ hash passwords slowly on purpose, and too many would exceed a load balancer's ti
 """
 SERVICE_CLIENT_NUMBER = -1
 """Stands for `setup` and `read_back` among the users' numbers."""
-REFUSED_COOKIE_STATUSES = (400, 401, 403, 419, 422)
-"""How web frameworks refuse a session cookie that comes without a CSRF token."""
 REFUSED_HOST_STATUSES = (
     HTTPStatus.BAD_REQUEST,
     HTTPStatus.FORBIDDEN,
@@ -155,8 +155,8 @@ class _ServiceRequests(Requests):
     async def _exchange(
         self, request: WebRequest, rules: RequestRules, is_write: bool, entrance: int
     ) -> Response:
-        """Send a request with or without cookies. A workload for a JSON API may rely on
-        either, so a refusal before the load decides unless the workload does.
+        """Send a request with or without cookies. Unless the workload chooses, a
+        refusal before the load decides (see `guesses`).
         """
         adapter = self._adapter
         workload = adapter.workload
@@ -175,7 +175,7 @@ class _ServiceRequests(Requests):
         if not may_drop_cookies or response.status not in REFUSED_COOKIE_STATUSES:
             return response
         has_token = "authorization" in map(str.lower, request.headers)
-        if adapter.code.may_catch_errors() and not has_token:
+        if expects_refusal(adapter.code) and not has_token:
             # The workload expects refusals, and would be another user without cookies.
             return response
         second = await send(request, ClientState(state.headers), is_write, entrance)
@@ -183,7 +183,7 @@ class _ServiceRequests(Requests):
             return response
         if workload.keeps_cookies is None:
             workload.keeps_cookies = False
-            adapter.audit_rules.findings.append(
+            adapter.notices.append(
                 f"{describe_route(request)} succeeds only without cookies, so none are "
                 "kept; set `keeps_cookies` in the workload to choose for yourself"
             )
@@ -446,11 +446,6 @@ def _searchable_content(request: WebRequest) -> bytes:
     return " ".join(texts).encode() + b" " + body
 
 
-def is_duration(value: Any) -> bool:
-    """Return whether a workload's attribute is a number of seconds."""
-    return type(value) in (int, float) and 0 <= value < math.inf
-
-
 def _find_secrets(headers: Iterable[tuple[str, str]]) -> list[str]:
     return [
         word
@@ -476,9 +471,9 @@ class ServiceWorkload(Workload[Service, ServiceUser]):
     gets `HOST`, `PORT` and `DATABASE_URL` in its environment. A service that is given
     by URL needs no command.
     """
-    env: ClassVar[Mapping[str, str]] = {}
-    """Environment variables for `command`, `prepare` and `worker`. Variables such as
-    `$PGHOST` are expanded in the values and in those commands.
+    env: ClassVar[Mapping[str, str | float | PathLike[str]]] = {}
+    """Environment variables for `command`, `prepare` and `worker`. Numbers and paths
+    become text. Variables such as `$PGHOST` are expanded in the values and commands.
     """
     prepare = ""
     """A command that prepares the empty database, such as by running migrations. It
@@ -491,11 +486,9 @@ class ServiceWorkload(Workload[Service, ServiceUser]):
     health_path = HEALTH_PATH
     """The path of the health checks. Any status below 500 counts as healthy."""
     headers: Mapping[str, str] = {}
-    """Headers to send with every request. `setup` may add some, such as a token."""
+    """Headers for every request of every user. `setup` may add some."""
     keeps_cookies: bool | None = None
-    """Whether each user keeps its cookies. By default it does, unless a JSON request
-    before the load is refused with them and accepted without them.
-    """
+    """Set this to False for an API that refuses requests with a session cookie."""
     read_back: Any
     """An SQL query with one column, or an `async def read_back(self, service)`. It
     returns the key or id of every applied write, as often as it was applied.
@@ -578,10 +571,18 @@ class ServiceWorkloadAdapter(WorkloadAdapter):
             self.is_setting_up = False
 
     async def _run_workload_setup(self) -> None:
+        if self.code.files:
+            self.notices += read_declarations(type(self.workload)).notices
         self._is_in_workload_setup = True
         await super()._run_workload_setup()
         self.apply_workload_headers()
         self._is_in_workload_setup = False
+        if self._setup_headers.items() - self._initial_headers.items():
+            self.notices.append(
+                "what setup has put into self.headers goes with every request of every "
+                "user; for the requests of setup and read_back alone, use "
+                "service.headers"
+            )
         headers = self.workload.headers
         if headers and not self._are_shared_headers(headers):
             self.audit_rules.findings.append(

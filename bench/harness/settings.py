@@ -1,20 +1,28 @@
 """Reads what a `ServiceWorkload` declares about its application.
 
-A workload may use a name such as `env` or `worker` for a constant or method of its own.
-An attribute that cannot be a declaration therefore leaves the setting at its default.
+A declaration is used, or refused by name. The only exception is an attribute that the
+workload uses for a purpose of its own: a method, or a constant (see `guesses`).
 """
 
-import ast
-import inspect
-from collections.abc import Callable
+import math
+import os
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from decimal import Decimal
 from typing import Any
 
-from chandlery.bench.harness.service import ServiceWorkload, is_duration
+from chandlery.bench.harness.guesses import is_own_constant
 from chandlery.common.service_variables import are_valid_variables
+
+
+def is_duration(value: Any) -> bool:
+    """Return whether a workload's attribute is a number of seconds."""
+    return type(value) in (int, float) and 0 <= value < math.inf
+
 
 CHECK_BY_SERVICE_SETTING: dict[str, tuple[str, Callable[[Any], bool]]] = {
     "name": ("a string", lambda value: isinstance(value, str)),
-    "env": ("a dict of variable names and strings", are_valid_variables),
+    "env": ("a dict of variables", lambda value: isinstance(value, Mapping)),
     "prepare": ("a string", lambda value: isinstance(value, str)),
     "prepare_timeout_s": (
         "a positive number",
@@ -28,41 +36,67 @@ CHECK_BY_SERVICE_SETTING: dict[str, tuple[str, Callable[[Any], bool]]] = {
 COMMAND_SETTINGS = ("prepare", "worker")
 
 
-def service_setting(service: type[ServiceWorkload], name: str) -> Any:
-    """Return a setting such as `prepare`, or its default if it is not declared."""
-    return getattr(ServiceWorkload if _why_ignored(service, name) else service, name)
+@dataclass(frozen=True, slots=True, repr=False)
+class Declarations:
+    """The settings of a service. One that is not declared is missing from `values`."""
+
+    values: dict[str, Any] = field(default_factory=dict)
+    errors: list[str] = field(default_factory=list)
+    """Why a declaration is refused."""
+    notices: list[str] = field(default_factory=list)
+    """Which attributes were taken for the workload's own constants."""
 
 
-def ignored_setting_warnings(service: type[ServiceWorkload]) -> list[str]:
-    """Return a warning for each ignored constant, which may be a faulty declaration."""
-    warnings = []
-    for name in CHECK_BY_SERVICE_SETTING:
-        value = getattr(service, name)
-        is_code = callable(value) or hasattr(value, "__get__")
-        if not is_code and (reason := _why_ignored(service, name)):
-            warnings.append(
-                f"{service.__name__}.{name} is not used as a setting, because {reason}"
+def read_declarations(service: type) -> Declarations:
+    """Return what a subclass of `ServiceWorkload` declares. No message quotes a value,
+    which may be a secret.
+    """
+    declared = Declarations()
+
+    def leave_out(name: str, label: str, expected: str) -> None:
+        label = f"{service.__name__}.{label}"
+        if is_own_constant(service, name):
+            declared.notices.append(
+                f"{label} is not used as a setting, because the workload's own code "
+                f"reads it; a setting must be {expected}"
             )
-    return warnings
+        else:
+            declared.errors.append(f"{label} must be {expected}")
+
+    for name, (expected, is_valid) in CHECK_BY_SERVICE_SETTING.items():
+        value = getattr(service, name)
+        if callable(value) or hasattr(value, "__get__"):
+            continue
+        if value is None and name != "keeps_cookies":
+            continue
+        if not is_valid(value):
+            leave_out(name, name, expected)
+        elif _is_bare_word(name, value) and is_own_constant(service, name):
+            leave_out(name, name, "a path, or a command with arguments")
+        else:
+            declared.values[name] = value
+    variables = {}
+    for variable, value in declared.values.get("env", {}).items():
+        text = _as_text(value)
+        if not are_valid_variables({variable: ""}):
+            # What follows an equals sign is a value.
+            start = "".join(str(variable).partition("=")[:2])
+            leave_out("env", f"env[{start!r}]", "named with letters, digits and _")
+        elif not are_valid_variables({variable: text}):
+            leave_out("env", f"env[{variable!r}]", "a string, a number or a path")
+        else:
+            variables[variable] = text
+    declared.values["env"] = variables
+    return declared
 
 
-def _why_ignored(service: type[ServiceWorkload], name: str) -> str:
-    expected, is_valid = CHECK_BY_SERVICE_SETTING[name]
-    value = getattr(service, name)
-    if not is_valid(value):
-        return f"it is not {expected}"
-    is_word = name in COMMAND_SETTINGS and len(value.split()) == 1 and "/" not in value
-    if is_word and _is_read_by_workload(service, name):
-        return "it is a single word that the workload's own code reads"
-    return ""
+def _is_bare_word(name: str, value: str) -> bool:
+    return name in COMMAND_SETTINGS and len(value.split()) == 1 and "/" not in value
 
 
-def _is_read_by_workload(service: type[ServiceWorkload], name: str) -> bool:
-    """Return whether the file reads a name, as in `f"gunicorn -k {worker}"`."""
-    with open(inspect.getfile(service), "rb") as file:
-        tree = ast.parse(file.read())
-    return any(
-        (node.id if isinstance(node, ast.Name) else node.attr) == name
-        for node in ast.walk(tree)
-        if isinstance(node, ast.Name | ast.Attribute) and isinstance(node.ctx, ast.Load)
-    )
+def _as_text(value: object) -> object:
+    """Convert a number or a path. True has no text that all programs understand."""
+    if isinstance(value, os.PathLike):
+        return os.fsdecode(value)
+    is_number = isinstance(value, int | float | Decimal) and not isinstance(value, bool)
+    return str(value) if is_number else value

@@ -98,7 +98,8 @@ def _warnings(result: RunResult) -> list[str]:
     lines = [line for line in warnings_before_load(result) if "PostgreSQL" in line]
     targets_by_warning: dict[str, list[str]] = {}
     for target in result.targets:
-        for warning in target.warnings:
+        notices = (n for t in target.trials for n in t.raw_metadata.get("notices", ()))
+        for warning in dict.fromkeys([*target.warnings, *notices]):
             targets_by_warning.setdefault(warning, []).append(target.name)
     for warning, names in targets_by_warning.items():
         lines.append(f"On {', '.join(names)}, {replace_control_characters(warning)}.")

@@ -61,6 +61,7 @@ from chandlery.bench.load.generator import (
     PreciseTimer,
     new_event_loop,
 )
+from chandlery.bench.progress import Terminal
 from chandlery.bench.results.descriptor import PRIMARY, site_diagram_entries
 from chandlery.bench.results.folder import (
     EVENTS_FILE,
@@ -513,6 +514,9 @@ class SteadyLoadSession(LoadSession):
         scenario = self.scenario
         adapter = self.adapter
         setup = await adapter.setup(scenario.customers, self.report_progress)
+        if isinstance(self.report_progress, Terminal):
+            for notice in setup.notices:
+                self.report_progress.print_line(f"warning: {notice}")
         sessions = make_schedule(
             scenario, scenario.seed, setup.catalogue_size, kept_max=0
         )

@@ -423,7 +423,7 @@ async def test_json_workload_runs_whether_cookies_are_needed_or_refused(
     await serve_api(site, lambda request: bool(request.cookies) == needs_cookie)
     text = API_WORKLOAD.format("pass")
     first = await site.set_up(text)
-    assert ("keeps_cookies" in str(first.audit_rules.findings)) != needs_cookie
+    assert ("keeps_cookies" in str(first.notices)) != needs_cookie
     second = await site.set_up(text, site.setup)
     assert (await perform(second, "note")).outcome == "ok"
     assert [request.path for request in site.requests].count("/notes") == 1
@@ -445,6 +445,8 @@ async def test_headers_from_the_setup_reach_every_generator_and_no_message(
     await serve_api(site, lambda request: "X-Token" in request.headers)
     text = API_WORKLOAD.format(statement)
     await site.set_up(text)
+    [notice] = site.setup.notices
+    assert "self.headers goes with every request" in notice
     assert (await perform(await site.set_up(text, site.setup), "note")).outcome == "ok"
     with pytest.raises(WorkloadError, match="status 403"):
         await site.set_up(API_WORKLOAD.format("pass"))

@@ -73,24 +73,47 @@ def launcher_for(name: str, application: UserApplication) -> Launcher:
     return Launcher(replace(parse_target(name), application=application), logs)
 
 
+def test_numbers_and_paths_in_env_become_text(tmp_path: Path) -> None:
+    env = "env = {'A': 'a', 'B': 2, 'C': 0.5, 'D': Path('x/y')}"
+    chosen = declare(tmp_path, "from pathlib import Path", env)
+    assert chosen.application.env == {"A": "a", "B": "2", "C": "0.5", "D": "x/y"}
+
+
+@pytest.mark.parametrize(
+    ("line", "name"),
+    [
+        ("name = 1\n    def greet(self, name): return name", "name"),
+        ("env = {'A': 'a', 'DEBUG': False}", "env['DEBUG']"),
+        ("env = {}; env['TOKEN'] = ['marked']", "env['TOKEN']"),
+        ("env = {'A=marked': ''}", "env['A=']"),
+        ("env = 'marked'", "env"),
+        ("worker = ['a']", "worker"),
+        ("prepare_timeout_s = 0", "prepare_timeout_s"),
+    ],
+)
+def test_faulty_declaration_is_refused_by_name(
+    tmp_path: Path, line: str, name: str
+) -> None:
+    with pytest.raises(WorkloadError) as error:
+        declare(tmp_path, line)
+    assert f"Site.{name} must be" in str(error.value)
+    assert "marked" not in str(error.value)
+
+
 @pytest.mark.parametrize(
     "line",
     [
-        "name = 1",
-        "env = {'A': 1}",
-        "env = {'A=': ''}",
-        "worker = ['a']",
-        "prepare_timeout_s = 0",
-        "env = 'staging'",
+        "env = 'staging'\n    def url(self): return self.env",
+        "env = {'hosts': ['a']}\n    def url(self): return self.env['hosts']",
         "worker = 'gevent'; options = f'-k {worker}'",
     ],
 )
-def test_constant_that_is_no_declaration_is_ignored_with_a_warning(
+def test_constant_that_the_workload_reads_is_no_declaration(
     tmp_path: Path, line: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert declare(tmp_path, line).application == declare(tmp_path).application
     [warning] = capsys.readouterr().err.splitlines()
-    assert f"Site.{line.split()[0]} is not used" in warning
+    assert f"Site.{line.split()[0]}" in warning
 
 
 def test_worker_may_be_a_single_word(tmp_path: Path) -> None:
