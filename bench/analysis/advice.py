@@ -484,7 +484,7 @@ def fixed_rate_load_names(result: RunResult) -> list[str]:
     maximum throughput, and saturate the target on purpose.
     """
     loads = get_load_levels(result.scenario)
-    fixed = [load.name for load in loads if load.of_knee is None]
+    fixed = [load.name for load in loads if not load.is_relative]
     return fixed or [loads[0].name]
 
 

@@ -313,7 +313,7 @@ class RunResult:
     def equal_rate_load_names(self) -> list[str]:
         """The names of the load levels that offer every target the same rate."""
         return [
-            load.name for load in get_load_levels(self.scenario) if load.of_knee is None
+            load.name for load in get_load_levels(self.scenario) if not load.is_relative
         ]
 
     @property

@@ -56,8 +56,6 @@ def choose_run_cpu_allowance(
         reason = "the servers of an external target cannot be limited"
     elif cores == 0:
         reason = "the run lets the servers share the machine"
-    elif any(load.of_knee for load in scenario.loads):
-        reason = "a load with of_knee needs a sweep without a limit"
     else:
         return plan_cpu_allowance(_largest_server_count(specs), cores)
     return CpuAllowance(reason_not_limited=reason)

@@ -330,6 +330,8 @@ def _build_all_metrics_section(result: RunResult) -> Section:
         rate = f"{format_number(load.sessions_per_s)} sessions/s"
         if load.of_knee is not None:
             rate = f"{format_percent(load.of_knee)} of each target's own maximum"
+        if load.of_peak is not None:
+            rate = f"{format_percent(load.of_peak)} of each target's own peak"
         title = f"{load.name}: {rate}" if result.scenario.loads else "Baseline"
         rows += [
             GroupHeading(title),

@@ -10,7 +10,7 @@ from chandlery.bench.results.json_keys import JsonKey
 CPU_ALLOWANCE_KEY = "allowance"
 """The key of the allowance in a run's manifest."""
 SERVER_CORES_KEY = "server_cores"
-"""The key under which a probe stores the allowance of each of its target's servers."""
+"""The key under which a load stores the allowance of each of its target's servers."""
 CPU_LIMITED_BY_AFFINITY = "CPU affinity"
 CPU_LIMITED_BY_QUOTA = "CPU quota"
 

@@ -271,6 +271,10 @@ class TrialMetadata:
     delay_emulation_method: Annotated[str, JsonKey("links")] = ""
     """How the delays between sites were emulated."""
     server_cores: float | None = None
+    """The CPU allowance of each server during the load, or None without a limit."""
+    of_peak: float | None = None
+    """The trial's rate as a share of `peak_sessions_per_s`, if it was defined so."""
+    peak_sessions_per_s: float | None = None
     closed_loop: ClosedLoopMetadata | None = None
     peak_fraction: float | None = None
     """The entry of `knee.steps` for which an open-loop step was run."""

@@ -24,8 +24,8 @@ import time
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import (
     AbstractAsyncContextManager,
+    AbstractContextManager,
     AsyncExitStack,
-    ExitStack,
     asynccontextmanager,
     contextmanager,
     nullcontext,
@@ -115,6 +115,8 @@ from chandlery.bench.workload.scenario import (
     derive_scenario_for_trial,
     faults_for_target,
     get_load_levels,
+    load_level_named,
+    mix_of_load,
     session_rate_for_load,
 )
 from chandlery.common.processes.meter import is_process_alive
@@ -207,7 +209,7 @@ def plan_fault_trials(
     for number, name in enumerate(
         scenario.fault_trial_names, len(get_load_levels(scenario))
     ):
-        load = LoadLevel(name, None, None, True)
+        load = load_level_named(scenario, name)
         trial_seed = seed + number * SEED_GAP_BETWEEN_LOAD_LEVELS
         for spec in specs:
             faults = faults_for_target(scenario, spec.name, name)
@@ -569,9 +571,7 @@ class Campaign:
             ):
                 await self._check_workload()
                 await self._fit_load()
-                if any(
-                    load.of_knee is not None for load in get_load_levels(self._scenario)
-                ):
+                if any(trial.load_level.is_relative for trial in self._planned_trials):
                     await self._run_all_load_sweeps()
                 for number, trial in enumerate(self._planned_trials, 1):
                     await self._repeat_trial_until_valid(trial, number)
@@ -884,15 +884,28 @@ class Campaign:
         folder = self._folder.target_folder(state.spec.name)
         seed = int(self._manifest["seed"])
         plan = self._trial_plan(self._scenario, seed, target, folder)
-        with self.background_install.pause_temporarily(), ExitStack() as stack:
-            limiter = None
-            if self._cpu_allowance.limit_method:
-                size = state.spec.size
-                limiter = stack.enter_context(CpuLimiter(self._cpu_allowance, size))
+        with (
+            self.background_install.pause_temporarily(),
+            self._cpu_limiter(state, True) as limiter,
+        ):
             await sweep.run_round(replace(plan, cpu_limiter=limiter), round_number)
         state.has_sweep_results = True
         if not sweep.pending_rounds:
             self._finish_sweep(state)
+
+    def _cpu_limiter(
+        self, state: TargetProgress, is_limited: bool
+    ) -> AbstractContextManager[CpuLimiter | None]:
+        if is_limited and self._cpu_allowance.limit_method:
+            return CpuLimiter(self._cpu_allowance, state.spec.size)
+        return nullcontext()
+
+    def _peak_sessions_per_s(self, trial: PlannedTrial) -> float | None:
+        if trial.load_level.of_peak is None:
+            return None
+        target = analyse_target(self._folder, trial.target, self._scenario)
+        peak = target.peak(mix_of_load(self._scenario, trial.load_level))
+        return peak.sessions_per_s if peak else None
 
     async def _run_sweep_load(self, plan: TrialPlan) -> None:
         async with self._discard_samples_on_worker_loss(plan.folder):
@@ -973,8 +986,10 @@ class Campaign:
                 return
 
     async def _run_trial(self, trial: PlannedTrial, state: TargetProgress) -> None:
+        load = trial.load_level
+        peak = self._peak_sessions_per_s(trial)
         rate = session_rate_for_load(
-            trial.load_level, state.metadata.get("knee_sessions_per_s")
+            load, state.metadata.get("knee_sessions_per_s"), peak
         )
         scenario = trial.scenario(self._scenario, rate)
         await self._wait_for_package_install(state.spec)
@@ -996,13 +1011,18 @@ class Campaign:
                 "detection": detection,
                 "timeouts": to_json_data(parse_detection_timeouts(detection or "")),
             }
+            if peak is not None:
+                metadata |= {"of_peak": load.of_peak, "peak_sessions_per_s": peak}
             plan = replace(
                 self._trial_plan(scenario, trial.seed, target, folder),
                 metadata=metadata,
             )
             async with self._discard_samples_on_worker_loss(folder):
-                with self.background_install.pause_temporarily():
-                    await run_trial(plan)
+                with (
+                    self.background_install.pause_temporarily(),
+                    self._cpu_limiter(state, load.is_relative) as limiter,
+                ):
+                    await run_trial(replace(plan, cpu_limiter=limiter))
             seconds = time.monotonic() - began_s
             self._time_estimator.record_trial(
                 trial.target, scenario.phases.load_duration_s, seconds
@@ -1148,6 +1168,9 @@ class Campaign:
         state = self._target_states[trial.target]
         if trial.load_level.of_knee and not state.metadata.get("knee_sessions_per_s"):
             self._skip_trial(trial, "the sweep found no sustained rate")
+            return False
+        if trial.load_level.of_peak and not self._peak_sessions_per_s(trial):
+            self._skip_trial(trial, "the sweep found no peak")
             return False
         if attempts == 0 and trial.repetition == 1:
             return True

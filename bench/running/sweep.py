@@ -22,7 +22,6 @@ from chandlery.bench.analysis.peak import RATE_LIMIT_REASON, peak_of_rounds
 from chandlery.bench.analysis.run import read_sweep_loads
 from chandlery.bench.clients.interface import ProgressCallback
 from chandlery.bench.errors import BenchError
-from chandlery.bench.results.allowance import SERVER_CORES_KEY
 from chandlery.bench.results.document import format_count, format_number
 from chandlery.bench.results.folder import (
     SWEEP_PROBE_FOLDER_PREFIX,
@@ -238,8 +237,6 @@ class TargetSweep:
         folders = self._folder.numbered_folders(self._target, SWEEP_PROBE_FOLDER_PREFIX)
         number = folders[-1][0] + 1 if folders else 1
         metadata = {"load_name": SWEEP_LOAD_LEVEL_NAME, **metadata}
-        if plan.cpu_limiter is not None:
-            metadata[SERVER_CORES_KEY] = plan.cpu_limiter.cores
         plan = replace(
             plan,
             seed=seed_for_sweep_probe(plan.seed, number),

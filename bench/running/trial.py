@@ -42,6 +42,7 @@ from chandlery.bench.load.workers import (
     WorkerPool,
     read_client_config_files,
 )
+from chandlery.bench.results.allowance import SERVER_CORES_KEY
 from chandlery.bench.results.folder import (
     AUDIT_FILE,
     BLOCK_OBSERVATIONS_FILE,
@@ -203,6 +204,8 @@ async def _measure_trial(plan: TrialPlan, session: LoadSession) -> None:
             "provisioning": provisioning,
             "reads": adapter.reads,
         }
+        if plan.cpu_limiter is not None:
+            start_metadata[SERVER_CORES_KEY] = plan.cpu_limiter.cores
         if plan.running_target.site_network is not None:
             start_metadata["links"] = plan.running_target.site_network.delay_method
         write_json(folder / TRIAL_START_FILE, start_metadata)

@@ -50,6 +50,8 @@ from chandlery.bench.workload.scenario import (
     daily_arrival_curve,
     derive_scenario_for_trial,
     get_load_levels,
+    load_level_named,
+    mix_of_load,
 )
 from chandlery.bench.workload.settings import (
     SHIPPED_SCENARIOS_DIR,
@@ -410,12 +412,12 @@ def _read_load_level(fields: BenchFieldReader) -> LoadLevel:
     if fields.has_field("of_knee"):
         load = fields.read_dataclass(LoadLevel, sessions_per_s=None, with_fault=False)
         return replace(load, sessions_per_s=None)
-    if not fields.has_field("sessions_per_s"):
-        fields.read_dataclass(
-            LoadLevel, sessions_per_s=None, of_knee=None, with_fault=False
-        )
-        raise BenchError(f"{fields.table_name}: set sessions_per_s or of_knee")
-    return fields.read_dataclass(LoadLevel, of_knee=None, with_fault=False)
+    load = fields.read_dataclass(
+        LoadLevel, sessions_per_s=None, of_knee=None, with_fault=False
+    )
+    if not (fields.has_field("sessions_per_s") or fields.has_field("of_peak")):
+        raise BenchError(f"{fields.table_name}: set sessions_per_s, of_peak or of_knee")
+    return load
 
 
 # Checks that involve several settings. Each check yields error messages, to which the
@@ -492,7 +494,28 @@ def _check_load_levels(scenario: Scenario) -> Iterator[str]:
     if scenario.knee is None and any(load.of_knee for load in scenario.loads):
         yield ": a load has of_knee; add [knee] to say how to search it"
     for number, load in enumerate(scenario.loads):
-        yield from _check_steps(load.steps, scenario.workload, f"load[{number}]")
+        location = f"load[{number}]"
+        yield from _check_steps(load.steps, scenario.workload, location)
+        if load.of_peak and scenario.knee is None:
+            yield f".{location}.of_peak: add [knee], whose load sweep counts the peak"
+        times_s = [point.at_s for point in load.trace]
+        if times_s != sorted(set(times_s)):
+            yield f".{location}.trace: the times must rise from point to point"
+        if load.trace and not any(point.factor for point in load.trace):
+            yield f".{location}.trace: at least one factor must be above 0"
+
+
+def _check_fault_loads(scenario: Scenario) -> Iterator[str]:
+    for number, fault in enumerate(scenario.faults):
+        location = f".fault[{number}].of_peak"
+        if fault.of_peak is None:
+            continue
+        if not fault.trial:
+            yield f"{location}: set 'trial', or move of_peak to a [[load]]"
+        elif fault.of_peak != load_level_named(scenario, fault.trial).of_peak:
+            yield f"{location}: the faults of one trial must have the same load"
+        if scenario.knee is None:
+            yield f"{location}: add [knee], whose load sweep counts the peak"
 
 
 def _check_sweep(scenario: Scenario) -> Iterator[str]:
@@ -500,8 +523,6 @@ def _check_sweep(scenario: Scenario) -> Iterator[str]:
         return
     if 0 < (sweep.server_cores or 0) < SERVER_CORES_MIN:
         yield f".knee.server_cores: set at least {SERVER_CORES_MIN}, or 0 for no limit"
-    if sweep.server_cores and any(load.of_knee for load in scenario.loads):
-        yield ".knee.server_cores: a load with of_knee needs a sweep without a limit"
     if not sweep.steps and any(load.of_knee for load in scenario.loads):
         yield ".knee.steps: a load with of_knee needs at least one step"
     if scenario.orders_per_session <= 0:
@@ -617,6 +638,29 @@ def _check_skipped_targets(scenario: Scenario) -> Iterator[str]:
         yield from _unknown_name_errors(fault.skip_targets, scenario.targets, location)
 
 
+def _check_relative_loads(scenario: Scenario) -> Iterator[str]:
+    for number, load in enumerate(scenario.loads):
+        if load.of_peak and mix_of_load(scenario, load) is None and scenario.knee:
+            yield (
+                f".load[{number}].steps: of_peak needs the peak of these steps; add a "
+                "[[mix]] whose only session has them"
+            )
+
+
+def _check_traces(scenario: Scenario) -> Iterator[str]:
+    for number, load in enumerate(scenario.loads):
+        phases = scenario.phases
+        end_s = phases.warmup_s + phases.baseline_s
+        if load.with_fault:
+            holds_s = [phases.after_fault_s, *(f.hold_s or 0 for f in scenario.faults)]
+            end_s = phases.fault_at_s + max(holds_s)
+        if len(load.trace) > 1 and load.trace[-2].at_s >= end_s:
+            yield (
+                f".load[{number}].trace: it lasts {load.trace[-1].at_s:g} s, but the "
+                f"load ends after {end_s:g} s; raise phases.baseline_s"
+            )
+
+
 def _check_arrivals(scenario: Scenario) -> Iterator[str]:
     if len(scenario.arrivals) < 2:
         return
@@ -643,11 +687,14 @@ CHECKS_FOR_ALL_RUNS: dict[ScenarioCheck, str] = {
     _check_mixes: "mix knee workload",
     _check_faults: "fault phases site",
     _check_fault_commands: "fault",
+    _check_fault_loads: "fault load knee",
 }
 CHECKS_FOR_NEW_RUNS: dict[ScenarioCheck, str] = {
     _check_scenario_and_session_names: "name session",
     _check_faults_take_effect: "fault load trials",
     _check_skipped_targets: "fault targets",
+    _check_relative_loads: "load mix knee session",
+    _check_traces: "load phases fault",
     _check_arrivals: "arrivals load phases fault",
 }
 """Checks that apply only to new runs, so that older stored runs stay readable."""
@@ -662,8 +709,9 @@ def _conflicting_setting_errors(
         return default if name in invalid_keys else file_tables.get(name) or default
 
     for number, load in enumerate(file_value("load", [])):
-        if "of_knee" in load and "sessions_per_s" in load:
-            yield f"{source}.load[{number}]: set sessions_per_s or of_knee, not both"
+        rates = [key for key in ("sessions_per_s", "of_peak", "of_knee") if key in load]
+        if len(rates) > 1:
+            yield f"{source}.load[{number}]: set {rates[0]} or {rates[1]}, not both"
     if file_value("mix", []) and "knee" not in invalid_keys and scenario.knee is None:
         yield f"{source}.mix: no effect without a load sweep; add [knee]"
     timeout_ms = file_value("retry", {}).get("attempt_timeout_ms", 0)

@@ -64,12 +64,18 @@ important component of each kind of target.
 """
 MAX_BASELINE_IN_FAULT_TRIAL_S = 10.0
 """Maximum seconds of fault-free measurement in a trial that exists only to test a
-fault. It can be short, because no latency is reported from such a trial.
+fault. It can be short, because no latency is reported from such a trial. A trial at a
+share of the peak has the whole baseline, which must show whether the target kept up.
+"""
+RAMP_SHARE_OF_WARMUP = 0.5
+"""A load at a share of the peak rises from zero during this part of the warm-up. The
+peak was counted on a warm target, and a cold one has yet to open its connections.
 """
 
 Seconds = Annotated[float, NumberRange(0, LOAD_DURATION_S_MAX)]
 PositiveSeconds = Annotated[float, NumberRange(0.1, LOAD_DURATION_S_MAX)]
 SessionsPerSecond = Annotated[float, NumberRange(0.001, SESSIONS_PER_S_MAX)]
+ShareOfPeak = Annotated[float, NumberRange(0.01, 10)]
 PRIMARY_METRICS = (
     "place_order_latency_ms",
     "browse_latency_ms",
@@ -333,7 +339,8 @@ class Fault:
     """
     trial: str = ""
     """If set, the fault is injected in an extra trial with this name. That trial uses
-    the rate of `[arrivals]`, and runs on each target that has one of the fault's roles.
+    `of_peak` or the rate of `[arrivals]`, and runs on each target that has one of the
+    fault's roles.
     """
     repeats: Annotated[int, NumberRange(1, 100)] = 1
     """Number of times that the extra trial is run. Each run has its own seed, and so
@@ -363,6 +370,8 @@ class Fault:
     applies only if the run has exactly the scenario's targets, which `--target`,
     `--sites`, `--variant` and a workload for one backend can change.
     """
+    of_peak: ShareOfPeak | None = None
+    """The load of the extra trial that `trial` names, as for a `[[load]]`."""
 
     @property
     def latest_start_at_s(self) -> float:
@@ -453,9 +462,21 @@ class LoadGeneratorLimits:
 
 
 @dataclass(frozen=True, slots=True)
+class TracePoint:
+    """One point of a load's trace, which is linear between its points."""
+
+    at_s: Seconds
+    """The time since the start of the load, including the warm-up. Required."""
+    factor: Annotated[float, NumberRange(0, 1000)]
+    """The multiple of the load's rate at that time. Required."""
+
+
+@dataclass(frozen=True, slots=True)
 class LoadLevel:
-    """One load level at which every target is measured. Set either `sessions_per_s` or
-    `of_knee`. A scenario without load levels uses the rate in `[arrivals]`.
+    """One load level at which every target is measured. Set one of `sessions_per_s`,
+    `of_peak` and `of_knee`. The last two need the load sweep of the `[knee]` table, and
+    their trials run under its CPU allowance. A scenario without load levels uses the
+    rate in `[arrivals]`.
     """
 
     name: str
@@ -463,8 +484,8 @@ class LoadLevel:
     sessions_per_s: SessionsPerSecond | None
     """The arrival rate, which is the same for every target."""
     of_knee: Annotated[float, NumberRange(0.01, 1)] | None
-    """The arrival rate as a fraction of each target's maximum sustained rate. That
-    maximum is found by the load sweep, which the `[knee]` table configures.
+    """The arrival rate as a fraction of the highest of `knee.steps` at which the target
+    met the SLO.
     """
     with_fault: bool
     """Whether the scenario's faults are injected at this load. The default is false."""
@@ -474,6 +495,19 @@ class LoadLevel:
     """
     trials: Annotated[int, NumberRange(1, 100)] | None = None
     """A replacement for `trials.count` at this load."""
+    of_peak: ShareOfPeak | None = None
+    """The arrival rate as a fraction of each target's own peak throughput. Without a
+    `trace`, the rate rises from zero during the first half of the warm-up.
+    """
+    trace: tuple[TracePoint, ...] = ()
+    """Points at rising times that vary the rate, such as `{ at_s = 20, factor = 4 }`.
+    The first factor applies before the first point, and the last one after the last.
+    """
+
+    @property
+    def is_relative(self) -> bool:
+        """Whether the rate depends on what the load sweep finds for each target."""
+        return self.of_peak is not None or self.of_knee is not None
 
 
 @dataclass(frozen=True, slots=True)
@@ -554,9 +588,9 @@ class SweepSettings:
     reusing its processes once they have recovered. Other rounds start new processes.
     """
     server_cores: Annotated[float, NumberRange(0, 1024)] | None = None
-    """The CPU allowance of each server during the sweep, in cores: at least 0.05, or 0
-    to let the servers share the machine. The default is 0.2, or less if the machine is
-    too small. `--server-cores` overrides it.
+    """The CPU allowance of each server during the sweep and in trials with `of_peak` or
+    `of_knee`, in cores: at least 0.05, or 0 to let the servers share the machine. The
+    default is 0.2, or less if the machine is too small. `--server-cores` overrides it.
     """
     rounds: Annotated[int, NumberRange(1, 100)] = 3
     """Number of times that each target's peak is counted. Reports give the median."""
@@ -690,6 +724,26 @@ def get_load_levels(scenario: Scenario) -> tuple[LoadLevel, ...]:
     return scenario.loads or (DEFAULT_LOAD_LEVEL,)
 
 
+def load_level_named(scenario: Scenario, name: str) -> LoadLevel:
+    """Return the load of a trial. `name` is that of a load level, or the `trial` name
+    of a fault. Any other trial uses the rate in `[arrivals]`.
+    """
+    for load in scenario.loads:
+        if load.name == name:
+            return load
+    shares = (f.of_peak for f in scenario.faults if f.trial == name and f.of_peak)
+    return LoadLevel(name, None, None, with_fault=True, of_peak=next(shares, None))
+
+
+def mix_of_load(scenario: Scenario, load: LoadLevel) -> str | None:
+    """Return the name of the sweep's mix that has the sessions of a load, if any."""
+    for name in scenario.mix_names:
+        steps = {kind.steps for kind in scenario.with_mix(name).sessions}
+        if not load.steps or steps == {load.steps}:
+            return name
+    return None
+
+
 def faults_for_target(
     scenario: Scenario, target: str, trial: str = ""
 ) -> tuple[Fault, ...]:
@@ -720,7 +774,8 @@ def derive_scenario_for_trial(
     fault_trial = load_name if load_name in scenario.fault_trial_names else ""
     faults = faults_for_target(scenario, target, fault_trial) if with_fault else ()
     phases = scenario.phases
-    if fault_trial:
+    load = load_level_named(scenario, load_name)
+    if fault_trial and not load.is_relative:
         phases = replace(
             phases, baseline_s=min(phases.baseline_s, MAX_BASELINE_IN_FAULT_TRIAL_S)
         )
@@ -729,16 +784,24 @@ def derive_scenario_for_trial(
     elif hold_times_s := [fault.hold_s for fault in faults if fault.hold_s is not None]:
         phases = phases.with_after_fault_duration(max(hold_times_s))
     derived = replace(scenario, phases=phases, faults=faults)
-    for load in scenario.loads:
-        if load.name == load_name and load.steps:
-            derived = replace(
-                derived, sessions=(SessionKind(load.name, 1.0, load.steps),)
-            )
+    if load.steps:
+        derived = replace(derived, sessions=(SessionKind(load.name, 1.0, load.steps),))
     if sessions_per_s is None:
         return derived
-    return replace(
-        derived, arrivals=(ArrivalRatePoint(0.0, sessions_per_s),), site_arrivals=()
+    arrivals = tuple(
+        ArrivalRatePoint(point.at_s, point.factor * sessions_per_s)
+        for point in _trace_of_load(load, phases)
     )
+    return replace(derived, arrivals=arrivals, site_arrivals=())
+
+
+def _trace_of_load(load: LoadLevel, phases: PhaseDurations) -> tuple[TracePoint, ...]:
+    if load.trace:
+        return load.trace
+    if load.of_peak is not None and phases.warmup_s:
+        ramp_s = RAMP_SHARE_OF_WARMUP * phases.warmup_s
+        return TracePoint(0.0, 0.0), TracePoint(ramp_s, 1.0)
+    return (TracePoint(0.0, 1.0),)
 
 
 def derive_scenario_for_sweep_step(
@@ -792,11 +855,16 @@ def derive_scenario_for_stored_trial(
 
 
 def session_rate_for_load(
-    load: LoadLevel, knee_sessions_per_s: float | None
+    load: LoadLevel,
+    knee_sessions_per_s: float | None,
+    peak_sessions_per_s: float | None = None,
 ) -> float | None:
-    """Return a load's sessions per second, given the target's maximum sustained rate.
-    None means that the rate in `[arrivals]` applies.
+    """Return a load's sessions per second, given the target's maximum sustained rate
+    and its peak. None means that the rate in `[arrivals]` applies, or that the load is
+    a share of a peak that is unknown.
     """
+    if load.of_peak is not None:
+        return peak_sessions_per_s and load.of_peak * peak_sessions_per_s
     if load.of_knee is None:
         return load.sessions_per_s
     assert knee_sessions_per_s is not None, "the knee is searched first"

@@ -117,11 +117,9 @@ def _drop_conflicting_settings(parent: TomlTables, own: TomlTables) -> None:
         parent["mix"] = [mix for mix in parent["mix"] if mix["name"] not in own_names]
     if "knee" in parent and _values_in_tables(own.get("knee"), "measured_s"):
         parent["knee"].pop("step_s", None)
-    if "knee" in parent and _values_in_tables(own.get("load"), "of_knee"):
-        # Such a load needs open-loop steps without a CPU limit.
-        parent["knee"].pop("server_cores", None)
-        if parent["knee"].get("steps") == []:
-            del parent["knee"]["steps"]
+    needs_steps = _values_in_tables(own.get("load"), "of_knee")
+    if needs_steps and parent.get("knee", {}).get("steps") == []:
+        del parent["knee"]["steps"]
 
 
 def _values_in_tables(tables: object, key: str) -> list[Any]:

@@ -27,6 +27,7 @@ CLASS_BY_TOML_TABLE: dict[str, type] = {
     "[validity]": scenario.LoadGeneratorLimits,
     "[trials]": scenario.TrialSettings,
     "[[load]]": scenario.LoadLevel,
+    "[[load.trace]]": scenario.TracePoint,
     "[knee]": scenario.SweepSettings,
     "[[mix]]": scenario.SessionMix,
     "[[site]]": Site,
