@@ -62,6 +62,7 @@ NON_CONFIG_ENV_VAR_HELP = {
     "own cgroup. The benchmark sets it to inject network faults.",
     "RELEASE": "The version of a package being built, instead of the one from Git.",
     "CLOCKS": "Internal: the benchmark's table of clock offsets.",
+    "STALLS": "Internal: the benchmark's folder that lists stalled disks.",
     "DISTANCES": "Internal: the benchmark's table of network delays between sites.",
     "EDGE_UPSTREAMS": "Internal: the relays through which edges reach their origin.",
     "PLACEMENT": "Internal: the file that assigns components to a cluster's hosts.",

@@ -1,4 +1,4 @@
-"""Injects fsync errors, full disks and clock offsets into one component.
+"""Injects fsync errors, full disks, disk stalls and clock offsets into one component.
 
 `FsyncErrorInjector` attaches strace, which makes every fsync return EIO. Earlier writes
 stay in the page cache, so a program that trusts a later successful fsync loses data, as
@@ -7,6 +7,10 @@ on a real disk (PostgreSQL's "fsyncgate", 2018).
 `FillableTmpfsDisk` moves a node's folder onto a small tmpfs before the node starts. A
 ballast file can then take the remaining space, so that the node gets ENOSPC. Mounting
 needs root. The data survives kill -9 of the node, but not a reboot.
+
+`DiskStaller` preloads a small library (`stall.c`, compiled here) that holds back every
+flush. Until then it costs one lookup of a file name per flush, so performance can be
+measured with it. Reads and buffered writes continue, as they do from the page cache.
 
 `ClockShifter` preloads a small library (`preload.c`, compiled here) that overrides the
 C library's wall clock. Time namespaces cannot shift that clock, and reading it makes no
@@ -26,7 +30,7 @@ import shutil
 import struct
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -44,6 +48,7 @@ TMPFS_DISK_SIZE_MB = 192
 DISK_FILLER_FILE = "ballast"
 DISK_FILLER_CHUNK = bytes(1 << 20)
 
+STALL_LIBRARY_SOURCE_PATH = Path(__file__).with_name("stall.c")
 CLOCK_LIBRARY_SOURCE_PATH = Path(__file__).with_name("preload.c")
 PID_AND_CLOCK_OFFSET_STRUCT = struct.Struct("=qq")
 SHIFTED_CLOCKS_MAX = 256
@@ -226,6 +231,52 @@ def compile_preload_library(source: Path, folder: Path) -> Path:
     return library
 
 
+def merge_preload_environments(*environments: Mapping[str, str]) -> dict[str, str]:
+    """Merge sets of environment variables, keeping the preloaded libraries of all."""
+    merged = {name: value for env in environments for name, value in env.items()}
+    if libraries := [env["LD_PRELOAD"] for env in environments if "LD_PRELOAD" in env]:
+        merged["LD_PRELOAD"] = ":".join(libraries)
+    return merged
+
+
+class DiskStaller:
+    """Makes the flushes of chosen components hang. Their supervisor must be started
+    with the variables in `environment`.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        """Compile the library into a folder that the processes can read."""
+        self._library = compile_preload_library(STALL_LIBRARY_SOURCE_PATH, folder)
+        self._markers = folder / "stalls"
+        self._markers.mkdir()
+        self._markers.chmod(0o755)
+        self.environment = {
+            "LD_PRELOAD": str(self._library),
+            "CHANDLERY_STALLS": str(self._markers),
+        }
+
+    def is_loaded_by(self, pid: int) -> bool:
+        """Return False if a running process lacks the library. A static program ignores
+        it, and so does every program if its file system is mounted with noexec.
+        """
+        with suppress(OSError):  # The process has exited.
+            maps = Path(f"/proc/{pid}/maps").read_bytes()
+            return not maps or bytes(self._library.resolve()) in maps
+        return True
+
+    def stall(self, component: str) -> None:
+        """Make a component's flushes hang until `heal` is called."""
+        (self._markers / component).touch()
+
+    def heal(self, component: str) -> None:
+        """Let a component's flushes complete."""
+        (self._markers / component).unlink(missing_ok=True)
+
+    def is_stalled(self, component: str) -> bool:
+        """Return whether a component's flushes hang."""
+        return (self._markers / component).exists()
+
+
 class ClockShifter:
     """Shifts the wall clock of chosen processes through a preloaded library. The
     processes must be started with the variables in `environment`.
@@ -278,7 +329,7 @@ class ClockShifter:
 
 def why_no_preload_library() -> str | None:
     """Return why an LD_PRELOAD library cannot be built and used here, or None if it
-    can. Clock offsets and emulated geographic sites both need such a library.
+    can. Disk stalls, clock offsets and emulated geographic sites need such a library.
     """
     if not sys.platform.startswith("linux"):
         return "it takes Linux"

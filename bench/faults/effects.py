@@ -250,6 +250,18 @@ async def _fail_fsync(
     await _apply_now_and_after_restarts(fault, name, cleanup, attach)
 
 
+async def _stall_disk(
+    fault: FaultInjection, name: str, cleanup: AsyncExitStack
+) -> None:
+    disks = fault.fault_tools.disk_staller
+    assert disks is not None
+    state = await component_state(fault.supervisor_client, name)
+    if state.state == "running" and state.pid and not disks.is_loaded_by(state.pid):
+        raise BenchError(f"'{name}' has not loaded the library that stalls its disk")
+    cleanup.callback(disks.heal, name)
+    disks.stall(name)
+
+
 async def _inject_clock_offset(
     fault: FaultInjection, name: str, cleanup: AsyncExitStack
 ) -> None:
@@ -321,6 +333,7 @@ EFFECT_BY_KIND: dict[str, Callable[[FaultInjection], Awaitable[None]]] = {
     "delay": partial(_degrade_links, LinkConditions(delay_s=INJECTED_LINK_DELAY_S)),
     "disk-full": partial(_apply_device_fault, _fill_disk),
     "fsync-error": partial(_apply_device_fault, _fail_fsync),
+    "disk-stall": partial(_apply_device_fault, _stall_disk),
     "clock-offset": partial(_apply_device_fault, _inject_clock_offset),
 }
 """The function that injects each kind of fault."""

@@ -1,6 +1,6 @@
 """The fault-injection tools of one target, and the state that its faults share.
 
-`Launcher` sets up the cgroups, relays, small disks and adjustable clocks before the
+`Launcher` sets up the cgroups, relays, small disks and preloaded libraries before the
 target starts.
 """
 
@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Protocol
 
 from chandlery.bench.faults.cgroups import Cgroups
-from chandlery.bench.faults.devices import ClockShifter, FillableTmpfsDisk
+from chandlery.bench.faults.devices import ClockShifter, DiskStaller, FillableTmpfsDisk
 from chandlery.bench.faults.processes import ProcessFaultTracker
 from chandlery.bench.results.descriptor import ComponentLink
 from chandlery.bench.results.folder import (
@@ -267,3 +267,10 @@ class FaultTools:
     """The disk and clock faults, by kind and component."""
     active_faults: list[tuple[str, tuple[str, ...]]] = field(default_factory=list)
     """The kind and the components of each fault that is in force."""
+    disk_staller: DiskStaller | None = None
+
+    def is_held_by_fault(self, component: str) -> bool:
+        """Return whether a fault keeps a component from running or from starting."""
+        return self.process_fault_tracker.has_active_fault(component) or (
+            self.disk_staller is not None and self.disk_staller.is_stalled(component)
+        )

@@ -155,8 +155,7 @@ class FaultInjector:
                 return False  # The supervisor is busy, and is asked again.
             raise
         return all(
-            state.state == "running"
-            or self._fault_tools.process_fault_tracker.has_active_fault(state.name)
+            state.state == "running" or self._fault_tools.is_held_by_fault(state.name)
             for state in states
             if names is None or state.name in names
         )
@@ -209,6 +208,8 @@ class FaultInjector:
                 return "only validators can be put on small disks, and only by root"
             case InjectionTool.STRACE:
                 return why_no_strace()
+            case InjectionTool.FLUSH if tools.disk_staller is None:
+                return why_no_preload_library() or "its disks were not set up to stall"
             case InjectionTool.CLOCK if tools.clock_shifter is None:
                 return (
                     why_no_preload_library() or "its processes have no clocks to be set"
@@ -247,6 +248,7 @@ def capabilities() -> list[FaultCapability]:
         InjectionTool.FREEZE_AND_FILTER: cgroup_problem,
         InjectionTool.DISK: why_no_tmpfs(),
         InjectionTool.STRACE: why_no_strace(),
+        InjectionTool.FLUSH: why_no_preload_library(),
         InjectionTool.CLOCK: why_no_preload_library(),
     }
     faults = [

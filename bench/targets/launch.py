@@ -42,7 +42,9 @@ from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.cgroups import Cgroups, why_no_cgroups
 from chandlery.bench.faults.devices import (
     ClockShifter,
+    DiskStaller,
     FillableTmpfsDisk,
+    merge_preload_environments,
     why_no_preload_library,
     why_no_tmpfs,
 )
@@ -310,11 +312,10 @@ class Launcher:
             network,
             network.site_fault_tools,
         )
-        libraries = [
-            env["LD_PRELOAD"] for env in (self._environment, network.environment) if env
-        ]
-        self._environment |= network.environment
-        self._environment["LD_PRELOAD"] = ":".join(libraries)
+        self._preload(network.environment)
+
+    def _preload(self, environment: Mapping[str, str]) -> None:
+        self._environment = merge_preload_environments(self._environment, environment)
 
     async def _ensure_first_db_is_primary(
         self, target_dir: Path, site_of: Mapping[str, int]
@@ -351,7 +352,7 @@ class Launcher:
                 await asyncio.sleep(READINESS_POLL_INTERVAL_S)
 
     async def _prepare_fault_tools(self, target_dir: Path) -> None:
-        """Set up the cgroups, TCP proxies, small disks and adjustable clocks that the
+        """Set up the cgroups, TCP proxies, small disks and preloaded libraries that the
         planned faults need. Tools that this machine or the target does not support are
         skipped.
         """
@@ -366,7 +367,13 @@ class Launcher:
             tools.clock_shifter = await asyncio.to_thread(
                 ClockShifter, self._temp_folder
             )
-            self._environment = tools.clock_shifter.environment
+            self._preload(tools.clock_shifter.environment)
+        if (
+            faults.intersection(fault_kinds_injectable_by(InjectionTool.FLUSH))
+            and why_no_preload_library() is None
+        ):
+            tools.disk_staller = await asyncio.to_thread(DiskStaller, self._temp_folder)
+            self._preload(tools.disk_staller.environment)
         if self._sites:
             await self._set_up_sites()
         if self._cpu_allowance_cores is not None and self.spec.kind == "validators":

@@ -33,6 +33,7 @@ class InjectionTool(Enum):
     DISK = "small disk"
     STRACE = "strace"
     CLOCK = "preloaded clock"
+    FLUSH = "preloaded fsync"
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,6 +138,13 @@ _ALL_FAULT_KINDS = (
         "fsync fails with EIO",
         FaultScope.COMPONENT,
         (InjectionTool.STRACE,),
+    ),
+    FaultKind(
+        "disk-stall",
+        "disk stall",
+        "fsync hangs until the fault ends",
+        FaultScope.COMPONENT,
+        (InjectionTool.FLUSH,),
     ),
     FaultKind(
         "clock-offset",

@@ -1,4 +1,4 @@
-"""Tests of injected fsync errors, full disks and wrong clocks."""
+"""Tests of injected fsync errors, full and stalled disks, and wrong clocks."""
 
 import asyncio
 import errno
@@ -16,6 +16,7 @@ from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.devices import (
     TMPFS_DISK_SIZE_MB,
     ClockShifter,
+    DiskStaller,
     FillableTmpfsDisk,
     FsyncErrorInjector,
     why_no_preload_library,
@@ -141,12 +142,33 @@ def test_writes_fail_with_enospc_on_a_filled_disk_until_space_is_freed(
     (disk.folder / "more").write_bytes(b"x" * 8192)
 
 
-# A clock fault affects only the named processes, and only while it lasts.
+# Stalls and clock faults affect only the named processes, and only while they last.
 
 if why_no_preload_library() is not None:
     pytest.skip(
         f"not on this machine: {why_no_preload_library()}", allow_module_level=True
     )
+
+
+async def test_disk_stall_holds_back_the_flushes_of_one_component_until_healed(
+    tmp_path: Path,
+) -> None:
+    disks = DiskStaller(tmp_path)
+    env = ("env", *(f"{name}={value}" for name, value in disks.environment.items()))
+    async with (
+        syncing(tmp_path, *env, "CHANDLERY_COMPONENT=/a:b:db1") as stalled,
+        syncing(tmp_path, *env, "CHANDLERY_COMPONENT=/a:b:db10") as other,
+    ):
+        assert await sync(stalled) == "ok"
+        disks.stall("db1")
+        try:
+            flush = asyncio.create_task(sync(stalled))
+            assert await sync(other) == "ok"
+            assert not (await asyncio.wait({flush}, timeout=0.3))[0]
+        finally:
+            disks.heal("db1")
+        assert await flush == "ok"
+
 
 HOUR_S = 3600.0
 # For each input line, this program prints the time as it and a child process see it,

@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
 from itertools import product
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -19,7 +20,9 @@ from chandlery.bench.clients.control import ComponentState, SupervisorClient
 from chandlery.bench.faults.cgroups import Cgroups, why_no_cgroups
 from chandlery.bench.faults.devices import (
     ClockShifter,
+    DiskStaller,
     FillableTmpfsDisk,
+    merge_preload_environments,
     why_no_preload_library,
     why_no_tmpfs,
 )
@@ -46,7 +49,7 @@ SYMPTOMS = {
     "machine-loss": "paused",
     "pause": "paused",
     "kill": "dead",
-    **dict.fromkeys(("partition", "split", "one-way"), "cut"),
+    **dict.fromkeys(("partition", "split", "one-way", "disk-stall"), "cut"),
 }
 """How a kind of fault shows, if not by its own name."""
 
@@ -142,14 +145,17 @@ async def target(
                 folder / "disk"
             )
             stack.callback(equipment.fillable_disk_by_component["server"].unmount)
-        equipment.clock_shifter = (
-            None if why_no_preload_library() else ClockShifter(folder)
-        )
+        preloads = {}
+        if why_no_preload_library() is None:
+            equipment.clock_shifter = ClockShifter(folder)
+            equipment.disk_staller = DiskStaller(folder)
+            preloads = merge_preload_environments(
+                equipment.clock_shifter.environment, equipment.disk_staller.environment
+            )
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", "tests.bench.faults.probe_target"),
             *(folder, str(ports[0])),
-            env=os.environ
-            | (equipment.clock_shifter.environment if equipment.clock_shifter else {}),
+            env=os.environ | preloads,
             stdout=asyncio.subprocess.PIPE,
         )
         stack.push_async_callback(process.communicate)
@@ -248,6 +254,19 @@ async def test_paused_server_stays_paused_when_an_outage_of_its_region_ends(
     assert await target.symptoms() == {"paused"}
     await longer.end()
     assert (await target.state()).restarts == 1
+
+
+async def test_disk_stall_is_not_run_if_the_component_lacks_its_library(
+    target: Target, tmp_path: Path
+) -> None:
+    if reason := why_no_preload_library():
+        pytest.skip(reason)
+    target.equipment.disk_staller = DiskStaller(tmp_path)
+    with pytest.raises(FaultUnavailable, match="has not loaded the library"):
+        await target.begin("disk-stall")
+    target.equipment.disk_staller = None
+    with pytest.raises(FaultUnavailable, match="not set up"):
+        await target.begin("disk-stall")
 
 
 async def test_partly_injected_fault_is_undone(target: Target) -> None:
