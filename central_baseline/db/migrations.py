@@ -5,8 +5,18 @@ that migrate concurrently. One transaction applies all missing files, records th
 grants the web tier's privileges and inserts a new shop's catalogue. Readers therefore
 never see a partial schema. A database is rejected if a newer program migrated it, or if
 a recorded migration differs from its file.
+
+The web servers of the previous release may be running meanwhile, and their requests
+queue behind any table lock that the transaction holds or waits for. It therefore waits
+only briefly for a lock, steps back and tries again, and its statements have a time
+limit. Building an index takes longer the larger the shop is. So a migration's `CREATE
+INDEX IF NOT EXISTS` statements first run concurrently, outside the transaction, and
+must name only columns that every earlier schema has.
+
+Source: PostgreSQL manual, CREATE INDEX, "Building Indexes Concurrently".
 """
 
+import asyncio
 import hashlib
 import re
 from collections.abc import Sequence
@@ -20,7 +30,7 @@ from chandlery.central_baseline.db.database import (
     DatabaseReader,
     DatabaseUnavailable,
     admin_connection,
-    retry_on_conflict,
+    is_behind_pooler,
 )
 from chandlery.central_baseline.dsn import (
     DEFAULT_DATABASE_NAMES,
@@ -33,6 +43,20 @@ from chandlery.shop_contract.rules import Catalogue, default_catalogue
 # This lock id is "candle" in ASCII. The lock is held while migrating.
 MIGRATION_ADVISORY_LOCK_ID = 0x63616E646C65
 MIGRATION_FILE_PATTERN = re.compile(r"(\d{4})_\w+\.sql")
+MIGRATION_LOCK_TIMEOUT_MS = 1000
+"""Maximum wait for a table lock. Requests wait longer, so they do not fail."""
+MIGRATION_STATEMENT_TIMEOUT_S = 60
+"""Maximum duration of a statement, or of a pause, while tables may be locked."""
+MAX_MIGRATION_ATTEMPTS = 10
+MIGRATION_RETRY_DELAY_S = 1.0
+MIGRATION_LOCK_POLL_INTERVAL_S = 0.05
+INDEX_BUILD_LOCK_TIMEOUT_S = 20
+"""Maximum wait of an index build for an older transaction. It blocks no request."""
+_INDEX_PATTERN = re.compile(r"^CREATE INDEX IF NOT EXISTS (\w+) ([^;]+);", re.MULTILINE)
+_BLOCKED_ADVICE = (
+    "the shop's schema was not migrated, because {}; its data is unchanged. End long "
+    "transactions in the database (see pg_stat_activity), and repeat the command"
+)
 
 _CREATE_VERSIONS_TABLE_SQL = """
 CREATE TABLE IF NOT EXISTS schema_versions (
@@ -42,6 +66,7 @@ CREATE TABLE IF NOT EXISTS schema_versions (
     applied_at timestamptz NOT NULL DEFAULT now()
 )
 """
+_IDLE_TIMEOUT_SQL = "SET LOCAL idle_in_transaction_session_timeout = '{}s'"
 # Privileges of the shop's two PostgreSQL roles. The app servers' role may read and
 # write rows, but may not alter tables. The auditor role may only read. Every object is
 # listed by name, because the database may also contain the user's own tables.
@@ -99,7 +124,6 @@ def load_migration_files() -> list[Migration]:
     return sorted(migrations, key=lambda migration: migration.version)
 
 
-@retry_on_conflict
 async def migrate(
     dsn: str,
     catalogue: Catalogue | None = None,
@@ -108,18 +132,42 @@ async def migrate(
     """Apply the missing migrations as the schema's owner, and return their number.
 
     A new shop starts with `catalogue`, or with the default catalogue if that is None.
+    Raises UnsafeOperationError if the migration would block a running shop for long.
     """
+    for _ in range(MAX_MIGRATION_ATTEMPTS):
+        try:
+            return await _try_to_migrate(Dsn.parse(dsn), catalogue, names)
+        except (asyncpg.LockNotAvailableError, asyncpg.DeadlockDetectedError):
+            await asyncio.sleep(MIGRATION_RETRY_DELAY_S)
+        except asyncpg.QueryCanceledError as error:
+            raise UnsafeOperationError(_BLOCKED_ADVICE.format(error)) from None
+    raise UnsafeOperationError(_BLOCKED_ADVICE.format("a table stayed locked"))
+
+
+async def _try_to_migrate(
+    dsn: Dsn, catalogue: Catalogue | None, names: DatabaseAndRoleNames
+) -> int:
     async with (
-        admin_connection(Dsn.parse(dsn)) as connection,
+        admin_connection(dsn) as connection,
         connection.transaction(isolation="read_committed"),
     ):
-        await connection.execute("SET LOCAL search_path = public")
         await connection.execute(
-            "SELECT pg_advisory_xact_lock($1)", MIGRATION_ADVISORY_LOCK_ID
+            "SET LOCAL search_path = public; "
+            f"SET LOCAL lock_timeout = {MIGRATION_LOCK_TIMEOUT_MS}; "
+            f"SET LOCAL statement_timeout = '{MIGRATION_STATEMENT_TIMEOUT_S}s'"
         )
+        await _wait_for_other_migrations(connection)
         await connection.execute(_CREATE_VERSIONS_TABLE_SQL)
         applied_rows = await connection.fetch("SELECT * FROM schema_versions")
         missing = pending_migrations(load_migration_files(), applied_rows)
+        if applied_rows and missing:
+            # This statement also ends the last query's snapshot, for which the index
+            # builds would wait.
+            await connection.execute(_IDLE_TIMEOUT_SQL.format(0))
+            await _build_indexes_concurrently(dsn, missing)
+        await connection.execute(
+            _IDLE_TIMEOUT_SQL.format(MIGRATION_STATEMENT_TIMEOUT_S)
+        )
         major_version = connection.get_server_version().major
         for migration in missing:
             await connection.execute(migration.sql_for_server_version(major_version))
@@ -135,6 +183,43 @@ async def migrate(
         )
         await _seed_catalogue(connection, catalogue or default_catalogue())
     return len(missing)
+
+
+async def _wait_for_other_migrations(connection: asyncpg.Connection) -> None:
+    """Take the advisory lock by polling. A statement that waited for it would hold a
+    snapshot, and the lock's holder would wait for that snapshot to build an index.
+    """
+    sql = f"SELECT WHERE pg_try_advisory_xact_lock({MIGRATION_ADVISORY_LOCK_ID})"
+    while await connection.execute(sql) != "SELECT 1":  # noqa: ASYNC110
+        await asyncio.sleep(MIGRATION_LOCK_POLL_INTERVAL_S)
+
+
+async def _build_indexes_concurrently(dsn: Dsn, missing: Sequence[Migration]) -> None:
+    """Build the new indexes of these migrations, without blocking reads or writes."""
+    indexes = _INDEX_PATTERN.findall("\n".join(migration.sql for migration in missing))
+    async with admin_connection(dsn) as connection:
+        # A pooler would pass these settings on to other clients.
+        if not await is_behind_pooler(connection):
+            await connection.execute(
+                "SET search_path = public; SET statement_timeout = 0; "
+                f"SET lock_timeout = '{INDEX_BUILD_LOCK_TIMEOUT_S}s'"
+            )
+        for name, definition in indexes:
+            is_valid = await connection.fetchval(
+                "SELECT indisvalid FROM pg_index WHERE indexrelid = to_regclass($1)",
+                name,
+            )
+            if is_valid:
+                continue
+            try:
+                # An interrupted build leaves an invalid index behind.
+                await connection.execute(f"DROP INDEX CONCURRENTLY IF EXISTS {name}")
+                await connection.execute(
+                    f"CREATE INDEX CONCURRENTLY {name} {definition}"
+                )
+            except asyncpg.LockNotAvailableError:
+                reason = f"the index {name} waited too long for a transaction"
+                raise UnsafeOperationError(_BLOCKED_ADVICE.format(reason)) from None
 
 
 async def is_shop_installed(

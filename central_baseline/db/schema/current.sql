@@ -498,11 +498,13 @@ ALTER TABLE ONLY public.withdrawals
 
 CREATE INDEX events_of_order ON public.events USING btree (order_id);
 
+CREATE INDEX orders_by_status ON public.orders USING btree (status, id);
+
 CREATE INDEX orders_of_account ON public.orders USING btree (account_id, id);
 
-CREATE INDEX orders_to_do ON public.orders USING btree (status, id) WHERE (status = ANY (ARRAY['placed'::text, 'paid'::text, 'moulding'::text, 'shipped'::text]));
-
 CREATE INDEX sessions_expiry ON public.sessions USING btree (expires_at);
+
+CREATE INDEX sessions_of_account ON public.sessions USING btree (account_id);
 
 CREATE TRIGGER orders_of_open_accounts AFTER INSERT ON public.orders FOR EACH ROW EXECUTE FUNCTION public.refuse_closed_account();
 

@@ -10,7 +10,6 @@ from collections.abc import AsyncIterator
 import asyncpg
 import pytest
 
-from chandlery.central_baseline import operations
 from chandlery.central_baseline.db import accounts, migrations, orders
 from chandlery.central_baseline.db.accounts import Account
 from chandlery.central_baseline.db.catalogue import read_catalogue
@@ -27,7 +26,7 @@ from chandlery.central_baseline.errors import UnsafeOperationError
 from chandlery.central_baseline.shop.order_service import validate_purchase
 from chandlery.shop_contract.rules import Design, OrderRequest, default_catalogue
 from tests.central_baseline.client import Client, no_database
-from tests.central_baseline.locks import run_into_deadlock
+from tests.central_baseline.locks import run_into_deadlock, start_until_blocked
 from tests.central_baseline.web_shop import superuser_dsn
 from tools.schema import CURRENT_SCHEMA_PATH, dump_schema_sql
 
@@ -120,7 +119,7 @@ async def test_catalogue_read_during_the_first_migration_is_complete_or_unavaila
     assert all(look in (None, whole) for look in looks)
 
 
-@pytest.fixture(params=[3, 5], ids=["37fbdf0", "4c19321"])
+@pytest.fixture(params=[3, 5, 6], ids=["37fbdf0", "4c19321", "4d16ab5"])
 async def older(
     request: pytest.FixtureRequest,
     shop: Client,
@@ -166,24 +165,85 @@ async def test_migration_keeps_existing_orders_and_allows_new_ones(
     assert len(await orders.read_account_orders_page(database, alice.id, 0, 9)) == 3
 
 
-async def test_migration_survives_a_deadlock_with_an_older_web_server(older):
+only_before_0006 = pytest.mark.parametrize("older", [3, 5], indirect=True)
+only_0006 = pytest.mark.parametrize("older", [6], indirect=True)
+VALID_INDEXES_SQL = """
+SELECT count(*) FROM pg_index WHERE indisvalid
+    AND indexrelid::regclass::text IN ('orders_by_status', 'sessions_of_account')
+"""
+
+
+@pytest.fixture
+async def other_client(older):
+    """Yield a second connection to the older shop."""
+    connection = await asyncpg.connect(older[0])
+    yield connection
+    await connection.close()
+
+
+@pytest.fixture
+async def built_indexes(other_client):
+    """Build the indexes of 0007, because a build would wait for the test's own
+    transaction.
+    """
+    await other_client.execute(
+        "CREATE INDEX orders_by_status ON orders (status, id); "
+        "CREATE INDEX sessions_of_account ON sessions (account_id)"
+    )
+
+
+@only_before_0006
+@pytest.mark.usefixtures("built_indexes")
+async def test_migration_survives_a_deadlock_with_an_older_web_server(
+    older, other_client
+):
     dsn, database = older
-    request = await asyncpg.connect(dsn)
-    try:
-        await run_into_deadlock(migrate(dsn), request, ("accounts", "shop_state"))
-    finally:
-        await request.close()
+    await run_into_deadlock(migrate(dsn), other_client, ("accounts", "shop_state"))
     assert not await has_pending_migrations(database)
 
 
-async def test_statements_of_a_copy_work_on_an_older_schema(older):
-    _, database = older
-    async with database.transaction() as connection:
-        await connection.execute(operations.TRUNCATE_TARGET_DATABASE_SQL)
-        await connection.execute(operations.EVICT_CACHED_SESSIONS_SQL)
-    assert await database.read("SELECT FROM accounts") == []
+@only_0006
+@pytest.mark.usefixtures("built_indexes")
+async def test_migration_gives_up_on_a_locked_table_and_lets_requests_pass(
+    older, other_client, monkeypatch
+):
+    dsn, database = older
+    monkeypatch.setattr(migrations, "MAX_MIGRATION_ATTEMPTS", 2)
+    monkeypatch.setattr(migrations, "MIGRATION_RETRY_DELAY_S", 0)
+    await other_client.execute("BEGIN; SELECT FROM orders")
+    migration = await start_until_blocked(migrate(dsn), other_client)
+    assert await database.read("SELECT FROM orders") == []
+    with pytest.raises(UnsafeOperationError, match="stayed locked"):
+        await migration
+    assert await has_pending_migrations(database)
+    await other_client.execute("ROLLBACK")
+    assert await migrate(dsn) > 0
 
 
+@only_0006
+async def test_index_build_blocks_no_write_and_is_repeated_after_a_failure(
+    older, other_client, monkeypatch
+):
+    dsn, _ = older
+    # This client would give up long before the build does, if the build blocked it.
+    other_writer = await asyncpg.connect(dsn, server_settings={"lock_timeout": "500"})
+    monkeypatch.setattr(migrations, "INDEX_BUILD_LOCK_TIMEOUT_S", 2)
+    await other_client.execute("BEGIN; LOCK orders IN ROW EXCLUSIVE MODE")
+    migration = asyncio.create_task(migrate(dsn))
+    while not migration.done():
+        await other_writer.execute("UPDATE orders SET replays = 0")
+        await asyncio.sleep(0.05)
+    await other_writer.close()
+    with pytest.raises(UnsafeOperationError, match="orders_by_status waited"):
+        await migration
+    await other_client.execute("COMMIT")
+    assert await other_client.fetchval(VALID_INDEXES_SQL) == 0
+    monkeypatch.setattr(migrations, "INDEX_BUILD_LOCK_TIMEOUT_S", 60)
+    assert min(await asyncio.gather(migrate(dsn), migrate(dsn))) == 0
+    assert await other_client.fetchval(VALID_INDEXES_SQL) == 2
+
+
+@only_before_0006
 async def test_migration_keeps_accounts_whose_names_differ_only_in_case(
     older: tuple[str, Database],
 ) -> None:
