@@ -285,7 +285,8 @@ def _add_maintenance_commands(commands: Subparsers) -> None:
 
     copy = commands.add_parser(
         "copy",
-        help="copy orders and customers into another topology that has no orders",
+        help="copy orders, customers and delivery keys into another topology that has "
+        "no orders",
     )
     add_deployment_selector(copy)
     copy.add_argument(
@@ -621,7 +622,10 @@ def run_copy_orders(arguments: argparse.Namespace) -> int:
 
     _, folder = find_deployment(arguments)
     count = operating.copy_orders_between_deployments(folder, arguments.to)
-    summary = f"copied {count:,} order{'' if count == 1 else 's'}"
+    summary = (
+        f"copied {count:,} order{'' if count == 1 else 's'}; "
+        f"{arguments.to / 'delivery.pem'} is now the source's delivery key"
+    )
     print(json.dumps({"orders": count}) if arguments.json else summary)
     return 0
 

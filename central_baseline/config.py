@@ -22,6 +22,7 @@ from chandlery.central_baseline.addresses import (
     is_port,
     parse_database_names,
 )
+from chandlery.central_baseline.delivery_keys import key_files
 from chandlery.central_baseline.dsn import DatabaseAndRoleNames
 from chandlery.central_baseline.errors import (
     StorageError,
@@ -269,6 +270,7 @@ class DirectoryLayout:
         self.deployment_descriptor_file = self.folder / "descriptor.json"
         self.admin_config_file = self.folder / "admin.json"
         self.settings_file = self.runtime_dir / "settings.json"
+        self.copy_lock_file = self.runtime_dir / "copy.lock"
         self._lock_file = self.runtime_dir / "lock"
         self._topology_file = self.folder / "rung.json"
         self._secrets_file = self.folder / "secrets.json"
@@ -332,7 +334,8 @@ class DirectoryLayout:
             record = read_json_if_exists(self._topology_file)
             if record is None:
                 # An interrupted first start can leave the record's temporary file.
-                if set(os.listdir(self.folder)) - {f".{self._topology_file.name}.new"}:
+                draft = self.folder / f".{self._topology_file.name}.new"
+                if set(self.folder.iterdir()) - {draft} - key_files(self.folder):
                     raise UnsafeOperationError(
                         f"{self.folder} is not empty and not a topology's directory; "
                         "choose another --dir"

@@ -7,10 +7,13 @@ stopped on purpose is not restarted.
 """
 
 import asyncio
+import fcntl
 import logging
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any, Protocol
 
 from chandlery.central_baseline.errors import (
@@ -122,6 +125,7 @@ PERIODIC_TASK_INTERVAL_S = 1.0
 READINESS_TIMEOUT_S = 30.0
 READINESS_POLL_INTERVAL_S = 0.05
 SLOW_START_REPORT_INTERVAL_S = 15.0
+LOCK_POLL_INTERVAL_S = 0.05
 
 PeriodicTask = Callable[[ComponentRegistry], Awaitable[None]]
 
@@ -137,10 +141,24 @@ async def _run_until_first_error(steps: Iterable[Coroutine[Any, Any, None]]) -> 
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
+async def _wait_until_unlocked(path: Path) -> None:
+    with path.open() as file:
+        while True:
+            try:
+                return fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            except BlockingIOError:
+                await asyncio.sleep(LOCK_POLL_INTERVAL_S)
+
+
 class Supervisor(ComponentSupervisor):
     """Runs the components of one plan until shutdown."""
 
-    operations = ("list", "kill", "pause", "resume", "restart", "scale", "shutdown")
+    operations = (
+        *ComponentSupervisor.operations,
+        "scale",
+        "stop_web_servers",
+        "await_web_servers",
+    )
 
     def __init__(
         self,
@@ -153,6 +171,9 @@ class Supervisor(ComponentSupervisor):
         self.plan = plan
         self._start_timeout_s = start_timeout_s
         self._background_tasks: list[asyncio.Task[None]] = []
+        # Whoever holds this lock may add, remove or stop web servers.
+        self._web_tier_lock = asyncio.Lock()
+        self._web_stop_task: asyncio.Task[None] | None = None
         for stage in plan.startup_stages:
             for component in stage:
                 self.register(component)
@@ -229,6 +250,8 @@ class Supervisor(ComponentSupervisor):
         """
         for task in self._background_tasks:
             task.cancel()
+        if self._web_stop_task is not None:
+            self._web_stop_task.cancel()
         return super().stop()
 
     def groups_in_shutdown_order(self) -> list[list[Component]]:
@@ -264,6 +287,12 @@ class Supervisor(ComponentSupervisor):
 
     async def handle_request(self, op: str, request: dict[str, Any]) -> dict[str, Any]:
         """Handle one request from the control socket, including `scale`."""
+        if op == "stop_web_servers":
+            await self._stop_web_servers(Path(request["while_locked"]))
+            return {}
+        if op == "await_web_servers":
+            await self._await_web_servers()
+            return {}
         if op != "scale":
             return await super().handle_request(op, request)
         role = str(request.get("role"))
@@ -276,8 +305,51 @@ class Supervisor(ComponentSupervisor):
             )
         if not isinstance(count, int) or isinstance(count, bool):
             raise UsageError("count must be a whole number")
-        await scaler.scale(self, count)
+        async with self._web_tier_lock:
+            await scaler.scale(self, count)
         return {"count": count}
+
+    async def _stop_web_servers(self, lock_file: Path) -> None:
+        """Stop the shop's web servers, and return once their processes have exited.
+
+        They start again when nobody holds `lock_file` any more. The kernel releases
+        that lock, so a client that is killed cannot leave the shop stopped.
+        """
+        if self._web_stop_task is not None:
+            await asyncio.wait([self._web_stop_task])
+        stopped = asyncio.get_running_loop().create_future()
+        task = asyncio.create_task(self._keep_web_servers_stopped(lock_file, stopped))
+        self._web_stop_task = task
+        await asyncio.wait([stopped, task], return_when=asyncio.FIRST_COMPLETED)
+        if task.done():
+            await self._await_web_servers()
+
+    async def _keep_web_servers_stopped(
+        self, lock_file: Path, stopped: "asyncio.Future[None]"
+    ) -> None:
+        async with self._web_tier_lock, AsyncExitStack() as stack:
+            for component in list(self.components.values()):
+                servers = [
+                    server
+                    for server in component.server_processes
+                    if getattr(server, "serves_shop", False)
+                ]
+                if servers:
+                    await stack.enter_async_context(component.without(servers))
+            self.log_callback(
+                f"the web servers are stopped while {lock_file} is locked"
+            )
+            stopped.set_result(None)
+            await _wait_until_unlocked(lock_file)
+        self.log_callback("the web servers are running again")
+
+    async def _await_web_servers(self) -> None:
+        """Wait for the end of `_stop_web_servers`, and raise its error, if any."""
+        if (task := self._web_stop_task) is not None:
+            await asyncio.wait([task])
+            if task.cancelled():
+                raise CentralError("the topology is shutting down")
+            task.result()
 
     async def _run_periodically(self, task: PeriodicTask) -> None:
         """Call `task` every `PERIODIC_TASK_INTERVAL_S` seconds. If a call fails, log
@@ -285,7 +357,8 @@ class Supervisor(ComponentSupervisor):
         """
         while True:
             try:
-                await task(self)
+                async with self._web_tier_lock:
+                    await task(self)
             except (CentralError, OSError) as error:
                 self.log_callback(f"a periodic task failed: {error}")
             await asyncio.sleep(PERIODIC_TASK_INTERVAL_S)

@@ -87,6 +87,7 @@ CENTRAL_ROOMS = {
     "errors": 0,
     "dsn": 0,
     "addresses": 1,
+    "delivery_keys": 1,
     "generated": 1,
     "rungs": 1,
     "supervisor": 1,

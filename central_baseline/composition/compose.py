@@ -19,6 +19,7 @@ from chandlery.central_baseline.composition.databases import (
     build_patroni_cluster,
     build_single_database,
     build_tier_for_existing_database,
+    has_encrypted_addresses,
     install_shop,
 )
 from chandlery.central_baseline.composition.detection import derive_detection_timeouts
@@ -42,7 +43,8 @@ from chandlery.central_baseline.config import (
     split_custom_app_command,
 )
 from chandlery.central_baseline.db.database import STATEMENT_ERROR_TYPES
-from chandlery.central_baseline.errors import ProcessStartError
+from chandlery.central_baseline.delivery_keys import KEY_FILE
+from chandlery.central_baseline.errors import ProcessStartError, UnsafeOperationError
 from chandlery.central_baseline.rungs import (
     Topology,
     check_can_use_existing_database,
@@ -76,6 +78,8 @@ def build_deployment_plan(
     addressing = ListenAddresses(settings.host, load_multi_host_placement())
     topology = find_topology(settings.rung).with_balancers(settings.balancers)
     secrets = layout.secrets(addressing.cluster_placement)
+    key_file = layout.folder / KEY_FILE
+    is_first_start = not (key_file.exists() or layout.admin_config_file.exists())
     entry_points = addressing.public_listeners(topology, settings.port)
     _, port = next(iter(entry_points.values()))
     topology = _scale_topology_to_cores(topology, settings, addressing)
@@ -126,7 +130,11 @@ def build_deployment_plan(
         plan.readiness_check = tier.is_serving
         plan.readiness_problem = lambda: tier.serving_problem
     plan.pre_start_hook = partial(
-        _install_shop_on_existing_server, plan, settings, secrets
+        _install_shop_on_existing_server,
+        plan,
+        settings,
+        secrets,
+        key_file if is_first_start else None,
     )
     return plan
 
@@ -361,23 +369,37 @@ def _app_to_database_links(
 
 
 async def _install_shop_on_existing_server(
-    plan: DeploymentPlan, settings: DeploymentSettings, secrets: DeploymentSecrets
+    plan: DeploymentPlan,
+    settings: DeploymentSettings,
+    secrets: DeploymentSecrets,
+    new_key_file: Path | None = None,
 ) -> None:
     """Install the shop on the user's existing PostgreSQL server, if there is one.
 
-    The server's version and durability settings are recorded in `plan`.
+    The server's version and durability settings are recorded in `plan`. `new_key_file`
+    is the delivery key, if this start has generated it. That key is kept only if the
+    shop has no addresses that need another one.
     """
     if settings.database_dsn is None:
         return
+    location = settings.database_dsn, secrets, settings.database_names
     try:
-        result = await install_shop(
-            settings.database_dsn, secrets, settings.database_names
-        )
+        result = await install_shop(*location)
+        if new_key_file and await has_encrypted_addresses(*location):
+            raise UnsafeOperationError(
+                "the database holds addresses that only the shop's delivery key opens: "
+                f"copy {KEY_FILE} from its former directory to {new_key_file}, and "
+                "repeat the command"
+            )
+        new_key_file = None
     except STATEMENT_ERROR_TYPES as error:
         reason = format_redacted_error(error)
         raise ProcessStartError(
             f"the existing database cannot be used: {reason}"
         ) from None
+    finally:
+        if new_key_file is not None:
+            new_key_file.unlink(missing_ok=True)
     server = result.postgres_server_info
     values = (f"{name} = {value}" for name, value in server.settings.items() if value)
     plan.durability_description += f", with {', '.join(values)}"

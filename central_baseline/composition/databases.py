@@ -398,6 +398,24 @@ async def install_shop(
     return await install_shop_database(_parse_server_dsn(dsn), names, by_role)
 
 
+# An encrypted address is the byte 01 and then an uncompressed point, which begins with
+# the byte 04 (see shop_contract/keys.py).
+_HAS_ENCRYPTED_ADDRESSES_SQL = r"""
+SELECT EXISTS (
+    SELECT FROM (SELECT delivery FROM accounts UNION ALL SELECT delivery FROM orders) a
+    WHERE substr(delivery, 1, 2) = '\x0104')
+"""
+
+
+async def has_encrypted_addresses(
+    dsn: str, passwords: DatabasePasswords, names: DatabaseAndRoleNames
+) -> bool:
+    """Return True if the installed shop holds addresses that need a delivery key."""
+    login = names.login_dsn(_parse_server_dsn(dsn), names.web_role, passwords.shop)
+    async with admin_connection(login) as connection:
+        return bool(await connection.fetchval(_HAS_ENCRYPTED_ADDRESSES_SQL))
+
+
 async def install_shop_when_primary_ready(
     dsn: str,
     passwords: DatabasePasswords,

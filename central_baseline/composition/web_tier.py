@@ -56,8 +56,12 @@ from chandlery.central_baseline.config import (
     DeploymentSecrets,
     DirectoryLayout,
 )
+from chandlery.central_baseline.delivery_keys import (
+    KEY_FILE,
+    public_key_for_delivery_addresses,
+)
 from chandlery.central_baseline.dns import EdgeAddress, ZoneSettings
-from chandlery.central_baseline.errors import StorageError, UsageError
+from chandlery.central_baseline.errors import UsageError
 from chandlery.central_baseline.generated import GeneratedFile, write_generated_files
 from chandlery.central_baseline.rungs import Topology
 from chandlery.central_baseline.servers.caches import EdgeServer, EdgeServerSettings
@@ -76,9 +80,7 @@ from chandlery.central_baseline.supervisor import (
 )
 from chandlery.central_baseline.web.settings import WebSettings
 from chandlery.common.dns import resolve_ipv4_addresses
-from chandlery.common.documents import UnreadableInputError
 from chandlery.common.install_info import PYTHON_MODULE_COMMAND
-from chandlery.common.keystore import load_delivery_key, uncompressed_public_key
 from chandlery.common.ports import LOOPBACK_HOST, find_free_ports
 from chandlery.common.processes.children import Command
 from chandlery.common.processes.component import CommandRunner, Component, ServerProcess
@@ -99,22 +101,6 @@ def storefront_config(
         **DEFAULT_STOREFRONT_INFO,
         **({"entrances": list(origins)} if origins else {}),
     }
-
-
-def public_key_for_delivery_addresses(folder: Path) -> str:
-    """Return the public key with which the storefront encrypts delivery addresses,
-    creating the key pair if it is missing.
-    """
-    path = folder / "delivery.pem"
-    try:
-        key = load_delivery_key(path, private=False)
-    except UnreadableInputError as error:
-        raise StorageError(
-            f"{error}: restore the shop's delivery key to this path"
-        ) from None
-    except OSError as error:
-        raise StorageError(f"{path} cannot be written: {error.strerror}") from error
-    return "0x" + uncompressed_public_key(key.public_key()).hex()
 
 
 class PythonServer:
@@ -154,6 +140,7 @@ class WebServer(PythonServer):
 
     module = "web"
     quit_signal = signal.SIGINT
+    serves_shop = True
 
     def __init__(
         self,
@@ -174,6 +161,14 @@ class WebServer(PythonServer):
         self.settings = settings
         self.cores = cores
         self._on_ready = joined
+        self._shop_folder = folder.parent
+
+    async def prepare(self, run: CommandRunner) -> None:
+        """Write the settings with the present delivery key, which a copy replaces."""
+        if (self._shop_folder / KEY_FILE).exists():
+            key = public_key_for_delivery_addresses(self._shop_folder)
+            self._settings_json["page"]["delivery_key"] = key
+        await super().prepare(run)
 
     async def is_ready(self) -> bool:
         """Return True if a request to /health succeeds.

@@ -5,7 +5,7 @@
 Writing again keeps the passwords, the lease store and the user's edits (see
 generated.py), so that a running shop can be reconfigured. Secrets go into separate
 files, which `.gitignore` lists. A non-empty directory that holds no manifests is
-rejected.
+rejected, unless it holds only the delivery keys of a shop that is being moved.
 """
 
 import json
@@ -16,13 +16,14 @@ from pathlib import Path
 
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
-from chandlery.central_baseline.composition.web_tier import (
-    public_key_for_delivery_addresses,
-)
 from chandlery.central_baseline.config import (
     DeploymentSecrets,
     read_json_object,
     read_secret,
+)
+from chandlery.central_baseline.delivery_keys import (
+    key_files,
+    public_key_for_delivery_addresses,
 )
 from chandlery.central_baseline.errors import UnsafeOperationError, UsageError
 from chandlery.central_baseline.generated import GeneratedFile, write_generated_files
@@ -117,7 +118,9 @@ DOCKERFILE_LINE_TO_INSTALL_ETCD = (
 READABLE = 0o644
 """The mode of the files that containers read, because they run as another user."""
 SECRETS_FILE = "secrets.json"
-GITIGNORE_TEXT = "secrets/\nsecrets.yaml\nsecrets.json\ndelivery.pem\nadmin.json\n"
+GITIGNORE_TEXT = (
+    "secrets/\nsecrets.yaml\nsecrets.json\ndelivery.pem\ndelivery-*.pem\nadmin.json\n"
+)
 SYSTEMD_UNIT_TEMPLATE = """\
 # systemctl enable {folder}/{name}
 # After a reboot Docker starts containers in any order, and skips those whose shared
@@ -364,7 +367,7 @@ def _resolve_region_ip_options(
 def _load_or_create_secrets(folder: Path) -> ManifestSecrets:
     path = folder / SECRETS_FILE
     if not path.exists():
-        if any(folder.iterdir()):
+        if set(folder.iterdir()) - key_files(folder):
             raise UnsafeOperationError(
                 f"{folder} is not empty and holds no manifests; choose another --out"
             )

@@ -18,7 +18,7 @@ import ctypes
 import os
 import signal
 import time
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from pathlib import Path
@@ -233,25 +233,52 @@ class Component:
             if self.state in {RunState.RUNNING, RunState.PAUSED}:
                 return
             self.state = RunState.STARTING
-            try:
-                for server in self.server_processes:
-                    await self._start_server(server)
-            except Exception as error:
-                # On any error, stop the servers that were already started.
-                await self._kill_process_tree()
-                self.consecutive_failed_starts += 1
-                self._mark_dead(f"did not start: {error}".splitlines()[0][:200])
-                if isinstance(error, SupervisionError):
-                    raise
-                raise ProcessStartError(f"{self.name}: {error}") from error
-            # A server that started earlier may have exited in the meantime.
-            if any(child.exit_code_future.done() for child in self._children.values()):
-                self.consecutive_failed_starts += 1
-                await self._clean_up_after_exit()
-                raise ProcessStartError(f"{self.name}: a server died while starting")
-            self.state = RunState.RUNNING
-            self.consecutive_failed_starts = 0
+            await self._start_servers(self.server_processes)
             self._started_at_s = time.monotonic()
+
+    @contextlib.asynccontextmanager
+    async def without(self, servers: Sequence[ServerProcess]) -> AsyncIterator[None]:
+        """Stop some servers for the duration of the block, while the others continue.
+
+        Nothing else can start or stop the component meanwhile. Raises
+        ControlRequestError if it is not running, and ProcessStartError.
+        """
+        async with self._state_lock:
+            if self.state is not RunState.RUNNING:
+                raise ControlRequestError(f"{self.name} is {self.state}")
+            for server in servers:
+                child = self._children[server.name]
+                signum = getattr(server, "quit_signal", server.stop_signal)
+                await self._stop_child(child, signum)
+                await self._stop_child(child, signal.SIGKILL)
+            try:
+                yield
+            finally:
+                task = asyncio.current_task()
+                # A cancellation means that everything is being shut down.
+                if task is not None and not task.cancelling():
+                    self.state = RunState.STARTING
+                    await self._start_servers(servers)
+
+    async def _start_servers(self, servers: Sequence[ServerProcess]) -> None:
+        try:
+            for server in servers:
+                await self._start_server(server)
+        except Exception as error:
+            # On any error, stop the servers that were already started.
+            await self._kill_process_tree()
+            self.consecutive_failed_starts += 1
+            self._mark_dead(f"did not start: {error}".splitlines()[0][:200])
+            if isinstance(error, SupervisionError):
+                raise
+            raise ProcessStartError(f"{self.name}: {error}") from error
+        # A server that started earlier may have exited in the meantime.
+        if any(child.exit_code_future.done() for child in self._children.values()):
+            self.consecutive_failed_starts += 1
+            await self._clean_up_after_exit()
+            raise ProcessStartError(f"{self.name}: a server died while starting")
+        self.state = RunState.RUNNING
+        self.consecutive_failed_starts = 0
 
     def describe_pending_start(self) -> str:
         """Say which server a start is waiting for, and give its last error."""

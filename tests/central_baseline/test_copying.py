@@ -1,25 +1,32 @@
 """Tests of copying a shop, with its orders and customers, to another topology."""
 
 import asyncio
+import json
+import shutil
+import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
+import aiohttp
 import asyncpg
 import pytest
-from aiohttp.test_utils import make_mocked_request
 
 from chandlery.central_baseline import daemon, operations
 from chandlery.central_baseline.config import DirectoryLayout
-from chandlery.central_baseline.db.database import Database, ReadRouter
+from chandlery.central_baseline.delivery_keys import KeyTransfer, key_files
 from chandlery.central_baseline.errors import (
     CentralError,
     UnsafeOperationError,
     UsageError,
 )
 from chandlery.central_baseline.operations import copy_orders_between_deployments
-from chandlery.central_baseline.web import sessions
-from chandlery.central_baseline.web.messages import ApiError
 from chandlery.common.documents import write_json
+from chandlery.common.keystore import load_delivery_key
+from chandlery.shop_contract.keys import (
+    decrypt_delivery_address,
+    encrypt_delivery_address,
+)
 from tests.central_baseline.client import Client, UpRung, client_of
 from tests.central_baseline.conftest import up
 from tests.central_baseline.locks import run_into_deadlock, start_until_blocked
@@ -46,6 +53,82 @@ async def request_in_progress(bigger):
 async def copy(source, destination):
     folders = source.folder, destination.folder
     return await asyncio.to_thread(copy_orders_between_deployments, *folders)
+
+
+def keys_in(folder: Path) -> dict[str, bytes]:
+    return {path.name: path.read_bytes() for path in key_files(folder)}
+
+
+async def buy_with_address(client: Client, token: str, address: str) -> int:
+    """Encrypt an address as the storefront does, and return the order's id."""
+    config = (await client.ask("GET", "/static/config.json")).body
+    profile = (await client.ask("GET", "/api/profile", token=token)).body
+    envelope = encrypt_delivery_address(
+        address,
+        bytes.fromhex(config["delivery_key"][2:]),
+        f"account {profile['account']}".encode(),
+    )
+    return (await client.buy(token, delivery="0x" + envelope.hex())).body["id"]
+
+
+async def ship(client: Client, staff: str, order_id: int) -> str:
+    """Ship an order, and return its address as decrypted with the shop's key file."""
+    path = f"/api/orders/{order_id}"
+    for action in ("mould", "ship"):
+        order = (await client.ask("POST", f"{path}/{action}", {}, staff)).body
+    assert order["status"] == "shipped"
+    envelope = (await client.ask("GET", f"{path}/delivery", token=staff)).body
+    return decrypt_delivery_address(
+        bytes.fromhex(envelope["delivery"][2:]),
+        load_delivery_key(client.rung.folder / "delivery.pem"),
+        f"account {order['buyer']}".encode(),
+    )
+
+
+async def test_old_order_is_shipped_to_its_address_after_the_source_is_deleted(
+    bigger, tmp_path
+):
+    source = up(tmp_path / "old", "single")
+    replaced_key = keys_in(bigger.folder)["delivery.pem"]
+    try:
+        async with client_of(source) as client:
+            [buyer] = await client.provision()
+            [staff] = await client.provision(roles=["moulder", "courier"])
+            old_order = await buy_with_address(client, buyer, "1 Wick Lane")
+        assert await copy(source, bigger) == 1
+    finally:
+        daemon.stop_deployment(source.folder)
+    shutil.rmtree(source.folder)
+    async with client_of(bigger) as client:
+        assert await ship(client, staff, old_order) == "1 Wick Lane"
+        new_order = await buy_with_address(client, buyer, "2 Wax Road")
+        assert await ship(client, staff, new_order) == "2 Wax Road"
+    assert replaced_key in keys_in(bigger.folder).values()
+
+
+def test_key_transfer_keeps_every_key_of_both_shops_and_can_be_undone(tmp_path):
+    source, target = tmp_path / "a", tmp_path / "b"
+    for folder in (source, target):
+        folder.mkdir()
+        load_delivery_key(folder / "delivery.pem")
+        load_delivery_key(folder / "delivery-old.pem")
+    theirs, ours = keys_in(source), keys_in(target)
+    transfer = KeyTransfer(source, target)
+    transfer.apply()
+    KeyTransfer(source, target).apply()
+    assert keys_in(target)["delivery.pem"] == theirs["delivery.pem"]
+    assert sorted(keys_in(target).values()) == sorted(
+        [*theirs.values(), *ours.values()]
+    )
+    assert {path.stat().st_mode & 0o777 for path in key_files(target)} == {0o600}
+    transfer.undo()
+    assert keys_in(target) == ours
+
+
+def test_key_transfer_from_a_shop_without_its_key_is_refused(tmp_path):
+    with pytest.raises(UnsafeOperationError, match=r"delivery\.pem is missing"):
+        KeyTransfer(tmp_path, tmp_path / "target")
+    assert not key_files(tmp_path)
 
 
 async def test_orders_and_accounts_are_copied_only_into_a_shop_without_orders(
@@ -105,31 +188,76 @@ async def test_copy_gives_up_if_a_transaction_keeps_a_table_locked(
     monkeypatch.setattr(operations, "COPY_LOCK_TIMEOUT_S", 1)
     async with client_of(bigger) as client:
         [token] = await client.provision()
+        keys = keys_in(bigger.folder)
         async with request_in_progress.transaction():
             await request_in_progress.execute("SELECT FROM accounts")
             with pytest.raises(CentralError, match=r"left as it is: .*lock timeout"):
                 await asyncio.wait_for(copy(shop.rung, bigger), 60)
         assert (await client.buy(token)).status == 201
+        assert keys_in(bigger.folder) == keys
 
 
-async def test_first_poll_after_a_copy_evicts_the_sessions_of_replaced_accounts(
-    shop, bigger, monkeypatch
-):
+async def test_request_in_progress_never_acts_as_a_copied_customer(shop, bigger):
     await shop.provision()
-    monkeypatch.setattr(sessions, "SESSION_CACHE_TTL_S", 3600)
-    database = Database(superuser_dsn(bigger.layout, bigger.admin["dsn"]), 1, "test")
-    store = sessions.SessionStore(database, ReadRouter(database))
+    body = json.dumps({"delivery": "0xbad0"}).encode()
+    is_copied = asyncio.Event()
+
+    async def late_body():
+        yield body[:1]
+        await is_copied.wait()
+        yield body[1:]
+
     async with client_of(bigger) as client:
         [token] = await client.provision()
-    request = make_mocked_request("GET", "/", {"Authorization": f"Bearer {token}"})
-    try:
-        await store.authenticate(request)
+        assert (await client.ask("GET", "/api/profile", token=token)).status == 200
+        headers = {
+            "Authorization": f"Bearer {token}",
+            "Content-Type": "application/json",
+        }
+        url = f"{client.url}/api/profile/delivery"
+        request = asyncio.ensure_future(
+            client.http.put(url, data=late_body(), headers=headers)
+        )
         await copy(shop.rung, bigger)
-        await store.evict_changed_accounts()
-        with pytest.raises(ApiError, match="session has ended"):
-            await store.authenticate(request)
-    finally:
-        await database.close()
+        is_copied.set()
+        with suppress(aiohttp.ClientError):
+            assert (await request).status >= 400
+        assert (await client.ask("GET", "/api/profile", token=token)).status == 401
+        addresses = (await client.admin("GET", "/admin/addresses")).body["addresses"]
+        assert "0xbad0" not in addresses.values()
+
+
+async def test_killed_copy_keeps_requests_away_until_it_ends_and_leaves_a_whole_shop(
+    shop, bigger, request_in_progress
+):
+    [token] = await shop.provision()
+    order = await buy_with_address(shop, token, "1 Wick Lane")
+    [staff] = await shop.provision(roles=["moulder", "courier"])
+    arguments = ["copy", "--dir", shop.rung.folder, "--to", bigger.folder]
+    async with client_of(bigger) as client:
+        async with request_in_progress.transaction():
+            await request_in_progress.execute("SELECT FROM withdrawals")
+            command = await asyncio.create_subprocess_exec(
+                sys.executable, "-m", "chandlery.central_baseline", *arguments
+            )
+            exited = await start_until_blocked(command.wait(), request_in_progress)
+            command.kill()
+            await exited
+            with pytest.raises(UnsafeOperationError, match="in progress"):
+                await copy(shop.rung, bigger)
+            assert (await client.ask("GET", "/live")).status >= 500
+        async with asyncio.timeout(60):
+            await bigger.control("await_web_servers")
+        assert await ship(client, staff, order) == "1 Wick Lane"
+
+
+async def test_names_copied_from_an_older_schema_are_case_insensitive(
+    bigger, request_in_progress
+):
+    await request_in_progress.execute("INSERT INTO accounts (name) VALUES ('Nina')")
+    await request_in_progress.execute(operations.FILL_LOGIN_NAMES_SQL)
+    async with client_of(bigger) as client:
+        assert (await client.ask("POST", "/api/accounts", NINA)).reason == "name_taken"
 
 
 def test_copying_orders_fails_if_the_destination_shop_is_not_running(

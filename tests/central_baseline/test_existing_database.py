@@ -4,6 +4,7 @@ data.
 
 import asyncio
 import os
+import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -39,6 +40,7 @@ from chandlery.central_baseline.servers.postgres import create_shop_database_and
 from tests.central_baseline.client import UpRung, client_of, no_database
 from tests.central_baseline.conftest import UP_TIMEOUT_S
 from tests.central_baseline.load import Shoppers, assert_books_match
+from tests.central_baseline.test_copying import buy_with_address
 from tests.central_baseline.users_server import (
     UsersServer,
     pgbouncer,
@@ -109,6 +111,28 @@ def test_shop_stores_orders_in_an_external_postgres_and_leaves_it_running(
     assert server.sql("SELECT count(*) FROM orders", database=names.database) == str(
         orders
     )
+
+
+async def test_shop_with_addresses_moves_to_a_new_directory_only_with_its_key(
+    server: UsersServer, names: DatabaseAndRoleNames, tmp_path: Path
+) -> None:
+    old, new = tmp_path / "old", tmp_path / "new"
+    with shop_on(server.url(), old, names) as rung:
+        async with client_of(rung) as client:
+            config = (await client.ask("GET", "/static/config.json")).body
+            await buy_with_address(client, *await client.provision(), "1 Wick Lane")
+    with (
+        pytest.raises(ProcessStartError, match=r"copy delivery\.pem from") as refusal,
+        shop_on(server.url(), new, names),
+    ):
+        pass
+    assert refusal.value.exit_code == 3
+    assert not (new / "delivery.pem").exists()
+    (tmp_path / "newer").mkdir()
+    shutil.copy(old / "delivery.pem", tmp_path / "newer")
+    with shop_on(server.url(), tmp_path / "newer", names) as rung:
+        async with client_of(rung) as client:
+            assert (await client.ask("GET", "/static/config.json")).body == config
 
 
 @pytest.mark.parametrize(

@@ -177,7 +177,7 @@ MEANT = {
     "secrets.json": "a rung's passwords, and what a run needs to go on",
     "admin.json": "for those who provision and audit a rung",
     "secrets.yaml": "a rung's passwords for Kubernetes",
-    "delivery.pem": "opens the delivery addresses of customers",
+    "delivery*.pem": "opens the delivery addresses of customers",
     "key.json": "a key file: the key is encrypted",
     "password": "opens the key file beside it",
     "key.pem": "of a node's TLS certificate",
