@@ -237,7 +237,7 @@ TOPOLOGY_WITH_CACHE = replace(
 CDN_TOPOLOGY = replace(
     TOPOLOGY_WITH_CACHE,
     name="cdn",
-    description="edge caches near the clients, chosen by DNS; static files survive the "
+    description="edge caches near the clients, chosen by DNS; browsing survives the "
     "failure of an edge, a name server or even the origin",
     edge_regions=("eu", "us", "ap"),
 )

@@ -649,7 +649,8 @@ class CentralAdapter(ServiceWorkloadAdapter):
         reply = await self._endpoints.send_with_failover(
             0, 1, lambda index: self._http.request("GET", urls[index], headers=headers)
         )
-        if reply.header("Age") is not None:
+        # An edge stops waiting sooner than a web server that has no primary.
+        if reply.header("Age") is not None or reply.status == 504:
             raise StaleCatalogue(
                 "the shop reports a stale stock: no primary answers yet"
             )

@@ -2,9 +2,10 @@
 
 nginx fetches each static file from the origin server at most once a minute. If the
 origin server fails, nginx serves stale copies for as long as their Cache-Control header
-allows. API requests are forwarded uncached and are never retried. The X-Cache-Status
-response header shows whether the cache was used. In front of a user's service, nginx
-forwards every path, and caches only the responses whose headers allow it.
+allows. The catalogue is cached for as long as the origin's headers allow. Other API
+requests are forwarded uncached, and no request is retried. The X-Cache-Status response
+header shows whether the cache was used. In front of a user's service, nginx forwards
+every path, and caches only the responses whose headers allow it.
 
 Valkey keeps everything in memory. It listens on a Unix socket, or on a TCP port with a
 password for several hosts or a user's service. If Valkey fails, the shop reads from the
@@ -79,9 +80,27 @@ class EdgeServer(ThirdPartyServer):
 
 
 _SHOP_LOCATIONS = """\
+        add_header X-Cache-Status $upstream_cache_status always;
         location = / { include static.conf; }
         location = /worker.js { include static.conf; }
         location /static/ { include static.conf; }
+        location = /api/catalogue {
+            proxy_pass http://origin;
+            proxy_cache edge;
+            proxy_cache_key $uri;
+            proxy_cache_lock on;
+            # A customer who has just written must see that write.
+            proxy_cache_bypass $http_x_written $cookie_written;
+            # The origin's stale-if-error covers only a failed connection. Do not add
+            # `updating`, which would serve a copy of any age after an idle period.
+            proxy_cache_use_stale http_500 http_502 http_503 http_504;
+            # An origin that works responds within 2 s, even without its database.
+            proxy_read_timeout 3s;
+            # The origin repeats a request's id, which must not reach other visitors.
+            proxy_set_header X-Request-Id "";
+            proxy_set_header Connection "";
+            proxy_set_header Host $host;
+        }
         location /api/ { proxy_pass http://origin; }
         location = /openapi.json { proxy_pass http://origin; }
         location / { return 404; }
@@ -124,7 +143,7 @@ http {{
     keepalive_timeout 75s;
     proxy_cache_path cache levels=1:2 keys_zone=edge:10m max_size=200m
         inactive={CACHE_RETENTION_S}s use_temp_path=off;
-    upstream origin {{ server {place.origin_address}; keepalive 16; }}
+    upstream origin {{ server {place.origin_address}; keepalive 256; }}
     proxy_http_version 1.1;
     proxy_set_header Connection "";
     proxy_set_header Host $host;

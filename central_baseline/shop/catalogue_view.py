@@ -18,9 +18,10 @@ from the stock in the cached JSON.
 `ReadThroughCache` stores the catalogue in Valkey. A value from
 `ReadThroughCache.get_or_load` is at most `ttl_s` seconds old, because its TTL counts
 from the start of the database read. Writers also delete the cache entry, so stale
-results are rare. Concurrent cache misses on one web server share one database read. If
-Valkey is down or stalls, it delays requests by at most `CACHE_TIMEOUT_S` seconds and is
-then bypassed for `CACHE_BYPASS_DURATION_S` seconds.
+results are rare. A purchase does not, so a customer who has just written reads from the
+database. Concurrent cache misses on one web server share one database read. If Valkey
+is down or stalls, it delays requests by at most `CACHE_TIMEOUT_S` seconds and is then
+bypassed for `CACHE_BYPASS_DURATION_S` seconds.
 
 Source: RFC 5861 (stale-if-error), RFC 9111 section 5.1 (Age).
 """
@@ -347,7 +348,7 @@ class CachingCatalogueReader:
         # reads that started before this time are not reused.
         self._invalidated_at_s = -math.inf
         # Keep two cached catalogues: one read from the primary database, and one read
-        # from the standbys. The standbys' catalogue may be older.
+        # from the standbys or from Valkey, which may be older.
         self._coalesced_primary_read = ReadCoalescer[_CachedCatalogue](
             COALESCED_READ_TTL_S
         )
@@ -387,28 +388,34 @@ class CachingCatalogueReader:
     async def _read_coalesced_without_fallback(
         self, reader: DatabaseReader, last_write_s: float
     ) -> bytes:
+        if self._cache.is_enabled and time.monotonic() - last_write_s < CATALOGUE_TTL_S:
+            reader = self._read_router.primary
+            uses_cache = False
+        else:
+            uses_cache = self._cache.is_enabled
         while True:
             self._require_readable_database()
             shared_read = self._coalesced_replica_read
             since = self._invalidated_at_s
-            if reader is self._read_router.primary:
+            if reader is self._read_router.primary and not uses_cache:
                 shared_read = self._coalesced_primary_read
                 since = max(since, last_write_s + WRITE_TIMESTAMP_RESOLUTION_S)
             cached = await shared_read.get(
-                lambda: self._load_cacheable_catalogue(reader), since
+                lambda: self._load_cacheable_catalogue(reader, uses_cache), since
             )
             if (document := self._subtract_recent_sales(cached)) is not None:
                 return document
 
     async def _load_cacheable_catalogue(
-        self, reader: DatabaseReader
+        self, reader: DatabaseReader, uses_cache: bool
     ) -> _CachedCatalogue:
         sale_count = self._total_recorded_sale_count
         with prioritize_database_queries():
             if not self._should_update_cached_stock:
-                return _CachedCatalogue(
-                    await self._read_through_cache(reader), sale_count, ()
+                read = (
+                    self._read_through_cache if uses_cache else self._read_from_database
                 )
+                return _CachedCatalogue(await read(reader), sale_count, ())
             catalogue, paused, newest_orders = await read_catalogue_and_last_order_ids(
                 reader
             )

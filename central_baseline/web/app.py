@@ -306,6 +306,7 @@ def static_file_headers(request: web.Request, file: StaticFile) -> Mapping[str, 
 
 
 API_PREFIX = "/api/"
+CORS_EXPOSED_HEADERS = f"{LAST_WRITE_TIME_HEADER}, Age, X-Cache-Status"
 CORS_PREFLIGHT_HEADERS = {
     "Access-Control-Allow-Methods": "GET, POST, PUT, DELETE",
     "Access-Control-Allow-Headers": (
@@ -326,7 +327,7 @@ def enable_cors(app: web.Application, origins: Iterable[str]) -> None:
         origin = request.headers.get("Origin")
         if origin in allowed_origins and request.path.startswith(API_PREFIX):
             response.headers["Access-Control-Allow-Origin"] = str(origin)
-            response.headers["Access-Control-Expose-Headers"] = LAST_WRITE_TIME_HEADER
+            response.headers["Access-Control-Expose-Headers"] = CORS_EXPOSED_HEADERS
 
     for resource in app.router.resources():
         if resource.canonical.startswith(API_PREFIX):

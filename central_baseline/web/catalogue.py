@@ -11,7 +11,11 @@ from aiohttp import web
 
 from chandlery.central_baseline.db import catalogue
 from chandlery.central_baseline.db.catalogue import IdempotencyKey
-from chandlery.central_baseline.db.database import ANONYMOUS_ACCOUNT_ID, DatabaseReader
+from chandlery.central_baseline.db.database import (
+    ANONYMOUS_ACCOUNT_ID,
+    MAX_FALLBACK_STALENESS_S,
+    DatabaseReader,
+)
 from chandlery.central_baseline.shop.catalogue_view import CatalogueResponse
 from chandlery.central_baseline.web.accounts import require_owner
 from chandlery.central_baseline.web.messages import (
@@ -35,6 +39,7 @@ from chandlery.central_baseline.web.services import (
     seconds_since_last_write,
 )
 from chandlery.central_baseline.web.sessions import REQUEST_KEY_FOR_ACCOUNT_ID
+from chandlery.common.processes.placement import SHOP_ACCESS_KEY_HEADER
 from chandlery.shop_contract.rules import Catalogue, Rejection, quote
 from chandlery.shop_contract.rules.catalogue import OptionKind
 from chandlery.shop_contract.rules.reasons import MAX_CHANGES_PER_CALL
@@ -72,6 +77,15 @@ BODY_FIELDS_TO_PAUSE_OR_RESUME_SHOP = {"paused": BOOLEAN_FIELD}
 # cache holds the HTTP headers, and the other holds the parsed catalogue. Normally only
 # two catalogue versions are in use at a time.
 CATALOGUE_JSON_CACHE_SIZE = 8
+EDGE_CATALOGUE_TTL_S = 1
+"""Seconds for which a shared cache may reuse the catalogue. nginx counts in whole
+seconds, and so keeps it for up to one second more.
+"""
+CATALOGUE_CACHE_CONTROL = (
+    f"public, max-age=0, s-maxage={EDGE_CATALOGUE_TTL_S}, "
+    f"stale-if-error={MAX_FALLBACK_STALENESS_S:.0f}"
+)
+"""Browsers always revalidate, so that they never hide their own customer's purchase."""
 
 
 async def read_catalogue(request: web.Request) -> web.Response:
@@ -108,8 +122,9 @@ def catalogue_headers(document: bytes) -> Mapping[str, str]:
         {
             "Content-Type": "application/json",
             "ETag": f'"{etag}"',
-            # Clients may store the catalogue but must revalidate it.
-            "Cache-Control": "no-cache",
+            "Cache-Control": CATALOGUE_CACHE_CONTROL,
+            # These decide the CORS headers, and whether the request is allowed at all.
+            "Vary": f"Origin, {SHOP_ACCESS_KEY_HEADER}",
         }
     )
 

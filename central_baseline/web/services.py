@@ -228,6 +228,10 @@ SHARED_SERVICES_APP_KEY = web.AppKey("services", SharedServices)
 # epoch.
 LAST_WRITE_TIME_HEADER = "X-Written"
 LAST_WRITE_TIME_COOKIE = "written"
+LAST_WRITE_TIME_COOKIE_MAX_AGE_S = 10
+"""Edges forward every request that has the cookie, so it expires once every standby and
+cache has the write. The storefront sends the header for as long.
+"""
 
 
 def choose_read_database(
@@ -402,7 +406,11 @@ def _record_time_of_last_write(
     response.headers[LAST_WRITE_TIME_HEADER] = now_ms
     if SESSION_COOKIE in request.cookies and isinstance(response, web.Response):
         response.set_cookie(
-            LAST_WRITE_TIME_COOKIE, now_ms, httponly=True, samesite="Lax"
+            LAST_WRITE_TIME_COOKIE,
+            now_ms,
+            max_age=LAST_WRITE_TIME_COOKIE_MAX_AGE_S,
+            httponly=True,
+            samesite="Lax",
         )
 
 

@@ -12,6 +12,8 @@ import psutil
 import pytest
 
 from chandlery.central_baseline.operations import deployment_status
+from chandlery.central_baseline.shop.catalogue_view import CATALOGUE_TTL_S
+from chandlery.central_baseline.web.catalogue import EDGE_CATALOGUE_TTL_S
 from chandlery.common.dns import resolve_ipv4_addresses
 from chandlery.common.processes.control import send_blocking_request
 from tests.browser import (
@@ -20,7 +22,7 @@ from tests.browser import (
     Guest,
     assert_clean,
 )
-from tests.central_baseline.client import Answer, Client, UpRung, client_of
+from tests.central_baseline.client import DESIGN, Answer, Client, UpRung, client_of
 from tests.common.wording import mentions
 from tests.secrets.marked import found_in, parts_of, told_by
 from tests.shop_contract.storefront.conftest import notice, order_number, until_kept
@@ -84,12 +86,22 @@ async def from_edge(client: Client, region: str, path: str) -> Answer:
     return await client.ask("GET", f"http://{host}:{port}{path}")
 
 
+def edge_url(client: Client, region: str, path: str = "/api/catalogue") -> str:
+    host = f"127.0.1.{list(REGIONS).index(region) + 1}"
+    return f"http://{host}:{urlsplit(client.url).port}{path}"
+
+
+def field_of_design(catalogue: Answer, field: str) -> int:
+    (sku,) = (sku for sku in catalogue.body["skus"] if sku["design"] == DESIGN)
+    return int(sku[field])
+
+
 async def test_dns_resolves_each_region_to_its_own_edge(rung: UpRung) -> None:
     for number, region in enumerate(REGIONS, start=1):
         await until_host(rung, region, f"127.0.1.{number}")
 
 
-async def test_edge_caches_only_static_files_and_hides_admin_routes(
+async def test_edge_caches_only_public_data_and_hides_admin_routes(
     client: Client,
 ) -> None:
     first = await from_edge(client, "eu", "/static/shop.css")
@@ -97,9 +109,13 @@ async def test_edge_caches_only_static_files_and_hides_admin_routes(
     assert (first.status, again.status) == (200, 200)
     assert again.headers["X-Cache-Status"] == "HIT"
     assert (again.headers["X-Edge"], again.body) == ("eu", first.body)
-    shelf = await from_edge(client, "eu", "/api/catalogue")
-    assert shelf.status == 200
-    assert "X-Cache-Status" not in shelf.headers
+    accounts = set()
+    for token in await client.provision(2):
+        url = edge_url(client, "eu", "/api/profile")
+        profile = await client.ask("GET", url, token=token)
+        assert "X-Cache-Status" not in profile.headers
+        accounts.add(profile.body["account"])
+    assert len(accounts) == 2
     assert (await from_edge(client, "eu", "/admin/ledger")).status == 404
     assert (await from_edge(client, "eu", "/metrics")).status == 404
 
@@ -130,10 +146,12 @@ async def test_edge_serves_cached_files_while_the_origin_is_down(
     while (await asyncio.to_thread(deployment_status, client.rung.folder))["meaning"]:
         pass  # The standbys are reported a while after the shop opens.
     kept = await from_edge(client, "us", "/static/candle.svg")
+    catalogue = await from_edge(client, "us", "/api/catalogue")
     await client.rung.control("kill", component="balancer", restart_after_s=-1)
     shown = await from_edge(client, "us", "/static/candle.svg")
     assert (shown.status, shown.body) == (200, kept.body)
-    assert (await from_edge(client, "us", "/api/catalogue")).status == 502
+    old = await from_edge(client, "us", "/api/catalogue")
+    assert (old.status, old.body) == (200, catalogue.body)
     said = await asyncio.to_thread(deployment_status, client.rung.folder)
     (meaning,) = said["meaning"]
     assert mentions(meaning, "static files", "balancer")
@@ -188,6 +206,52 @@ async def test_price_change_becomes_visible_through_the_cache(
             price = await client.price(design)
 
 
+async def test_new_price_reaches_every_edge_in_time_and_the_old_one_buys_nothing(
+    client: Client,
+) -> None:
+    (owner,), (buyer,) = (
+        await client.provision(roles=["owner"]),
+        await client.provision(),
+    )
+    urls = [edge_url(client, region) for region in REGIONS]
+    old, *_ = [field_of_design(await client.ask("GET", url), "price") for url in urls]
+    change = {"prices": [{"design": DESIGN, "price": str(old + 5)}]}
+    assert (await client.ask("PUT", "/api/prices", change, owner)).status == 200
+    order_count = len(await client.all_orders())
+    client.url = edge_url(client, "eu", "")
+    assert (await client.buy(buyer, price=old)).reason == "price_above_maximum"
+    assert len(await client.all_orders()) == order_count
+    await asyncio.sleep(CATALOGUE_TTL_S + EDGE_CATALOGUE_TTL_S + 1)
+    for url in urls:  # The first read after the idle period already has the new price.
+        assert field_of_design(await client.ask("GET", url), "price") == old + 5
+
+
+@pytest.mark.parametrize("header", ["X-Written: {}", "Cookie: written={}"])
+async def test_buyer_sees_their_purchase_through_the_edge_and_the_cache(
+    client: Client, header: str
+) -> None:
+    (buyer,) = await client.provision()
+    url = edge_url(client, "eu")
+    stocks = []
+    for _ in range(3):
+        await client.ask("GET", url)
+        written = (await client.buy(buyer)).headers["X-Written"]
+        name, value = header.format(written).split(": ")
+        catalogue = await client.ask("GET", url, headers={name: value})
+        stocks.append(field_of_design(catalogue, "stock"))
+    assert stocks == [stocks[0], stocks[0] - 1, stocks[0] - 2]
+
+
+async def test_cached_catalogue_has_each_visitors_cors_headers_and_no_request_id(
+    client: Client,
+) -> None:
+    for origin in (edge_url(client, "us", ""), edge_url(client, "ap", "")):
+        headers = {"Origin": origin, "X-Request-Id": "mine"}
+        reply = await client.ask("GET", edge_url(client, "eu"), headers=headers)
+        assert reply.headers["Access-Control-Allow-Origin"] == origin
+        assert reply.headers["X-Request-Id"] != "mine"
+
+
 async def test_cors_allows_only_the_origins_of_the_edges(
     client: Client,
 ) -> None:
@@ -235,3 +299,23 @@ def test_browser_can_buy_and_reload_while_its_edge_is_unresponsive(
     assert shopper.driver.execute_script(cards) == 1
     homes = {urlsplit(e["url"]).netloc for e in rung.descriptor["endpoints"]}
     assert_clean(shopper.driver, homes, {AWAY})
+
+
+@pytest.mark.needs("chromium")
+def test_browser_shows_the_old_catalogue_with_a_notice_during_an_outage(
+    rung: UpRung, browser: Chromium
+) -> None:
+    control = Path(rung.descriptor["control"])
+    visitor = Guest(browser, rung.url.replace("127.0.0.1", "127.0.1.1") + "/")
+    visitor.open("#design")
+    price = visitor.wait_for("#price").text
+    visitor.wait_for("#outdated:empty")
+    send_blocking_request(control, "kill", component="balancer", restart_after_s=-1)
+    try:
+        visitor.wait_for("#outdated:not(:empty)")
+        visitor.driver.refresh()
+        assert visitor.wait_for("#price").text == price
+        assert visitor.wait_for("#outdated:not(:empty)").is_displayed()
+    finally:
+        send_blocking_request(control, "restart", component="balancer")
+    visitor.wait_for("#outdated:empty")

@@ -17,9 +17,9 @@ import { orderView, ordersView } from "./views/orders.js";
 import { explain, FIELDS, REASONS } from "./words.js";
 
 /**
- * @typedef {any[] & {poll?: () => unknown, pollMs?: number, redraw?: () => void}} View
+ * @typedef {any[] & {poll?: () => unknown, pollMs?: number, redraw?: () => void, isStale?: () => boolean}} View
  *   A list of elements. `poll` runs every `pollMs` while the view is visible, and `redraw`
- *   whenever the checkout changes.
+ *   whenever the checkout changes. `isStale` says whether the view shows an old copy of its data.
  */
 
 const REFRESH_MS = 4_000;
@@ -81,7 +81,7 @@ export class App {
     if (view.poll) this.#timer = setInterval(() => this.#poll(), view.pollMs ?? REFRESH_MS);
     const replace = () => {
       main.replaceChildren(...view.flat().filter(Boolean));
-      outdated.textContent = "";
+      outdated.textContent = view.isStale?.() ? OUTDATED : "";
       countBasket(this.checkout);
       view.redraw?.();
       this.#place();
@@ -139,6 +139,7 @@ export class App {
     let words = "";
     try {
       await view.poll();
+      if (view.isStale?.()) words = OUTDATED;
     } catch (error) {
       logUnexpected(error);
       words = OUTDATED;

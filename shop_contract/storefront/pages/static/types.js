@@ -10,6 +10,7 @@
  * @property {string[]} sizes
  * @property {string[]} scents
  * @property {Sku[]} skus
+ * @property {boolean} [isStale] Whether this is an old copy, served during an outage.
  *
  * @typedef {object} Order
  * @property {number} id

@@ -12,6 +12,9 @@ export const CSRF = "chandlery csrf token";
 export const SESSION = "chandlery session token";
 export const TOKEN = "chandlery staff token";
 export const WRITTEN = "X-Written"; // The time of the last write, so that reads see it.
+const WRITTEN_UNTIL = "chandlery written until";
+const WRITTEN_MS = 10_000; // Edges forward requests with that header, so it is sent only this long.
+const USUAL_AGE_S = 4; // The catalogue may be this old without any failure.
 const TIMEOUT_MS = 15_000;
 const COMMIT_MS = 1_000; // A write waits for its commit, so it is late only after this long.
 const NOTHING_DONE = ["overloaded", "database_unavailable"]; // 5xx errors that had no effect.
@@ -60,18 +63,23 @@ export class Api {
 }
 
 // Throws NoAnswer unless the entrance reaches an app server. Only /api is open to other origins.
-const check = (entrance) => send(`${entrance.url}/api/catalogue`, "GET");
+// The time of a write, however old, keeps an edge from responding out of its cache.
+const check = (entrance) => send(`${entrance.url}/api/catalogue`, "GET", undefined, "1");
 
-// Returns the response's JSON or a Refused; throws NoAnswer.
-async function send(url, method, body) {
+const recentWrite = () => (Date.now() < Number(inTab.get(WRITTEN_UNTIL)) ? inTab.get(WRITTEN) : null);
+
+// During an outage, an app server gives the age of its last copy, and an edge marks its own.
+const isStale = ({ headers }) => Number(headers.get("Age")) > USUAL_AGE_S || headers.get("X-Cache-Status") === "STALE";
+
+// Returns the response's JSON or a Refused; throws NoAnswer. An old copy gets `isStale`.
+async function send(url, method, body, lastWrite = recentWrite()) {
   const headers = new Headers();
+  if (lastWrite) headers.set(WRITTEN, lastWrite);
   if (body !== undefined) headers.set("Content-Type", "application/json");
   const token = tokenOf();
   if (token && !/^[\w.~-]+$/.test(token)) return new Refused("not a token", "not_signed_in");
-  if (token) {
-    headers.set("Authorization", `Bearer ${token}`);
-    headers.set(WRITTEN, inTab.get(WRITTEN) ?? "0");
-  } else if (method !== "GET") headers.set("X-CSRF-Token", inBrowser.get(CSRF) ?? "");
+  if (token) headers.set("Authorization", `Bearer ${token}`);
+  else if (method !== "GET") headers.set("X-CSRF-Token", inBrowser.get(CSRF) ?? "");
   try {
     const response = await fetch(url, {
       method,
@@ -82,8 +90,11 @@ async function send(url, method, body) {
     const { status } = response;
     const answer = status === 204 ? null : await response.json();
     const written = response.headers.get(WRITTEN);
-    if (written) inTab.set(WRITTEN, written);
-    if (response.ok) return answer;
+    if (written) {
+      inTab.set(WRITTEN, written);
+      inTab.set(WRITTEN_UNTIL, String(Date.now() + WRITTEN_MS));
+    }
+    if (response.ok) return isStale(response) ? { ...answer, isStale: true } : answer;
     const { reason, message, placed } = answer.error;
     if (reason && (status < 500 || NOTHING_DONE.includes(reason)))
       return Object.assign(new Refused(message, reason), { placed });

@@ -7,7 +7,7 @@ import { candle } from "../candle.js";
 import { find } from "../catalogue.js";
 import { MAX_TEXT_BYTES } from "../delivery.js";
 import { button, field, h, heading } from "../dom.js";
-import { logUnexpected, OutcomeUnknown, refusal } from "../errors.js";
+import { logUnexpected, NoAnswer, OutcomeUnknown, refusal } from "../errors.js";
 import { familiar, price } from "../money.js";
 import { inBackground } from "../presses.js";
 import RULES from "../rules.js";
@@ -30,12 +30,18 @@ export const forgetChoice = () => Object.assign(chosen, FIRST_CHOICE);
 
 const chosenDesign = () => ({ shape: chosen.shape, size: chosen.size, scent: chosen.scent });
 
+// Browsing needs only the catalogue, which an edge still has during an outage.
+function falseWithoutAnswer(error) {
+  if (error instanceof NoAnswer) return false;
+  throw error;
+}
+
 /** @param {App} app */
 export async function designView(app) {
   const { world } = app;
   const [catalogue, hasProfile, feeFor, canPlay] = await Promise.all([
     world.catalogue(),
-    Boolean(world.who) && world.hasProfile(),
+    Boolean(world.who) && world.hasProfile().catch(falseWithoutAnswer),
     world.feeFor(),
     !world.who && world.givesMoney(),
   ]);
@@ -44,7 +50,11 @@ export async function designView(app) {
   }
   const bench = new Workbench(app, catalogue, { hasProfile, feeFor, canPlay });
   const parts = [heading("design", "Choose a candle"), bench.open.part, bench.form()];
-  return Object.assign(parts, { poll: () => bench.poll(), redraw: () => bench.redraw() });
+  return Object.assign(parts, {
+    poll: () => bench.poll(),
+    redraw: () => bench.redraw(),
+    isStale: () => bench.isStale,
+  });
 }
 
 class Workbench {
@@ -78,6 +88,10 @@ class Workbench {
     this.#buy.addEventListener("click", () => this.#pay(this.#buy, [this.#single()]));
     this.#add.addEventListener("click", () => app.attempt(this.#add, () => this.#addToBasket()));
     pay.addEventListener("click", () => this.#pay(pay, this.#lines));
+  }
+
+  get isStale() {
+    return Boolean(this.#catalogue.isStale);
   }
 
   // The form has no submit button, so that Enter in a field never pays.
