@@ -11,6 +11,7 @@ balancer or an edge server.
 - A node is checked after HEALTH_CHECK_PERIOD_S seconds of silence, and is marked down
   after FAILED_CHECKS_TO_MARK_DOWN failed checks. Only a successful check marks it up
   again, so no customer's request is used to find out whether a node is back.
+- A chain's node also fails its check while it is behind the others (see `heights`).
 - A node that seems far away is checked even while it answers requests, because a slow
   check may only mean that it was busy.
 """

@@ -17,6 +17,7 @@ from http import HTTPStatus
 from typing import Any
 
 from chandlery.bench.clients.failover import FailoverEndpoints
+from chandlery.bench.clients.heights import NodeHeights
 from chandlery.bench.clients.http import HttpClient, JsonResponse, RequestFailed
 from chandlery.bench.clients.limits import LimitHitCounter, NodeLimits
 from chandlery.bench.clients.retries import jittered_retry_after_s
@@ -101,6 +102,7 @@ class NodeClient(FailoverEndpoints):
         self.declared_limits = limits or NO_NODE_LIMITS
         self._limits_by_node = [NodeLimits(self.declared_limits) for _ in self.urls]
         self.limit_hits = LimitHitCounter()
+        self.heights = NodeHeights(len(self.urls))
         self._limit_retry_timeout_s = 0.0
         self.response_timeout_s: float | None = None
         """Seconds before an unanswered request fails, or None to wait forever."""
@@ -184,12 +186,19 @@ class NodeClient(FailoverEndpoints):
         await self._http.close()
 
     async def is_healthy(self, node: int) -> bool:
-        """Return whether a node reports its height."""
+        """Return whether a node reports its height, and is not behind the others."""
         try:
-            await self.call(node, "eth_blockNumber")
-        except RpcRefusal:
+            height = int(await self.call(node, "eth_blockNumber"), 16)
+        except (RpcRefusal, TypeError, ValueError):
             return False
-        return True
+        self.heights.record(node, height)
+        return not self.heights.is_behind(node)
+
+    def time_to_next_health_check_s(self, node: int) -> float:
+        """Return 0 for a node that seems to be behind, although it is not silent."""
+        if self.heights.is_behind(node):
+            return 0.0
+        return super().time_to_next_health_check_s(node)
 
     async def call(self, node: int, method: str, *params: Any) -> Any:
         """Call a method on one node. Raises RequestFailed or RpcRefusal."""

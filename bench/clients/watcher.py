@@ -85,7 +85,7 @@ class BlockWatcher:
         # The highest block number announced by any node, even if its receipts are not
         # read yet.
         self.highest_seen_height = -1
-        self.node_heights = [-1] * len(nodes.urls)
+        self.node_heights = nodes.heights.by_node
         """The highest block number that each node is known to have."""
         self.start_height = 0
         self.observed_blocks: list[dict[str, Any]] = []
@@ -169,7 +169,7 @@ class BlockWatcher:
         return True
 
     def _record_node_height(self, node: int, number: int) -> None:
-        self.node_heights[node] = max(self.node_heights[node], number)
+        self._nodes.heights.record(node, number)
 
     async def _watch_node(self, node: int) -> None:
         """Watch one node for new blocks, and reconnect after failures."""

@@ -10,6 +10,7 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from chandlery.bench.clients.failover import FailoverEndpoints, HealthChecker
+from chandlery.bench.clients.heights import MAX_NODE_LAG_S, NodeHeights
 from chandlery.bench.clients.http import HttpClient, RequestFailed
 from chandlery.bench.clients.nodes import NodeClient
 from chandlery.bench.clients.service import ServiceEndpoints
@@ -22,11 +23,12 @@ class Server:
     def __init__(self) -> None:
         self.status: int | None = 200
         self.requests = 0
+        self.height = 1
 
     async def handle(self, _: web.BaseRequest) -> web.Response:
         self.requests += 1
         await until(lambda: self.status is not None)
-        body = {"id": 0, "result": "0x1"} if self.status == 200 else {}
+        body = {"id": 0, "result": hex(self.height)} if self.status == 200 else {}
         return web.json_response(body, status=self.status)
 
 
@@ -69,6 +71,44 @@ async def test_failed_server_gets_no_requests_until_its_health_check_passes(
         assert {endpoints.choose_node(0, attempt) for attempt in (1, 2, 3)} == {1}
         servers[0].status = 200
         await until(lambda: endpoints.choose_node(1, attempt=2) == 0)
+    finally:
+        await health.close()
+
+
+def test_node_is_behind_only_if_it_lacks_a_block_for_longer_than_the_limit() -> None:
+    now_s = 0.0
+    heights = NodeHeights(2, lambda: now_s)
+    for height in range(1, 10):
+        heights.record(0, height)
+        heights.record(1, height - 1)
+        now_s += 0.9 * MAX_NODE_LAG_S
+        assert not heights.is_behind(1)
+    now_s += MAX_NODE_LAG_S
+    assert [heights.is_behind(node) for node in (0, 1)] == [False, True]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("endpoints", ["chain"], indirect=True)
+async def test_node_that_answers_from_an_old_block_is_avoided_until_it_catches_up(
+    endpoints: NodeClient, servers: list[Server], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("chandlery.bench.clients.heights.MAX_NODE_LAG_S", 0.1)
+    for _ in range(3):
+        endpoints.record_rtt(0, 0.001)
+    endpoints.heights.record(1, 2)
+    servers[1].height = 2
+
+    def node_of_active_customer() -> int:
+        endpoints.record_activity(0)
+        return endpoints.choose_node(0)
+
+    assert node_of_active_customer() == 0
+    health = HealthChecker(endpoints)
+    health.open()
+    try:
+        await until(lambda: node_of_active_customer() == 1)
+        servers[0].height = 2
+        await until(lambda: node_of_active_customer() == 0)
     finally:
         await health.close()
 

@@ -11,6 +11,7 @@ from typing import Any, cast
 import pytest
 
 from chandlery.bench.clients import receipts, watcher
+from chandlery.bench.clients.heights import NodeHeights
 from chandlery.bench.clients.http import JsonResponse
 from chandlery.bench.clients.nodes import BATCH_CALLS_MAX, NodeClient
 from chandlery.bench.clients.receipts import CONCURRENT_REQUESTS_MAX, BlockReader
@@ -245,6 +246,9 @@ class Full:
     """Fake nodes whose blocks each hold fifty transactions."""
 
     urls = ("http://one", "http://two")
+
+    def __init__(self) -> None:
+        self.heights = NodeHeights(len(self.urls))
 
     def extra_rtt_vs_nearest_node_s(self, node: int) -> float:
         return 0.0
