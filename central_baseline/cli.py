@@ -523,7 +523,7 @@ def run_down(arguments: argparse.Namespace) -> int:
 
 def run_status(arguments: argparse.Namespace) -> int:
     """Print the state of each server component. Return the exit code, which is 0 if all
-    components are running and 1 otherwise.
+    components are running and no database has a problem, and 1 otherwise.
     """
 
     from chandlery.central_baseline import operations as operating
@@ -538,7 +538,7 @@ def run_status(arguments: argparse.Namespace) -> int:
     healthy = status["up"] and all(
         component["state"] == "running" for component in status["components"]
     )
-    return 0 if healthy else 1
+    return 0 if healthy and "database_problems" not in status else 1
 
 
 def _format_dir_option(arguments: argparse.Namespace) -> str:

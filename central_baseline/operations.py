@@ -41,6 +41,10 @@ from chandlery.central_baseline.config import (
     read_json_if_exists,
     read_json_object,
 )
+from chandlery.central_baseline.database_status import (
+    describe_database_problems,
+    find_database_problems,
+)
 from chandlery.central_baseline.db.database import (
     ELECTION_TIMEOUT_S,
     LOCK_TIMEOUT_MS,
@@ -84,7 +88,8 @@ def deployment_status(folder: Path) -> dict[str, Any]:
 
     The keys are "up", "urls", "components" (the state of each server) and "meaning"
     (sentences that explain any outages). If there is a database cluster with a primary,
-    "primary" holds the primary's name and "copies" lists its synchronous standbys.
+    "primary" holds the primary's name and "copies" lists its synchronous standbys. If a
+    running database has a problem, "database_problems" maps its name to the problem.
     """
     layout = DirectoryLayout(folder)
     if not layout.is_locked():
@@ -103,12 +108,23 @@ def deployment_status(folder: Path) -> dict[str, Any]:
     replication = (
         asyncio.run(fetch_replication_status(patroni_urls)) if patroni_urls else None
     )
+    problems = asyncio.run(find_database_problems(layout, components, admin_config))
+    if problems:
+        status["database_problems"] = problems
+    primary = replication.primary if replication else None
+    # A standby with a problem is of no more use than one that is down.
+    unusable = (problems.keys() & patroni_urls.keys()) - {primary}
+    components = [
+        entry | {"state": "dead"} if entry["name"] in unusable else entry
+        for entry in components
+    ]
     alive = {entry["name"] for entry in components if entry["state"] == "running"}
     # Patroni keeps listing a dead node until its lease expires.
     if replication is not None and replication.primary in alive:
         standbys = [name for name in replication.synchronous_standbys if name in alive]
         status |= {"primary": replication.primary, "copies": standbys}
-    meaning = describe_outage_impact(
+    meaning = describe_database_problems(problems, layout, admin_config, primary)
+    meaning += describe_outage_impact(
         components,
         replication,
         leader_lease_s=admin_config.get("leader_lease_s", LEADER_LEASE_S),

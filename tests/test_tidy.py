@@ -99,6 +99,7 @@ CENTRAL_ROOMS = {
     "servers": 4,
     "composition": 5,
     "daemon": 6,
+    "database_status": 6,
     "manifests": 6,
     "operations": 7,
     "benchmark": 7,

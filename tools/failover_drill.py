@@ -53,7 +53,7 @@ from chandlery.bench.workload.schedule import make_schedule
 from chandlery.central_baseline.servers.patroni import fetch_replication_status
 from chandlery.common.documents import read_json
 
-LASTING_FAULTS = ("machine-loss", "pause", "one-way", "partition")
+LASTING_FAULTS = ("machine-loss", "pause", "one-way", "partition", "disk-stall")
 """These faults last until another primary has acknowledged an order."""
 SECOND_FAILURE = "second failure"
 PAUSE_UNTIL_ELECTION = "pause until the election"

@@ -1,14 +1,21 @@
-"""Runs Patroni together with a watchdog that kills a hung PostgreSQL server.
+"""Runs Patroni with a watchdog that kills PostgreSQL if it hangs or its disk stalls.
 
     python -m chandlery.central_baseline.servers.watchdog FILE
 
-Patroni checks only that the postmaster process exists, and sends its queries over a
-connection that it keeps open. It therefore renews the lease of a primary that accepts
-no new connections. The watchdog turns such a hang into a crash, after which Patroni
-fails over and restarts the server.
+Patroni checks only that the postmaster process exists, and sends read-only queries over
+a connection that it keeps open. It therefore renews the lease of a primary that accepts
+no new connections, or that cannot commit. The watchdog turns either failure into a
+crash, after which Patroni fails over and restarts the server.
 
-Source: github.com/patroni/patroni/issues/1371; PostgreSQL manual, "Message Formats"
-(SSLRequest).
+A restart cures a hang, but not a disk. A server with a stalled disk (see `disk_stall`)
+is therefore killed only if it is the primary, and a standby can take over.
+
+A process that waits for a disk may outlive SIGKILL. Until all killed processes have
+exited, the node gives up its lease, and neither restarts nor rewinds PostgreSQL. They
+cannot acknowledge a commit, because they never return from the kernel.
+
+Source: github.com/patroni/patroni/issues/1371; patroni/ha.py (recover); PostgreSQL
+manual, "Message Formats" (SSLRequest).
 """
 
 import logging
@@ -17,13 +24,18 @@ import struct
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from pathlib import Path
+from typing import Any
 
+import patroni.postgresql.rewind  # Must precede patroni.ha to avoid a circular import.
 from patroni.__main__ import main as run_patroni
+from patroni.exceptions import PostgresConnectionException
+from patroni.ha import Ha
 from patroni.postgresql.postmaster import PostmasterProcess
 
+from chandlery.central_baseline.servers.disk_stall import WAL_SAMPLE_SQL, WalSample
 from chandlery.central_baseline.servers.patroni_patches import (
     PATRONI_MIN_TTL_S,
     apply_patches,
@@ -38,6 +50,11 @@ POSTGRES_SSL_REQUEST_MESSAGE = struct.pack("!II", 8, 80877103)
 """A message that PostgreSQL answers without a login, even while it recovers or has no
 free connections.
 """
+DISK_CHECK_INTERVAL_S = 1.0
+KILL_IN_PROGRESS = threading.Lock()
+"""Held from the killing of PostgreSQL until all its processes have exited."""
+_ORIGINAL_INIT = Ha.__init__
+_ORIGINAL_RUN_CYCLE = Ha.run_cycle
 
 
 def is_unresponsive(address: tuple[str, int], was_silent: bool) -> bool:
@@ -77,22 +94,96 @@ def kill_postgres_on_hang(listen: str, data_dir: str, timeout_s: float) -> None:
     address = "127.0.0.1" if host == "0.0.0.0" else host, int(port)
     while True:
         wait_until_postgres_hangs(partial(is_unresponsive, address), timeout_s)
-        if postmaster := PostmasterProcess.from_pidfile(data_dir):
-            LOG.error("PostgreSQL has not responded for %g s; killing it", timeout_s)
+        kill_postgres(data_dir, f"PostgreSQL has not responded for {timeout_s:g} s")
+
+
+def kill_postgres(data_dir: str, reason: str) -> None:
+    """Kill the server in a data directory, and wait until its processes have exited."""
+    if postmaster := PostmasterProcess.from_pidfile(data_dir):
+        LOG.error("%s; killing it", reason)
+        with KILL_IN_PROGRESS:
             postmaster.signal_kill()
 
 
+def sample_wal(ha: Any) -> Iterator[WalSample | None]:
+    """Yield a sample every DISK_CHECK_INTERVAL_S, or None if the server gives none."""
+    while True:
+        time.sleep(DISK_CHECK_INTERVAL_S)
+        sample = None
+        try:
+            if ha.state_handler.state == "running":
+                sample = WalSample(*ha.patroni.api.query(WAL_SAMPLE_SQL)[0])
+        except (patroni.psycopg.Error, PostgresConnectionException) as error:
+            LOG.warning("the disk could not be checked: %s", error)
+        yield sample
+
+
+def detect_stalls(
+    samples: Iterable[WalSample | None], timeout_s: float
+) -> Iterator[None]:
+    """Yield whenever writes have hung for `timeout_s` seconds.
+
+    Each check without a hanging write cancels only one check with one. A disk that
+    completes a write only every few seconds is thus detected too, but later. Checks are
+    counted, so that a pause of the whole machine does not look like a stall.
+    """
+    hung_s, earlier = 0.0, None
+    for sample in samples:
+        hangs = sample is not None and sample.hangs_since(earlier)
+        hung_s = max(0.0, hung_s + DISK_CHECK_INTERVAL_S * (1 if hangs else -1))
+        earlier = sample
+        if hung_s >= timeout_s:
+            yield
+            hung_s = 0.0
+
+
+def replace_primary_on_stall(ha: Any, timeout_s: float) -> None:
+    """Kill the primary whenever its disk stalls and a standby can take over."""
+    reason = f"PostgreSQL has waited {timeout_s:g} s for its stalled disk"
+    for _ in detect_stalls(sample_wal(ha), timeout_s):
+        if ha.is_leader() and not ha.is_paused() and ha.is_failover_possible():
+            kill_postgres(ha.state_handler.data_dir, reason)
+        else:
+            LOG.error("%s; leaving it running, because no failover can help", reason)
+
+
+def run_cycle(ha: Any) -> str:
+    """Run one cycle of Patroni's main loop, unless killed processes are still there."""
+    if not KILL_IN_PROGRESS.locked():
+        return str(_ORIGINAL_RUN_CYCLE(ha))
+    if ha.is_leader():
+        ha.watchdog.disable()
+        ha.release_leader_key_voluntarily()
+    return "waiting for the killed PostgreSQL to exit"
+
+
 def main(path: Path) -> None:
-    """Run a node with this Patroni configuration. The timeout is the leader lease, but
-    at least 20 s, so that a short lease does not kill a server that is merely busy.
+    """Run a node with this Patroni configuration. Both timeouts are the leader lease.
+    That of a hang is at least 20 s, because a busy server can look like a hung one.
     """
     config = read_json(path)
     server = config["postgresql"]
     set_aside_unfinished_clone(Path(server["data_dir"]))
     lease_s = config["bootstrap"]["dcs"]["ttl"]
-    arguments = server["listen"], server["data_dir"], max(lease_s, PATRONI_MIN_TTL_S)
-    threading.Thread(target=kill_postgres_on_hang, args=arguments, daemon=True).start()
+    hang_timeout_s = max(lease_s, PATRONI_MIN_TTL_S)
+
+    # As a container's first process, Patroni forks. The threads belong in the child.
+    def init_with_watchdog(ha: Any, agent: Any) -> None:
+        _ORIGINAL_INIT(ha, agent)
+        for watch in (
+            partial(
+                kill_postgres_on_hang,
+                server["listen"],
+                server["data_dir"],
+                hang_timeout_s,
+            ),
+            partial(replace_primary_on_stall, ha, lease_s),
+        ):
+            threading.Thread(target=watch, daemon=True).start()
+
     apply_patches(lease_s)
+    Ha.__init__ = init_with_watchdog
+    Ha.run_cycle = run_cycle
     run_patroni()
 
 
