@@ -2,13 +2,16 @@
 completes.
 
     threshold_s = stall_threshold_s(waits, fault_s)
-    periods = downtime_periods(waits, threshold_s)
-    total_s(clip_periods(periods, fault_s, end_s))
+    stalls = find_stalls(waits, threshold_s)
+    total_s(downtime_periods(stalls, fault_s, end_s))
 
 A stall begins when the next order is due, that is, when it would have completed had it
-been as fast as the order before it. The stall ends when any order completes. Downtime
-is the sum of the stalls that last longer than the target's normal pauses and hold up
-several buyers.
+been as fast as the order before it. The stall ends when any order completes. It counts
+if it lasts longer than the target's normal pauses and holds up several buyers.
+
+A stall is an outage if it is long, or if most of the buyers in it are never served. Any
+other stall is only a delay, like the pause between two slow blocks. Downtime is the sum
+of the outages and of the longest delay, so a slow target's pauses do not add up.
 
 A buyer who has been overtaken by a later one holds no stall open, because the target is
 evidently serving. Downtime therefore does not follow the timeout after which that buyer
@@ -17,9 +20,10 @@ accurate to about one gap between arrivals.
 """
 
 import math
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
 from itertools import pairwise
+from typing import NamedTuple
 
 from chandlery.bench.analysis.outage import RequestTiming, TimeInterval
 
@@ -33,6 +37,16 @@ NORMAL_GAP_FACTOR = 1.5
 """Separates a chain's normal block interval from a missed block."""
 NORMAL_LATENCY_FACTOR = 2.0
 NORMAL_LATENCY_QUANTILE = 0.9
+OUTAGE_S_MIN = 3.0
+"""From this length up, a stall is an outage even if all of its buyers are served."""
+
+
+class Stall(NamedTuple):
+    """A period in which buyers waited and no order completed."""
+
+    start_s: float
+    end_s: float
+    is_outage: bool
 
 
 def stall_threshold_s(waits: Iterable[RequestTiming], fault_s: float) -> float:
@@ -54,12 +68,24 @@ def stall_threshold_s(waits: Iterable[RequestTiming], fault_s: float) -> float:
     return max(STALL_THRESHOLD_S_MIN, normal_s)
 
 
-def downtime_periods(
-    waits: Sequence[RequestTiming], threshold_s: float
-) -> list[TimeInterval]:
-    """Return the stalls that are downtime, in chronological order. The last one ends at
+def find_stalls(waits: Sequence[RequestTiming], threshold_s: float) -> list[Stall]:
+    """Return the stalls that count, in chronological order. The last one ends at
     infinity if no order completed after it. `waits` includes those before the fault.
     """
+    by_arrival = sorted(waits)
+    arrivals_s = [wait.start_s for wait in by_arrival]
+    stalls = []
+    for start_s, end_s in _stall_periods(waits, threshold_s):
+        first, last = (bisect_left(arrivals_s, at_s) for at_s in (start_s, end_s))
+        failed_count = sum(not wait.succeeded for wait in by_arrival[first:last])
+        is_outage = end_s - start_s >= OUTAGE_S_MIN or 2 * failed_count > last - first
+        stalls.append(Stall(start_s, end_s, is_outage))
+    return stalls
+
+
+def _stall_periods(
+    waits: Sequence[RequestTiming], threshold_s: float
+) -> list[TimeInterval]:
     arrivals_s = sorted(wait.start_s for wait in waits)
     completed = sorted(
         (wait for wait in waits if wait.succeeded),
@@ -98,12 +124,18 @@ def _latency_s(wait: RequestTiming) -> float:
     return wait.end_s - wait.start_s
 
 
-def clip_periods(
-    periods: Iterable[TimeInterval], from_s: float, to_s: float
+def downtime_periods(
+    stalls: Iterable[Stall], from_s: float, to_s: float
 ) -> tuple[TimeInterval, ...]:
-    """Return the parts of the periods that lie between two times."""
-    clipped = ((max(start_s, from_s), min(end_s, to_s)) for start_s, end_s in periods)
-    return tuple((start_s, end_s) for start_s, end_s in clipped if start_s < end_s)
+    """Return the periods of downtime between two times, in chronological order."""
+    outages: list[TimeInterval] = []
+    delays: list[TimeInterval] = []
+    for stall in stalls:
+        start_s, end_s = max(stall.start_s, from_s), min(stall.end_s, to_s)
+        if start_s < end_s:
+            (outages if stall.is_outage else delays).append((start_s, end_s))
+    longest_delay = sorted(delays, key=lambda period: period[1] - period[0])[-1:]
+    return tuple(sorted(outages + longest_delay))
 
 
 def total_s(periods: Iterable[TimeInterval]) -> float:

@@ -1,7 +1,7 @@
 """Computes the outage that each fault caused, and matches faults across targets.
 
-The modules `downtime` and `outage` define downtime and the time outside the SLO. This
-module also decides whether the target recovered at all.
+The modules `downtime`, `recovery` and `outage` define downtime, recovery and the time
+outside the SLO. `attribution` says when a fault cannot be judged.
 """
 
 import math
@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Annotated
 
 from chandlery.bench.analysis.downtime import (
+    OUTAGE_S_MIN,
     STALL_THRESHOLD_S_MIN,
     STALLED_BUYERS_MIN,
     total_s,
@@ -44,6 +45,8 @@ DETECTION_TIMEOUT_NAMES_BY_ROLE = {
 """The names of the timeouts that detect a component's failure, by the component's role.
 The names match those in the target's descriptor.json.
 """
+ALREADY_OVERLOADED = "overloaded before the fault"
+GENERATOR_LIMITED = "limited by the load generator"
 COARSE_RESOLUTION_S = 2.0
 """From this resolution up, a downtime of zero does not show that a target kept serving.
 """
@@ -63,7 +66,56 @@ class Outage:
     start_after_fault_s: float
     """Seconds from the injection to the first period outside the SLO."""
     has_recovered: bool = True
-    """Whether orders completed at the end of the observation, however slowly."""
+    """Whether every operation worked at the end of the observation, however slowly.
+    Results that earlier releases published know this only of orders.
+    """
+
+    @property
+    def not_judged_reason(self) -> str:
+        """Why the figures cannot be blamed on the fault, or "" if they can."""
+        fault = self.fault
+        if fault.overload_before_fault:
+            if fault.generator_limited_before_fault_s >= OUTAGE_S_MIN:
+                return GENERATOR_LIMITED
+            return ALREADY_OVERLOADED
+        # The generator must have been limited for long enough to explain the harm.
+        harm_s = self.time_to_normal_s
+        limited_s = fault.generator_limited_after_fault_s
+        if harm_s and limited_s >= min(OUTAGE_S_MIN, harm_s / 2):
+            return GENERATOR_LIMITED
+        return ""
+
+    @property
+    def is_judged(self) -> bool:
+        """Whether the trial is valid, and its figures show the effect of the fault."""
+        return self.trial.is_valid and not self.not_judged_reason
+
+    @property
+    def share_of_peak(self) -> float | None:
+        """The load as a share of the target's own peak, if it was chosen that way."""
+        return self.trial.typed_metadata.of_peak
+
+    @property
+    def is_under_load(self) -> bool:
+        """Whether the fault met servers that were held to their CPU allowance, or that
+        ran at a share of their peak.
+        """
+        return bool(self.share_of_peak or self.trial.typed_metadata.server_cores)
+
+    @property
+    def served_share(self) -> float | None:
+        """The share of buyers who got their order, or None if no buyer arrived."""
+        count = self.impact.buyer_count
+        return self.impact.served_buyer_count / count if count else None
+
+    @property
+    def time_to_normal_s(self) -> float | None:
+        """Seconds from the fault until every operation worked again. It is infinite if
+        that never happened, and None if it is unknown.
+        """
+        if not self.has_recovered:
+            return math.inf
+        return self.impact.last_disruption_s if self.impact.buyer_count else None
 
     @property
     def has_only_longest_stall(self) -> bool:
@@ -233,7 +285,7 @@ def outages_in_trial(target: TargetResult, trial: TrialResult) -> list[Outage]:
             is_stalled = is_down and impact.unserved_buyer_count > 0
         else:
             is_stalled = _is_stalled_at_end(impact, end_s)
-        has_recovered = not (still_fails or is_stalled)
+        has_recovered = not (still_fails or is_stalled or impact.failing_operations)
         outages.append(Outage(target, trial, fault, impact, *times, has_recovered))
     return outages
 
@@ -255,13 +307,14 @@ def worst_trial_downtime_s(target: TargetResult) -> float | None:
 
     The result is infinite if a trial ended without recovery. Otherwise it is None if
     the target has no valid trial with a fault, or if a fault's downtime is unknown.
+    Trials with a fault that cannot be judged are left out; see `unjudged_outages`.
     """
     totals_s = []
     is_known = True
     for trial in target.fault_trials:
-        if not trial.is_valid:
-            continue
         outages = outages_in_trial(target, trial)
+        if not trial.is_valid or any(outage.not_judged_reason for outage in outages):
+            continue
         if outages and not outages[-1].has_recovered:
             return math.inf
         if len(outages) < len(trial.faults) or any(
@@ -273,6 +326,17 @@ def worst_trial_downtime_s(target: TargetResult) -> float | None:
         periods = {p for o in outages for p in o.impact.downtime_periods_s or ()}
         totals_s.append(total_s(periods))
     return max(totals_s, default=None) if is_known else None
+
+
+def unjudged_outages(target: TargetResult) -> list[Outage]:
+    """Return the outages of valid trials that cannot be blamed on their faults."""
+    return [
+        outage
+        for trial in target.fault_trials
+        if trial.is_valid
+        for outage in outages_in_trial(target, trial)
+        if outage.not_judged_reason
+    ]
 
 
 def coarse_resolution_s(target: TargetResult) -> float:
@@ -298,6 +362,10 @@ class WorstFigures:
     slow_buyer_count: int
     orders_lost: int | None
     """None if no loss was found, but a trial was not audited."""
+    served_share: float | None = None
+    time_to_normal_s: float | None = None
+    failing_operations: tuple[str, ...] = ()
+    """The operations that did not recover in at least one trial."""
 
 
 def loss_severity(outage: Outage) -> float:
@@ -320,9 +388,27 @@ class FaultExperiment:
     """The outages by target, one per trial, including invalid trials."""
 
     def valid_outages(self, target: str) -> list[Outage]:
-        """Return the target's outage in each valid trial."""
+        """Return the target's outage in each valid trial that judges the fault."""
         outages = self.outages_by_target.get(target, ())
-        return [outage for outage in outages if outage.trial.is_valid]
+        return [outage for outage in outages if outage.is_judged]
+
+    def unjudged_outages(self, target: str) -> list[Outage]:
+        """Return the target's outages in the other valid trials."""
+        outages = self.outages_by_target.get(target, ())
+        return [o for o in outages if o.trial.is_valid and o.not_judged_reason]
+
+    @property
+    def is_under_load(self) -> bool:
+        """Whether the fault met busy servers. Such a fault is described by the share of
+        buyers served and the time until service was normal, rather than by downtime.
+        """
+        groups = self.outages_by_target.values()
+        return all(outage.is_under_load for group in groups for outage in group)
+
+    @property
+    def share_of_peak(self) -> float | None:
+        """The load as a share of each target's own peak, if it was chosen that way."""
+        return next(iter(self.outages_by_target.values()))[0].share_of_peak
 
     def downtimes_s(self, target: str) -> list[float]:
         """Return the target's downtime in each valid trial in which it is known."""
@@ -335,11 +421,19 @@ class FaultExperiment:
         if longest is None:
             return None
         outages = self.valid_outages(target)
+        shares = [o.served_share for o in outages if o.served_share is not None]
+        times_s = [
+            o.time_to_normal_s for o in outages if o.time_to_normal_s is not None
+        ]
+        failing = {name for o in outages for name in o.impact.failing_operations}
         return WorstFigures(
             longest,
             max(outage.failed_buyer_count for outage in outages),
             max(outage.slow_buyer_count for outage in outages),
             max(outages, key=loss_severity).orders_lost,
+            min(shares, default=None),
+            max(times_s, default=None),
+            tuple(sorted(failing)),
         )
 
     def worst_outage(
@@ -366,8 +460,8 @@ class FaultExperiment:
 def group_fault_experiments(result: RunResult) -> list[FaultExperiment]:
     """Group the run's outages by fault, in the scenario's order.
 
-    "crash" faults are sorted last because they are the least informative: the crashed
-    process simply restarts.
+    Faults under load come first, from the highest load down. "crash" faults are sorted
+    last because they are the least informative: the crashed process simply restarts.
     """
     experiments: dict[tuple[str, str, int], FaultExperiment] = {}
     for target in result.measured_targets:
@@ -383,5 +477,10 @@ def group_fault_experiments(result: RunResult) -> list[FaultExperiment]:
     order = {name: position for position, name in enumerate(names)}
     return sorted(
         experiments.values(),
-        key=lambda group: (group.kind == "crash", order.get(group.load_name, 0)),
+        key=lambda group: (
+            group.kind == "crash",
+            not group.is_under_load,
+            -(group.share_of_peak or 0.0),
+            order.get(group.load_name, 0),
+        ),
     )

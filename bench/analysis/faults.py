@@ -21,14 +21,21 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from heapq import nlargest
+from itertools import pairwise
 from statistics import median
 from typing import Annotated, Any
 
-from chandlery.bench.analysis.downtime import (
-    clip_periods,
-    downtime_periods,
-    stall_threshold_s,
+from chandlery.bench.analysis.attribution import (
+    generator_limited_s,
+    overload_before_fault,
 )
+from chandlery.bench.analysis.downtime import (
+    downtime_periods,
+    find_stalls,
+    stall_threshold_s,
+    total_s,
+)
+from chandlery.bench.analysis.objective import is_generator_failure
 from chandlery.bench.analysis.outage import OUTAGE_MERGE_GAP_S as OUTAGE_MERGE_GAP_S
 from chandlery.bench.analysis.outage import (
     OutageFigures,
@@ -37,6 +44,12 @@ from chandlery.bench.analysis.outage import (
     buyer_request_timing,
     measure_outage,
     request_timing_from_record,
+)
+from chandlery.bench.analysis.recovery import (
+    calls_by_operation,
+    calls_ended_before,
+    failure_shares,
+    measure_recovery,
 )
 from chandlery.bench.analysis.statistics import (
     RecoveryTimes,
@@ -102,6 +115,12 @@ class CustomerImpact:
     """
     stall_threshold_s: float | None = None
     """The length up to which a stall was not counted as downtime."""
+    last_disruption_s: float | None = None
+    """Seconds from the fault until the last outage had ended and the operations had
+    stopped failing, but at least the downtime; None in results of earlier releases.
+    """
+    failing_operations: tuple[str, ...] = ()
+    """The operations that worked before the first fault, but not at the end."""
 
     @property
     def served_buyer_count(self) -> int:
@@ -143,29 +162,47 @@ def customer_impacts(
         _customer_impact(at_ns, buyers, outage, scenario.objective)
         for at_ns, buyers, outage in zip(faults_ns, fault_buyers, outages, strict=True)
     ]
-    return _add_downtime(impacts, records, scenario)
+    return _add_downtime_and_recovery(impacts, records, scenario)
 
 
-def _add_downtime(
+def _add_downtime_and_recovery(
     impacts: Sequence[CustomerImpact],
     records: Sequence[OperationRecord],
     scenario: Scenario,
 ) -> list[CustomerImpact]:
-    """Measure the trial's downtime, and divide it among the faults by time."""
+    """Measure the trial's downtime and recovery, and divide them among the faults."""
     faults_s = [impact.fault_injected_at_s for impact in impacts]
     orders = _buyer_timings(records, scenario, math.inf)
     threshold_s = stall_threshold_s(orders, faults_s[0])
     waits = list(_buyer_timings(records, scenario, threshold_s))
-    periods = downtime_periods(waits, threshold_s)
-    ends_s = [*faults_s[1:], scenario.phases.load_duration_s]
-    return [
-        dataclasses.replace(
-            impact,
-            downtime_periods_s=clip_periods(periods, impact.fault_injected_at_s, end_s),
-            stall_threshold_s=threshold_s,
+    stalls = find_stalls(waits, threshold_s)
+    calls = calls_by_operation(records)
+    usual_shares = failure_shares(calls, scenario.phases.warmup_s, faults_s[0])
+    completed = []
+    for impact, next_fault_s in zip(impacts, [*faults_s[1:], math.inf], strict=True):
+        fault_s = impact.fault_injected_at_s
+        end_s = min(next_fault_s, scenario.phases.load_duration_s)
+        periods = downtime_periods(stalls, fault_s, end_s)
+        outages = downtime_periods((s for s in stalls if s.is_outage), fault_s, end_s)
+        outage_end_s = outages[-1][1] if outages else fault_s
+        recovery = measure_recovery(
+            calls_ended_before(calls, next_fault_s),
+            usual_shares,
+            fault_s,
+            end_s,
+            outage_end_s if fault_s < outage_end_s < end_s else -math.inf,
         )
-        for impact, end_s in zip(impacts, ends_s, strict=True)
-    ]
+        disrupted_s = max(recovery.last_failure_s, outage_end_s) - fault_s
+        completed.append(
+            dataclasses.replace(
+                impact,
+                downtime_periods_s=periods,
+                stall_threshold_s=threshold_s,
+                last_disruption_s=max(disrupted_s, total_s(periods)),
+                failing_operations=recovery.failing_operations,
+            )
+        )
+    return completed
 
 
 def _buyer_timings(
@@ -182,8 +219,12 @@ def _buyer_timings(
             limit_s,
             counted,
         )
-        if wait is not None and not record.is_interrupted:
+        if wait is not None and _was_up_to_target(record):
             yield wait
+
+
+def _was_up_to_target(record: OperationRecord) -> bool:
+    return not (record.is_interrupted or is_generator_failure(record))
 
 
 def _measure_outages(
@@ -215,7 +256,7 @@ def _buyer_waits(
     # Operations that came before the order and missed the SLO, by session number.
     delayed: dict[int, OperationRecord] = {}
     for record in records:
-        if record.is_interrupted:
+        if not _was_up_to_target(record):
             continue
         is_ok = record.outcome == "ok"
         if record.operation in workload.counted:
@@ -334,6 +375,17 @@ class FaultTimeline:
     """Number of acknowledged orders lost through this fault, or None if unknown."""
     database_back_at_s: float | None = None
     """From when on a user's service could connect to a primary database again."""
+    overload_before_fault: str = ""
+    """How the target fell behind before the trial's first fault, if it did."""
+    generator_limited_before_fault_s: float = 0.0
+    generator_limited_after_fault_s: float = 0.0
+    """The time for which the load generator was paused or short of CPU, before the
+    trial's first fault and during this fault's observation.
+    """
+    offered_orders_by_second: tuple[tuple[int, int], ...] = ()
+    """The buyers who wanted to order in each second of the load, including those who
+    failed at an earlier step. It is empty in results of earlier releases.
+    """
 
 
 def fault_timelines(
@@ -361,30 +413,51 @@ def fault_timelines(
         _build_timeline(raw, scenario, baseline, c, faults_s) for c in event_groups
     ]
     impacts = customer_impacts(raw.records, scenario, faults_s)
+    if not faults_s:
+        return timelines
     impact_by_time = dict(zip(faults_s, impacts, strict=True))
+    end_by_time = dict(pairwise([*faults_s, scenario.phases.load_duration_s]))
+    overload = overload_before_fault(raw, scenario, faults_s[0])
+    limited_before_s = generator_limited_s(raw, scenario.phases.warmup_s, faults_s[0])
+    offered = _buyers_by_second(raw.records, scenario)
     # Attribute each lost order to the first fault after the order was sent. If no fault
     # followed, attribute it to the last fault.
     lost_counts = Counter(lost or ())
     losses = Counter(
         faults_s[min(bisect_left(faults_s, r.sent_ns / 1e9), len(faults_s) - 1)]
-        for r in (raw.records if lost and faults_s else ())
+        for r in (raw.records if lost else ())
         if r.operation in scenario.workload.audited
         for _ in range(lost_counts[r.reference])
     )
-    return [
-        timeline
-        if timeline.not_injected_reason
-        or timeline.injected_at_s is None
-        or timeline.injected_at_s not in start_of
-        else dataclasses.replace(
-            timeline,
-            impact=impact_by_time[start_of[timeline.injected_at_s]],
-            orders_lost=None
-            if lost is None
-            else losses[start_of[timeline.injected_at_s]],
+    completed = []
+    for timeline in timelines:
+        if timeline.not_injected_reason or timeline.injected_at_s not in start_of:
+            completed.append(timeline)
+            continue
+        fault_s = start_of[timeline.injected_at_s]
+        completed.append(
+            dataclasses.replace(
+                timeline,
+                impact=impact_by_time[fault_s],
+                orders_lost=None if lost is None else losses[fault_s],
+                overload_before_fault=overload,
+                generator_limited_before_fault_s=limited_before_s,
+                generator_limited_after_fault_s=generator_limited_s(
+                    raw, fault_s, end_by_time[fault_s]
+                ),
+                offered_orders_by_second=offered,
+            )
         )
-        for timeline in timelines
-    ]
+    return completed
+
+
+def _buyers_by_second(
+    records: Sequence[OperationRecord], scenario: Scenario
+) -> tuple[tuple[int, int], ...]:
+    buyers = _buyer_waits(records, scenario)
+    counts = Counter(buyer.began_at_ns // NS_PER_S for buyer in buyers)
+    seconds = range(math.ceil(scenario.phases.load_duration_s))
+    return tuple((second, counts[second]) for second in seconds)
 
 
 def _align_simultaneous_fault_times(

@@ -10,11 +10,16 @@ changes the precision, such as durations, seeds and the number of trials.
 
 import math
 from collections.abc import Iterator
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from enum import StrEnum
 
 from chandlery.bench.analysis.comparison import Figure
-from chandlery.bench.analysis.failover import FaultExperiment, group_fault_experiments
+from chandlery.bench.analysis.downtime import OUTAGE_S_MIN
+from chandlery.bench.analysis.failover import (
+    FaultExperiment,
+    Outage,
+    group_fault_experiments,
+)
 from chandlery.bench.analysis.hosts import cluster_ranking_obstacle
 from chandlery.bench.analysis.metrics import Metric, metric_values
 from chandlery.bench.analysis.peak import Peak
@@ -38,6 +43,8 @@ class Quantity(StrEnum):
     THROUGHPUT = "throughput"
     LATENCY = "latency"
     DOWNTIME = "downtime"
+    """Downtime, or under load the time until service is normal again."""
+    UNSERVED = "not served"
     LOST_WRITES = "lost writes"
 
 
@@ -57,13 +64,13 @@ def headline_figures(
 ) -> dict[str, HeadlineFigure]:
     """Return the figures that were measured for a target, by key.
 
-    These are the peak under each mix, the median latency at the main load, the downtime
-    after each fault, and the number of lost writes.
+    These are the peak under each mix, the median latency at the main load, the duration
+    of each fault's effect and the buyers that it cost, and the number of lost writes.
     """
     headlines = [
         *_throughput_headlines(result, target),
         *_latency_headlines(result, target),
-        *_downtime_headlines(result, target),
+        *_fault_headlines(result, target),
     ]
     if lost := lost_writes_figure(target):
         label = f"lost {result.wording.plural_noun}"
@@ -96,27 +103,39 @@ def _latency_headlines(
         yield HeadlineFigure(metric.name, Quantity.LATENCY, label, metric.unit, figure)
 
 
-def _downtime_headlines(
+def _fault_headlines(
     result: RunResult, target: TargetResult
 ) -> Iterator[HeadlineFigure]:
     for experiment in group_fault_experiments(result):
-        if (figure := downtime_figure(result, target, experiment)) is None:
+        if (worst := experiment.worst_outage(target.name)) is None:
             continue
         load = experiment.load_name
         number = experiment.occurrence_number
         fault = experiment.kind if number == 1 else f"{experiment.kind} {number}"
-        label = f"downtime, {fault}"
         is_named = load in result.scenario.fault_trial_names
         if (
             is_named
             and len(faults_for_target(result.scenario, target.name, load)) == 1
             and number == 1
         ):
-            label = f"downtime, {load}"
+            fault = load
         elif is_named or result.scenario.loads:
-            label += f" ({load})"
-        key = f"downtime/{load}/{experiment.kind}/{number}"
-        yield HeadlineFigure(key, Quantity.DOWNTIME, label, "s", figure)
+            fault += f" ({load})"
+        path = f"{load}/{experiment.kind}/{number}"
+        if experiment.is_under_load:
+            key, label = f"normal/{path}", f"time to normal, {fault}"
+            duration = time_to_normal_figure(result, target, experiment)
+        else:
+            key, label = f"downtime/{path}", f"downtime, {fault}"
+            duration = downtime_figure(result, target, experiment)
+        if duration:
+            yield HeadlineFigure(key, Quantity.DOWNTIME, label, "s", duration)
+        # At a light load, a target without recovery is simply down.
+        unserved = unserved_figure(result, target, experiment)
+        if unserved and (experiment.is_under_load or worst.has_recovered):
+            key = f"unserved/{path}"
+            label = f"{result.wording.affected_plural} not served, {fault}"
+            yield HeadlineFigure(key, Quantity.UNSERVED, label, "%", unserved)
 
 
 def has_equal_servers(result: RunResult) -> bool:
@@ -192,6 +211,15 @@ def metric_figure(
     return Figure(values, metric.more_is_better, conditions)
 
 
+def main_fault_figure(
+    result: RunResult, target: TargetResult, experiment: FaultExperiment
+) -> Figure | None:
+    """Return the figure by which targets are ranked after a fault."""
+    if experiment.is_under_load:
+        return unserved_figure(result, target, experiment)
+    return downtime_figure(result, target, experiment)
+
+
 def downtime_figure(
     result: RunResult, target: TargetResult, experiment: FaultExperiment
 ) -> Figure | None:
@@ -199,31 +227,76 @@ def downtime_figure(
     worst = experiment.worst_outage(target.name)
     if worst is None or not (downtimes_s := experiment.downtimes_s(target.name)):
         return None
-    scenario = _trial_scenario(result, target, experiment.load_name)
-    faults = [fault for fault in scenario.faults if fault.kind == experiment.kind]
-    conditions = _trial_conditions(scenario) | _table("retry", asdict(scenario.retry))
-    conditions |= {
-        "patience_ms": scenario.patience_ms,
-        "fault.roles": worst.fault.role,
-        "fault.site": [fault.site for fault in faults],
-        "fault.duration_s": [fault.duration_s for fault in faults],
-        "definition of downtime": (
-            "longest stall" if worst.has_only_longest_stall else "all stalls"
-        ),
-    }
-    if timeout := worst.detection_timeout:
-        conditions[DETECTION_TIMEOUT_KEY] = timeout.seconds or timeout.text
+    definition = "longest stall" if worst.has_only_longest_stall else "all stalls"
+    conditions = _fault_conditions(result, experiment, worst)
     outages = experiment.valid_outages(target.name)
     resolutions_s = [outage.downtime_resolution_s for outage in outages]
     return Figure(
         downtimes_s,
-        conditions=conditions,
+        conditions=conditions | {"definition of downtime": definition},
         uses_maximum=True,
         resolution=max(DOWNTIME_RESOLUTION_S_MIN, *resolutions_s),
         observed_up_to=(
             math.inf if worst.has_recovered else worst.observation_duration_s
         ),
     )
+
+
+def time_to_normal_figure(
+    result: RunResult, target: TargetResult, experiment: FaultExperiment
+) -> Figure | None:
+    """Return the time until service was normal again in the worst valid trial."""
+    outages = experiment.valid_outages(target.name)
+    times_s = [o.time_to_normal_s for o in outages if o.time_to_normal_s is not None]
+    if not times_s or (downtime := downtime_figure(result, target, experiment)) is None:
+        return None
+    resolution_s = max(OUTAGE_S_MIN, downtime.resolution)
+    return replace(downtime, measurements=times_s, resolution=resolution_s)
+
+
+def unserved_figure(
+    result: RunResult, target: TargetResult, experiment: FaultExperiment
+) -> Figure | None:
+    """Return the percentage of buyers who got no order in the worst valid trial."""
+    outages = experiment.valid_outages(target.name)
+    shares = [o.served_share for o in outages if o.served_share is not None]
+    if not shares:
+        return None
+    scenario = _trial_scenario(result, target, experiment.load_name)
+    # The share falls as the observation gets longer. Its resolution is the share of
+    # the buyers who arrive during the shortest outage.
+    observation = {"phases.after_fault_s": scenario.phases.after_fault_s}
+    resolution = max(
+        max(OUTAGE_S_MIN, o.downtime_resolution_s) / max(1.0, o.observation_duration_s)
+        for o in outages
+    )
+    return Figure(
+        [100 * (1 - share) for share in shares],
+        conditions=_fault_conditions(result, experiment, outages[0]) | observation,
+        uses_maximum=True,
+        resolution=100 * resolution,
+    )
+
+
+def _fault_conditions(
+    result: RunResult, experiment: FaultExperiment, outage: Outage
+) -> dict[str, object]:
+    scenario = _trial_scenario(result, outage.target, experiment.load_name)
+    faults = [fault for fault in scenario.faults if fault.kind == experiment.kind]
+    conditions = _trial_conditions(scenario) | _table("retry", asdict(scenario.retry))
+    conditions |= {
+        "patience_ms": scenario.patience_ms,
+        "fault.roles": outage.fault.role,
+        "fault.site": [fault.site for fault in faults],
+        "fault.duration_s": [fault.duration_s for fault in faults],
+        "of_peak": outage.share_of_peak,
+        "knee.server_cores": outage.trial.typed_metadata.server_cores or 0,
+    }
+    if outage.share_of_peak:  # The rate follows the peak, which varies between runs.
+        del conditions["arrivals.sessions_per_s"]
+    if timeout := outage.detection_timeout:
+        conditions[DETECTION_TIMEOUT_KEY] = timeout.seconds or timeout.text
+    return conditions
 
 
 def lost_writes_figure(target: TargetResult) -> Figure | None:

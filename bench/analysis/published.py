@@ -60,6 +60,8 @@ PUBLISHED_METADATA_KEYS = (
     "detection",
     "timeouts",
     "notices",
+    "server_cores",
+    "of_peak",
 )
 """The keys of a trial's `raw_metadata` that are kept when a run is published."""
 TRIAL_KEYS_WITHOUT_TIME_SERIES = ("workload", "operations", "facts")
@@ -86,7 +88,7 @@ def save_results(result: RunResult, folder: Path) -> None:
         )
         for target in result.targets
     ]
-    data = {"schema": 4, "targets": _strip_time_series(to_json_data(targets))}
+    data = {"schema": 5, "targets": _strip_time_series(to_json_data(targets))}
     (folder / RESULTS_FILE).write_bytes(orjson.dumps(data) + b"\n")
 
 

@@ -7,8 +7,8 @@ operation gets one verdict for the duration of the fault:
   twice the normal p99 or below NOTICEABLE_DELAY_MS.
 - degraded: it did worse, but requests succeeded again before the fault ended, as after
   a failover.
-- stops: no request succeeded in the last third of the fault, and requests have failed
-  since the last success.
+- stops: it did not work again before the fault ended, by the rule of `recovery.py`. The
+  same holds if requests only hung, and none succeeded in the last third of the fault.
 - loses data: an acknowledged order was missing or altered afterwards.
 
 A verdict holds only for this load and fault duration. For example, a target that needs
@@ -25,8 +25,8 @@ from statistics import median
 from typing import Annotated, Any
 
 from chandlery.bench.analysis.downtime import (
-    clip_periods,
     downtime_periods,
+    find_stalls,
     stall_threshold_s,
     total_s,
 )
@@ -35,6 +35,12 @@ from chandlery.bench.analysis.outage import (
     ORDER_OPERATION,
     measure_outage,
     request_timing_from_record,
+)
+from chandlery.bench.analysis.recovery import (
+    calls_by_operation,
+    calls_ended_before,
+    failure_shares,
+    measure_recovery,
 )
 from chandlery.bench.analysis.statistics import (
     RECOVERED_P99_RATIO_MAX,
@@ -134,7 +140,7 @@ def operation_verdict(
     waits = [request_timing_from_record(record) for record in matching]
     outage = measure_outage(waits, span.began_at_s, SLO_MS / 1000, until_s)
     threshold_s = stall_threshold_s(waits, first_fault_s or span.began_at_s)
-    periods = downtime_periods(waits, threshold_s)
+    stalls = find_stalls(waits, threshold_s)
     observed = [w for w in waits if w.end_s >= span.began_at_s and w.start_s < until_s]
     # Ignore requests sent in the fault's last `limit_ms` milliseconds. Even a working
     # target might answer those requests only after the fault has ended.
@@ -144,15 +150,25 @@ def operation_verdict(
         for s, e, ok in requests
         if s < span.ended_at_s - limit_ms / 1000
     ]
+    impact = _classify_impact(
+        span, outcomes, [e for _, e in served], (p99_ms, limit_ms)
+    )
+    calls = calls_by_operation(r for r in records if r.operation in names)
+    recovery = measure_recovery(
+        calls_ended_before(calls, span.ended_at_s),
+        failure_shares(calls, 0.0, first_fault_s or span.began_at_s),
+        span.began_at_s,
+        span.ended_at_s,
+    )
     return OperationVerdict(
-        _classify_impact(span, outcomes, [e for _, e in served], (p99_ms, limit_ms)),
+        OperationImpact.STOPS if recovery.failing_operations else impact,
         len(requests),
         len(served),
         p99_ms,
         outage.outside_slo_s,
         outage.last_affected_s,
         outage.longest_stall_s,
-        downtime_s=total_s(clip_periods(periods, span.began_at_s, until_s)),
+        downtime_s=total_s(downtime_periods(stalls, span.began_at_s, until_s)),
         failed_count=sum(not wait.succeeded for wait in observed),
         slow_count=sum(
             w.succeeded and w.end_s - w.start_s > SLO_MS / 1000 for w in observed

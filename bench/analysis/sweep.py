@@ -214,7 +214,7 @@ def judge_probe(raw: RawTrial, scenario: Scenario, number: int) -> ProbeResult:
     reasons = reasons or [
         *(slo_result.reasons_not_met if slo_result.is_met is False else ())
     ]
-    if last - first > _allowed_backlog_growth(
+    if last - first > allowed_backlog_growth(
         len(measured), seconds, objective.order_latency_ms
     ):
         reasons.append(f"backlog grew from {first:.0f} to {last:.0f} operations")
@@ -325,7 +325,7 @@ def _failure_reasons(
     return reasons
 
 
-def _allowed_backlog_growth(operations: int, seconds: float, slo_ms: float) -> float:
+def allowed_backlog_growth(operations: int, seconds: float, slo_ms: float) -> float:
     """Return the number of operations by which a healthy target's backlog may grow."""
     in_queue = QUEUE_DELAY_FRACTION_OF_SLO * slo_ms / 1000 * operations / seconds
     return max(in_queue, BACKLOG_THRESHOLD_SIGMAS * math.sqrt(operations))

@@ -14,7 +14,7 @@ blame. Times are in seconds since the load started.
 
 import math
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import takewhile
@@ -25,8 +25,9 @@ from typing import Any
 import orjson
 
 from chandlery.bench.analysis.downtime import (
-    clip_periods,
+    OUTAGE_S_MIN,
     downtime_periods,
+    find_stalls,
     stall_threshold_s,
     total_s,
 )
@@ -36,7 +37,8 @@ from chandlery.bench.analysis.outage import (
     buyer_request_timing,
     measure_outage,
 )
-from chandlery.bench.analysis.terms import workload_wording
+from chandlery.bench.analysis.recovery import failure_shares, measure_recovery
+from chandlery.bench.analysis.terms import operation_label, workload_wording
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.folder import HISTORY_FILE, LIVE_STATE_FILE, read_json
 from chandlery.bench.results.samples import INTERRUPTED_ERROR_TEXT, NS_PER_S
@@ -53,7 +55,7 @@ LATE_SEND_THRESHOLD_S = 0.25
 NOTICEABLE_LATENCY_S = 1.0
 # Minimum seconds without a successful order for the page to call the shop closed. A
 # shorter stall may be just one customer switching to another server.
-OUTAGE_THRESHOLD_S = 3.0
+OUTAGE_THRESHOLD_S = OUTAGE_S_MIN
 # Seconds after which an injected fault is assumed to have taken effect. Only orders
 # sent after this delay can show that the shop works despite the fault.
 FAULT_ONSET_DELAY_S = 2.0
@@ -90,6 +92,8 @@ class LiveCustomerStats:
         self._operation_outcomes: list[OperationOutcome] = []
         self._buyer_request_timings: list[RequestTiming] = []
         self._stall_threshold_s: float | None = None
+        self._calls_by_operation = defaultdict[str, list[RequestTiming]](list)
+        self._usual_failure_shares: dict[str, float] | None = None
         # The load generator publishes the SLO's limit and the steps of each session.
         self._latency_limit_s = NOTICEABLE_LATENCY_S
         self._steps_by_session_kind: dict[str, list[str]] = {}
@@ -157,6 +161,7 @@ class LiveCustomerStats:
         request_wait = RequestTiming(
             started_s if is_late else intended_s, ended_s, is_served
         )
+        self._calls_by_operation[operation].append(request_wait)
         if wait := buyer_request_timing(
             request_wait, operation, steps_left, self._latency_limit_s, counted
         ):
@@ -325,13 +330,22 @@ class LiveCustomerStats:
             self._stall_threshold_s = stall_threshold_s(timings, fault_s)
         from_s = fault_s - RECENT_WINDOW_S
         waits = list(takewhile(lambda wait: wait.end_s >= from_s, reversed(timings)))
-        periods = downtime_periods(waits, self._stall_threshold_s)
+        stalls = find_stalls(waits, self._stall_threshold_s)
         # The history lacks the buyers who are still waiting, so their stall is added.
         ongoing_s = self.measure_outage_since(fault_s).ongoing_stall_s
         if ongoing_s < max(OUTAGE_THRESHOLD_S, self._stall_threshold_s):
             ongoing_s = 0.0
-        past = clip_periods(periods, fault_s, self.now_s - ongoing_s)
+        past = downtime_periods(stalls, fault_s, self.now_s - ongoing_s)
         return total_s(past) + ongoing_s
+
+    def failing_operations_since(self, fault_s: float) -> list[str]:
+        """Return the labels of the operations that have not recovered from a fault."""
+        calls = self._calls_by_operation
+        if self._usual_failure_shares is None:  # Only the first fault has a baseline.
+            self._usual_failure_shares = failure_shares(calls, 0.0, fault_s)
+        usual = self._usual_failure_shares
+        failing = measure_recovery(calls, usual, fault_s, self.now_s).failing_operations
+        return [operation_label(self._workload, name) for name in failing]
 
     def measure_outage_since(self, fault_s: float) -> OutageFigures:
         """Return the outage of buyers from `fault_s` until now."""

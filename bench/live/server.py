@@ -221,7 +221,7 @@ class WatchedTarget:
             "failure": self._background_error_text(),
         }
 
-    def _outage_since_last_fault(self) -> dict[str, float] | None:
+    def _outage_since_last_fault(self) -> dict[str, float | list[str]] | None:
         """Return the outage since the latest fault, under the keys of a report."""
         fault_times_s = [
             s
@@ -233,6 +233,9 @@ class WatchedTarget:
         outage = self._customer_stats.measure_outage_since(fault_s)
         return {
             "downtime_s": self._customer_stats.downtime_since(fault_s),
+            "failing_operations": self._customer_stats.failing_operations_since(
+                fault_s
+            ),
             "outage_s": outage.outside_slo_s,
             "last_affected_s": outage.last_affected_s,
             "longest_stall_s": outage.longest_stall_s,

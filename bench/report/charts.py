@@ -35,6 +35,8 @@ from chandlery.bench.report.fault_cells import (
     downtime_cell,
     downtime_label,
     fault_experiment_title,
+    format_served_share,
+    time_to_normal_cell,
 )
 from chandlery.bench.report.plot import (
     GREY,
@@ -318,16 +320,19 @@ def daily_load_chart(result: RunResult) -> Chart | None:
 def fault_chart(
     result: RunResult, experiment: FaultExperiment | None = None
 ) -> Chart | None:
-    """Return a chart of each deployment's throughput before and after a fault. By
-    default, the chart shows the run's first fault experiment.
+    """Return a chart of each deployment's offered and completed orders before and after
+    a fault. By default, the chart shows the run's first fault experiment.
     """
     experiment = experiment or next(iter(group_fault_experiments(result)), None)
     if experiment is None:
         return None
     outages = [
-        worst
+        shown
         for name in experiment.outages_by_target
-        if (worst := experiment.worst_outage(name))
+        if (
+            shown := experiment.worst_outage(name, _unserved_share_under_load)
+            or next(iter(experiment.unjudged_outages(name)), None)
+        )
     ]
     if not outages:
         return None
@@ -339,45 +344,75 @@ def fault_chart(
     offered_rate = max(1, round(max(o.trial.offered_orders_per_s for o in outages)))
     has_series = any(o.trial.completed_orders_by_second for o in outages)
     ticks = [(0.0, "0"), (offered_rate, f"{offered_rate:,}")] if has_series else []
+    height_px = 90 if experiment.is_under_load else 44
     colours = target_colours(result)
     plots = []
     rows: list[ReportRow] = []
     for outage in outages:
         name = outage.target.name
-        y = Axis(f"{name}: {_downtime_text(outage)}", 0, 2 * offered_rate, ticks)
-        plot = Plot(x, y, 44 if has_series else 16)
+        y = Axis(f"{name}: {_outcome_text(outage)}", 0, 2 * offered_rate, ticks)
+        plot = Plot(x, y, height_px if has_series else 16)
         plots.append(plot)
         _shade_downtime(plot, outage, 0.0)
         observed_s = outage.observation_duration_s
         if observed_s < 0.75 * end_s:  # A shorter gap has no space for the label.
             plot.labels.append(Label((observed_s + 0.5, 0), "not observed", rise_px=3))
-        counts = [
-            (at_s, count)
-            for second, count in outage.trial.completed_orders_by_second
-            if x.low <= (at_s := second - outage.impact.fault_injected_at_s)
-            and at_s <= observed_s - 0.9
+        completed = _counts_around_fault(
+            outage, outage.trial.completed_orders_by_second
+        )
+        offered = _counts_around_fault(outage, outage.fault.offered_orders_by_second)
+        _draw_counts_per_second(plot, [*completed.items()], colours[name])
+        line = [(at_s + 0.5, min(count, y.high)) for at_s, count in offered.items()]
+        plot.shapes.append(Shape([line] if line else [], INK, 1.0))
+        rows += [
+            [name, f"{at_s:z.0f}", format_number(offered.get(at_s)), str(count)]
+            for at_s, count in completed.items()
         ]
-        _draw_counts_per_second(plot, counts, colours[name])
-        rows += [[name, f"{at_s:z.0f}", str(count)] for at_s, count in counts]
     caption = _fault_marks_text(outages)
+    if any(outage.fault.offered_orders_by_second for outage in outages):
+        caption = f"Line: {wording.plural_noun} offered. {caption}"
     if has_series:
         caption = (
             f"Bars: {wording.plural_noun} completed per second, cut off at "
             f"{2 * offered_rate:,}. {caption}"
         )
+    counts = [f"{wording.plural_noun} {verb}" for verb in ("offered", "completed")]
     return _chart(
         fault_experiment_title(result, experiment),
         caption,
         plots,
-        ReportTable(
-            ("target", "seconds since the fault", f"{wording.plural_noun} completed"),
-            rows,
-        ),
+        ReportTable(("target", "seconds since the fault", *counts), rows),
         FAILURE_SVG,
     )
 
 
-def _downtime_text(outage: Outage) -> str:
+def _unserved_share_under_load(outage: Outage) -> float:
+    if not outage.is_under_load:
+        return 0.0
+    return 1 - (outage.served_share or 0.0) + (not outage.has_recovered)
+
+
+def _counts_around_fault(
+    outage: Outage, counts_by_second: Sequence[tuple[int, int]]
+) -> dict[float, int]:
+    """Return the counts that a fault's chart shows, by seconds since the fault."""
+    fault_s = outage.impact.fault_injected_at_s
+    last_s = outage.observation_duration_s - 0.9
+    return {
+        second - fault_s: count
+        for second, count in counts_by_second
+        if -SECONDS_SHOWN_BEFORE_FAULT <= second - fault_s <= last_s
+    }
+
+
+def _outcome_text(outage: Outage) -> str:
+    if outage.not_judged_reason:
+        return outage.not_judged_reason
+    if outage.is_under_load and outage.served_share is not None:
+        served = f"{format_served_share(outage.served_share)} served"
+        if not outage.has_recovered:
+            return f"{served}, never normal"
+        return f"{served}, normal after {time_to_normal_cell(outage).text}"
     text = downtime_cell(outage).text
     if outage.downtime_s is None or math.isinf(outage.downtime_s):
         return text

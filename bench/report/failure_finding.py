@@ -20,12 +20,20 @@ from chandlery.bench.analysis.headline import downtime_figure
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.terms import capitalized
 from chandlery.bench.report.bars import Bar
+from chandlery.bench.report.busy_failure import busy_failure_finding
+from chandlery.bench.report.fault_cells import (
+    PATRONI_LEASE_S_MIN as PATRONI_LEASE_S_MIN,
+)
 from chandlery.bench.report.fault_cells import (
     all_outages,
     describe_fault_conditions,
     downtime_cell,
     downtime_label,
+    failing_operations_text,
     fault_name,
+    not_judged_remark,
+    short_lease_caveat,
+    unjudged_trial_clauses,
 )
 from chandlery.bench.report.setups import Setup, setup_phrase, targets_with_setups
 from chandlery.bench.report.standings import (
@@ -45,7 +53,8 @@ from chandlery.bench.results.document import (
 )
 from chandlery.bench.results.records import DetectionTimeout
 
-PATRONI_LEASE_S_MIN = 20
+LIGHT_LOAD_CORES_MAX = 0.5
+"""A load is light if no server without a CPU limit uses more than this."""
 SPLIT_BAR_NOTE = "Hollow: the detection timeout. Solid: the recovery after it."
 
 
@@ -68,9 +77,11 @@ class _Downtime:
 
 
 def failure_finding(result: RunResult) -> Finding | None:
-    """Compare the downtime after the scenario's main fault."""
+    """Compare the faults under load, or else the downtime after the main fault."""
     if not (experiments := group_fault_experiments(result)):
         return None
+    if busy := [experiment for experiment in experiments if experiment.is_under_load]:
+        return busy_failure_finding(result, busy)
     main = experiments[0]
     downtimes = _downtimes(result, main)
     if all(one.entry.bar.text == NOT_MEASURED for one in downtimes):
@@ -104,7 +115,8 @@ def failure_finding(result: RunResult) -> Finding | None:
         tie_note,
     ]
     shown = [*ranked, *others]
-    caveats = [_short_lease_caveat(shown)]
+    rest += as_sentences(unjudged_trial_clauses(result, main))
+    caveats = [short_lease_caveat(one.timeout for one in shown)]
     for one in downtimes:
         if worst := main.worst_outage(one.target.name):
             caveats.append(database_recovery_sentence(result, worst))
@@ -136,9 +148,11 @@ def database_recovery_sentence(result: RunResult, outage: Outage) -> str:
         if left_s <= margin_s:
             return f"{text}, too late in the trial to see whether {name} recovers."
         return f"{text}; {name} was not when the trial ended {left_s:.0f} s later."
-    if not outage.downtime_periods_s:
+    service_s = outage.time_to_normal_s
+    if service_s is None:  # An earlier release published this result.
+        service_s = max((end_s for _, end_s in outage.downtime_periods_s), default=0.0)
+    if not service_s:
         return f"{text}."
-    service_s = outage.downtime_periods_s[-1][1]
     if service_s - database_s > margin_s:
         return f"{text}, but {name} only after {service_s:.0f} s."
     text += f", and {name} after {service_s:.0f} s"
@@ -225,16 +239,6 @@ def _why_not_ranked(result: RunResult) -> str:
     return f"{reason}; a run with '--scenario matched' compares equal ones"
 
 
-def _short_lease_caveat(downtimes: Sequence[_Downtime]) -> str:
-    for timeout in filter(None, (one.timeout for one in downtimes)):
-        if timeout.is_experimental:
-            return (
-                f"For PostgreSQL, {format_seconds(timeout.seconds)} is an experiment "
-                f"below Patroni's minimum of {PATRONI_LEASE_S_MIN} s."
-            )
-    return ""
-
-
 def _has_equal_load(result: RunResult, experiment: FaultExperiment) -> bool:
     equal_loads = [*result.equal_rate_load_names, *result.scenario.fault_trial_names]
     return experiment.load_name in equal_loads
@@ -247,7 +251,20 @@ def _conditions_note(result: RunResult, experiments: Sequence[FaultExperiment]) 
     names = {experiment.load_name for experiment in experiments}
     if len(names) == 1 and names <= {*result.scenario.fault_trial_names}:
         note += f' ("{names.pop()}")'
+    if all(map(_met_light_load, all_outages(experiments))):
+        return (
+            f"{note}. The fault met a light load; '--scenario recovery' tests busy "
+            "servers."
+        )
     return f"{note}."
+
+
+def _met_light_load(outage: Outage) -> bool:
+    usage = outage.trial.resource_usage
+    if usage is None or outage.fault.overload_before_fault:
+        return False
+    cpu_s_max = LIGHT_LOAD_CORES_MAX * usage.duration_s
+    return all(component.cpu_s <= cpu_s_max for component in usage.components)
 
 
 def _downtimes(result: RunResult, experiment: FaultExperiment) -> list[_Downtime]:
@@ -256,6 +273,10 @@ def _downtimes(result: RunResult, experiment: FaultExperiment) -> list[_Downtime
         if worst := experiment.worst_outage(target.name):
             timeout = worst.detection_timeout
             entry = _entry(result, setup, experiment, worst)
+        elif unjudged := experiment.unjudged_outages(target.name):
+            timeout = None
+            entry = entry_without_figure(setup, unjudged[0].not_judged_reason)
+            entry = replace(entry, remark=not_judged_remark(unjudged[0]))
         else:
             timeout = None
             was_hit = target.name in experiment.outages_by_target
@@ -273,7 +294,7 @@ def _entry(
         return entry_without_figure(setup, text)
     if not worst.has_recovered:
         # Its failures are left out, because they grow with the time of observation.
-        return _entry_without_recovery(setup, experiment, figure, text)
+        return _entry_without_recovery(result, setup, experiment, figure, text)
     entry = entry_with_figure(worst.target, setup, figure, text)
     failed = max(o.failed_buyer_count for o in experiment.valid_outages(setup.name))
     wording = result.wording
@@ -287,12 +308,19 @@ def _entry(
 
 
 def _entry_without_recovery(
-    setup: Setup, experiment: FaultExperiment, figure: Figure, text: str
+    result: RunResult,
+    setup: Setup,
+    experiment: FaultExperiment,
+    figure: Figure,
+    text: str,
 ) -> Entry:
     remark = f"did not recover within {format_number(figure.observed_up_to, 2)} s"
     if figure.low < math.inf:
         trials = figure.measurements
         remark += f" in {trials.count(math.inf)} of {len(trials)} trials"
+    worst = experiment.worst_figures(setup.name)
+    if worst and (failing := failing_operations_text(result, worst.failing_operations)):
+        remark += f" (still failing: {failing})"
     # Another setup may have been observed for longer, and recovered later.
     is_last = all(
         compare(figure, Figure([seconds])).outcome is Outcome.WORSE

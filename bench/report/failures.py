@@ -20,7 +20,7 @@ from chandlery.bench.analysis.terms import (
     operation_label,
 )
 from chandlery.bench.report import charts
-from chandlery.bench.report.cells import milliseconds_cell, percent_cell
+from chandlery.bench.report.cells import percent_cell
 from chandlery.bench.report.fault_cells import (
     INVALID_TRIAL_CELL,
     all_outages,
@@ -30,12 +30,16 @@ from chandlery.bench.report.fault_cells import (
     downtime_cell,
     downtime_label,
     downtime_note,
+    failing_operations_text,
     fault_experiment_title,
     faulted_component_label,
     format_time_to_last_affected_client,
     longest_stall_cell,
     lost_orders_cell,
     outage_cell,
+    served_share_cell,
+    time_to_normal_cell,
+    was_slow_before_fault,
 )
 from chandlery.bench.results.document import (
     NOT_AVAILABLE,
@@ -114,8 +118,12 @@ def failure_summary_rows(result: RunResult) -> list[ReportRow]:
     experiments = group_fault_experiments(result)
     if not experiments:
         return []
-    rows = _main_fault_rows(result, experiments[0])
-    if others := experiments[1:]:
+    busy = [experiment for experiment in experiments if experiment.is_under_load]
+    rows = [row for experiment in busy for row in _busy_fault_rows(result, experiment)]
+    others = [experiment for experiment in experiments if not experiment.is_under_load]
+    if not busy:
+        rows = _main_fault_rows(result, others.pop(0))
+    if others:
         rows.append(GroupHeading(_other_faults_title(result, others)))
         for experiment in others:
             title = fault_experiment_title(result, experiment)
@@ -137,6 +145,8 @@ def _worst_cells(
         faults = (fault for trial in target.trials for fault in trial.faults)
         if outage := experiment.worst_outage(target.name, figure):
             cells.append(make_cell(outage))
+        elif unjudged := experiment.unjudged_outages(target.name):
+            cells.append(ReportCell(unjudged[0].not_judged_reason, None, "note"))
         elif target.name in experiment.outages_by_target:
             cells.append(INVALID_TRIAL_CELL)
         elif any(f.not_injected_reason and f.kind == experiment.kind for f in faults):
@@ -144,6 +154,70 @@ def _worst_cells(
         else:
             cells.append(NOT_AVAILABLE)
     return cells
+
+
+def _busy_fault_rows(result: RunResult, experiment: FaultExperiment) -> list[ReportRow]:
+    wording = result.wording
+
+    def row(
+        label: str,
+        make_cell: Callable[[Outage], ReportCell | str],
+        figure: Callable[[Outage], float],
+    ) -> ReportRow:
+        return [label, *_worst_cells(result, experiment, make_cell, figure)]
+
+    trials = describe_trial_count([*experiment.outages_by_target.values()])
+    served = f"{capitalized(wording.affected_plural)} served"
+    rows: list[ReportRow] = [
+        GroupHeading(f"{fault_experiment_title(result, experiment)}, {trials}"),
+        row(served, served_share_cell, lambda o: 1 - (o.served_share or 0.0)),
+        row("Back to normal after", time_to_normal_cell, _time_to_normal_s),
+        *_failing_operations_rows(result, experiment),
+        [f"Offered {wording.rate_unit}", *_offered_rate_cells(result, experiment)],
+    ]
+    if result.workload.write_operation_names:
+        label = f"Acknowledged {wording.plural_noun} lost (RPO)"
+        rows.append([label, *_lost_orders_cells(result, experiment)])
+    return rows
+
+
+def _time_to_normal_s(outage: Outage) -> float:
+    return outage.time_to_normal_s or 0.0
+
+
+def _valid_trial_outages(experiment: FaultExperiment, target: str) -> list[Outage]:
+    return experiment.valid_outages(target) + experiment.unjudged_outages(target)
+
+
+def _offered_rate_cells(result: RunResult, experiment: FaultExperiment) -> list[str]:
+    groups = (_valid_trial_outages(experiment, t.name) for t in result.targets)
+    return [
+        format_number(group[0].trial.offered_orders_per_s) if group else NOT_AVAILABLE
+        for group in groups
+    ]
+
+
+def _lost_orders_cells(
+    result: RunResult, experiment: FaultExperiment
+) -> list[ReportCell | str]:
+    """Return each target's worst loss, which no overload excuses."""
+    cells = _worst_cells(result, experiment, lost_orders_cell)
+    for column, target in enumerate(result.targets):
+        if outages := _valid_trial_outages(experiment, target.name):
+            cells[column] = lost_orders_cell(max(outages, key=loss_severity))
+    return cells
+
+
+def _failing_operations_rows(
+    result: RunResult, experiment: FaultExperiment
+) -> list[ReportRow]:
+    """Return the row of operations that did not recover, if there are any."""
+    texts = [
+        failing_operations_text(result, worst.failing_operations) if worst else ""
+        for worst in (experiment.worst_figures(t.name) for t in result.targets)
+    ]
+    cells = [ReportCell(text, None, "bad") if text else "-" for text in texts]
+    return [["Still failing", *cells]] if any(texts) else []
 
 
 def _database_back_cell(outage: Outage) -> str:
@@ -175,13 +249,14 @@ def _main_fault_rows(result: RunResult, experiment: FaultExperiment) -> list[Rep
 
     slo = format_milliseconds(result.scenario.objective.order_latency_ms)
     add_row(downtime_label(outages), downtime_cell)
+    rows += _failing_operations_rows(result, experiment)
     if any(outage.database_back_after_s is not None for outage in outages):
         add_row("Database back after", _database_back_cell)
     add_count_row("not served", lambda outage: outage.failed_buyer_count)
     add_count_row(f"delayed over {slo}", lambda outage: outage.slow_buyer_count)
     if result.workload.write_operation_names:
         label = f"Acknowledged {wording.plural_noun} lost (RPO)"
-        add_row(label, lost_orders_cell, loss_severity)
+        rows.append([label, *_lost_orders_cells(result, experiment)])
     add_row("Component", faulted_component_label)
     if any(outage.detection for outage in outages):
         add_row("Detection timeout", lambda outage: outage.detection or NOT_AVAILABLE)
@@ -240,6 +315,9 @@ def _other_fault_cells(
         failed_count = max(outage.failed_buyer_count for outage in outages)
         if failed_count and worst.has_recovered:
             cell = replace(cell, text=f"{cell.text}, {failed_count:,} not served")
+        if failing := sorted({n for o in outages for n in o.impact.failing_operations}):
+            names = failing_operations_text(result, failing)
+            cell = replace(cell, text=f"{cell.text} ({names})")
         if lost_count := max(outage.orders_lost or 0 for outage in outages):
             cell = ReportCell(f"{cell.text}, {lost_count:,} lost", None, "bad")
         return cell
@@ -250,6 +328,7 @@ def _other_fault_cells(
 def failures_section(result: RunResult) -> Section:
     """Return the section with the figures and timelines of every fault trial."""
     experiments = group_fault_experiments(result)
+    light = [experiment for experiment in experiments if not experiment.is_under_load]
     other_charts = (charts.fault_chart(result, e) for e in experiments[1:])
     timelines = [
         charts.timeline_chart(result, target, trial)
@@ -257,8 +336,9 @@ def failures_section(result: RunResult) -> Section:
         for trial in target.fault_trials or [target.representative_trial]
     ]
     blocks: list[ReportBlock] = [
-        *_downtime_blocks(result, experiments),
-        CollapsedDetails("Time outside the SLO", _slo_blocks(result, experiments)),
+        *_recovery_blocks(result, [e for e in experiments if e.is_under_load]),
+        *_downtime_blocks(result, light),
+        CollapsedDetails("Time outside the SLO", _slo_blocks(result, light)),
         *(
             replace(chart, svg_file_name="")
             for chart in other_charts
@@ -287,10 +367,45 @@ def _table_of_trials(
             cells = [
                 make_cell(outage) or NOT_AVAILABLE for make_cell in columns.values()
             ]
-            rows.append(
-                [name if outage.trial.is_valid else f"{name} (INVALID)", *cells]
-            )
+            if not outage.is_judged:
+                reason = (
+                    outage.not_judged_reason if outage.trial.is_valid else "INVALID"
+                )
+                name += f" ({reason})"
+            rows.append([name, *cells])
     return ReportTable(["target", *columns], rows)
+
+
+def _recovery_blocks(
+    result: RunResult, experiments: Sequence[FaultExperiment]
+) -> list[ReportBlock]:
+    if not experiments:
+        return []
+    wording = result.wording
+    columns: dict[str, Callable[[Outage], ReportCell | str | None]] = {
+        "component": faulted_component_label,
+        "before the fault": _state_before_fault_text,
+        f"{wording.affected_plural} served": served_share_cell,
+        "back to normal after": time_to_normal_cell,
+        "still failing": lambda outage: (
+            failing_operations_text(result, outage.impact.failing_operations) or "-"
+        ),
+        "detection timeout": lambda outage: outage.detection,
+        "observed for": _observation_text,
+    }
+    note = (
+        f"Service is normal again when {wording.plural_noun} complete and under 1 % of "
+        "each operation fails after its retries. A target marked slow still "
+        f"misses the SLO's latency limit. The share of {wording.affected_plural} "
+        "served covers the whole observation, and so depends on its length."
+    )
+    return [_table_of_trials(result, experiments, columns), Paragraph(note, "soft")]
+
+
+def _state_before_fault_text(outage: Outage) -> str:
+    if was_slow_before_fault(outage):
+        return "kept up, but missed the SLO"
+    return outage.fault.overload_before_fault or "kept up"
 
 
 def _downtime_blocks(
@@ -372,13 +487,8 @@ def _availability_table(result: RunResult) -> ReportTable:
         "down for",
         "requests failed",
         "last failure",
-        "99 % succeed",
-        "p99 is normal",
-        f"slowest {result.wording.singular_noun}",
         "sessions served",
         "worst second",
-        "worst 10 s",
-        "worst 60 s",
     )
     return ReportTable(header, rows)
 
@@ -389,10 +499,9 @@ def _availability_row(name: str, fault: FaultTimeline) -> ReportRow:
             name,
             f"{fault.kind}: not run",
             fault.not_injected_reason,
-            *[NOT_AVAILABLE] * 10,
+            *[NOT_AVAILABLE] * 5,
         ]
     fault_s = fault.injected_at_s or 0.0
-    recovery = fault.recovery_times
     down_s = (
         None if fault.running_again_at_s is None else fault.running_again_at_s - fault_s
     )
@@ -411,25 +520,12 @@ def _availability_row(name: str, fault: FaultTimeline) -> ReportRow:
             "none" if last_s is None else f"after {format_seconds(last_s)}",
             last_s or 0.0,
         ),
-        _recovery_cell(recovery.availability_rto_s if recovery else None),
-        _recovery_cell(recovery.performance_rto_s if recovery else None),
-        milliseconds_cell(fault.max_order_latency_ms),
         ReportCell(
             f"{fault.successful_session_count:,} of {fault.session_count:,}",
             fault.successful_session_count,
         ),
         percent_cell(fault.worst_1s_success_rate),
-        percent_cell(fault.worst_10s_success_rate),
-        percent_cell(fault.worst_60s_success_rate),
     ]
-
-
-def _recovery_cell(value: float | None) -> ReportCell:
-    if value is None:
-        return ReportCell("not observed", float("1e9"), "bad")
-    return ReportCell(
-        "immediately" if value == 0 else f"after {format_seconds(value)}", value
-    )
 
 
 def _block_statistics_table(result: RunResult) -> ReportTable:

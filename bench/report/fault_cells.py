@@ -5,13 +5,19 @@ from collections.abc import Iterable, Sequence
 from statistics import median
 
 from chandlery.bench.analysis.failover import (
+    ALREADY_OVERLOADED,
     COARSE_RESOLUTION_S,
     FaultExperiment,
     Outage,
     group_fault_experiments,
 )
 from chandlery.bench.analysis.run import RunResult
-from chandlery.bench.analysis.terms import capitalized, workload_wording
+from chandlery.bench.analysis.terms import (
+    capitalized,
+    operation_label,
+    workload_wording,
+)
+from chandlery.bench.report.setups import setup_phrase, targets_with_setups
 from chandlery.bench.results.descriptor import ROLE_FOR_WHOLE_SITE
 from chandlery.bench.results.document import (
     NOT_MEASURED,
@@ -20,6 +26,7 @@ from chandlery.bench.results.document import (
     format_number,
     format_seconds,
 )
+from chandlery.bench.results.records import DetectionTimeout
 from chandlery.bench.workload.fault_kinds import KIND_BY_NAME, MACHINE_LOSS_FAULT
 
 FAULT_LABEL_BY_KIND = {name: kind.label for name, kind in KIND_BY_NAME.items()}
@@ -29,6 +36,7 @@ REGION_FAULT_LABEL_BY_KIND = {
     "partition": "region outage by partition",
 }
 INVALID_TRIAL_CELL = ReportCell("invalid trial", None, "bad")
+PATRONI_LEASE_S_MIN = 20
 
 
 def fault_name(result: RunResult, experiment: FaultExperiment) -> str:
@@ -94,6 +102,76 @@ def downtime_cell(outage: Outage) -> ReportCell:
     return ReportCell(format_downtime(downtime_s))
 
 
+def format_served_share(share: float) -> str:
+    """Format the share of buyers served. It is rounded down, so that only a target that
+    served everybody gets 100 %.
+    """
+    digits = 1 if share >= 0.9 else 0
+    return f"{math.floor(round(share * 100 * 10**digits, 6)) / 10**digits:g} %"
+
+
+def served_share_cell(outage: Outage) -> ReportCell:
+    """Return a table cell with the share of buyers who got their order."""
+    if outage.served_share is None:
+        return downtime_cell(outage)
+    share = format_served_share(outage.served_share)
+    return ReportCell(f"{share} of {outage.impact.buyer_count:,}", outage.served_share)
+
+
+def time_to_normal_cell(outage: Outage) -> ReportCell:
+    """Return a table cell with the time until every operation worked again."""
+    if (seconds := outage.time_to_normal_s) is None:
+        return downtime_cell(outage)
+    if math.isinf(seconds):
+        observed = format_number(outage.observation_duration_s, 2)
+        return ReportCell(f"never in {observed} s", None, "bad")
+    text = f"{seconds:.0f} s" if seconds >= 1 else format_downtime(seconds)
+    if outage.time_outside_slo_s is None:
+        return ReportCell(f"{text}, but slow", seconds, "note")
+    return ReportCell(text, seconds)
+
+
+def failing_operations_text(result: RunResult, names: Iterable[str]) -> str:
+    """List the operations that did not recover, or return "" if there are none."""
+    return ", ".join(operation_label(result.workload, name) for name in names)
+
+
+def was_slow_before_fault(outage: Outage) -> bool:
+    """Return whether a target missed the SLO before the fault, yet kept up."""
+    is_overloaded = bool(outage.fault.overload_before_fault)
+    return outage.trial.slo_verdict.is_met is False and not is_overloaded
+
+
+def not_judged_remark(outage: Outage) -> str:
+    """Complete a sentence about a target, saying why the fault is not blamed."""
+    if outage.not_judged_reason == ALREADY_OVERLOADED:
+        evidence = outage.fault.overload_before_fault
+        return f"was already overloaded before the fault ({evidence})"
+    return "was not measured, because the load generator reached its own limit"
+
+
+def unjudged_trial_clauses(result: RunResult, experiment: FaultExperiment) -> list[str]:
+    """Name the trials that the figures leave out, on targets that have other trials."""
+    return [
+        f"trial {outage.trial.number} is left out: there, {setup_phrase(setup)} "
+        f"{not_judged_remark(outage)}"
+        for target, setup in targets_with_setups(result)
+        if experiment.valid_outages(target.name)
+        for outage in experiment.unjudged_outages(target.name)
+    ]
+
+
+def short_lease_caveat(timeouts: Iterable[DetectionTimeout | None]) -> str:
+    """Return the warning about a database lease below Patroni's minimum, or ""."""
+    for timeout in filter(None, timeouts):
+        if timeout.is_experimental:
+            return (
+                f"For PostgreSQL, {format_seconds(timeout.seconds)} is an experiment "
+                f"below Patroni's minimum of {PATRONI_LEASE_S_MIN} s."
+            )
+    return ""
+
+
 def all_outages(experiments: Iterable[FaultExperiment]) -> list[Outage]:
     """Return the outages of all targets and trials, including invalid trials."""
     return [
@@ -117,7 +195,10 @@ def downtime_note(result: RunResult) -> str:
             f"A stall is a {stall}. This run's data holds at most the longest stall, "
             "so the total downtime may be higher."
         )
-    return f"Downtime is the total {stall}."
+    return (
+        f"Downtime is the total {stall}. The brief pauses of a slow target do not add "
+        "up."
+    )
 
 
 def outage_cell(outage: Outage) -> ReportCell:
@@ -163,7 +244,7 @@ def describe_fault_conditions(experiments: Sequence[FaultExperiment]) -> str:
 
 def describe_trial_count(by_target: Sequence[Sequence[Outage]]) -> str:
     """Say of how many valid trials per target the worst figures are shown."""
-    counts = {sum(o.trial.is_valid for o in group) for group in by_target} - {0}
+    counts = {sum(o.is_judged for o in group) for group in by_target} - {0}
     if max(counts, default=1) == 1:
         return "1 trial"
     fewest = f"{min(counts)} to " if len(counts) > 1 else ""

@@ -3,6 +3,7 @@
 `tools/reference/figures.toml` describes every key. Released keys keep their meaning.
 """
 
+import math
 from statistics import median
 from typing import Any
 
@@ -217,7 +218,14 @@ def worst_figures_as_json(worst: WorstFigures) -> dict[str, Any]:
         "left": worst.failed_buyer_count,
         "slow": worst.slow_buyer_count,
         "orders_lost": worst.orders_lost,
+        "served_share": worst.served_share,
+        "normal_after_s": _finite_or_none(worst.time_to_normal_s),
+        "failing_operations": [*worst.failing_operations],
     }
+
+
+def _finite_or_none(seconds: float | None) -> float | None:
+    return None if seconds is None or math.isinf(seconds) else seconds
 
 
 def _downtime_json(outage: Outage) -> dict[str, Any]:
@@ -240,6 +248,13 @@ def _outage_json(outage: Outage) -> dict[str, Any]:
         "fault": outage.fault.kind,
         **_pick_attributes(outage.fault, "component role"),
         **_downtime_json(outage),
+        "served_share": outage.served_share,
+        "normal_after_s": _finite_or_none(outage.time_to_normal_s),
+        "failing_operations": [*outage.impact.failing_operations],
+        "not_judged": outage.not_judged_reason or None,
+        "overload_before_fault": outage.fault.overload_before_fault or None,
+        "load": outage.trial.load_name,
+        "of_peak": outage.share_of_peak,
         "slow": outage.slow_buyer_count,
         "outage_s": outage.time_outside_slo_s,
         **_pick_attributes(outage, "last_affected_s longest_stall_s"),

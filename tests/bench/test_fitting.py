@@ -143,11 +143,14 @@ def test_application_is_blamed_only_if_it_had_time(run, database_s, service_s, w
     outage = group_fault_experiments(run)[0].worst_outage(run.targets[0].name)
     assert database_recovery_sentence(run, outage) == ""
     at_s = outage.impact.fault_injected_at_s
-    periods = ((at_s, at_s + (service_s or outage.observation_duration_s)),)
+    down_s = service_s or outage.observation_duration_s
+    periods = ((at_s, at_s + down_s),)
     outage = replace(
         outage,
         fault=replace(outage.fault, database_back_at_s=at_s + database_s),
-        impact=replace(outage.impact, downtime_periods_s=periods),
+        impact=replace(
+            outage.impact, downtime_periods_s=periods, last_disruption_s=down_s
+        ),
         has_recovered=service_s is not None,
     )
     words = words.replace("the application", TOKENS.application_name)

@@ -90,10 +90,11 @@ function drawSeconds(chart, { orders, unserved, changes, second }, top) {
   );
 }
 
-function outageText({ downtime_s, outage_s }) {
+function outageText({ downtime_s, outage_s, failing_operations }) {
   const downtime = downtime_s ? `${time(1_000 * downtime_s)} of downtime` : "no downtime";
   const outside = outage_s ? time(1_000 * outage_s) : "no time";
-  return `Since the last fault: ${downtime}, and ${outside} outside the SLO.`;
+  const failing = failing_operations.length ? ` Not yet recovered: ${failing_operations.join(", ")}.` : "";
+  return `Since the last fault: ${downtime}, and ${outside} outside the SLO.${failing}`;
 }
 
 function show(target, top) {
