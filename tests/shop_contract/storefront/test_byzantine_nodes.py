@@ -32,7 +32,9 @@ const [shelf, key, me, order] = await Promise.all([
 ]);
 const steps = await world.steps(order);
 const own = await world.ownOrders(1);
-const text = JSON.stringify([shelf, [...key], me, order, steps, own], (_, value) =>
+const paid = await world.board("paid", 1);
+const facts = [shelf, [...key], me, order, steps, own, paid];
+const text = JSON.stringify(facts, (_, value) =>
   typeof value === "bigint" ? String(value) : value);
 return text;
 """
@@ -178,12 +180,12 @@ def test_lagging_nodes_that_respond_first_cannot_hide_an_order(
     ask: Ask, nodes: list[Liar]
 ) -> None:
     def behind(method: str, parameters: list[Any], answer: Any) -> Any:
-        for lie in (LIES["old state"], LIES["missing orders"]):
+        for lie in (LIES["old state"], LIES["missing steps"]):
             answer = lie(method, parameters, answer)
         return answer
 
     def late(method: str, parameters: list[Any], answer: Any) -> Any:
-        time.sleep(AHEAD_S * (method == "eth_call"))
+        time.sleep(AHEAD_S * (method == "eth_getLogs"))
         return answer
 
     for node, lie in zip(nodes, (behind, behind, late, late), strict=True):

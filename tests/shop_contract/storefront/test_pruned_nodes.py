@@ -17,6 +17,7 @@ from tests.shop_contract.storefront.conftest import (
     order_number,
 )
 from tests.shop_contract.storefront.test_board import open_addresses
+from tests.shop_contract.storefront.test_long_lists import shown
 
 pytestmark = pytest.mark.needs("chromium")
 
@@ -61,6 +62,11 @@ def enter(network: Network, visit: Visit, account: int, view: str) -> Shopper:
 def shown_steps(page: Shopper) -> list[str]:
     script = "return [...document.querySelectorAll('#timeline .done')]"
     return list(page.driver.execute_script(f"{script}.map((li) => li.dataset.status)"))
+
+
+def test_buyer_finds_orders_in_pruned_blocks(network: Network, visit: Visit) -> None:
+    page = enter(network, visit, BUYER, "orders")
+    assert shown(page, "#orders")[-4:] == [4, 3, 2, 1]
 
 
 def test_buyer_can_view_and_cancel_an_order_in_pruned_blocks(

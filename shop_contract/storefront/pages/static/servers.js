@@ -47,6 +47,10 @@ export class Servers {
     return this.all.filter(({ url }) => !this.#down.has(url)).length;
   }
 
+  isDown({ url }) {
+    return this.#down.has(url);
+  }
+
   // `wait`, or longer if all servers or this computer are slow, since more requests would make that
   // worse.
   patience(wait) {

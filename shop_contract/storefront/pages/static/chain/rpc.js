@@ -96,10 +96,10 @@ export class Rpc {
   }
 
   // The responses of the fastest `enough` nodes, each a list of results or a Refused. The longer it
-  // takes, the fewer are enough. Responses for which `isOld` holds do not count, and come last.
-  async told(calls, enough = this.nodes.length, isOld = (_answer) => false) {
+  // takes, the fewer are enough.
+  async told(calls, enough = this.nodes.length) {
     const { nodes } = this;
-    const [answers, old] = [[], []];
+    const answers = [];
     await new Promise((/** @type {(value?: void) => void} */ done) => {
       let [open, needed] = [nodes.length, enough];
       const look = () => (!open || answers.length >= needed) && done();
@@ -107,7 +107,7 @@ export class Rpc {
       const heard = (answer, node) => {
         if (node) this.#servers.timed(node, performance.now() - began);
         open -= 1;
-        if (answer) (isOld(answer) ? old : answers).push(answer);
+        if (answer) answers.push(answer);
         look();
       };
       const settleFor = (fewer) => {
@@ -121,7 +121,35 @@ export class Rpc {
         this.#ask(node, calls).then((answer) => heard(answer, node), failed);
       }
     });
-    return [...answers.slice(0, enough), ...old];
+    return answers.slice(0, enough);
+  }
+
+  // The results of `search(ask, node)` for the first nodes to finish it. They are more than a third
+  // of all nodes, so one is honest, unless the others fail or fall silent. A search may take long,
+  // and a quick result alone never ends the wait.
+  async several(search) {
+    const { nodes } = this;
+    const enough = Math.floor((nodes.length - 1) / 3) + 1;
+    const [results, errors, pending] = [[], [], new Set(nodes)];
+    let [isOver, timer] = [false, null];
+    const askWhileNeeded = (node) => (calls) =>
+      isOver ? Promise.reject(new NoAnswer("other nodes were quicker")) : this.#ask(node, calls);
+    await new Promise((/** @type {(value?: void) => void} */ done) => {
+      const areOthersSilent = () => [...pending].every((node) => this.#servers.isDown(node));
+      timer = setInterval(() => results.length && areOthersSilent() && done(), ONE_MS);
+      for (const node of nodes) {
+        const finish = (outcomes) => (outcome) => {
+          outcomes.push(outcome);
+          pending.delete(node);
+          if (!pending.size || results.length >= enough) done();
+        };
+        search(askWhileNeeded(node), node).then(finish(results), finish(errors));
+      }
+    });
+    isOver = true;
+    clearInterval(timer);
+    if (!results.length) throw asUnproven(errors.find(isLie) ?? errors[0]);
+    return [...results];
   }
 
   // The median of what most nodes return, so that no single node decides the number.

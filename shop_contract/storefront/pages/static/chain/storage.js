@@ -107,8 +107,10 @@ export class ShopStorage {
     return bytesOf(await this.#read(places));
   }
 
-  async orderCount() {
-    return bits(await this.#one(this.slots._books), 128, 64);
+  // The number of orders so far, and the sum of the totals of those that are not finished.
+  async books() {
+    const books = await this.#one(this.slots._books);
+    return { count: bits(books, 128, 64), escrowed: BigInt.asUintN(128, books) };
   }
 
   // Names, prices and stock. With `only`, a list of designs, the others keep their last values.

@@ -8,7 +8,7 @@ import { openingKey } from "../delivery.js";
 import { button, field, folded, h, heading, isBusy, renew } from "../dom.js";
 import { logUnexpected } from "../errors.js";
 import { explain } from "../words.js";
-import { actionButton, FOLLOW_MS, moreButton, orderCard, signInFirst } from "./orders.js";
+import { actionButton, FOLLOW_MS, moreButton, orderCard, searchingHint, signInFirst } from "./orders.js";
 import { forgetEdits, shelfPart } from "./shelf.js";
 
 const QUEUES = [
@@ -63,7 +63,7 @@ export async function boardView(app) {
     const possible = found.map(({ orders }) =>
       orders.map((order) => [order.id, ...allowedActions(order, account, now)].join()),
     );
-    const state = JSON.stringify([paused, possible]);
+    const state = JSON.stringify([paused, possible, found.map(({ more, isSearching }) => [more, isSearching])]);
     if (state === before) {
       // An address may have changed. The buttons stay, or a click on one could be lost.
       for (const order of isChanged ? found.flatMap(({ orders }) => orders) : [])
@@ -90,7 +90,7 @@ export async function boardView(app) {
   return Object.assign(parts, { poll, pollMs: FOLLOW_MS });
 }
 
-function queue(app, { catalogue, account, now, status, name, orders, more }) {
+function queue(app, { catalogue, account, now, status, name, orders, more, isSearching }) {
   const items = orders.map((order) => {
     const allowed = allowedActions(order, account, now);
     const buttons = STAFF_ACTIONS.filter((action) => allowed.includes(action)).map((action) =>
@@ -106,9 +106,14 @@ function queue(app, { catalogue, account, now, status, name, orders, more }) {
     { "aria-labelledby": id, "data-queue": status },
     h("h2", { id }, `${name} (${orders.length}${more ? " or more" : ""})`),
     key && items.length && status === "shipped" ? h("p", { class: "hint" }, LABEL_COUNTS) : null,
-    items.length ? h("ul", { class: "cards" }, items) : h("p", { class: "hint" }, "Nothing."),
-    more ? moreButton(app, `more-${status}`, "Show more", () => (pages[status] += 1)) : null,
+    cardList(items, isSearching),
+    more && !isSearching ? moreButton(app, `more-${status}`, "Show more", () => (pages[status] += 1)) : null,
   );
+}
+
+function cardList(cards, isSearching) {
+  const list = cards.length ? h("ul", { class: "cards" }, cards) : null;
+  return isSearching ? [list, searchingHint()] : (list ?? h("p", { class: "hint" }, "Nothing."));
 }
 
 // Delivered, cancelled, refunded and expired orders. They are read only while the section is open.
@@ -118,15 +123,15 @@ function finishedPart(app, catalogue) {
   let before = null;
   const follow = async () => {
     if (!showsFinished) return;
-    const { orders, more } = await app.world.finished(pages.finished);
-    const ids = orders.map(({ id }) => id).join();
+    const { orders, more, isSearching } = await app.world.finished(pages.finished);
+    const ids = [more, isSearching, ...orders.map(({ id }) => id)].join();
     if (ids === before) return;
     before = ids;
     const cards = orders.map((order) => orderCard(app, catalogue, order));
     renew(
       list,
-      cards.length ? h("ul", { class: "cards" }, cards) : h("p", { class: "hint" }, "Nothing."),
-      more ? moreButton(app, "more-finished", "Show older orders", () => (pages.finished += 1)) : null,
+      cardList(cards, isSearching),
+      more && !isSearching ? moreButton(app, "more-finished", "Show older orders", () => (pages.finished += 1)) : null,
     );
   };
   part.open = showsFinished;

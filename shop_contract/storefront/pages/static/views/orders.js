@@ -34,20 +34,17 @@ export async function ordersView(app) {
   const catalogue = await app.world.catalogue();
   const open = openPurchases(app, catalogue);
   await open.findOut();
-  const { orders, more } = await app.world.ownOrders(pages);
+  const { orders, more, isSearching } = await app.world.ownOrders(pages);
   app.checkout.acknowledge(orders.map(({ id }) => id));
   open.show();
   if (!orders.length && !more) return [title, open.part, noOrders(app, account)];
   const items = orders.map((order) => orderCard(app, catalogue, order));
-  return [
-    title,
-    open.part,
-    items.length
-      ? h("ul", { class: "cards", id: "orders" }, items)
-      : h("p", {}, "None of this shop's recent orders is yours."),
-    more ? moreButton(app, "more", "Show older orders", () => (pages += 1)) : null,
-  ];
+  const parts = [title, open.part, items.length ? h("ul", { class: "cards", id: "orders" }, items) : null];
+  if (isSearching) return Object.assign([...parts, searchingHint()], { poll: () => app.refresh(), pollMs: FOLLOW_MS });
+  return [...parts, more ? moreButton(app, "more", "Show older orders", () => (pages += 1)) : null];
 }
+
+export const searchingHint = () => h("p", { class: "hint", "data-searching": "" }, "Looking for older orders…");
 
 // A button at the end of a list, which shows the list again with one more page.
 export function moreButton(app, id, text, turn) {

@@ -3,7 +3,6 @@
 
 /** @import { Catalogue, Design, Order } from "../types.js" */
 
-import { isFinal } from "../actions.js";
 import { rememberAddress } from "../addresses.js";
 import { remember } from "../anchor.js";
 import { concat, fromHex, toHex, utf8 } from "../bytes.js";
@@ -12,6 +11,7 @@ import { Contract, HistoryPruned, wordOf } from "../chain/contract.js";
 import { learnNodes, nodesOf } from "../chain/directory.js";
 import { History, statusOf } from "../chain/history.js";
 import { Identity } from "../chain/identity.js";
+import { OrderLists } from "../chain/lists.js";
 import { openState } from "../chain/opening.js";
 import { giveMoney, hasMoneyToGive, PURSE_ADDRESS } from "../chain/play.js";
 import { Rpc } from "../chain/rpc.js";
@@ -19,16 +19,13 @@ import { takeDemoKeyFromAddress, usesPlayKey } from "../chain/signers.js";
 import { CODES, ShopStorage } from "../chain/storage.js";
 import { checksummed } from "../chain/transaction.js";
 import { seal, unseal } from "../delivery.js";
-import { logUnexpected, NoAnswer, refusal } from "../errors.js";
-import RULES from "../rules.js";
+import { logUnexpected, refusal } from "../errors.js";
 import { keccak_256 } from "../vendor/sha3.js";
 import { PLAY_MONEY } from "../words.js";
 
 const ORDER_GAS = 135_000n; // For one order with its address.
 const BASKET_GAS = 35_000n; // For a basket, plus KIND_GAS per line.
 const KIND_GAS = 109_000n;
-const PAGE = 64; // Orders that the contract returns per call.
-const READS = 10; // Calls per page of a list.
 const NO_CODE = "0xc5d2460186f7233c927e7db2dcc703c0e500b653ca82273b7bfad8045d85a470";
 
 function shownSteps({ log, block, time: at, hash, signed, of }) {
@@ -45,6 +42,7 @@ export class ChainWorld {
   /** @type {(words: string, names: string) => void} See Servers. */
   onmove = () => {};
   #identity;
+  #lists;
   #gasPrice = null; // From opening the shop; it saves the first view a request.
 
   // `config.genesis` is the hash of the chain's first block.
@@ -81,6 +79,7 @@ export class ChainWorld {
     if (!(code in CODES))
       throw refusal("no_shop", `The contract at ${address} is not the candle shop. Do not pay anything there.`);
     this.storage = new ShopStorage(state, address, code);
+    this.#lists = new OrderLists(contract, this.storage);
     // Test chains are recreated with the same chain id, and often with the same addresses.
     this.place = `${config.genesis} ${address}`;
     if (!state.isProven) return;
@@ -165,9 +164,9 @@ export class ChainWorld {
     return Math.max(Number(timestamp), Math.floor(Date.now() / 1000));
   }
 
-  // A value that changes whenever anything in the shop has changed.
-  stamp() {
-    return this.storage.stamp();
+  // A value that changes whenever anything in the shop has changed, or a list is still incomplete.
+  async stamp() {
+    return `${await this.storage.stamp()} ${this.#lists.unfinishedSearches}`;
   }
 
   /**
@@ -244,55 +243,19 @@ export class ChainWorld {
     return found;
   }
 
-  // The caller's orders, newest first, and whether there are older orders to search. Each page
-  // searches a few hundred of the shop's orders.
+  // The first `pages` pages of the caller's orders, newest first; see OrderList.
   ownOrders(pages) {
-    const me = this.signer.address;
-    return this.#newest((order) => order.buyer === me, pages);
+    return this.#lists.ofBuyer(this.signer.address, pages);
   }
 
   // The same for all orders in a status, oldest first.
-  async board(status, pages) {
-    const found = await this.#newest((order) => order.status === status, pages);
-    return { ...found, orders: found.orders.reverse() };
+  board(status, pages) {
+    return this.#lists.inStatus(status, pages);
   }
 
   // The same for all finished orders, newest first.
   finished(pages) {
-    return this.#newest(isFinal, pages);
-  }
-
-  // More than a third of the nodes are asked which orders match, so that no faulty node can hide
-  // one. Each order is then verified. A node that is behind does not count.
-  async #newest(wanted, pages) {
-    const last = await this.storage.orderCount();
-    const { number } = await this.contract.state.head();
-    const end = Math.max(0, last - pages * READS * PAGE);
-    const reads = [];
-    for (let first = last - PAGE + 1; first + PAGE - 1 > end; first -= PAGE)
-      reads.push([Math.max(first, end + 1), Math.min(PAGE, first + PAGE - 1 - end)]);
-    if (!reads.length) return { orders: [], more: false };
-    const calls = reads.map((read) => this.contract.asking("orders", ...read));
-    const enough = Math.floor((this.rpc.nodes.length - 1) / 3) + 1;
-    const isBehind = (answers) => Number(answers[0]) < Number(number);
-    const told = await this.rpc.told([["eth_blockNumber"], ...calls], enough, isBehind);
-    if (!told.length) throw new NoAnswer("no node answers");
-    const ids = new Set(told.flatMap((answers) => this.#wantedIn(answers, reads, wanted)));
-    const found = await this.storage.orders([...ids].sort((a, b) => b - a));
-    return { orders: found.filter((order) => order && wanted(order)), more: end > 0 };
-  }
-
-  #wantedIn(answers, reads, wanted) {
-    try {
-      return answers.slice(1).flatMap((data, at) =>
-        this.contract.reading("orders", data).flatMap(([buyer, ...fields], n) => {
-          const status = RULES.statuses[Number(fields[8]) - 1];
-          return wanted({ buyer, status }) ? [reads[at][0] + n] : [];
-        }),
-      );
-    } catch {
-      return []; // This node refused, or its response is malformed.
-    }
+    return this.#lists.finished(pages);
   }
 
   // Every step with its time and block, from the contract's events. If the nodes have pruned the
