@@ -32,6 +32,7 @@ from chandlery.bench.results.samples import (
     REPEATED_WRITE_OUTCOME,
     AuditedWrite,
     AuditSnapshot,
+    InvariantResult,
     OperationRecord,
     ReplicaState,
     RequestOutcome,
@@ -42,6 +43,7 @@ from chandlery.bench.workload.shop import SHOP_WORKLOAD
 
 ANOMALY_CATEGORIES = ("lost", "duplicated", "unexpected", "altered")
 REFERENCES_SHOWN_MAX = 3
+INVARIANT_CHECK_PREFIX = "invariant: "
 UNKNOWN_OUTCOME_CATEGORIES = ("recovered", "unknown")
 
 
@@ -231,6 +233,7 @@ def run_correctness_checks(
     if not workload.compares_values:
         name = f"no unexpected {wording.singular_noun}"
         checks.append(_anomaly_check(name, verdict.unexpected, verdict.stored_count))
+        checks += map(check_invariant, audit.invariants)
         if verdict.unidentified_count:
             detail = (
                 f"not audited: the ids of {verdict.unidentified_count} acknowledged "
@@ -259,6 +262,18 @@ def run_correctness_checks(
         _check_stock_matches_orders(audit),
         _check_replica_agreement(audit, wording),
     ]
+
+
+def check_invariant(result: InvariantResult) -> CheckResult:
+    """Judge one of a workload's invariants, which holds if no row violates it."""
+    detail = f"{result.violation_count:,} violating row(s)"
+    if result.examples:
+        detail += f": {'; '.join(result.examples)}"
+    return CheckResult(
+        replace_control_characters(INVARIANT_CHECK_PREFIX + result.name),
+        not result.violation_count,
+        replace_control_characters(detail),
+    )
 
 
 def _anomaly_check(name: str, anomalies: Sequence[str], total: int) -> CheckResult:

@@ -334,6 +334,7 @@ class WorkloadAdapter(ABC):
             result = await (user._run(method) if self.code.files else method)
         except RequestError as error:
             failure = error.answer
+            self._on_request_error(operation, error)
         except Exception as error:
             if not self.code.files:
                 raise
@@ -352,6 +353,9 @@ class WorkloadAdapter(ABC):
         if user.writes or any(write.unanswered for write in user._write_records):
             return replace(failure, outcome=RequestOutcome.UNKNOWN)
         return failure
+
+    def _on_request_error(self, operation: Operation, error: RequestError) -> None:  # noqa: B027
+        """Note the error that has ended an operation."""
 
     def _result_of_exception(self, error: Exception, user: User) -> AttemptResult:
         """Return the result of an attempt whose code raised an exception. Only a failed

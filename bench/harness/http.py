@@ -111,9 +111,16 @@ class StatusError(RequestError):
             text += f": {summary[:BODY_TEXT_LENGTH_MAX]}"
         super().__init__(result, "".join(filter(str.isprintable, text)), status)
         self.response = response
+        self.path = path
+        self.route = describe_route(request)
         if status in (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE):
             wait_text = response.headers.get("Retry-After", "")
             self.retry_after_s = parse_retry_after_s(wait_text)
+
+    @property
+    def text_without_ids(self) -> str:
+        """The message with the request's route, because its path may hold a token."""
+        return str(self).replace(self.path, self.route.partition(" ")[2], 1)
 
 
 def _summarize_body(response: Response) -> str:

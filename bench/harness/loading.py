@@ -122,6 +122,12 @@ def load_workload(path: Path) -> WorkloadFile:
     profile = _build_workload_profile(classes, source)
     if service is not None:
         declared = read_declarations(service)
+        is_audited = profile.audited and overrides_hook(service, "read_back")
+        if declared.values.get("invariants") and not is_audited:
+            declared.errors.append(
+                f"{service.__name__}.invariants are checked by the audit, which needs "
+                "read_back and an audited @write"
+            )
         if declared.errors:
             location = code.location_of_definition(service)
             raise WorkloadError(f"{location}: {'; '.join(declared.errors)}")

@@ -14,6 +14,7 @@ from urllib.parse import unquote, unquote_to_bytes
 
 from chandlery.bench.clients.http import JsonResponse, RequestFailed
 from chandlery.bench.clients.interface import (
+    Operation,
     ProgressCallback,
     RequestError,
     SetupResult,
@@ -59,6 +60,7 @@ from chandlery.bench.harness.http import URL_SAFE_CHARACTERS as URL_SAFE_CHARACT
 from chandlery.bench.harness.http import Params as Params
 from chandlery.bench.harness.http import are_valid_headers as are_valid_headers
 from chandlery.bench.harness.ids import IdLocator, parse_ids
+from chandlery.bench.harness.invariants import check_invariants
 from chandlery.bench.harness.keys import (
     REQUEST_NUMBER_SEPARATOR,
     find_key_suffixes,
@@ -71,11 +73,18 @@ from chandlery.bench.harness.query import (
     has_query,
     query_primary,
 )
+from chandlery.bench.harness.repeats import WriteRepeater
 from chandlery.bench.harness.settings import is_duration, read_declarations
 from chandlery.bench.harness.user import TIMEOUT_RESULT, Sender, User
-from chandlery.bench.results.samples import RequestOutcome, WriteRecord
+from chandlery.bench.results.samples import (
+    AuditSnapshot,
+    InvariantResult,
+    RequestOutcome,
+    WriteRecord,
+)
 from chandlery.bench.workload.profile import WRITE_OPERATION_KIND
-from chandlery.common.redaction import redact_url
+from chandlery.common.redaction import redact_url, redact_urls_in_text
+from chandlery.common.service_variables import remove_secrets, secret_values
 
 IDEMPOTENCY_HEADER = "Idempotency-Key"
 SECRET_HEADER_PATTERN = re.compile(
@@ -397,7 +406,11 @@ class ServiceUser(User, _ServiceRequests):
         self._acknowledged.append((write, response))
         if response._body and rules.expect is None and not self._has_ended:
             self._unchecked_writes.append(write)
-        if is_idempotent and self._adapter.is_checking:
+        if (repeater := self._adapter.repeater) is not None:
+            locator = self._adapter.id_locators[self.operation.step.operation]
+            find_ids = partial(locator.locate, write.request)
+            await repeater.repeat(write, is_idempotent, response, send, find_ids)
+        elif is_idempotent and self._adapter.is_checking:
             self._repeatable.append((write, send))
         return response
 
@@ -493,6 +506,10 @@ class ServiceWorkload(Workload[Service, ServiceUser]):
     """An SQL query with one column, or an `async def read_back(self, service)`. It
     returns the key or id of every applied write, as often as it was applied.
     """
+    invariants: ClassVar[Mapping[str, str]] = {}
+    """SQL queries by name, each of which selects the rows that violate a rule, such as
+    a counter that differs from its records. Every audit fails if one returns a row.
+    """
     write_delay_s: float = 30.0
     """Seconds that the audit waits for a write that was answered with 202, or for any
     write if there is a `worker`. The wait starts anew whenever a missing write arrives.
@@ -505,6 +522,8 @@ class ServiceWorkloadAdapter(WorkloadAdapter):
     reads = "server"
     user_type = ServiceUser
     workload: ServiceWorkload
+    repeater: WriteRepeater | None = None
+    """If it is set, it repeats writes instead of the check before the load."""
 
     def __init__(
         self,
@@ -538,6 +557,10 @@ class ServiceWorkloadAdapter(WorkloadAdapter):
             HTTPStatus.GONE,
         }
         """The errors that a read-back may catch, with those seen before the load."""
+        self._declared = read_declarations(type(workload))
+        self.invariants: Mapping[str, str] = self._declared.values.get("invariants", {})
+        self.latest_errors: dict[tuple[str, str | None], StatusError] = {}
+        """The latest error with each status, by operation and recorded error."""
 
     async def open(self) -> None:
         """Connect to the service."""
@@ -571,8 +594,7 @@ class ServiceWorkloadAdapter(WorkloadAdapter):
             self.is_setting_up = False
 
     async def _run_workload_setup(self) -> None:
-        if self.code.files:
-            self.notices += read_declarations(type(self.workload)).notices
+        self.notices += self._declared.notices
         self._is_in_workload_setup = True
         await super()._run_workload_setup()
         self.apply_workload_headers()
@@ -654,6 +676,34 @@ class ServiceWorkloadAdapter(WorkloadAdapter):
         else:
             await super().check_before_load(progress)
         self.is_checking = False
+        # A faulty query ends the run now. A violation is the audit's to report.
+        with self.code.add_location_to_errors(type(self.workload)):
+            await self._check_invariants(delay_s=None)
+
+    async def audit(self) -> AuditSnapshot:
+        """Look for this trial's writes, and check the workload's invariants."""
+        audit = await super().audit()
+        delay_s = self.write_delay_s(self._sent or ())
+        return replace(audit, invariants=await self._check_invariants(delay_s))
+
+    async def _check_invariants(
+        self, delay_s: float | None
+    ) -> tuple[InvariantResult, ...]:
+        if not self.invariants:
+            return ()
+        dsn = self._database_dsn or database_url_from_environment("an invariant")
+        return await check_invariants(dsn, self.invariants, self.redact, delay_s)
+
+    def redact(self, text: str) -> str:
+        """Return a text without the secrets of the workload and of its users."""
+        known = [*secret_values(self._declared.values["env"]), *self.code.secrets]
+        for state in self.client_states.values():
+            known += _state_secrets(state)
+        return redact_urls_in_text(remove_secrets(text, known))
+
+    def _on_request_error(self, operation: Operation, error: RequestError) -> None:
+        if isinstance(error, StatusError):
+            self.latest_errors[operation.step.operation, error.answer.error] = error
 
     def state_for_load_generators(self) -> dict[str, Any]:
         """Return the attributes that `adopt_setup_result` sets in other generators."""

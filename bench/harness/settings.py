@@ -12,6 +12,10 @@ from decimal import Decimal
 from typing import Any
 
 from chandlery.bench.harness.guesses import is_own_constant
+from chandlery.bench.harness.invariants import (
+    EXPECTED_INVARIANTS_FORMAT,
+    are_valid_invariants,
+)
 from chandlery.common.service_variables import are_valid_variables
 
 
@@ -30,6 +34,7 @@ CHECK_BY_SERVICE_SETTING: dict[str, tuple[str, Callable[[Any], bool]]] = {
     ),
     "worker": ("a string", lambda value: isinstance(value, str)),
     "write_delay_s": ("a number of seconds", is_duration),
+    "invariants": (EXPECTED_INVARIANTS_FORMAT, are_valid_invariants),
     "keeps_cookies": ("True or False", lambda value: isinstance(value, bool | None)),
 }
 """What each setting must be, and the test for that."""

@@ -52,13 +52,6 @@ def audit_section(result: RunResult) -> Section:
             "if it was not."
         )
         blocks += [_audit_table(result), Paragraph(note, "soft")]
-    verdicts = filter(None, (load.order_verdict for load in loads))
-    if any(verdict.lost and verdict.anomalies for verdict in verdicts):
-        note = (
-            "A record also counts as lost if the read-back leaves it out, or if it was "
-            "deleted in a way that the workload does not declare."
-        )
-        blocks.append(Paragraph(note, "soft"))
     blocks += map(Paragraph, warnings_before_load(result))
     blocks += _anomaly_lists(result)
     if any(c.passed is not None for load in loads for c in load.correctness_checks):

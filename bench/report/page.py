@@ -39,6 +39,7 @@ from chandlery.bench.report.charts import (
 from chandlery.bench.report.figures import medians_as_json
 from chandlery.bench.report.headline import headline_table
 from chandlery.bench.report.hosts import cluster_manifest_entry, hardware_summary
+from chandlery.bench.report.logs import log_lines
 from chandlery.bench.report.machine import describe_cores
 from chandlery.bench.report.markdown import escape_markdown, transform_report_text
 from chandlery.bench.report.overview import SMOKE_RUN_LABEL as SMOKE_RUN_LABEL
@@ -343,6 +344,7 @@ def summary_lines(result: RunResult) -> list[str]:
         *opening,
         as_terminal_lines([summary_table(result)]),
         _wrapped(region_lines(result)),
+        _wrapped(log_lines(result)),
         _wrapped([f"- {x}" for x in main_caveats(result)[:TERMINAL_CAVEATS_MAX]]),
     ]
     return [line for lines in paragraphs if lines for line in ("", *lines)][1:]

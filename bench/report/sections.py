@@ -34,6 +34,7 @@ from chandlery.bench.report.headline import (
     metric_cell,
 )
 from chandlery.bench.report.hosts import hosts_section
+from chandlery.bench.report.logs import log_section
 from chandlery.bench.report.method import method_section, rejected_trials_table
 from chandlery.bench.report.peak import peak_section
 from chandlery.bench.report.projection import capacity_projection_section
@@ -113,8 +114,9 @@ def detail_chapters(result: RunResult, shared: Collection[str] = ()) -> list[Cha
         ],
     )
     limits = _limits_chapter(result, shared)
+    logs = Chapter("Logs", log_section(result))
     if not any(target.trials or target.has_sweep for target in result.targets):
-        return [limits, method]
+        return [limits, logs, method]
     trust = Section(
         "Trust",
         [Paragraph(trust_note(result)), trust_table(result)],
@@ -126,6 +128,7 @@ def detail_chapters(result: RunResult, shared: Collection[str] = ()) -> list[Cha
         *_latency_and_failure_chapters(result),
         Chapter("Resources", sections=[_cost_section(result)]),
         Chapter("Audit", audit_section(result)),
+        logs,
         Chapter("Trust", trust),
         method,
     ]

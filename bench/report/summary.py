@@ -19,7 +19,11 @@ from chandlery.bench.analysis.advice import (
     summarize_target,
 )
 from chandlery.bench.analysis.failover import group_fault_experiments
-from chandlery.bench.analysis.orders import OrderVerdict, audit_wording
+from chandlery.bench.analysis.orders import (
+    INVARIANT_CHECK_PREFIX,
+    OrderVerdict,
+    audit_wording,
+)
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.terms import (
     unaudited_write_names,
@@ -56,6 +60,13 @@ ANOMALY_PHRASES = {
     "unexpected": "unexpected",
     "altered": "altered",
 }
+UNDECLARED_DELETION_NOTE = (
+    "A record also counts as lost if the read-back leaves it out, or if it was "
+    "deleted. If an operation deletes it, call user.will_delete() before that request."
+)
+UNCHECKED_UPDATES_NOTE = (
+    "Updates were not checked, because the workload declares no invariants."
+)
 MEDIANS_ONLY_NOTE = "Only the medians of this run were kept, so it recommends nothing."
 
 
@@ -282,7 +293,35 @@ def audit_summary(result: RunResult) -> str:
             "If the database reused ids, that could hide a loss; an audit by "
             "user.key rules this out."
         )
-    return " ".join(sentences)
+    if any(audit.lost and audit.anomalies for audit in audits):
+        sentences.append(UNDECLARED_DELETION_NOTE)
+    return " ".join([*sentences, *_invariant_sentences(result)])
+
+
+def _invariant_sentences(result: RunResult) -> list[str]:
+    """Say whether a user's service kept its invariants, or that it declared none."""
+    loads = [
+        load
+        for target in result.measured_targets
+        if target.descriptor and target.descriptor.world == "central"
+        for load in target.audited_loads
+        if load.order_verdict is not None
+    ]
+    if result.workload.is_builtin or not loads:
+        return []
+    checks = [
+        check
+        for load in loads
+        for check in load.correctness_checks
+        if check.name.startswith(INVARIANT_CHECK_PREFIX)
+    ]
+    if not checks:
+        return [UNCHECKED_UPDATES_NOTE]
+    declared = format_count(len({check.name for check in checks}), "invariant")
+    violated = len({check.name for check in checks if not check.passed})
+    if not violated:
+        return [f"The workload's {declared} held."]
+    return [f"{violated} of the workload's {declared} did not hold."]
 
 
 def _data_loss_sentence(audits: Sequence[OrderVerdict], result: RunResult) -> str:

@@ -21,9 +21,10 @@ REPEATED_WRITE_OUTCOME = "repeated"
 """Marks a stored record that only the retry of another write can have created."""
 DELETED_WRITE_OUTCOME = "deleted"
 """Marks an acknowledged write whose record the workload has or may have deleted."""
-AUDIT_FORMAT_VERSION = 3
+AUDIT_FORMAT_VERSION = 4
 """Version 1 has no number, and no `writes` in the audit or in the trial's history.
-Version 2 knows nothing of deletions, deferred writes and reused ids.
+Version 2 knows nothing of deletions, deferred writes and reused ids, and version 3
+nothing of invariants.
 """
 WORKLOAD_ERROR_PREFIX = "workload: "
 """Starts the error text of an attempt that failed because of the workload's code."""
@@ -322,6 +323,15 @@ class AuditedWrite:
 
 
 @dataclass(frozen=True, slots=True)
+class InvariantResult:
+    """The rows that violate one of a workload's invariants."""
+
+    name: str
+    violation_count: int
+    examples: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
 class AuditSnapshot:
     """The target's state after the run, read through its own interface.
 
@@ -346,6 +356,7 @@ class AuditSnapshot:
     """Why reading the addresses failed."""
     hidden_losses_max: int = 0
     """Number of losses that could go unnoticed if the target has reused their ids."""
+    invariants: tuple[InvariantResult, ...] = ()
 
     @classmethod
     def from_idempotency_keys(

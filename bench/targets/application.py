@@ -1,7 +1,7 @@
 """Prepares a user's service for a topology, and collects what it leaves behind.
 
-The service runs in the workload's folder. For a cluster, `pack_service` archives that
-folder, and `unpack_service` restores it on each host that runs an app server.
+The service runs in a copy of the workload's folder. For a cluster, `pack_service`
+archives that folder, and `unpack_service` restores it on each host of an app server.
 """
 
 import io
@@ -10,7 +10,7 @@ import os
 import re
 import shlex
 import tarfile
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -28,6 +28,7 @@ WORKER_OPTION_PREFIX = "--service-worker="
 PREPARED_SQL_FILE = "prepared.sql"
 SERVICE_START_TIMEOUT_S = 60.0
 """Seconds that a topology allows each copy of a service for its start."""
+OWN_PYTHON_NAMES = ("python", "python3")
 WEB_ROLES = ("web", "server")
 BYTES_SAVED_PER_LOG_MAX = 4 << 20  # Only this much of the end of each log is kept.
 SERVICE_FOLDER_MB_MAX = 200
@@ -89,6 +90,27 @@ def parse_service_start_error(output: str) -> str | None:
     """
     match = SERVICE_START_ERROR_PATTERN.search(output)
     return match and f"{match[1]}. Its last output:\n{match[2].strip()}"
+
+
+def python_hint(application: UserApplication) -> str:
+    """Return a line for an error of the application's commands, if one of them runs
+    chandlery's interpreter. It may lack the application's packages.
+    """
+    names = [
+        name
+        for name, words in application.commands.items()
+        if _program_of(words) in OWN_PYTHON_NAMES
+    ]
+    if not names:
+        return ""
+    return (
+        f"\nIn {' and '.join(names)}, `python` means chandlery's own interpreter. To "
+        "use yours, write `env python` or its path, such as `.venv/bin/python`."
+    )
+
+
+def _program_of(command: Sequence[str]) -> str:
+    return next((word for word in command if not re.match(r"\w+=", word)), "python")
 
 
 def topology_secrets(target_dir: Path) -> list[str]:
@@ -213,10 +235,8 @@ def executable_required_by_service(application: UserApplication) -> str | None:
     if the program is Python, comes with the service's folder, or cannot be checked yet:
     `prepare` may build it, and its path may depend on the host's environment.
     """
-    arguments = (arg for arg in application.command if not re.match(r"\w+=", arg))
-    program = next(arguments, "python")
-    program = expand_variables(program, application.env)
-    if program in ("python", "python3") or "$" in program:
+    program = expand_variables(_program_of(application.command), application.env)
+    if program in OWN_PYTHON_NAMES or "$" in program:
         return None
     if os.sep in program and not os.path.isabs(program):
         path = Path(os.path.normpath(application.folder / program))

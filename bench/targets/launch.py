@@ -65,6 +65,7 @@ from chandlery.bench.targets.application import (
     SERVICE_START_TIMEOUT_S,
     WEB_ROLES,
     parse_service_start_error,
+    python_hint,
     save_service_logs,
     service_environment,
     service_options,
@@ -86,6 +87,7 @@ from chandlery.bench.targets.processes import (
 from chandlery.bench.targets.processes import (
     ChildProcess as ChildProcess,
 )
+from chandlery.bench.targets.processes import ServiceStartError
 from chandlery.bench.targets.processes import (
     TargetError as TargetError,
 )
@@ -102,6 +104,11 @@ from chandlery.bench.targets.spec import (
     TargetSpec,
     parse_target,
     target_roles_by_component,
+)
+from chandlery.bench.targets.working_copy import (
+    TOO_LARGE_WARNING,
+    keep_new_logs,
+    make_working_copy,
 )
 from chandlery.bench.workload.fault_kinds import (
     FAULT_KINDS_USING_CGROUPS,
@@ -198,7 +205,9 @@ class Launcher:
         self._fault_tools = FaultTools()
         self._exit_stack = ExitStack()
         self._service = self.spec.application if self.spec.kind == "central" else None
+        self._working_copy: Path | None = None
         self._folder_watch: FolderWatch | None = None
+        self._original_folder_watch: FolderWatch | None = None
         self.warnings: list[str] = []
         """What a user's service did that its figures do not show; `stop` sets this."""
 
@@ -225,7 +234,10 @@ class Launcher:
         if self.spec.kind == "synthetic":
             target_dir.mkdir()
         await self._prepare_fault_tools(target_dir)
-        argv = up_command(self.spec, target_dir, self._cpu_allowance_cores)
+        service_folder = await asyncio.to_thread(self._copy_service_folder)
+        argv = up_command(
+            self.spec, target_dir, self._cpu_allowance_cores, service_folder
+        )
         if self._site_network is not None and self.spec.kind == "central":
             self._site_network.load_balancer_address = (
                 LOOPBACK_HOST,
@@ -266,7 +278,7 @@ class Launcher:
             )
         if service is not None and len(web_server_names(self.spec)) > 1:
             self._folder_watch = await asyncio.to_thread(
-                FolderWatch, service.folder, [self._log_folder, self._temp_folder]
+                FolderWatch, self._working_copy or service.folder, self._own_folders
             )
         return RunningTarget(
             self.spec.name,
@@ -275,6 +287,23 @@ class Launcher:
             self._fault_tools,
             self._site_network,
         )
+
+    @property
+    def _own_folders(self) -> list[Path]:
+        return [self._log_folder, self._temp_folder]
+
+    def _copy_service_folder(self) -> str:
+        """Return the path of a new copy of a user's folder, or "" if there is none."""
+        if self._service is None:
+            return ""
+        folder = self._service.folder
+        root = self._temp_folder / "files"
+        self._working_copy = make_working_copy(folder, root, self._own_folders)
+        if self._working_copy is None:
+            self.warnings.append(TOO_LARGE_WARNING)
+            return ""
+        self._original_folder_watch = FolderWatch(folder, self._own_folders)
+        return str(self._working_copy)
 
     async def _wait_until_serving(
         self, child: "ChildProcess", target_dir: Path
@@ -285,17 +314,22 @@ class Launcher:
             async with asyncio.timeout(timeout_s):
                 while not await _is_target_serving(target_dir / "descriptor.json"):
                     if child.exit_code is not None:
-                        reason = parse_service_start_error(child.read_output()) or (
-                            f"'{child.command_line}' ended with exit code "
-                            f"{child.exit_code}; output: {child.log_tail()}"
-                        )
-                        raise TargetError(reason)
+                        raise self._start_error(child)
                     await asyncio.sleep(READINESS_POLL_INTERVAL_S)
         except TimeoutError:
             raise TargetError(
                 f"'{child.command_line}' was not ready within {timeout_s:g} s; "
                 f"output: {child.log_tail()}"
             ) from None
+
+    def _start_error(self, child: ChildProcess) -> TargetError:
+        reason = parse_service_start_error(child.read_output())
+        if reason and self._service is not None:
+            return ServiceStartError(reason + python_hint(self._service))
+        return TargetError(
+            f"'{child.command_line}' ended with exit code {child.exit_code}; "
+            f"output: {child.log_tail()}"
+        )
 
     async def _set_up_sites(self) -> None:
         """Assign the components to sites, and set up the proxies that delay traffic
@@ -466,9 +500,13 @@ class Launcher:
         names = web_server_names(self.spec)
         secrets = secret_values(self._service.env)
         save_service_logs(target_dir, names, self._log_folder, secrets)
-        self.warnings = restart_warnings(self._log_folder)
+        self.warnings += restart_warnings(self._log_folder)
         if self._folder_watch is not None:
             self.warnings += self._folder_watch.warnings()
+        if self._original_folder_watch is not None:
+            self.warnings += self._original_folder_watch.warnings_for_original()
+        if self._working_copy is not None and self._working_copy.is_dir():
+            keep_new_logs(self._working_copy, self._service.folder)
 
 
 def make_temp_folder_for_sockets(prefix: str) -> Path:

@@ -15,6 +15,7 @@ from chandlery.bench.machine.cleanup import remove_folder_if_killed
 from chandlery.bench.targets.application import (
     PREPARED_SQL_FILE,
     parse_service_start_error,
+    python_hint,
     read_log_end,
     topology_secrets,
 )
@@ -49,7 +50,7 @@ class PreparationOutcome:
         with (log_folder / "prepare.log").open("a", encoding="utf-8") as log:
             log.write(self.log)
         if self.error:
-            raise WorkloadError(self.error)
+            raise WorkloadError(self.error + python_hint(application))
         prepared = PreparedApplication(self.sql, self.archive)
         application.prepared_by_folder[application.folder] = prepared
 

@@ -29,6 +29,10 @@ class TargetError(BenchError):
     """A target could not be started; the text includes its last output."""
 
 
+class ServiceStartError(TargetError):
+    """A target could not be started because a user's service or worker did not."""
+
+
 def find_chandlery_executable() -> list[str]:
     """Return the `chandlery` script in this Python's directory, or else on PATH."""
     sibling_script = Path(sys.executable).parent / "chandlery"

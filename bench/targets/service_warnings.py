@@ -33,25 +33,36 @@ class FolderWatch:
         self._versions = self._read_versions()
 
     def warnings(self) -> list[str]:
-        """Return a sentence that names the written files, if there are any."""
-        versions = self._read_versions()
-        if max(len(versions), len(self._versions)) > SERVICE_FOLDER_FILES_MAX:
+        """Return a sentence that names the files that web servers wrote, if any."""
+        if len(self._versions) > SERVICE_FOLDER_FILES_MAX:
             return [
                 "the web servers shared a folder of more than "
                 f"{SERVICE_FOLDER_FILES_MAX:,} files, which was not checked for uploads"
             ]
-        written = versions.items() - self._versions.items()
-        names = sorted({self._short_name(path) for path, _ in written})
-        if not names:
+        if not (names := self.written_names()):
             return []
-        text = ", ".join(names[:PATHS_NAMED_MAX])
-        if len(names) > PATHS_NAMED_MAX:
-            text += " and others"
         return [
-            f"files were written in the folder that the web servers shared ({text}). "
+            f"files were written in the folder that the web servers shared ({names}). "
             "On separate machines, each server would see only its own files, and they "
             "would be lost with it"
         ]
+
+    def warnings_for_original(self) -> list[str]:
+        """Return a sentence if files were written here, and not in the working copy."""
+        if not (names := self.written_names()):
+            return []
+        return [
+            f"files were written in the workload's own folder ({names}), so later "
+            "starts saw them. If the service wrote them, give it relative paths, which "
+            "lead to a new copy of the folder on each start"
+        ]
+
+    def written_names(self) -> str:
+        """Return the first few places where files were written, or ""."""
+        written = self._read_versions().items() - self._versions.items()
+        names = sorted({self._short_name(path) for path, _ in written})
+        text = ", ".join(names[:PATHS_NAMED_MAX])
+        return f"{text} and others" if len(names) > PATHS_NAMED_MAX else text
 
     def _short_name(self, path: Path) -> str:
         folders = path.relative_to(self._folder).parent.parts[:PATH_DEPTH_NAMED_MAX]

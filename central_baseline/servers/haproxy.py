@@ -565,6 +565,8 @@ listen standbys
 global
     log stdout format iso local0 notice
     {_connection_limit_line(MAX_PROXY_CONNECTIONS)}
+    # A node counts as up until its first check, which must not wait a whole interval.
+    max-spread-checks 100ms
 {_thread_limit_line(threads)}
 {resolvers}defaults
     log global

@@ -21,7 +21,10 @@ from chandlery.bench.commands.workload_options import (
 from chandlery.bench.errors import BenchError
 from chandlery.bench.harness.mistakes import WorkloadError
 from chandlery.bench.targets import launch
-from chandlery.bench.targets.application import executables_required_by_service
+from chandlery.bench.targets.application import (
+    executables_required_by_service,
+    python_hint,
+)
 from chandlery.bench.targets.launch import Launcher, TargetError
 from chandlery.bench.targets.service_warnings import FolderWatch, restart_warnings
 from chandlery.bench.targets.spec import parse_target
@@ -53,6 +56,7 @@ async def main():
         INSERT INTO "My app".notes (text) VALUES ('é');
         ALTER TABLE "My app".notes ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
     ''')
+    open("prepared.txt", "w").close()
     print("migrated", os.environ["DB"], os.environ["API_KEY"])
 asyncio.run(main())
 """
@@ -88,6 +92,7 @@ def test_numbers_and_paths_in_env_become_text(tmp_path: Path) -> None:
         ("env = {'A=marked': ''}", "env['A=']"),
         ("env = 'marked'", "env"),
         ("worker = ['a']", "worker"),
+        ("invariants = ['SELECT 1']", "invariants"),
         ("prepare_timeout_s = 0", "prepare_timeout_s"),
     ],
 )
@@ -98,6 +103,11 @@ def test_faulty_declaration_is_refused_by_name(
         declare(tmp_path, line)
     assert f"Site.{name} must be" in str(error.value)
     assert "marked" not in str(error.value)
+
+
+def test_invariants_that_no_audit_would_check_are_refused(tmp_path: Path) -> None:
+    with pytest.raises(WorkloadError, match=r"Site\.invariants .* read_back"):
+        declare(tmp_path, "invariants = {'none': 'SELECT 1'}")
 
 
 @pytest.mark.parametrize(
@@ -174,7 +184,9 @@ async def test_targets_share_one_preparation_and_keep_logs_without_secrets(
             analyzed = "SELECT relname FROM pg_stat_user_tables WHERE analyze_count > 0"
             assert [row[0] for row in await connection.fetch(analyzed)] == ["words"]
             await connection.close()
-            (tmp_path / "upload").write_text(name)
+            [copy] = running.folder.parent.glob(f"files{tmp_path.resolve()}")
+            assert sorted(path.name for path in copy.glob("*.txt")) == ["prepared.txt"]
+            (copy / "upload.txt").write_text(name)
         finally:
             await launcher.stop()
         assert len(launcher.warnings) == warning_count
@@ -216,6 +228,13 @@ async def test_worker_that_cannot_start_fails_the_target(tmp_path: Path) -> None
         await launcher.stop()
     assert restart_warnings(tmp_path / "logs")
     assert not any("marked" in log.read_text() for log in tmp_path.glob("logs/*"))
+
+
+def test_start_error_says_which_commands_use_chandlerys_python(tmp_path: Path) -> None:
+    lines = "prepare = 'A=1 python3 migrate.py'", "worker = 'env python work.py'"
+    application = declare(tmp_path, *lines).application
+    assert "In command and prepare, `python` means" in python_hint(application)
+    assert not python_hint(UserApplication(tmp_path, ("env", "python", "app.py")))
 
 
 def test_inherited_secret_that_a_variable_uses_is_redacted(
@@ -266,7 +285,9 @@ async def test_worker_gets_dotted_variables_that_were_expanded_in_order(
 async def test_exit_of_the_service_is_reported_but_an_injected_fault_is_not(
     tmp_path: Path,
 ) -> None:
-    script = f"echo $$ > pid; exec {sys.executable} -m http.server -b $HOST $PORT"
+    script = (
+        f"echo $$ > {tmp_path}/pid; exec {sys.executable} -m http.server -b $HOST $PORT"
+    )
     launcher = launcher_for("single", UserApplication(tmp_path, ("sh", "-c", script)))
     log = tmp_path / "logs/up.log"
     try:
@@ -280,5 +301,6 @@ async def test_exit_of_the_service_is_reported_but_an_injected_fault_is_not(
         await until(lambda: "dead (signal 15)" in log.read_text())
     finally:
         await launcher.stop()
-    (warning,) = launcher.warnings
+    warning, about_files = launcher.warnings
+    assert "own folder (pid)" in about_files
     assert "service exited" in warning

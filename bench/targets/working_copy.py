@@ -1,0 +1,110 @@
+"""Gives each start of a user's service its own copy of the application's folder.
+
+Every start gets the database as `prepare` left it, so it must also get the files that
+way. Undoing a service's changes in the folder itself would endanger the user's files,
+because nothing shows who has written a file.
+
+The copy stands in a tree of symbolic links to the folder's surroundings, so that a path
+such as `../venv/bin/gunicorn` still works. Installed packages, version control and logs
+are linked too, rather than copied.
+"""
+
+import os
+import shutil
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from chandlery.bench.targets.application import (
+    SERVICE_FOLDER_FILES_MAX,
+    is_path_skipped,
+)
+
+COPIED_MB_MAX = 1000
+LOG_FOLDER_NAMES = ("log", "logs")
+TOO_LARGE_WARNING = (
+    f"the workload's folder has more than {COPIED_MB_MAX:,} MB or "
+    f"{SERVICE_FOLDER_FILES_MAX:,} files, so it was not copied, and each start saw the "
+    "files of earlier ones"
+)
+
+
+def make_working_copy(
+    folder: Path, root: Path, own_folders: Collection[Path] = ()
+) -> Path | None:
+    """Copy `folder` into the new directory `root`, and return the copy's path. Return
+    None if the folder is too large. `own_folders` belong to the benchmark.
+    """
+    folder = folder.resolve()
+    entries = []
+    size = 0
+    for path, is_copied in _walk(folder, folder, {p.resolve() for p in own_folders}):
+        entries.append((path, is_copied))
+        with suppress(FileNotFoundError):
+            size += path.lstat().st_size if is_copied else 0
+        if size > COPIED_MB_MAX * 10**6 or len(entries) > SERVICE_FOLDER_FILES_MAX:
+            return None
+    root.mkdir(mode=0o700)
+    copy = _link_surroundings(folder, root)
+    for path, is_copied in entries:
+        destination = copy / path.relative_to(folder)
+        with suppress(FileNotFoundError):  # It was a temporary file.
+            if not is_copied:
+                destination.symlink_to(path)
+            elif path.is_dir() and not path.is_symlink():
+                destination.mkdir(mode=path.stat().st_mode | 0o700)
+            else:
+                shutil.copy2(path, destination, follow_symlinks=False)
+    return copy
+
+
+def keep_new_logs(copy: Path, folder: Path) -> None:
+    """Put the logs that a service began in its copy where its user will look for them.
+    Later starts write to them directly.
+    """
+    for path in copy.iterdir():
+        destination = folder / path.name
+        is_new = not (path.is_symlink() or os.path.lexists(destination))
+        if is_new and _is_log(path) and os.access(folder, os.W_OK):
+            shutil.move(path, destination)
+
+
+def _is_log(path: Path) -> bool:
+    return path.suffix == ".log" or path.name in LOG_FOLDER_NAMES
+
+
+def _walk(
+    parent: Path, top: Path, own_folders: Collection[Path]
+) -> Iterator[tuple[Path, bool]]:
+    """Yield each path, and whether it is copied rather than linked."""
+    for path in sorted(parent.iterdir()):
+        if path.is_symlink():
+            yield path, True
+        elif (
+            path in own_folders
+            or not os.access(path, os.R_OK | (os.X_OK if path.is_dir() else 0))
+            or path.name == "node_modules"
+            or is_path_skipped(path)
+            # Further down, a `.log` file may be the journal of an embedded database.
+            or (parent == top and _is_log(path))
+        ):
+            yield path, False
+        elif path.is_dir():
+            yield path, True
+            yield from _walk(path, top, own_folders)
+        else:
+            yield path, path.is_file()
+
+
+def _link_surroundings(folder: Path, root: Path) -> Path:
+    """Create the folders from `root` down to the copy, with links to their siblings."""
+    original = Path(folder.anchor)
+    mirror = root
+    for name in folder.parts[1:]:
+        with suppress(PermissionError):  # One may enter a folder but not list it.
+            for sibling in original.iterdir():
+                if sibling.name != name:
+                    (mirror / sibling.name).symlink_to(sibling)
+        original, mirror = original / name, mirror / name
+        mirror.mkdir()
+    return mirror
