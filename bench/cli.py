@@ -55,8 +55,8 @@ def configure_compare(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "--scenario",
-        help="the name of a shipped scenario, or a TOML file (default: "
-        f"{DEFAULT_SCENARIO})",
+        help="the name of a shipped scenario, or a TOML file; `check` tests whether "
+        f"your application is safe on several servers (default: {DEFAULT_SCENARIO})",
         metavar="SCENARIO",
     )
     _add_run_arguments(parser)

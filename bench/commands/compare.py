@@ -23,6 +23,7 @@ from chandlery.bench.clients.transactions import read_funders
 from chandlery.bench.cluster import placement
 from chandlery.bench.cluster.launch import open_cluster
 from chandlery.bench.cluster.preflight import ClusterPlan, preflight
+from chandlery.bench.commands import check
 from chandlery.bench.commands.machine_plan import (
     allowance_notices,
     check_same_cpu_allowance,
@@ -123,6 +124,7 @@ from chandlery.bench.targets.spec import (
 from chandlery.bench.workload.fitting import LOAD_FIT_KEY, LoadFit, plan_load_fit
 from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.reading import (
+    CHECK_SCENARIO,
     find_scenario,
     load_scenario,
     parse_scenario,
@@ -151,6 +153,8 @@ SIGNAL_EXIT_BASE = 128  # Exit codes from 128 up mean that a signal stopped the 
 def run(arguments: argparse.Namespace) -> int:
     """Start or resume a run, and print its report."""
     _require_report_libraries()
+    if arguments.scenario == CHECK_SCENARIO:
+        return check.run(arguments)
     terminal = Terminal()
     if warning := logout_warning():
         terminal.print_line(warning)

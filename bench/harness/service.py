@@ -696,10 +696,14 @@ class ServiceWorkloadAdapter(WorkloadAdapter):
 
     def redact(self, text: str) -> str:
         """Return a text without the secrets of the workload and of its users."""
+        return redact_urls_in_text(remove_secrets(text, self.known_secrets()))
+
+    def known_secrets(self) -> list[str]:
+        """Return the secrets in `env` and in all clients' headers and cookies."""
         known = [*secret_values(self._declared.values["env"]), *self.code.secrets]
         for state in self.client_states.values():
             known += _state_secrets(state)
-        return redact_urls_in_text(remove_secrets(text, known))
+        return known
 
     def _on_request_error(self, operation: Operation, error: RequestError) -> None:
         if isinstance(error, StatusError):

@@ -52,9 +52,8 @@ def quote_errors(errors: Counter[LoggedError], per_source: int) -> list[str]:
 
 
 def _errors_by_target(result: RunResult) -> dict[str, Counter[LoggedError]]:
-    if result.workload.is_builtin:
-        return {}
     return {
-        target.name: count_errors(read_logs(result.folder / "targets" / target.name))
-        for target in result.targets
+        name: count_errors(read_logs(result.folder / "targets" / name))
+        for name in (target.name for target in result.targets)
+        if name in result.manifest.get("services", ())
     }

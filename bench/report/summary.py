@@ -307,7 +307,7 @@ def _invariant_sentences(result: RunResult) -> list[str]:
         for load in target.audited_loads
         if load.order_verdict is not None
     ]
-    if result.workload.is_builtin or not loads:
+    if result.workload.compares_values or not loads:
         return []
     checks = [
         check

@@ -92,14 +92,14 @@ def parse_service_start_error(output: str) -> str | None:
     return match and f"{match[1]}. Its last output:\n{match[2].strip()}"
 
 
-def python_hint(application: UserApplication) -> str:
-    """Return a line for an error of the application's commands, if one of them runs
-    chandlery's interpreter. It may lack the application's packages.
+def python_hint(application: UserApplication, *commands: str) -> str:
+    """Return a line for an error of the named commands, if one of them runs
+    chandlery's interpreter, which may lack the application's packages.
     """
     names = [
         name
         for name, words in application.commands.items()
-        if _program_of(words) in OWN_PYTHON_NAMES
+        if name in commands and _program_of(words) in OWN_PYTHON_NAMES
     ]
     if not names:
         return ""

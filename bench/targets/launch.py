@@ -325,7 +325,8 @@ class Launcher:
     def _start_error(self, child: ChildProcess) -> TargetError:
         reason = parse_service_start_error(child.read_output())
         if reason and self._service is not None:
-            return ServiceStartError(reason + python_hint(self._service))
+            hint = python_hint(self._service, "command", "worker")
+            return ServiceStartError(reason + hint)
         return TargetError(
             f"'{child.command_line}' ended with exit code {child.exit_code}; "
             f"output: {child.log_tail()}"

@@ -50,7 +50,7 @@ class PreparationOutcome:
         with (log_folder / "prepare.log").open("a", encoding="utf-8") as log:
             log.write(self.log)
         if self.error:
-            raise WorkloadError(self.error + python_hint(application))
+            raise WorkloadError(self.error + python_hint(application, "prepare"))
         prepared = PreparedApplication(self.sql, self.archive)
         application.prepared_by_folder[application.folder] = prepared
 

@@ -68,6 +68,10 @@ if TYPE_CHECKING:
     from chandlery.bench.workload.sites import Site
 
 
+CHECK_SCENARIO = "check"
+"""The name of the check of an application, which has fixed steps instead of a file."""
+
+
 def find_scenario(name: str) -> Path:
     """Return the path of a shipped scenario or a file, or raise BenchError."""
     shipped_path = SHIPPED_SCENARIOS_DIR / f"{name}.toml"
@@ -76,7 +80,11 @@ def find_scenario(name: str) -> Path:
     path = Path(name)
     if path.is_file():
         return path
-    names = sorted(p.stem for p in SHIPPED_SCENARIOS_DIR.glob("*.toml"))
+    if name == CHECK_SCENARIO:
+        raise BenchError("the check is run only by `compare --scenario check`")
+    names = sorted(
+        [CHECK_SCENARIO, *(p.stem for p in SHIPPED_SCENARIOS_DIR.glob("*.toml"))]
+    )
     raise BenchError(
         f"there is no scenario '{name}'; shipped are {', '.join(names)}, or name a "
         f"file{suggest_closest_name(name, names)}"

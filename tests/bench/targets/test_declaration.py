@@ -233,8 +233,9 @@ async def test_worker_that_cannot_start_fails_the_target(tmp_path: Path) -> None
 def test_start_error_says_which_commands_use_chandlerys_python(tmp_path: Path) -> None:
     lines = "prepare = 'A=1 python3 migrate.py'", "worker = 'env python work.py'"
     application = declare(tmp_path, *lines).application
-    assert "In command and prepare, `python` means" in python_hint(application)
-    assert not python_hint(UserApplication(tmp_path, ("env", "python", "app.py")))
+    hint = python_hint(application, *application.commands)
+    assert "In command and prepare, `python` means" in hint
+    assert not python_hint(application, "worker")
 
 
 def test_inherited_secret_that_a_variable_uses_is_redacted(

@@ -1,0 +1,217 @@
+"""Judges the check of an application: what went wrong in each step, and what it means.
+
+The check judges behaviour rather than speed. A busy machine can cause timeouts and
+refusals, so those count only if an operation never works reliably again.
+"""
+
+import re
+from collections import Counter
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass, field
+from enum import Enum, StrEnum, auto
+
+from chandlery.bench.analysis.logs import LoggedError
+from chandlery.bench.errors import ExitCode
+from chandlery.bench.results.samples import WORKLOAD_ERROR_PREFIX, OperationRecord
+
+BUSY_STATUSES = (408, 429, 502, 503, 504)
+STATUS_PATTERN = re.compile(r"http_(\d+)")
+NO_RESPONSE_PATTERN = re.compile(rf"timeout$|(?!{WORKLOAD_ERROR_PREFIX})\w+: ")
+"""Matches the error of a request without a response, such as `ClientOSError: ...`."""
+
+
+class Step(StrEnum):
+    """A line of the checklist."""
+
+    ONE_SERVER = "one_server"
+    TWO_SERVERS = "two_web_servers"
+    REPEATED_WRITE = "repeated_write"
+    CONCURRENT_WRITES = "concurrent_writes"
+    LAGGING_STANDBY = "lagging_standby"
+    WEB_SERVER_LOSS = "web_server_loss"
+    FAILOVER = "failover"
+
+
+class Status(StrEnum):
+    """The result of a line. A warning does not fail the check."""
+
+    PASSED = "passed"
+    WARNING = "warning"
+    FAILED = "failed"
+    NOT_TESTED = "not tested"
+
+
+class ErrorKind(Enum):
+    """Why an operation failed."""
+
+    BUSY = auto()
+    """There was no response, or one that asks the client to try again."""
+    SERVER_ERROR = auto()
+    REFUSED = auto()
+    WRONG_ANSWER = auto()
+
+
+class ProblemKind(StrEnum):
+    """What a problem is about."""
+
+    SETUP = "setup"
+    ERROR = "error"
+    WRONG_ANSWER = "wrong_answer"
+    NOT_RECOVERED = "not_recovered"
+    LOST = "lost"
+    DUPLICATED = "duplicated"
+    UNEXPECTED = "unexpected"
+    INVARIANT = "invariant"
+    DEPLOYMENT = "deployment"
+
+
+@dataclass(frozen=True, slots=True)
+class Problem:
+    """One finding. `subject` names the operation or the invariant, if there is one."""
+
+    kind: ProblemKind
+    subject: str
+    evidence: str
+    http_status: int | None = None
+    is_warning: bool = False
+
+
+@dataclass(slots=True)
+class StepResult:
+    """What one step showed on one target."""
+
+    step: Step
+    web_servers: int
+    operation_count: int = 0
+    problems: list[Problem] = field(default_factory=list)
+    not_tested: str = ""
+    """Why the step shows nothing, or too little to pass."""
+    is_undecided: bool = False
+    """Whether the reason lies in the run, rather than in what the workload declares."""
+    notes: list[str] = field(default_factory=list)
+    logged_errors: Counter[LoggedError] = field(default_factory=Counter)
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether a problem is more than a warning."""
+        return any(not problem.is_warning for problem in self.problems)
+
+    @property
+    def status(self) -> Status:
+        """The result of this step alone."""
+        if self.has_failed:
+            return Status.FAILED
+        if self.problems and not self.is_undecided:
+            return Status.WARNING
+        return Status.NOT_TESTED if self.not_tested else Status.PASSED
+
+
+@dataclass(frozen=True, slots=True)
+class ChecklistLine:
+    """A step's worst result. `needs_two_servers` says that one server was fine."""
+
+    result: StepResult
+    needs_two_servers: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Checklist:
+    """The lines of a check, one for each step."""
+
+    lines: Sequence[ChecklistLine]
+
+    @property
+    def exit_code(self) -> ExitCode:
+        """The exit code of the check. A line that the workload's declarations leave
+        untested is no error.
+        """
+        results = [line.result for line in self.lines]
+        if any(_is_mistake_in_workload(result) for result in results):
+            return ExitCode.USAGE_ERROR
+        if any(result.has_failed for result in results):
+            return ExitCode.CHECK_FAILED
+        if any(result.is_undecided for result in results):
+            return ExitCode.INVALID_MEASUREMENT
+        return ExitCode.OK
+
+
+def _is_mistake_in_workload(result: StepResult) -> bool:
+    return result.step is Step.ONE_SERVER and any(
+        problem.kind is ProblemKind.SETUP and (problem.http_status or 0) < 500
+        for problem in result.problems
+    )
+
+
+def judge_steps(results: Sequence[StepResult]) -> Checklist:
+    """Return the checklist. A step that ran on several targets gets its worst result,
+    and a step that never ran is undecided.
+    """
+    lines = []
+    for step in Step:
+        own = [result for result in results if result.step is step] or [
+            StepResult(step, 0, not_tested="the check ended early", is_undecided=True)
+        ]
+        worst = max(own, key=_severity)
+        is_fine_alone = step is Step.TWO_SERVERS or any(
+            result.web_servers == 1 and not result.problems for result in own
+        )
+        needs_two = worst.web_servers > 1 and worst.has_failed and is_fine_alone
+        lines.append(ChecklistLine(worst, needs_two))
+    return Checklist(lines)
+
+
+def _severity(result: StepResult) -> tuple[bool, ...]:
+    return (
+        result.has_failed,
+        result.is_undecided,
+        bool(result.problems),
+        bool(result.not_tested),
+    )
+
+
+def error_of(record: OperationRecord) -> str:
+    """Return the error with which an operation ended, or "" if it succeeded."""
+    return "" if record.outcome == "ok" else record.attempts[-1].error or "no reason"
+
+
+def http_status_of(error: str) -> int | None:
+    """Return the status in a recorded error, if it is about a response."""
+    return int(match[1]) if (match := STATUS_PATTERN.fullmatch(error)) else None
+
+
+def classify_error(error: str) -> ErrorKind:
+    """Return the kind of a recorded error."""
+    status = http_status_of(error)
+    if status in BUSY_STATUSES or NO_RESPONSE_PATTERN.match(error):
+        return ErrorKind.BUSY
+    if status is not None and status >= 500:
+        return ErrorKind.SERVER_ERROR
+    return ErrorKind.WRONG_ANSWER if "AssertionError" in error else ErrorKind.REFUSED
+
+
+def count_unexcused_errors(
+    records: Iterable[OperationRecord], excused: Collection[ErrorKind]
+) -> Counter[str]:
+    """Count the errors of these operations, except those of the excused kinds."""
+    errors = filter(None, map(error_of, records))
+    return Counter(error for error in errors if classify_error(error) not in excused)
+
+
+@dataclass(slots=True)
+class Streak:
+    """Follows one operation until it has succeeded often enough in a row. An operation
+    that fails only sometimes, as on one broken worker of several, does not get there.
+    """
+
+    improved_at_s: float
+    length: int = 0
+    longest: int = 0
+
+    def add(self, error: str, now_s: float) -> None:
+        """Count the operation's next result. A rate limit is not a failure."""
+        if not error:
+            self.length += 1
+        elif http_status_of(error) != 429:
+            self.length = 0
+        if self.length > self.longest:
+            self.longest, self.improved_at_s = self.length, now_s

@@ -1,0 +1,93 @@
+"""A lending library, which is correct unless its arguments name defects."""
+
+import asyncio
+import itertools
+import os
+import secrets
+import sys
+
+import asyncpg
+from aiohttp import web
+
+DEFECTS = sys.argv[1:]
+SCHEMA = """
+CREATE TABLE IF NOT EXISTS cards (token text PRIMARY KEY);
+CREATE TABLE IF NOT EXISTS loans (id serial PRIMARY KEY, receipt text);
+CREATE TABLE IF NOT EXISTS shelf AS SELECT 0 AS lent;
+"""
+routes = web.RouteTableDef()
+cards_in_memory = set()
+loans_in_memory = {}
+request_numbers = itertools.count(1)
+database = {}
+
+
+@routes.post("/cards")
+async def issue_card(request):
+    token = secrets.token_hex()
+    cards_in_memory.add(token)
+    await database["primary"].execute("INSERT INTO cards VALUES ($1)", token)
+    return web.json_response(token)
+
+
+@routes.post("/loans")
+async def borrow(request):
+    receipt = (await request.json()).get("receipt")
+    card = request.headers["X-Card-Token"]
+    async with database["primary"].acquire() as db, db.transaction():
+        is_known = await db.fetchval("SELECT true FROM cards WHERE token = $1", card)
+        if not is_known or ("local-cards" in DEFECTS and card not in cards_in_memory):
+            return web.json_response(f"unknown card {card}", status=401)
+        if "local-receipts" in DEFECTS:
+            loan = loans_in_memory.get(receipt)
+        else:
+            loan = await db.fetchval("SELECT id FROM loans WHERE receipt = $1", receipt)
+        if loan is None:
+            await count_loan(db)
+            query = "INSERT INTO loans (receipt) VALUES ($1) RETURNING id"
+            loan = loans_in_memory[receipt] = await db.fetchval(query, receipt)
+    return web.json_response({"id": loan}, status=201)
+
+
+async def count_loan(db):
+    if "lost-update" in DEFECTS:
+        lent = await db.fetchval("SELECT lent FROM shelf")
+        await asyncio.sleep(0.01)
+        await db.execute("UPDATE shelf SET lent = $1", lent + 1)
+    else:
+        await db.execute("UPDATE shelf SET lent = lent + 1")
+
+
+@routes.get("/loans/{id}")
+async def show_loan(request):
+    pool = database["standby" if "stale-reads" in DEFECTS else "primary"]
+    query = "SELECT id FROM loans WHERE id = $1"
+    loan = await pool.fetchval(query, int(request.match_info["id"]))
+    return web.json_response(loan, status=200 if loan else 404)
+
+
+@routes.get("/shelf")
+async def show_shelf(request):
+    if "flaky" in DEFECTS and next(request_numbers) % 4 == 0:
+        await database["primary"].execute("SELECT 'marked' FROM missing_table")
+    async with database["lock"]:
+        source = database["single" if "no-reconnect" in DEFECTS else "primary"]
+        return web.json_response(await source.fetchval("SELECT lent FROM shelf"))
+
+
+async def make_app():
+    url = os.environ["DATABASE_URL"]
+    replica_url = os.environ["DATABASE_REPLICA_URL"]
+    database["primary"] = await asyncpg.create_pool(url, min_size=0, max_size=4)
+    database["standby"] = await asyncpg.create_pool(replica_url, min_size=0, max_size=2)
+    database["single"] = await asyncpg.connect(url)
+    database["lock"] = asyncio.Lock()
+    await database["primary"].execute(SCHEMA)
+    app = web.Application()
+    app.add_routes(routes)
+    return app
+
+
+if __name__ == "__main__":
+    address = {"host": os.environ["HOST"], "port": int(os.environ["PORT"])}
+    web.run_app(make_app(), shutdown_timeout=1, **address)
