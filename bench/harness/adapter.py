@@ -365,8 +365,12 @@ class WorkloadAdapter(ABC):
         code = replace(
             self.code, secrets=[*self.code.secrets, *self._user_secrets(user)]
         )
-        text = code.copy_with_directories_hidden().describe_error(error, function)
-        prefix = "" if isinstance(error, AssertionError) else WORKLOAD_ERROR_PREFIX
+        # A task group raises the errors of its tasks together.
+        failed_assert = ExceptionGroup("", [error]).subgroup(AssertionError)
+        text = code.copy_with_directories_hidden().describe_error(
+            failed_assert or error, function
+        )
+        prefix = "" if failed_assert else WORKLOAD_ERROR_PREFIX
         return AttemptResult(
             RequestOutcome.FAILED, error=(prefix + text)[:ERROR_TEXT_LENGTH_MAX]
         )
