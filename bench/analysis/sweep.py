@@ -368,9 +368,13 @@ def server_and_machine_cpu_use(
         return [], None
     first = samples[0]
     last = samples[-1]
+    metadata = raw.typed_metadata
     servers = [
         ServerLoad(
-            name, u.role, u.cpu_s / u.duration_s, raw.typed_metadata.server_cores
+            name,
+            u.role,
+            u.cpu_s / u.duration_s,
+            metadata.cores_by_server.get(name, metadata.server_cores),
         )
         for name, u in usage_between(first, last).items()
     ]
@@ -555,5 +559,9 @@ def why_rate_is_inconclusive(probes: Sequence[ProbeResult], latency_ms: float) -
 
 def find_bottleneck(probes: Sequence[ProbeResult]) -> ServerLoad | None:
     """Return the server that used the most CPU in any of the probes."""
-    servers = (server for probe in probes for server in probe.server_loads)
-    return max(servers, key=lambda server: server.used_cores, default=None)
+    return busiest_server([server for probe in probes for server in probe.server_loads])
+
+
+def busiest_server(servers: Sequence[ServerLoad]) -> ServerLoad | None:
+    """Return the server that used the most CPU, relative to its allowance if any."""
+    return max(servers, key=lambda s: s.utilization or s.used_cores, default=None)

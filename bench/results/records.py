@@ -272,6 +272,10 @@ class TrialMetadata:
     """How the delays between sites were emulated."""
     server_cores: float | None = None
     """The CPU allowance of each server during the load, or None without a limit."""
+    cores_by_server: dict[str, float] = field(default_factory=dict)
+    """The allowances that differ from `server_cores`."""
+    tier_counters: dict[str, int] = field(default_factory=dict)
+    """The database transactions and cache lookups of a closed-loop load."""
     of_peak: float | None = None
     """The trial's rate as a share of `peak_sessions_per_s`, if it was defined so."""
     peak_sessions_per_s: float | None = None
