@@ -12,7 +12,6 @@ from chandlery.bench.analysis.checklist import (
     Step,
 )
 from chandlery.bench.report.logs import quote_errors
-from chandlery.bench.report.summary import UNDECLARED_DELETION_NOTE
 from chandlery.bench.results.document import format_count, render_template
 from chandlery.bench.results.terminal_text import wrap_line
 
@@ -53,6 +52,10 @@ LOCAL_STATE_ADVICE = (
     "Guess: each web server keeps some state in memory, such as sessions or a cache, "
     "or needs a port or a lock for itself.",
     "Usual remedy: keep all state that outlives a request in the database.",
+)
+UNDECLARED_DELETION_NOTE = (
+    "A record also counts as lost if the read-back leaves it out, or if it was "
+    "deleted. If an operation deletes it, call user.will_delete() before that request."
 )
 LOST_WRITE_ADVICE = (
     "Guess: the application responds before it has committed.",
@@ -152,7 +155,11 @@ def line_summary(line: ChecklistLine) -> str:
         return f"{SUCCESS_BY_STEP[result.step]} ({count})"
     if result.status is Status.NOT_TESTED:
         return result.not_tested
-    return "works on one server, fails on two" if line.needs_two_servers else ""
+    if not line.needs_two_servers:
+        return ""
+    if result.step is Step.CONCURRENT_WRITES:
+        return "fails on two web servers, and passed on one, perhaps by chance"
+    return "works on one server, fails on two"
 
 
 def line_details(line: ChecklistLine) -> list[str]:

@@ -25,10 +25,12 @@ from chandlery.bench.analysis.orders import (
     audit_wording,
 )
 from chandlery.bench.analysis.run import RunResult, TargetResult
+from chandlery.bench.analysis.second_server import second_server_failure
 from chandlery.bench.analysis.terms import (
     unaudited_write_names,
     why_not_audited,
 )
+from chandlery.bench.report.checklist import UNDECLARED_DELETION_NOTE, two_server_advice
 from chandlery.bench.report.failure_finding import failure_finding
 from chandlery.bench.report.findings import (
     throughput_finding,
@@ -60,10 +62,6 @@ ANOMALY_PHRASES = {
     "unexpected": "unexpected",
     "altered": "altered",
 }
-UNDECLARED_DELETION_NOTE = (
-    "A record also counts as lost if the read-back leaves it out, or if it was "
-    "deleted. If an operation deletes it, call user.will_delete() before that request."
-)
 UNCHECKED_UPDATES_NOTE = (
     "Updates were not checked, because the workload declares no invariants."
 )
@@ -355,9 +353,18 @@ def describe_run_problems(result: RunResult) -> list[str]:
         if not result.is_valid
     ]
     for target in () if result.has_only_medians else result.targets:
+        if failure := second_server_failure(result, target):
+            lines.append(
+                f"The application works on one server ({failure.works_on}), but fails "
+                f"on {failure.web_servers} ({target.name}): {failure.evidence}. "
+                f"{' '.join(two_server_advice(failure.http_status))} "
+                "`--scenario check` looks for further problems of this kind."
+            )
+        is_explained = failure and failure.evidence == target.failure_reason
         if target.failure_reason is not None:
             state = "was abandoned" if target.trials else "was not measured"
-            lines.append(f"{target.name} {state}: {target.failure_reason}")
+            reason = "" if is_explained else f": {target.failure_reason}"
+            lines.append(f"{target.name} {state}{reason or '.'}")
         elif result.scenario.knee is not None and not target.has_sweep:
             lines.append(f"{target.name}: the load sweep was not run.")
         elif target.has_sweep and not target.has_valid_sweep:

@@ -1,0 +1,54 @@
+"""Tests of what a comparison's report says about an application's defects."""
+
+from dataclasses import replace
+
+import pytest
+
+from chandlery.bench.analysis.objective import FailureCount
+from chandlery.bench.analysis.run import analyse_run
+from chandlery.bench.report.summary import audit_summary, describe_run_problems
+from tests.bench.report.test_workloads import TOKENS, stored_run
+
+SETUP_ERROR = "workload.py:9: in transfer: POST /transfers returned HTTP status {}"
+
+
+@pytest.fixture(scope="module")
+def one_server(tmp_path_factory):
+    return analyse_run(stored_run(tmp_path_factory.mktemp("runs"), TOKENS))
+
+
+def with_two_servers(result, **changes):
+    [single] = result.targets
+    web = replace(single.descriptor.components[0], role="web")
+    descriptor = replace(single.descriptor, components=(web, web))
+    second = replace(single, name="horizontal", descriptor=descriptor, **changes)
+    return replace(result, targets=[single, second])
+
+
+def with_refusals(target):
+    failures = [FailureCount("transfer", "HTTP status 401", 5, 0)]
+    return [replace(trial, failure_counts=failures) for trial in target.trials]
+
+
+def blames_sessions(result):
+    return any("share their sessions" in line for line in describe_run_problems(result))
+
+
+@pytest.mark.parametrize(("status", "is_finding"), [(401, True), (503, False)])
+def test_refused_setup_on_two_servers_is_a_finding(one_server, status, is_finding):
+    reason = SETUP_ERROR.format(status)
+    result = with_two_servers(one_server, failure_reason=reason, trials=[])
+    assert blames_sessions(result) == is_finding
+    assert " ".join(describe_run_problems(result)).count(reason) == 1
+
+
+def test_refusals_under_load_are_a_finding_unless_one_server_has_them_too(one_server):
+    [single] = one_server.targets
+    trials = with_refusals(single)
+    assert blames_sessions(with_two_servers(one_server, trials=trials))
+    both = replace(one_server, targets=[replace(single, trials=trials)])
+    assert not blames_sessions(with_two_servers(both))
+
+
+def test_audit_without_invariants_says_that_updates_were_not_checked(one_server):
+    assert "Updates were not checked" in audit_summary(one_server)
