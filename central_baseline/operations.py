@@ -105,12 +105,12 @@ def deployment_status(folder: Path) -> dict[str, Any]:
         admin_config = read_json_if_exists(layout.admin_config_file) or {}
     patroni_urls = admin_config.get("agents", {})
     status = {"up": True, "urls": urls, "components": components}
-    replication = (
-        asyncio.run(fetch_replication_status(patroni_urls)) if patroni_urls else None
-    )
     problems = asyncio.run(find_database_problems(layout, components, admin_config))
     if problems:
         status["database_problems"] = problems
+    # A node with a problem is asked last, because its view of the cluster may be old.
+    agents = dict(sorted(patroni_urls.items(), key=lambda agent: agent[0] in problems))
+    replication = asyncio.run(fetch_replication_status(agents)) if agents else None
     primary = replication.primary if replication else None
     # A standby with a problem is of no more use than one that is down.
     unusable = (problems.keys() & patroni_urls.keys()) - {primary}

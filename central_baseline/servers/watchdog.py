@@ -14,8 +14,8 @@ A process that waits for a disk may outlive SIGKILL. Until all killed processes 
 exited, the node gives up its lease, and neither restarts nor rewinds PostgreSQL. They
 cannot acknowledge a commit, because they never return from the kernel.
 
-Source: github.com/patroni/patroni/issues/1371; patroni/ha.py (recover); PostgreSQL
-manual, "Message Formats" (SSLRequest).
+Source: github.com/patroni/patroni/issues/1371; patroni/ha.py (recover,
+_handle_dcs_error); PostgreSQL manual, "Message Formats" (SSLRequest).
 """
 
 import logging
@@ -24,7 +24,7 @@ import struct
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -35,7 +35,11 @@ from patroni.exceptions import PostgresConnectionException
 from patroni.ha import Ha
 from patroni.postgresql.postmaster import PostmasterProcess
 
-from chandlery.central_baseline.servers.disk_stall import WAL_SAMPLE_SQL, WalSample
+from chandlery.central_baseline.servers.disk_stall import (
+    REPORTED_STALL_S,
+    WAL_SAMPLE_SQL,
+    WalSample,
+)
 from chandlery.central_baseline.servers.patroni_patches import (
     PATRONI_MIN_TTL_S,
     apply_patches,
@@ -55,6 +59,7 @@ KILL_IN_PROGRESS = threading.Lock()
 """Held from the killing of PostgreSQL until all its processes have exited."""
 _ORIGINAL_INIT = Ha.__init__
 _ORIGINAL_RUN_CYCLE = Ha.run_cycle
+_ORIGINAL_CHECK_FAILSAFE = Ha.check_failsafe_topology
 
 
 def is_unresponsive(address: tuple[str, int], was_silent: bool) -> bool:
@@ -105,46 +110,61 @@ def kill_postgres(data_dir: str, reason: str) -> None:
             postmaster.signal_kill()
 
 
-def sample_wal(ha: Any) -> Iterator[WalSample | None]:
-    """Yield a sample every DISK_CHECK_INTERVAL_S, or None if the server gives none."""
-    while True:
-        time.sleep(DISK_CHECK_INTERVAL_S)
-        sample = None
-        try:
-            if ha.state_handler.state == "running":
-                sample = WalSample(*ha.patroni.api.query(WAL_SAMPLE_SQL)[0])
-        except (patroni.psycopg.Error, PostgresConnectionException) as error:
-            LOG.warning("the disk could not be checked: %s", error)
-        yield sample
-
-
-def detect_stalls(
-    samples: Iterable[WalSample | None], timeout_s: float
-) -> Iterator[None]:
-    """Yield whenever writes have hung for `timeout_s` seconds.
+class StallTimer:
+    """Measures for how long a server's writes have hung, in `hung_s`.
 
     Each check without a hanging write cancels only one check with one. A disk that
     completes a write only every few seconds is thus detected too, but later. Checks are
     counted, so that a pause of the whole machine does not look like a stall.
     """
-    hung_s, earlier = 0.0, None
-    for sample in samples:
-        hangs = sample is not None and sample.hangs_since(earlier)
-        hung_s = max(0.0, hung_s + DISK_CHECK_INTERVAL_S * (1 if hangs else -1))
-        earlier = sample
-        if hung_s >= timeout_s:
-            yield
-            hung_s = 0.0
+
+    def __init__(self) -> None:
+        self.hung_s = 0.0
+        self._earlier: WalSample | None = None
+
+    def record(self, sample: WalSample | None) -> None:
+        """Record the result of one check."""
+        if sample is not None and sample.hangs_since(self._earlier):
+            self.hung_s += DISK_CHECK_INTERVAL_S
+        else:
+            self.hung_s = max(0.0, self.hung_s - DISK_CHECK_INTERVAL_S)
+        self._earlier = sample
+
+
+STALL_TIMER = StallTimer()
+
+
+def sample_wal(ha: Any) -> WalSample | None:
+    """Ask the server for a sample. Return None if it gives none."""
+    try:
+        if ha.state_handler.state == "running":
+            return WalSample(*ha.patroni.api.query(WAL_SAMPLE_SQL)[0])
+    except (patroni.psycopg.Error, PostgresConnectionException) as error:
+        LOG.warning("the disk could not be checked: %s", error)
+    return None
 
 
 def replace_primary_on_stall(ha: Any, timeout_s: float) -> None:
     """Kill the primary whenever its disk stalls and a standby can take over."""
     reason = f"PostgreSQL has waited {timeout_s:g} s for its stalled disk"
-    for _ in detect_stalls(sample_wal(ha), timeout_s):
+    while True:
+        while STALL_TIMER.hung_s < timeout_s:
+            time.sleep(DISK_CHECK_INTERVAL_S)
+            STALL_TIMER.record(sample_wal(ha))
         if ha.is_leader() and not ha.is_paused() and ha.is_failover_possible():
             kill_postgres(ha.state_handler.data_dir, reason)
         else:
             LOG.error("%s; leaving it running, because no failover can help", reason)
+        STALL_TIMER.hung_s = 0.0
+
+
+def check_failsafe_topology(ha: Any) -> bool:
+    """Return whether the primary may continue although it cannot renew its lease.
+
+    A frozen disk also stops Patroni's Raft journal. Each failsafe call would then make
+    the standbys wait for another whole lease, so a stalled primary steps down instead.
+    """
+    return STALL_TIMER.hung_s < REPORTED_STALL_S and bool(_ORIGINAL_CHECK_FAILSAFE(ha))
 
 
 def run_cycle(ha: Any) -> str:
@@ -184,6 +204,7 @@ def main(path: Path) -> None:
     apply_patches(lease_s)
     Ha.__init__ = init_with_watchdog
     Ha.run_cycle = run_cycle
+    Ha.check_failsafe_topology = check_failsafe_topology
     run_patroni()
 
 

@@ -30,17 +30,26 @@ def test_one_response_resets_the_watchdog_timeout() -> None:
     assert results == [False]
 
 
-def stall_count(samples: list[WalSample | None]) -> int:
-    return len(list(watchdog.detect_stalls(samples, 3)))
+def longest_stall_s(samples: list[WalSample | None]) -> float:
+    timer, longest_s = watchdog.StallTimer(), 0.0
+    for sample in samples:
+        timer.record(sample)
+        longest_s = max(longest_s, timer.hung_s)
+    return longest_s
 
 
-def test_write_that_hangs_for_the_whole_timeout_is_a_stall() -> None:
-    hanging = WalSample("0/1", True)
-    assert [stall_count([hanging] * count) for count in (3, 4)] == [0, 1]
+def test_stall_lasts_from_the_first_sample_of_a_hanging_write() -> None:
+    assert longest_stall_s([WalSample("0/1", True)] * 4) == 3
 
 
 def test_disk_that_completes_a_write_only_now_and_then_is_stalled() -> None:
-    assert stall_count([WalSample(f"0/{second // 3}", True) for second in range(9)])
+    assert longest_stall_s([WalSample(f"0/{n // 3}", True) for n in range(99)]) > 20
+
+
+def test_short_stalls_do_not_add_up() -> None:
+    assert (
+        longest_stall_s([WalSample(f"0/{n // 6}", n % 6 < 3) for n in range(99)]) == 2
+    )
 
 
 @pytest.mark.parametrize(
@@ -49,13 +58,21 @@ def test_disk_that_completes_a_write_only_now_and_then_is_stalled() -> None:
         pytest.param([WalSample(f"0/{n}", True) for n in range(99)], id="busy"),
         pytest.param([WalSample("0/1", False)] * 99, id="idle or without a standby"),
         pytest.param([None] * 99, id="stopped"),
-        pytest.param(
-            [WalSample(f"0/{n // 6}", n % 6 < 3) for n in range(99)], id="short stalls"
-        ),
     ],
 )
 def test_server_with_a_working_disk_has_no_stall(samples: list) -> None:
-    assert stall_count(samples) == 0
+    assert longest_stall_s(samples) == 0
+
+
+def test_stalled_primary_does_not_hold_back_the_standbys_in_failsafe_mode(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    callers: list[str] = []
+    monkeypatch.setattr(watchdog, "_ORIGINAL_CHECK_FAILSAFE", callers.append)
+    watchdog.check_failsafe_topology("healthy")
+    monkeypatch.setattr(watchdog.STALL_TIMER, "hung_s", watchdog.REPORTED_STALL_S)
+    assert not watchdog.check_failsafe_topology("stalled")
+    assert callers == ["healthy"]
 
 
 def test_lease_is_released_while_killed_processes_have_not_exited(
