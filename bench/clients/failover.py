@@ -3,7 +3,8 @@
 In this module, a node is any server that customers connect to: a chain's node, a load
 balancer or an edge server.
 
-- A customer uses a preferred node, unless it is down or far away.
+- A customer uses a preferred node, unless it is down or far away. The customers of such
+  a node spread evenly over the others, so that they do not overload one of them.
 - Each retry goes to the next node that is up, because the previous node may have caused
   the failure.
 - A node that refuses a connection is marked down, and the request moves on immediately.
@@ -53,6 +54,8 @@ class FailoverEndpoints(ABC):
         self._shortest_rtts_s: list[list[float]] = [[] for _ in self.urls]
         """The shortest round-trip times of each node."""
         self._last_heard_at_s = [float("-inf")] * len(self.urls)
+        self._node_groups: Sequence[Sequence[int]] = ()
+        """If set, customers use only these groups of nodes, and prefer earlier ones."""
 
     @abstractmethod
     async def is_healthy(self, node: int) -> bool:
@@ -81,15 +84,26 @@ class FailoverEndpoints(ABC):
         """Return the index of the node for an attempt, counted from 1, of a customer
         who prefers the node `home`. If all nodes are down, they are tried in turn.
         """
-        count = len(self.urls)
-        first = home + attempt - 1
-        for offset in range(count):
-            node = (first + offset) % count
-            if not self._is_down_by_node[node] and (
-                attempt > 1 or not self.extra_rtt_vs_nearest_node_s(node)
-            ):
-                return node
-        return first % count
+        groups = self._node_groups or [range(len(self.urls))]
+        order = [node for group in groups for node in self._order_group(group, home)]
+        first = (attempt - 1) % len(order)
+        order = order[first:] + order[:first]
+        up = [node for node in order if not self._is_down_by_node[node]] or order
+        return next(
+            (n for n in up if attempt > 1 or not self.extra_rtt_vs_nearest_node_s(n)),
+            up[0],
+        )
+
+    def _order_group(self, group: Sequence[int], home: int) -> list[int]:
+        """Return a group's nodes in the order in which a customer tries them. Those who
+        share a preferred node differ in their second choice.
+        """
+        second_choice, position = divmod(home, len(group))
+        others = [*group[position + 1 :], *group[:position]]
+        up = [node for node in others if not self._is_down_by_node[node]]
+        down = [node for node in others if self._is_down_by_node[node]]
+        start = second_choice % len(up) if up else 0
+        return [group[position], *up[start:], *up[:start], *down]
 
     def extra_rtt_vs_nearest_node_s(self, node: int) -> float:
         """Return how many seconds longer the node's round-trip time is than the nearest

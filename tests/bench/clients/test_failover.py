@@ -166,3 +166,11 @@ async def test_server_that_seems_distant_is_checked_although_it_is_active(endpoi
     assert endpoints.time_to_next_health_check_s(1) == 0
     endpoints.record_rtt(1, 0.002)
     assert endpoints.choose_node(1) == 1
+
+
+def test_customers_of_a_dead_node_spread_evenly_over_the_others() -> None:
+    nodes = NodeClient([f"http://127.0.0.1:{port}" for port in range(1, 5)])
+    nodes.mark_down(1)
+    chosen = [nodes.choose_node(customer) for customer in range(120)]
+    assert [chosen.count(node) for node in range(4)] == [40, 0, 40, 40]
+    assert all(chosen[customer] == customer % 4 for customer in range(0, 120, 2))
