@@ -355,6 +355,9 @@ class CachingCatalogueReader:
         self._coalesced_replica_read = ReadCoalescer[_CachedCatalogue](
             COALESCED_READ_TTL_S
         )
+        # Without this, an outage would turn every request into a database read, just
+        # when the web server also has to handle retries.
+        self._coalesced_fallback_read = ReadCoalescer[bytes](COALESCED_READ_TTL_S)
 
     async def read_catalogue_with_fallback(
         self, reader: DatabaseReader, written_ago_s: float | None
@@ -458,11 +461,14 @@ class CachingCatalogueReader:
             except (DatabaseUnavailable, DatabaseOverloaded):
                 if not self._read_router.has_replicas:
                     raise
-                fallback = (
-                    await self._read_from_fallback_node()
-                    or self._read_from_fallback_copy(last_write_s)
-                )
-                if fallback is not None:
+                with suppress(DatabaseUnavailable):
+                    age_s = self._read_router.seconds_since_primary_seen
+                    document = await self._coalesced_fallback_read.get(
+                        self._read_from_fallback_node,
+                        last_write_s + WRITE_TIMESTAMP_RESOLUTION_S,
+                    )
+                    return CatalogueResponse(document, age_s)
+                if fallback := self._read_from_fallback_copy(last_write_s):
                     return fallback
                 if time.monotonic() > deadline:
                     raise
@@ -528,12 +534,11 @@ class CachingCatalogueReader:
         if self._read_router.has_no_readable_node:
             raise DatabaseUnavailable("neither a primary nor a standby answers")
 
-    async def _read_from_fallback_node(self) -> CatalogueResponse | None:
-        age_s = self._read_router.seconds_since_primary_seen
+    async def _read_from_fallback_node(self) -> bytes:
         for node in self._read_router.fallback_nodes_for_catalogue():
             with suppress(DatabaseUnavailable, DatabaseOverloaded):
-                return CatalogueResponse(await self._read_from_database(node), age_s)
-        return None
+                return await self._read_from_database(node)
+        raise DatabaseUnavailable("no database node has a recent catalogue")
 
     def _read_from_fallback_copy(self, last_write_s: float) -> CatalogueResponse | None:
         age_s = time.monotonic() - self._fallback_copied_at_s

@@ -119,6 +119,17 @@ async def test_catalogue_is_read_from_a_demoted_primary_rather_than_from_the_cac
     assert await cluster.shows() == ("2", True)
 
 
+async def test_requests_during_an_outage_share_one_read_of_the_fallback_node(
+    cluster: Cluster,
+) -> None:
+    await cluster.loses_its_majority()
+    cluster.demotes_its_primary()
+    await cluster.reads.check_replicas()
+    cluster.nodes[0].asked = 0
+    assert [await cluster.shows() for _ in range(5)] == [("2", True)] * 5
+    assert cluster.nodes[0].asked == 1
+
+
 async def test_catalogue_read_after_a_recent_write_waits_for_the_demoted_primary(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
