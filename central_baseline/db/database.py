@@ -246,12 +246,19 @@ class StaleReadError(Exception):
     """
 
 
+class ProductLockedError(DatabaseOverloaded):
+    """A purchase had no effect, because a transaction other than a purchase has locked
+    its product, or another product of its batch.
+    """
+
+
 STALE_READ_SQLSTATE = "SH001"
 # This maps the SQLSTATE codes raised by the schema's functions to exceptions.
 _ERROR_BY_SQLSTATE: dict[str, type[Exception]] = {
     STALE_READ_SQLSTATE: StaleReadError,
     "SH002": EarlierRequestInProgressError,
     "SH003": UnusableIdempotencyKeyError,
+    "SH004": ProductLockedError,
 }
 # These errors guarantee that the statement did not commit. They occur when the server
 # is starting, stopping, read-only or out of disk space, for example. (If the WAL disk

@@ -6,9 +6,12 @@ Python, without holding a lock. The statement that writes the result checks that
 data has not changed since it was read, and fails if it has.
 """
 
-from collections.abc import Sequence
+import json
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Any
+
+import asyncpg
 
 from chandlery.central_baseline.db.catalogue import (
     catalogue_from_row,
@@ -19,6 +22,7 @@ from chandlery.central_baseline.db.database import (
     DatabaseOverloaded,
     DatabaseReader,
     DatabaseUnavailable,
+    ProductLockedError,
     Row,
     as_text_array,
     treat_lock_timeout_as_in_progress,
@@ -51,13 +55,15 @@ _PLACE_ORDER_SQL = (
 )
 # Every array is sent as text[], and none is returned; `as_text_array` says why.
 _PLACE_ORDERS_SQL = """
-SELECT unnest(placed_ids) AS id, unnest(placed_buyers) AS buyer,
-    unnest(placed_references) AS reference, now_s
-FROM place_orders(
+SELECT * FROM place_purchases(
     $1::text[]::bigint[], $2::text[]::bytea[], $3::text[]::smallint[],
     $4::text[]::smallint[], $5::text[]::smallint[], $6::text[]::integer[], $7,
     $8::text[]::integer[], $9::text[]::bytea[], $10::text[]::boolean[],
     $11::text[]::bigint[])
+"""
+_LOCK_PRODUCTS_SQL = """
+SELECT lock_products(
+    $1::text[]::smallint[], $2::text[]::smallint[], $3::text[]::smallint[])
 """
 _TRANSITION_ORDER_SQL = (
     "SELECT * FROM move_order($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12)"
@@ -81,18 +87,27 @@ RECORD_PURCHASE_RETRIES_SQL = "SELECT * FROM replay_orders($1, $2::text[]::bytea
 # update of the order has finished. The row lock also makes the query a write
 # transaction.
 _ORDER_FOR_UPDATE_SQL = f"{_ORDER_AND_CURRENT_TIME_SQL} FOR UPDATE"
-_ACCOUNT_ORDERS_PAGE_SQL = (
-    "SELECT * FROM orders WHERE account_id = $1 AND id > $2 ORDER BY id LIMIT $3"
-)
-_ACCOUNT_ORDERS_PAGE_DESC_SQL = (
-    "SELECT * FROM orders WHERE account_id = $1 AND id < $2 ORDER BY id DESC LIMIT $3"
-)
-_FINISHED_ORDERS_PAGE_SQL = (
-    "SELECT * FROM orders WHERE status = ANY($1) AND id < $2 ORDER BY id DESC LIMIT $3"
-)
-_ORDERS_BY_STATUS_PAGE_SQL = (
-    "SELECT * FROM orders WHERE status = $1 AND id > $2 ORDER BY id LIMIT $3"
-)
+# The lists sort by both columns of their index, and `= ANY` keeps the planner from
+# dropping the first. With `account_id = $1 ORDER BY id`, it may walk the primary key
+# through everybody else's orders, because it assumes that matches are spread evenly.
+_ACCOUNT_ORDERS_PAGE_SQL = """
+SELECT * FROM orders WHERE account_id = ANY(ARRAY[$1::bigint]) AND id > $2
+ORDER BY account_id, id LIMIT $3
+"""
+_ACCOUNT_ORDERS_PAGE_DESC_SQL = """
+SELECT * FROM orders WHERE account_id = ANY(ARRAY[$1::bigint]) AND id < $2
+ORDER BY account_id DESC, id DESC LIMIT $3
+"""
+_FINISHED_ORDERS_PAGE_SQL = """
+SELECT page.* FROM unnest($1::text[]) AS wanted, LATERAL (
+    SELECT * FROM orders WHERE status = ANY(ARRAY[wanted]) AND id < $2
+    ORDER BY status DESC, id DESC LIMIT $3) AS page
+ORDER BY id DESC LIMIT $3
+"""
+_ORDERS_BY_STATUS_PAGE_SQL = """
+SELECT * FROM orders WHERE status = ANY(ARRAY[$1::text]) AND id > $2
+ORDER BY status, id LIMIT $3
+"""
 # These statements fill a new connection's caches (see `warm_up`), and match no row. The
 # function `place_order` is left out, because even a failed call uses up an order id.
 WARM_UP_READS = ((_ORDER_BY_ID_SQL, 0),)
@@ -181,9 +196,10 @@ async def insert_purchases(
 ) -> list[StoredOrder | None]:
     """Insert several purchases in one transaction, and return one order per purchase.
 
-    A result is None if the purchase's idempotency key is already in use. The caller
-    must then submit that purchase separately, with the function `insert_purchase`. If
-    any purchase is based on stale data, nothing is written and StaleReadError is
+    A retried purchase gets its existing order. A result is None if the catalogue has
+    changed, or if another request with the same idempotency key is in progress. The
+    caller must then submit that purchase separately, with the function
+    `insert_purchase`. Nothing is written if StaleReadError or ProductLockedError is
     raised.
     """
     by_key: dict[tuple[int, bytes], Purchase] = {}
@@ -193,37 +209,30 @@ async def insert_purchases(
         by_key.setdefault(purchase.idempotency_key, purchase)
     columns = zip(*map(_sql_arguments_for_purchase, by_key.values()), strict=True)
     rows = await database.write(_PLACE_ORDERS_SQL, *map(as_text_array, columns))
-    ids = {(row["buyer"], row["reference"]): row["id"] for row in rows}
-    return [
-        _new_stored_order(purchase, ids.pop(purchase.idempotency_key), rows[0]["now_s"])
-        if purchase.idempotency_key in ids
-        else None
-        for purchase in purchases
-    ]
+    stored = {
+        (row["account_id"], row["reference"]): order_from_row(row) for row in rows
+    }
+    return [stored.pop(purchase.idempotency_key, None) for purchase in purchases]
 
 
-def _new_stored_order(purchase: Purchase, order_id: int, now_s: int) -> StoredOrder:
-    """Build a `StoredOrder` for a newly inserted purchase, without querying the
-    database.
+def locked_products(error: ProductLockedError) -> set[Design]:
+    """Return the products that the database has named in this error."""
+    assert isinstance(error.__cause__, asyncpg.PostgresError)
+    return {Design(*key) for key in json.loads(error.__cause__.detail)}
+
+
+async def find_locked_products(
+    database: Database, designs: Collection[Design]
+) -> set[Design]:
+    """Return the products among these for which a purchase would now fail with
+    ProductLockedError.
     """
-    draft = purchase.validated_order.order
-    deadline_s = now_s + draft.deadline_s
-    # Call the constructor directly, because `dataclasses.replace` is three times
-    # slower.
-    order = Order(
-        buyer=draft.buyer,
-        reference=draft.reference,
-        design=draft.design,
-        quantity=draft.quantity,
-        unit_price=draft.unit_price,
-        catalogue_version=draft.catalogue_version,
-        placed_at_s=now_s,
-        status=draft.status,
-        deadline_s=deadline_s,
-    )
-    return StoredOrder(
-        order_id, order, order.status, deadline_s, purchase_retry_count=0
-    )
+    columns = zip(*map(primary_key_of_design, designs), strict=True)
+    try:
+        await database.write(_LOCK_PRODUCTS_SQL, *map(as_text_array, columns))
+    except ProductLockedError as error:
+        return locked_products(error)
+    return set()
 
 
 def _sql_arguments_for_purchase(purchase: Purchase) -> tuple[Any, ...]:
@@ -457,7 +466,7 @@ SELECT catalogue_version, paused,
 FROM shop_state
 """
 _PLACE_ORDER_BATCH_SQL = """
-SELECT * FROM place_batch(
+SELECT * FROM place_cart(
     $1, $2::text[]::bytea[], $3::text[]::smallint[], $4::text[]::smallint[],
     $5::text[]::smallint[], $6::text[]::integer[], $7, $8, $9::text[]::bytea[], $10)
 """
@@ -498,7 +507,7 @@ async def place_order_batch(
     The purchases' timestamps are relative, and the database adds the current time to
     them. If every purchase in the batch already has an order with the same idempotency
     key, return the existing orders instead. Raises StaleReadError if the batch is based
-    on stale data.
+    on stale data, and ProductLockedError.
     """
     orders = [placed.order for placed in bought]
     rows = await database.write(

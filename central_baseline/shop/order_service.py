@@ -14,7 +14,7 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import Generic, TypeVar
+from typing import Generic, NamedTuple, TypeVar
 
 from chandlery.central_baseline.db import orders
 from chandlery.central_baseline.db.accounts import Account
@@ -22,6 +22,7 @@ from chandlery.central_baseline.db.catalogue import read_catalogue
 from chandlery.central_baseline.db.database import (
     Database,
     DatabaseOverloaded,
+    ProductLockedError,
     StaleReadError,
     is_statement_rejected,
 )
@@ -31,6 +32,7 @@ from chandlery.central_baseline.db.orders import (
     StoredOrder,
 )
 from chandlery.central_baseline.shop.catalogue_view import ReadCoalescer
+from chandlery.central_baseline.shop.locked_products import LockedProducts
 from chandlery.shop_contract.rules import (
     Actor,
     Design,
@@ -71,6 +73,16 @@ WriteT = TypeVar("WriteT")
 ResultT = TypeVar("ResultT")
 
 
+def _is_never_abandoned() -> bool:
+    return False
+
+
+class _QueuedWrite(NamedTuple, Generic[WriteT]):
+    entry: WriteT
+    queued_at_s: float
+    is_abandoned: Callable[[], bool]
+
+
 class GroupCommit(Generic[WriteT, ResultT]):
     """Batches the writes that arrive during one commit into the next commit.
 
@@ -107,9 +119,8 @@ class GroupCommit(Generic[WriteT, ResultT]):
         fails.
         """
         self._commit_batch_callback = send_all
-        # Writes that are queued for the next commit, in arrival order, each with its
-        # arrival time.
-        self._queued_writes: dict[asyncio.Future[ResultT], tuple[WriteT, float]] = {}
+        # Writes that are queued for the next commit, in arrival order.
+        self._queued_writes: dict[asyncio.Future[ResultT], _QueuedWrite[WriteT]] = {}
         self._commit_tasks: set[asyncio.Task[None]] = set()
         # If no commit is running, the next commit starts as soon as this many writes
         # are queued.
@@ -120,16 +131,19 @@ class GroupCommit(Generic[WriteT, ResultT]):
         # This timer starts a commit even if too few writes are queued to fill a batch.
         self._batch_timer: asyncio.TimerHandle | None = None
 
-    async def submit(self, entry: WriteT) -> ResultT:
+    async def submit(
+        self, entry: WriteT, is_abandoned: Callable[[], bool] = _is_never_abandoned
+    ) -> ResultT:
         """Queue a write for the next batch, and return its result after the batch
         commits.
 
         Raises DatabaseOverloaded if the write is still queued after
-        `COMMIT_QUEUE_TIMEOUT_S` seconds.
+        `COMMIT_QUEUE_TIMEOUT_S` seconds, or if `is_abandoned` says before the commit
+        starts that nobody waits for the result any more.
         """
         loop = asyncio.get_running_loop()
         future: asyncio.Future[ResultT] = loop.create_future()
-        self._queued_writes[future] = entry, loop.time()
+        self._queued_writes[future] = _QueuedWrite(entry, loop.time(), is_abandoned)
         self._schedule_commit(
             QUEUE_LENGTH_THAT_FORCES_COMMIT
             if self._commit_tasks
@@ -178,19 +192,16 @@ class GroupCommit(Generic[WriteT, ResultT]):
         if len(self._commit_tasks) < MAX_CONCURRENT_COMMITS:
             self._start_commit()
         else:
-            self._fail_timed_out_writes(
-                asyncio.get_running_loop().time() - COMMIT_QUEUE_TIMEOUT_S
-            )
+            self._fail_expired_writes()
             self._schedule_commit(QUEUE_LENGTH_THAT_FORCES_COMMIT)
 
-    def _fail_timed_out_writes(self, cutoff_s: float) -> None:
-        """Fail queued writes with the exception DatabaseOverloaded if they arrived no
-        later than the timestamp `cutoff_s`.
-        """
+    def _fail_expired_writes(self) -> None:
+        """Fail the queued writes that have timed out or have been abandoned."""
+        cutoff_s = asyncio.get_running_loop().time() - COMMIT_QUEUE_TIMEOUT_S
         expired_futures = [
             future
-            for future, (_, queued_s) in self._queued_writes.items()
-            if queued_s <= cutoff_s
+            for future, write in self._queued_writes.items()
+            if write.queued_at_s <= cutoff_s or write.is_abandoned()
         ]
         for future in expired_futures:
             del self._queued_writes[future]
@@ -201,8 +212,11 @@ class GroupCommit(Generic[WriteT, ResultT]):
 
     def _start_commit(self) -> None:
         self._is_commit_scheduled = False
+        self._fail_expired_writes()
         futures = list(self._queued_writes)[:MAX_COMMIT_GROUP_SIZE]
-        group = [(future, self._queued_writes.pop(future)[0]) for future in futures]
+        if not futures:
+            return
+        group = [(future, self._queued_writes.pop(future).entry) for future in futures]
         task = asyncio.create_task(self._commit_and_deliver_results(group))
         self._commit_tasks.add(task)
         task.add_done_callback(self._on_commit_done)
@@ -309,15 +323,25 @@ class OrderService:
 
     def __init__(self, primary: Database) -> None:
         self._primary_database = primary
-        self._group_commit = GroupCommit(self._insert_purchases)
+        self._group_commit = GroupCommit[Purchase, StoredOrder | None](
+            self._insert_purchases
+        )
+        self._locked_products = LockedProducts(primary)
         self._catalogue_version = -1
         self._price_cache: dict[Design, PurchaseValidationData] = {}
         self._price_reload = ReadCoalescer[None](PRICE_RELOAD_INTERVAL_S)
 
     async def place_order(
-        self, account: Account, request: OrderRequest, payment: int | None
+        self,
+        account: Account,
+        request: OrderRequest,
+        payment: int | None,
+        is_abandoned: Callable[[], bool] = _is_never_abandoned,
     ) -> PurchaseResult | Rejection:
-        """Place an order and, if a payment is given, pay it in the same transaction."""
+        """Place an order and, if a payment is given, pay it in the same transaction.
+
+        Nothing is written if `is_abandoned` returns True while the purchase is queued.
+        """
         if request.design not in self._price_cache:
             await self._price_reload.get(self._cache_all_prices, -math.inf)
         snapshot = self._price_cache.get(request.design)
@@ -326,7 +350,7 @@ class OrderService:
                 outcome = validate_purchase(account, request, payment, snapshot)
                 if not isinstance(outcome, Rejection):
                     try:
-                        stored = await self._group_commit.submit(outcome)
+                        stored = await self._store_purchase(outcome, is_abandoned)
                     except StaleReadError:
                         # The price, stock or other data changed since it was read. Read
                         # it again below.
@@ -353,7 +377,9 @@ class OrderService:
 
         The results are in the same sequence as `requests`.
         """
+        designs = [request.design for request in requests]
         for _ in range(MAX_ORDER_WRITE_ATTEMPTS):
+            await self._locked_products.wait_until_unlocked(designs)
             context = await orders.read_data_to_validate_order_batch(
                 self._primary_database, account.id, requests
             )
@@ -373,6 +399,9 @@ class OrderService:
             except StaleReadError:
                 # The prices, stock or other data changed since they were read, so try
                 # again.
+                continue
+            except ProductLockedError as error:
+                self._locked_products.add(orders.locked_products(error))
                 continue
             return _to_purchase_results(requests, stored)
         raise DatabaseOverloaded("prices or stock kept changing; try again")
@@ -425,35 +454,45 @@ class OrderService:
                 continue
         raise DatabaseOverloaded("the order kept changing; try again")
 
+    async def _store_purchase(
+        self, purchase: Purchase, is_abandoned: Callable[[], bool]
+    ) -> StoredOrder:
+        """Commit a purchase with the next batch, or alone if the batch leaves it out.
+        Only this purchase then waits for its own transaction.
+        """
+        design = purchase.validated_order.order.design
+        for _ in range(MAX_ORDER_WRITE_ATTEMPTS):
+            await self._locked_products.wait_until_unlocked([design])
+            try:
+                stored = await self._group_commit.submit(purchase, is_abandoned)
+            except ProductLockedError:
+                continue
+            return stored or await orders.insert_purchase(
+                self._primary_database, purchase
+            )
+        raise DatabaseOverloaded("other transactions kept locking the product")
+
     async def _insert_purchases(
         self, purchases: Sequence[Purchase]
-    ) -> Sequence[StoredOrder | BaseException]:
-        """Place several customers' purchases in one transaction. Purchases that cannot
-        be placed together are retried in separate transactions.
+    ) -> Sequence[StoredOrder | BaseException | None]:
+        """Place several customers' purchases in one transaction. The result is None for
+        a purchase that needs a transaction of its own.
         """
-        if len(purchases) == 1:
-            return [await orders.insert_purchase(self._primary_database, purchases[0])]
         try:
-            new_orders = await orders.insert_purchases(
-                self._primary_database, purchases
-            )
+            return await orders.insert_purchases(self._primary_database, purchases)
+        except ProductLockedError as error:
+            locked = orders.locked_products(error)
+            self._locked_products.add(locked)
+            is_locked = [p.validated_order.order.design in locked for p in purchases]
+            others = [p for p, out in zip(purchases, is_locked, strict=True) if not out]
+            results = iter(await self._insert_purchases(others) if others else ())
+            return [error if out else next(results) for out in is_locked]
         except Exception as error:
-            if not is_statement_rejected(error):
+            # A lone purchase has had its own transaction, and must not wait twice.
+            has_waited = len(purchases) == 1 and isinstance(error, DatabaseOverloaded)
+            if has_waited or not is_statement_rejected(error):
                 raise
-            new_orders = [None] * len(purchases)
-        results: list[StoredOrder | BaseException | None] = [*new_orders]
-        retry_indexes = [i for i, stored in enumerate(new_orders) if stored is None]
-        inserts = (
-            orders.insert_purchase(self._primary_database, purchases[i])
-            for i in retry_indexes
-        )
-        for index, result in zip(
-            retry_indexes,
-            await asyncio.gather(*inserts, return_exceptions=True),
-            strict=True,
-        ):
-            results[index] = result
-        return [result for result in results if result is not None]
+            return [None] * len(purchases)
 
     async def _recheck_rejected_purchase(
         self, account: Account, request: OrderRequest, rejection: Rejection

@@ -1,6 +1,7 @@
 """Routes for placing, reading and processing orders."""
 
 import time
+from functools import partial
 
 from aiohttp import web
 
@@ -39,6 +40,7 @@ from chandlery.central_baseline.web.services import (
     authenticate_request,
     choose_read_database,
     get_shared_services,
+    is_disconnected,
 )
 from chandlery.shop_contract.rules import (
     OrderAction,
@@ -91,7 +93,7 @@ async def place_order(request: web.Request) -> web.Response:
     payment = purchase.pop("payment")
     started_s = time.perf_counter()
     result = await services.order_service.place_order(
-        account, OrderRequest(**purchase), payment
+        account, OrderRequest(**purchase), payment, partial(is_disconnected, request)
     )
     request[REQUEST_KEY_FOR_DB_TIME_MS] = round(
         (time.perf_counter() - started_s) * 1000, 3

@@ -5,7 +5,8 @@ goes only to the log.
 
 The server sheds load by limiting the number of requests in progress. Further requests
 are rejected immediately with `Retry-After` instead of being queued. Reads have a lower
-limit, so that they cannot crowd out purchases.
+limit, so that they cannot crowd out purchases. A request whose client has already
+disconnected is not started.
 
 Every request is counted in the metrics. Writes and failures are logged. Successful
 reads are not logged, which matches the blockchain nodes that this shop is compared
@@ -320,8 +321,8 @@ async def request_middleware(
     services.in_flight_request_count += 1
     services.in_flight_read_count += is_read
     is_shed = (
-        _is_overloaded(services, is_read) and request.path not in HEALTH_CHECK_PATHS
-    )
+        _is_overloaded(services, is_read) or is_disconnected(request)
+    ) and request.path not in HEALTH_CHECK_PATHS
     try:
         if is_shed:
             message = "too many concurrent requests; this one had no effect"
@@ -366,6 +367,11 @@ async def request_middleware(
         services, request, response, elapsed_s, not (is_routine or is_shed)
     )
     return response
+
+
+def is_disconnected(request: web.Request) -> bool:
+    """Return whether the client has closed its connection, as it does on a timeout."""
+    return request.transport is None or request.transport.is_closing()
 
 
 def _is_overloaded(services: SharedServices, is_read: bool) -> bool:

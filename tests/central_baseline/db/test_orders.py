@@ -12,10 +12,12 @@ from chandlery.central_baseline.db import accounts, orders
 from chandlery.central_baseline.db.accounts import Account
 from chandlery.central_baseline.db.database import (
     Database,
+    DatabaseOverloaded,
     StaleReadError,
     UnusableIdempotencyKeyError,
 )
 from chandlery.central_baseline.db.orders import Purchase
+from chandlery.central_baseline.shop import locked_products
 from chandlery.central_baseline.shop.order_service import (
     OrderService,
     PurchaseResult,
@@ -104,9 +106,61 @@ async def test_batch_insert_skips_purchases_with_duplicate_idempotency_key(
     assert placed[0] is not None
     assert placed[0].order.quantity == 1
     assert placed[1:] == [None, None]
-    assert await orders.insert_purchases(database, [first]) == [None]
     again = await orders.insert_purchase(database, first)
     assert (again.id, again.purchase_retry_count) == (placed[0].id, 1)
+
+
+async def test_retried_and_new_purchases_share_one_transaction(
+    shop: Client, database: Database
+) -> None:
+    [buyer] = await buyers_of(shop, 1)
+    requests = [await request_for(shop, design) for design in DESIGNS]
+    bought = [await purchase_of(database, buyer, request) for request in requests]
+    earlier = await orders.insert_purchases(database, bought[:2])
+    stock_sql = "SELECT sum(stock) AS stock FROM skus"
+    [before] = await database.read(stock_sql)
+
+    placed = await orders.insert_purchases(database, bought)
+
+    assert [each.purchase_retry_count for each in placed] == [1, 1, 0, 0]
+    assert [each.id for each in placed[:2]] == [each.id for each in earlier]
+    assert (await database.read(stock_sql))[0]["stock"] == before["stock"] - 2
+    transactions = await database.read(
+        "SELECT DISTINCT xmin::text FROM orders WHERE account_id = $1", buyer.id
+    )
+    assert len(transactions) == 1
+
+
+async def test_locked_product_delays_only_its_own_purchases(
+    shop: Client, database: Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(locked_products, "LOCK_TIMEOUT_MS", 600_000)
+    [buyer] = await buyers_of(shop, 1)
+    service = OrderService(database)
+    locked, *others = [await request_for(shop, design) for design in DESIGNS]
+    cart = [replace(each, reference=os.urandom(32)) for each in (*others, locked)]
+    total = sum(each.maximum_price for each in cart)
+    async with database.transaction() as operator:
+        await operator.execute(
+            "UPDATE skus SET stock = stock + 1 WHERE (shape, size, scent) = (1, 1, 3)"
+        )
+        waiting = [
+            asyncio.create_task(service.place_order(buyer, locked, None)),
+            asyncio.create_task(service.place_order_batch(buyer, cart, total)),
+        ]
+        placed = await asyncio.gather(
+            *(service.place_order(buyer, request, None) for request in others)
+        )
+        assert [each.order.design for each in placed] == DESIGNS[1:]
+        assert not any(task.done() for task in waiting)
+
+        monkeypatch.setattr(locked_products, "LOCK_TIMEOUT_MS", 0)
+        for task in waiting:
+            with pytest.raises(DatabaseOverloaded):
+                await task
+        monkeypatch.setattr(locked_products, "LOCK_TIMEOUT_MS", 600_000)
+        again = asyncio.create_task(service.place_order(buyer, locked, None))
+    assert not (await again).is_idempotent_replay
 
 
 async def test_revoked_idempotency_key_rolls_back_the_whole_batch_insert(

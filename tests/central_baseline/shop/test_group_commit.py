@@ -195,13 +195,33 @@ async def test_writes_behind_two_slow_commits_are_batched_until_one_of_them_ends
     assert await asyncio.gather(*sent) == [0, 2, 4, 6, 8]
 
 
+async def test_write_that_is_abandoned_in_the_queue_is_never_sent(
+    commits: Commits, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    gathered = shared(monkeypatch, commits)
+    first = asyncio.create_task(gathered.submit(0))
+    await commits.next()
+    has_left = asyncio.Event()
+    abandoned = asyncio.create_task(gathered.submit(2, has_left.is_set))
+    wanted = asyncio.create_task(gathered.submit(4))
+    await asyncio.sleep(0)
+    has_left.set()
+    commits.ends[0].set()
+    await commits.next()
+    commits.ends[1].set()
+    assert await asyncio.gather(first, wanted) == [0, 4]
+    assert commits.groups == [[0], [4]]
+    with pytest.raises(DatabaseOverloaded):
+        await abandoned
+
+
 async def test_write_that_times_out_in_the_queue_is_never_sent(
     commits: Commits, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(order_service, "COMMIT_QUEUE_TIMEOUT_S", 0.0)
     gathered = shared(monkeypatch, commits)
     slow = asyncio.create_task(gathered.submit(0))
     await commits.next()
+    monkeypatch.setattr(order_service, "COMMIT_QUEUE_TIMEOUT_S", 0.0)
     with pytest.raises(DatabaseOverloaded):
         await gathered.submit(2)
     commits.ends[0].set()
@@ -214,14 +234,15 @@ async def test_group_commit_at_its_concurrency_limit_resumes_when_one_commit_end
 ) -> None:
     monkeypatch.setattr(order_service, "MAX_CONCURRENT_COMMITS", 2)
     monkeypatch.setattr(order_service, "SLOW_COMMIT_THRESHOLD_S", 0.001)
-    monkeypatch.setattr(order_service, "COMMIT_QUEUE_TIMEOUT_S", 0.05)
     gathered = GroupCommit(commits.commit)
     slow = []
     for _ in range(2):
         slow.append(asyncio.create_task(gathered.submit(0)))
         await commits.next()
-    with pytest.raises(DatabaseOverloaded):
-        await gathered.submit(2)
+    with monkeypatch.context() as patch:
+        patch.setattr(order_service, "COMMIT_QUEUE_TIMEOUT_S", 0.0)
+        with pytest.raises(DatabaseOverloaded):
+            await gathered.submit(2)
     commits.ends[0].set()
     await slow[0]
     later = asyncio.create_task(gathered.submit(4))
