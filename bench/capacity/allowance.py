@@ -1,4 +1,4 @@
-"""Chooses the CPU allowance of a run's servers, and enforces it during probes.
+"""Chooses the CPU allowance of a run's servers, and enforces it during loads.
 
     allowance = plan_cpu_allowance(servers=7)
     with CpuLimiter(allowance) as limiter:
@@ -15,6 +15,7 @@ import os
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
+from pathlib import Path
 from typing import Self
 
 from chandlery.bench.capacity.delegation import quota_remedy
@@ -35,6 +36,7 @@ from chandlery.bench.results.allowance import (
     CPU_LIMITED_BY_QUOTA,
     CpuAllowance,
 )
+from chandlery.common.processes.children import CpuLimit
 from chandlery.common.processes.meter import read_process_table
 
 DEFAULT_SERVER_CORES = 0.2
@@ -110,10 +112,14 @@ def physical_cores() -> list[int]:
 
 class CpuLimiter:
     """Holds the servers of one running target to an allowance. `size` is the size of
-    these servers, as a multiple of the standard size.
+    these servers, as a multiple of the standard size. `fault_cgroups` is the folder of
+    the cgroups through which faults are injected into them, if they have such.
     """
 
-    def __init__(self, allowance: CpuAllowance, size: int = 1) -> None:
+    def __init__(
+        self, allowance: CpuAllowance, size: int = 1, fault_cgroups: Path | None = None
+    ) -> None:
+        self._fault_cgroups = fault_cgroups
         self.cores = allowance.cores_per_server * size
         self._limit_method = allowance.limit_method
         self._total_server_cores = allowance.total_server_cores
@@ -124,7 +130,7 @@ class CpuLimiter:
     def __enter__(self) -> Self:
         if self._limit_method == CPU_LIMITED_BY_QUOTA:
             self._quota_cgroups = self._exit_stack.enter_context(
-                CpuQuotaCgroups(find_hierarchy())
+                CpuQuotaCgroups(find_hierarchy(), self._fault_cgroups)
             )
         return self
 
@@ -132,30 +138,40 @@ class CpuLimiter:
         self._exit_stack.close()
 
     @contextmanager
-    def limit_server_cpu(self, servers: PidsByServer) -> Iterator[None]:
-        """Limit the servers while the `with` block runs. Raises OSError."""
+    def limit_server_cpu(self, servers: PidsByServer) -> Iterator[dict[str, CpuLimit]]:
+        """Limit the servers while the `with` block runs. Yields each server's limit,
+        which its supervisor must apply if it restarts the server. Raises OSError.
+        """
         with ExitStack() as undo:
-            self._pin_servers_to_cores(servers, undo)
+            cpus = self._pin_servers_to_cores(servers, undo)
+            cgroups = {}
             if (groups := self._quota_cgroups) is not None:
                 for name, pids in servers.items():
                     for generation in _discover_pids_in_process_tree(pids):
                         groups.add_processes(name, generation)
                     undo.callback(groups.set_cpu_limit, name, None)
                     groups.set_cpu_limit(name, self.cores)
-            yield
+                    cgroups[name] = groups.parent_cgroup_dir / name
+            yield {
+                name: CpuLimit(cgroups.get(name), cpus.get(name)) for name in servers
+            }
 
-    def _pin_servers_to_cores(self, servers: PidsByServer, undo: ExitStack) -> None:
-        """Move the servers to their cores, and the benchmark itself to the others."""
+    def _pin_servers_to_cores(
+        self, servers: PidsByServer, undo: ExitStack
+    ) -> dict[str, frozenset[int]]:
+        """Move the servers to their cores, and the benchmark itself to the others.
+        Return the cores of each server that was moved.
+        """
         has_quota = self._limit_method == CPU_LIMITED_BY_QUOTA
         if has_quota and not self._total_server_cores:
-            return
+            return {}
         # The largest target decides, so that all targets get the same kind of core.
         total = self._total_server_cores or len(servers) * self.cores
         placement = place_servers(self._cpu, total, has_quota)
         if placement is None:
             raise OSError("the machine no longer has enough cores for equal servers")
         if placement.server_threads == self._cpu.threads:
-            return
+            return {}
         undo.callback(_set_affinity, [os.getpid()], self._cpu.threads)
         _set_affinity([os.getpid()], placement.generator_threads)
         all_pids = [pid for pids in servers.values() for pid in pids]
@@ -163,10 +179,14 @@ class CpuLimiter:
         threads = placement.server_threads
         if has_quota:
             _set_affinity(all_pids, threads)
-            return
+            return dict.fromkeys(servers, frozenset(threads))
         count = int(self.cores)
-        for index, pids in enumerate(servers.values()):
-            _set_affinity(pids, threads[index * count : (index + 1) * count])
+        cpus = {}
+        for index, (name, pids) in enumerate(servers.items()):
+            own_threads = threads[index * count : (index + 1) * count]
+            _set_affinity(pids, own_threads)
+            cpus[name] = frozenset(own_threads)
+        return cpus
 
 
 def _discover_pids_in_process_tree(roots: Collection[int]) -> Iterator[set[int]]:

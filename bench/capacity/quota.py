@@ -49,13 +49,25 @@ kernel's default of 100 ms would add noticeably to its latency.
 class CpuQuotaCgroups:
     """Named cgroups with CPU quotas. Leaving the `with` block returns their processes
     to the cgroups that they came from, and removes the groups.
+
+    `existing` is a cgroup v2 folder whose groups of the same names already hold the
+    processes. A process is in only one group of a hierarchy, so if cgroup v2 has the
+    CPU controller, the quotas are set on those groups, which are not removed.
     """
 
-    def __init__(self, hierarchy: CgroupHierarchy) -> None:
+    def __init__(
+        self, hierarchy: CgroupHierarchy, existing: Path | None = None
+    ) -> None:
+        self._existing = existing if hierarchy.is_v2 else None
+        self._exit_stack = ExitStack()
         self._hierarchy = hierarchy
         self._original_cgroups: dict[str, Path] = {}
 
     def __enter__(self) -> Self:
+        if self._existing is not None:
+            self.parent_cgroup_dir = self._existing
+            (self._existing / "cgroup.subtree_control").write_text("+cpu")
+            return self
         parent = self._hierarchy.nearest_writable_cgroup()
         if parent is None and os.geteuid() == 0:  # This is usual in a container.
             raise QuotaUnavailable("no writable cgroup has the CPU controller enabled")
@@ -90,7 +102,9 @@ class CpuQuotaCgroups:
         group.mkdir(exist_ok=True)
         for pid in set(pids).difference(self.member_pids(name)):
             with suppress(FileNotFoundError, ProcessLookupError):  # It has exited.
-                self._original_cgroups.setdefault(name, self._hierarchy.cgroup_of(pid))
+                if self._existing is None:
+                    origin = self._hierarchy.cgroup_of(pid)
+                    self._original_cgroups.setdefault(name, origin)
                 _move_to_cgroup([pid], group)
 
     def set_cpu_limit(self, name: str, cores: float | None) -> None:
@@ -102,6 +116,12 @@ class CpuQuotaCgroups:
         else:
             (group / V1_PERIOD_FILE).write_text(str(CPU_QUOTA_PERIOD_US))
             (group / V1_QUOTA_FILE).write_text(str(quota_us or -1))
+
+
+def find_v2_quota_parent() -> Path | None:
+    """Return the cgroup below which cgroup v2 allows CPU quotas, if there is one."""
+    hierarchy = find_hierarchy()
+    return hierarchy.nearest_writable_cgroup() if hierarchy.is_v2 else None
 
 
 def _move_to_cgroup(pids: Iterable[int], group: Path) -> None:

@@ -12,6 +12,7 @@ import ssl
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
+from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import lru_cache
 from itertools import cycle
@@ -34,6 +35,12 @@ from chandlery.common.redaction import redact_url, redact_urls_in_text
 from chandlery.common.rpc_limits import parse_retry_after_s
 
 CONNECTIONS_MAX = 512
+"""Maximum requests in flight of the benchmark's own work, such as setup and audit."""
+IS_SIMULATED_CLIENT = ContextVar("is_simulated_client", default=False)
+"""Whether the current task runs a client's session. Real clients have connections of
+their own, so such a task never waits for the requests of others. A queue here would
+shield the target from overload, and its timeouts would count against the target.
+"""
 SWITCH_TO_LIFO_AFTER_S = 0.5
 # Maximum length of an error text. TLS errors are long and give their reason at the end.
 ERROR_TEXT_LENGTH_MAX = 240
@@ -324,17 +331,14 @@ TRANSPORTS: dict[str, Callable[[], Transport]] = {
 
 
 class InFlightRequestLimiter:
-    """A semaphore that limits the requests in flight to CONNECTIONS_MAX.
+    """A semaphore that limits the requests in flight to CONNECTIONS_MAX. It does not
+    apply to simulated clients (see IS_SIMULATED_CLIENT).
 
     Waiting requests are served oldest first. Once the oldest has waited
     SWITCH_TO_LIFO_AFTER_S, they are served newest first (adaptive LIFO).
     Otherwise, in a long queue, every request would be sent just before its timeout and
     would fail even on a fast target. Unlike in asyncio's Semaphore, cancelling a wait
-    takes constant time.
-
-    Writes are served before reads. Real buyers have their own connections, so their
-    orders never wait for other customers' reads. Without this priority, a target that
-    throttles reads would also appear slow to buyers.
+    takes constant time. Writes are served before reads.
     """
 
     def __init__(self) -> None:
@@ -345,6 +349,8 @@ class InFlightRequestLimiter:
 
     async def acquire(self, is_write: bool = False) -> None:
         """Wait until a request may be sent; `release` must follow."""
+        if IS_SIMULATED_CLIENT.get():
+            return
         if self._free_slots:
             self._free_slots -= 1
             return
@@ -365,6 +371,8 @@ class InFlightRequestLimiter:
         """Give a finished request's connection slot to the next waiting request, or
         free the slot if no request is waiting.
         """
+        if IS_SIMULATED_CLIENT.get():
+            return
         while queue := self._waiting_writes or self._waiting_reads:
             waited_s = time.monotonic() - next(iter(queue.values()))
             waiter, _ = queue.popitem(last=waited_s > SWITCH_TO_LIFO_AFTER_S)

@@ -320,14 +320,15 @@ class Cgroups:
         self._exit_stack = ExitStack()
 
     @classmethod
-    def with_unique_folder(cls) -> "Cgroups":
-        """Return an instance for a new, uniquely named cgroup2 folder. Raises
-        BenchError if this machine does not support cgroup packet filters.
+    def with_unique_folder(cls, parent: Path | None = None) -> "Cgroups":
+        """Return an instance for a new, uniquely named cgroup2 folder, by default below
+        this process's cgroup. Raises BenchError if this machine does not support cgroup
+        packet filters.
         """
         reason = why_no_cgroups()
         if reason is not None:
             raise BenchError(reason)
-        root = _own_cgroup2()
+        root = parent or _own_cgroup2()
         assert root is not None
         return cls(root / f"chandlery-{secrets.token_hex(4)}")
 

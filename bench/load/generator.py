@@ -6,10 +6,11 @@ so a stall affects every customer who arrived during it. A customer gives up aft
 `patience_ms`. The operation's outcome is then `unknown` if any request may have had an
 effect. Retries reuse the idempotency key and follow the scenario's retry settings.
 
-The generator never slows its arrivals for a slow target. It drops sessions only when it
-exceeds ACTIVE_SESSIONS_MAX or GENERATOR_CPU_FRACTION_MAX, and reports how many it
-dropped. A task that wakes every few milliseconds measures stalls of the generator's
-event loop ("lag").
+The generator never slows its arrivals for a slow target, and never queues a request:
+each waiting client has a connection of its own. It drops sessions only when it exceeds
+ACTIVE_SESSIONS_MAX or GENERATOR_CPU_FRACTION_MAX, and reports how many it dropped. A
+task that wakes every few milliseconds measures stalls of the generator's event loop
+("lag").
 
 Event loops round timers to milliseconds and may fire early, which would distort
 latencies. On Linux, one timerfd armed for the earliest waiter wakes the loop instead.
@@ -34,6 +35,7 @@ import heapq
 import math
 import os
 import platform
+import resource
 import struct
 import sys
 import time
@@ -44,7 +46,7 @@ from itertools import count
 from typing import Any
 
 from chandlery.bench.analysis.statistics import nearest_rank_quantile_ms
-from chandlery.bench.clients.http import HttpClient
+from chandlery.bench.clients.http import IS_SIMULATED_CLIENT, HttpClient
 from chandlery.bench.clients.interface import (
     AttemptResult,
     Operation,
@@ -79,6 +81,7 @@ GC_THRESHOLDS = 500, 1, 2_000
 full collection only after minutes.
 """
 
+OPEN_FILES_WANTED = 65_536
 SCHEDULER_TIME_SLICE_NS = 100_000
 SYSCALL_SCHED_SETATTR = {"x86_64": 314, "aarch64": 274}
 SCHED_ATTR_STRUCT = struct.Struct("=IIQiIQQQ")  # the first version of struct sched_attr
@@ -315,6 +318,18 @@ def set_time_slice(slice_ns: int) -> bool:
     return int(libc.syscall(number, 0, attributes, 0)) == 0
 
 
+def raise_open_file_limit() -> None:
+    """Allow this process, and those that it starts later, a socket for every client.
+    If the system's limit is too low, unsent requests make a trial invalid.
+    """
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    is_unlimited = hard == resource.RLIM_INFINITY
+    wanted = OPEN_FILES_WANTED if is_unlimited else min(hard, OPEN_FILES_WANTED)
+    if 0 <= soft < wanted:
+        with suppress(OSError, ValueError):  # macOS has a further, lower limit.
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+
+
 def new_event_loop() -> asyncio.AbstractEventLoop:
     """Return a new event loop, from uvloop if it is installed."""
     try:
@@ -429,6 +444,7 @@ class LoadGenerator:
         """Run every session to its end, beginning at the clock's start."""
         self._clock = clock
         self._history_writer = history
+        raise_open_file_limit()
         lag_monitor = asyncio.create_task(monitor_loop_lag(clock, lag))
         try:
             with keep_gc_pauses_short(), use_low_latency_scheduling() as scheduling:
@@ -487,6 +503,7 @@ class LoadGenerator:
         """Run one client session, pausing for a think time between its steps. Return
         whether all of its steps succeeded.
         """
+        IS_SIMULATED_CLIENT.set(True)  # Each session is a task with its own context.
         intended_ns = int(session.start_s * NS_PER_S)
         order: str | None = None
         for position, step in enumerate(session.steps):

@@ -9,8 +9,8 @@ and still runs the audit.
 """
 
 import asyncio
-from collections.abc import Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from time import monotonic
@@ -203,6 +203,7 @@ async def _measure_trial(plan: TrialPlan, session: LoadSession) -> None:
             "designs": list(setup.catalogue_items),
             "provisioning": provisioning,
             "reads": adapter.reads,
+            "notices": list(setup.notices),
         }
         if plan.cpu_limiter is not None:
             start_metadata[SERVER_CORES_KEY] = plan.cpu_limiter.cores
@@ -218,9 +219,12 @@ async def _measure_trial(plan: TrialPlan, session: LoadSession) -> None:
         if plan.closed_loop is not None:
             report = await _run_closed_loop(plan, session, load)
         else:
-            with await _make_cpu_limit_context(plan, session):
+            async with AsyncExitStack() as cpu_limit:
+                await cpu_limit.enter_async_context(
+                    _hold_to_cpu_allowance(plan, session)
+                )
                 report, aborted_at_s = await _run_load_and_faults(
-                    plan, session, sessions, load
+                    plan, session, sessions, load, cpu_limit
                 )
         host_downtime = _collect_longest_host_outage(plan)
     finally:
@@ -270,18 +274,29 @@ async def _measure_cpu_at_idle_and_per_read(
     return {name: value for name, value in measurements.items() if value is not None}
 
 
-async def _make_cpu_limit_context(
+@asynccontextmanager
+async def _hold_to_cpu_allowance(
     plan: TrialPlan, session: LoadSession
-) -> AbstractContextManager[None]:
-    """Return the context in which the servers are held to their CPU allowance."""
+) -> AsyncIterator[None]:
+    """Limit the servers while the block runs, including any that are restarted."""
     if (
         plan.cpu_limiter is None
         or (control := session.open_supervisor_client()) is None
     ):
-        return nullcontext()
-    return plan.cpu_limiter.limit_server_cpu(
-        {c.name: c.pids for c in await control.components()}
-    )
+        yield
+        return
+    servers = {c.name: c.pids for c in await control.components()}
+    with plan.cpu_limiter.limit_server_cpu(servers) as limits:
+        async with AsyncExitStack() as undo:
+            for name, limit in limits.items():
+                undo.push_async_callback(control.request, "limit", component=name)
+                await control.request(
+                    "limit",
+                    component=name,
+                    cgroup=str(limit.cgroup or ""),
+                    cpus=sorted(limit.cpus or ()),
+                )
+            yield
 
 
 def _collect_longest_host_outage(plan: TrialPlan) -> dict[str, float]:
@@ -326,11 +341,16 @@ async def _make_load_source(
 
 
 async def _run_load_and_faults(
-    plan: TrialPlan, session: LoadSession, sessions: Sequence[Visit], load: LoadSource
+    plan: TrialPlan,
+    session: LoadSession,
+    sessions: Sequence[Visit],
+    load: LoadSource,
+    cpu_limit: AsyncExitStack,
 ) -> tuple[LoadReport, float | None]:
     """Run the load, inject the faults and sample resource use, all concurrently. Return
     the load's report, and the time at which the load was stopped early for missing the
-    SLO (None if it was not).
+    SLO (None if it was not). `cpu_limit` is closed after the load, so that failed
+    servers restart at full speed for the audit.
     """
     scenario = plan.scenario
     async with session.recording_samples(load.start_delay_s, COMPONENT_SAMPLES_FILE):
@@ -366,6 +386,7 @@ async def _run_load_and_faults(
                 if control is not None and aborted_at_s is not None:
                     # The load was stopped early, so stop sampling resource use too.
                     sampling_task.cancel()
+                await cpu_limit.aclose()
                 await faults.heal_all()
         except BaseExceptionGroup as errors:
             await _undo_remaining_faults(plan, faults)
@@ -522,7 +543,7 @@ async def _saturate_and_count(
     clients = controller.clients_for_count(course.counts)
     try:
         await controller.warm_up(clients)
-        with await _make_cpu_limit_context(plan, session):
+        async with _hold_to_cpu_allowance(plan, session):
             if not clients:
                 clients = await controller.find_saturation()
                 course = replace(course, ladder=tuple(controller.ladder))
@@ -553,7 +574,9 @@ async def _saturate_and_count(
 
 
 def _generator_concurrency(plan: TrialPlan) -> int:
-    """Return the most clients whose requests the generators can keep in flight."""
+    """Return the most clients with which to look for a peak. A peak that needs more is
+    reported as a lower bound.
+    """
     if plan.running_target.descriptor.world == "chain":
         return CLIENTS_MAX  # A client that waits for a block holds no connection.
     generators = 1 if plan.worker_pool is None else len(plan.worker_pool)

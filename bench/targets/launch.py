@@ -30,6 +30,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
+from chandlery.bench.capacity.quota import find_v2_quota_parent
 from chandlery.bench.clients.control import (
     SupervisorClient,
     SupervisorRequestError,
@@ -394,7 +395,10 @@ class Launcher:
         tools = self._fault_tools
         faults = set(self._fault_kinds)
         if self._has_cgroups and why_no_cgroups() is None:
-            tools.cgroups = self._exit_stack.enter_context(Cgroups.with_unique_folder())
+            # With cgroup v2 alone, these cgroups must also carry the CPU quotas.
+            parent = find_v2_quota_parent() if self._cpu_allowance_cores else None
+            cgroups = Cgroups.with_unique_folder(parent)
+            tools.cgroups = self._exit_stack.enter_context(cgroups)
         if (
             faults.intersection(fault_kinds_injectable_by(InjectionTool.CLOCK))
             and why_no_preload_library() is None

@@ -685,6 +685,12 @@ class Scenario:
         return replace(self.objective, order_quantile=self.knee.order_quantile)
 
     @property
+    def has_relative_load(self) -> bool:
+        """Whether a trial's rate depends on the load sweep, which then runs first."""
+        has_relative_fault = any(fault.of_peak for fault in self.faults)
+        return has_relative_fault or any(load.is_relative for load in self.loads)
+
+    @property
     def fault_trial_names(self) -> list[str]:
         """The distinct values of the faults' `trial` field, each of which names an
         extra trial.

@@ -75,6 +75,14 @@ class SystemAccount:
 
 
 @dataclass(frozen=True)
+class CpuLimit:
+    """A cgroup with a CPU quota, and the CPU cores to run on. None means no limit."""
+
+    cgroup: Path | None = None
+    cpus: frozenset[int] | None = None
+
+
+@dataclass(frozen=True)
 class Command:
     """A program to run, with its arguments, environment, user and CPU affinity."""
 
@@ -93,6 +101,9 @@ class Command:
     parent_death_signal: signal.Signals = signal.SIGKILL
     # The process does not inherit these environment variables.
     hidden_env: frozenset[str] = frozenset()
+    # The process is subject to this limit before it executes the program. The limit's
+    # cores replace `cpu_affinity`.
+    cpu_limit: CpuLimit = CpuLimit()
 
 
 @dataclass
@@ -259,9 +270,10 @@ def make_preexec_hook(command: Command) -> Callable[[], None]:
         # so exit now.
         if os.getppid() != parent_pid:
             os._exit(1)
-        if command.cgroup is not None:
-            (command.cgroup / "cgroup.procs").write_text("0")
-        if command.cpu_affinity is not None:
-            os.sched_setaffinity(0, command.cpu_affinity)
+        for cgroup in (command.cgroup, command.cpu_limit.cgroup):
+            if cgroup is not None:
+                (cgroup / "cgroup.procs").write_text("0")
+        if (cpus := command.cpu_limit.cpus or command.cpu_affinity) is not None:
+            os.sched_setaffinity(0, cpus)
 
     return prepare

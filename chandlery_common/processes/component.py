@@ -29,6 +29,7 @@ from chandlery.common.processes.children import (
     ChildProcess,
     Command,
     ControlRequestError,
+    CpuLimit,
     ProcessManager,
     ProcessStartError,
     SupervisionError,
@@ -195,6 +196,7 @@ class Component:
         # Seconds for which the component ran before its most recent failure.
         self.last_uptime_s = 0.0
         self.consecutive_failed_starts = 0  # Number of consecutive failed starts.
+        self.cpu_limit = CpuLimit()  # It applies to every process started from now on.
         self.on_failure: FailureCallback = _ignore_component_failure
         self._children: dict[str, ChildProcess] = {}
         self._started_at_s = 0.0
@@ -364,7 +366,7 @@ class Component:
     async def _start_server(self, server: ServerProcess) -> None:
         self._starting_server = server
         self._start_log = LogTail(None)
-        await server.prepare(self._process_manager.run_to_completion)
+        await server.prepare(self._run_within_cpu_limit)
         command = server.command()
         self._start_log = LogTail(command.log_path)
         env = {
@@ -373,7 +375,7 @@ class Component:
         }
         cgroup = component_cgroup(self.name)
         child = self._process_manager.start_child(
-            replace(command, env=env, cgroup=cgroup)
+            replace(command, env=env, cgroup=cgroup, cpu_limit=self.cpu_limit)
         )
         self._resource_meter.track_child(self.name, child.pid)
         self._children[server.name] = child
@@ -403,6 +405,10 @@ class Component:
                 interval_s * POLL_BACKOFF_FACTOR, MAX_READY_POLL_INTERVAL_S
             )
         await server.after_ready()
+
+    async def _run_within_cpu_limit(self, command: Command) -> str:
+        limited = replace(command, cpu_limit=self.cpu_limit)
+        return await self._process_manager.run_to_completion(limited)
 
     def _on_server_exit(self, child: ChildProcess) -> None:
         """Handle the unexpected exit of a server process.

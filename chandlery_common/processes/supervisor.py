@@ -23,6 +23,7 @@ from typing import Any, Protocol
 from chandlery.common import log_files
 from chandlery.common.processes.children import (
     ControlRequestError,
+    CpuLimit,
     ProcessManager,
     ProcessStartError,
     SupervisionError,
@@ -121,6 +122,7 @@ class ComponentSupervisor:
         "pause",
         "resume",
         "restart",
+        "limit",
         "shutdown",
     )
     unknown_component_message = "no component of that name; there are {known}"
@@ -288,6 +290,13 @@ class ComponentSupervisor:
                 component.resume()
             case "restart":
                 await self._restart_component(component)
+            case "limit":
+                # This applies to future starts. The client limits running processes.
+                cgroup, cpus = request.get("cgroup"), request.get("cpus")
+                component.cpu_limit = CpuLimit(
+                    Path(cgroup) if cgroup else None,
+                    frozenset(map(int, cpus)) if cpus else None,
+                )
         return {"component": component.name, "state": component.state}
 
     def find_component(self, request: dict[str, Any]) -> Component:

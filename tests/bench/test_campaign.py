@@ -151,7 +151,7 @@ def test_load_sweep_aborted_by_an_error_can_be_completed_by_resuming(
     sweep = HALF[HALF.index("[knee]") :].replace("cores = 0", "cores = 0.9")
     scenario = tiny(sweep, steps=ORDER_FIRST)
     with monkeypatch.context() as patched:
-        patched.setattr("chandlery.bench.running.campaign.run_trial", fail_second)
+        patched.setattr("chandlery.bench.running.target_runner.run_trial", fail_second)
         result = campaign(scenario, tmp_path)
     assert result.targets[0].probes[0].sustained
     assert (result.targets[0].is_sweep_aborted, result.is_valid) == (True, False)
@@ -601,7 +601,9 @@ def test_background_install_is_paused_during_a_standalone_load_sweep(
         events.append("probe")
         raise BenchError("the probe failed")
 
-    monkeypatch.setattr("chandlery.bench.running.campaign.run_trial", failing_probe)
+    monkeypatch.setattr(
+        "chandlery.bench.running.target_runner.run_trial", failing_probe
+    )
     monkeypatch.setattr(BackgroundPackageInstall, "_send_signal", events.append)
     campaign(tiny(HALF), tmp_path)
     assert events == [signal.SIGSTOP, "probe", signal.SIGCONT]

@@ -26,6 +26,7 @@ from chandlery.bench.results.history import read_trial
 from chandlery.bench.running.campaign import BackgroundPackageInstall, Campaign
 from chandlery.bench.running.session import run_event_loop
 from chandlery.bench.running.sweep import TargetSweep
+from chandlery.bench.running.target_runner import TargetRunner
 from chandlery.bench.targets.launch import Launcher
 from chandlery.bench.targets.synthetic_target import SyntheticSettings
 from chandlery.bench.workload.reading import parse_scenario
@@ -63,7 +64,9 @@ def plant(monkeypatch, truths):
     def make_launcher(spec, folder, *_):
         return Launcher("synthetic", folder, json.dumps(asdict(next(remaining))))
 
-    monkeypatch.setattr("chandlery.bench.running.campaign.make_launcher", make_launcher)
+    monkeypatch.setattr(
+        "chandlery.bench.running.target_runner.make_launcher", make_launcher
+    )
 
 
 @pytest.fixture(scope="module")
@@ -174,9 +177,9 @@ def test_only_an_idle_target_keeps_running_between_its_rounds(
         launchers.append(Launcher("synthetic", folder))
         return launchers[-1]
 
-    module = "chandlery.bench.running.campaign"
-    monkeypatch.setattr(f"{module}.make_launcher", make_launcher)
-    monkeypatch.setattr(f"{module}.WAITING_TARGETS_CORES_MAX", idle_cores_max)
+    module = "chandlery.bench.running"
+    monkeypatch.setattr(f"{module}.target_runner.make_launcher", make_launcher)
+    monkeypatch.setattr(f"{module}.rounds.WAITING_TARGETS_CORES_MAX", idle_cores_max)
     sweep = SWEEP.replace("[0.8]", "[]") + "after_trial = true\nkeep_running = true\n"
     (target,) = campaign(tiny(sweep, steps=ORDER_FIRST), tmp_path).targets
     assert len(target.peak().rounds) == 2
@@ -189,7 +192,7 @@ def test_target_that_was_stopped_after_its_trial_starts_only_once_more_under_quo
     tmp_path, monkeypatch
 ):
     plant(monkeypatch, [SyntheticSettings()] * 2)  # A third start would fail.
-    monkeypatch.setattr(Campaign, "_has_quota", True)
+    monkeypatch.setattr(TargetRunner, "has_quota", True)
     monkeypatch.setattr(Campaign, "_may_keep_running", lambda *_: False)
     sweep = SWEEP.replace("[0.8]", "[]").replace("rounds = 2", "rounds = 3")
     sweep += "after_trial = true\nkeep_running = true\n"
@@ -218,7 +221,7 @@ def test_target_that_fails_in_a_round_is_stopped_and_gets_no_figure(
 
     plant(monkeypatch, [SyntheticSettings()] * 6)
     monkeypatch.setattr(TargetSweep, "run_round", fail_once)
-    monkeypatch.setattr("chandlery.bench.running.campaign.WAITING_TARGETS_CORES_MAX", 9)
+    monkeypatch.setattr("chandlery.bench.running.rounds.WAITING_TARGETS_CORES_MAX", 9)
     sweep = SWEEP.replace("[0.8]", "[]") + "after_trial = true\nkeep_running = true\n"
     scenario = tiny(sweep, steps=ORDER_FIRST)
     failed, sound = campaign(
@@ -253,7 +256,7 @@ def test_interruption_stops_all_waiting_targets(tmp_path, monkeypatch, is_stoppi
     plant(monkeypatch, [SyntheticSettings()] * 6)
     monkeypatch.setattr(TargetSweep, "run_round", interruptible_round)
     monkeypatch.setattr(Launcher, "stop", interruptible_stop)
-    monkeypatch.setattr("chandlery.bench.running.campaign.WAITING_TARGETS_CORES_MAX", 9)
+    monkeypatch.setattr("chandlery.bench.running.rounds.WAITING_TARGETS_CORES_MAX", 9)
     sweep = SWEEP.replace("[0.8]", "[]") + "after_trial = true\nkeep_running = true\n"
     scenario = tiny(sweep, steps=ORDER_FIRST)
     with pytest.raises(asyncio.CancelledError):
@@ -267,7 +270,8 @@ def test_unfinished_build_is_awaited_once_and_stays_paused(
 ):
     events = []
     clock = SimpleNamespace(**vars(time))
-    monkeypatch.setattr("chandlery.bench.running.campaign.time", clock)
+    monkeypatch.setattr("chandlery.bench.running.resuming.time", clock)
+    monkeypatch.setattr("chandlery.bench.running.target_runner.time", clock)
 
     async def time_out(_):
         events.append("wait")
@@ -329,7 +333,7 @@ def test_range_of_rounds_that_agree_by_chance_is_widened(rates, text):
 def test_round_whose_target_fails_to_start_is_tried_again(tmp_path, monkeypatch):
     settings = iter(["{}", "not JSON", "{}"])
     monkeypatch.setattr(
-        "chandlery.bench.running.campaign.make_launcher",
+        "chandlery.bench.running.target_runner.make_launcher",
         lambda spec, folder, *_: Launcher("synthetic", folder, next(settings)),
     )
     sweep = SWEEP.replace("rounds = 2", "rounds = 1").replace("[0.8]", "[]")

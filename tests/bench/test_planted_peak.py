@@ -133,7 +133,9 @@ def test_run_reports_the_planted_peak_of_each_target(
 
     package = "chandlery.bench"
     monkeypatch.setattr(f"{package}.running.session.make_adapter", make_adapter)
-    monkeypatch.setattr(f"{package}.running.campaign.make_launcher", SimulatedLauncher)
+    monkeypatch.setattr(
+        f"{package}.running.target_runner.make_launcher", SimulatedLauncher
+    )
     monkeypatch.setattr(f"{package}.commands.compare.calibrate_http_client", calibrate)
     scenario = parse_scenario(SCENARIO, "planted.toml")
     request = RunRequest(scenario, tuple(TRUTH_BY_TARGET), tmp_path, 5)

@@ -20,7 +20,7 @@ from chandlery.bench.analysis.trial import TrialResult, analyse_trial
 from chandlery.bench.results.descriptor import TargetDescriptor
 from chandlery.bench.results.history import RawTrial, read_trial
 from chandlery.bench.results.samples import OperationRecord
-from chandlery.bench.running import campaign
+from chandlery.bench.running import target_runner
 from chandlery.bench.running.session import run_event_loop
 from chandlery.bench.running.trial import TrialPlan, run_trial
 from chandlery.bench.targets.launch import Launcher, RunningTarget
@@ -348,7 +348,7 @@ def test_report_matches_the_capacity_latency_and_outages_of_a_simulated_target(
         latency_median_ms=200.0, latency_sigma=0.01, orders_per_s_max=50
     )
     monkeypatch.setattr(
-        campaign,
+        target_runner,
         "make_launcher",
         lambda spec, folder, *_: Launcher(
             spec.text, folder, json.dumps(vars_of(truth))

@@ -183,6 +183,18 @@ def test_quota_cgroup_is_created_under_the_nearest_one_with_a_cpu_controller(uni
         ).read_text() == "4000 20000"
 
 
+def test_v2_quota_is_set_on_the_cgroup_through_which_faults_are_injected(unified):
+    faults = quota.find_v2_quota_parent() / "faults"
+    (faults / "db1").mkdir(parents=True)
+    (faults / "db1" / "cgroup.procs").write_text(f"{os.getpid()}\n")
+    with CpuQuotaCgroups(find_hierarchy(), faults) as groups:
+        groups.add_processes("db1", [os.getpid()])
+        groups.set_cpu_limit("db1", 0.2)
+    assert (faults / "cgroup.subtree_control").read_text() == "+cpu"
+    assert (faults / "db1" / "cpu.max").read_text() == "4000 20000"
+    assert not list(faults.parent.glob(f"{delegation.CGROUP_PREFIX}*"))
+
+
 def test_container_cpu_limit_is_the_smallest_quota_of_the_parent_cgroups(unified):
     assert find_hierarchy().inherited_quota_cores() is None
     (unified / "user.slice" / "cpu.max").write_text("150000 100000\n")

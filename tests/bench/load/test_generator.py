@@ -18,6 +18,7 @@ from typing import Any
 import pytest
 
 from chandlery.bench.analysis.validity import validity_checks
+from chandlery.bench.clients.http import InFlightRequestLimiter
 from chandlery.bench.clients.interface import AttemptResult, Operation, ProgressCallback
 from chandlery.bench.clients.retries import backoff_ms
 from chandlery.bench.load import generator as module
@@ -567,3 +568,26 @@ def test_child_process_does_not_inherit_the_scheduling_policy() -> None:
             os._exit(0 if os.sched_getscheduler(0) == usual else 1)
         _, status = os.waitpid(child, 0)
     assert os.waitstatus_to_exitcode(status) == 0
+
+
+async def test_client_never_waits_for_the_connection_of_another(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("chandlery.bench.clients.http.CONNECTIONS_MAX", 1)
+    limiter = InFlightRequestLimiter()
+    all_in_flight = asyncio.Barrier(5)
+
+    async def perform(operation: Operation) -> AttemptResult:
+        await limiter.acquire()
+        await all_in_flight.wait()
+        limiter.release()
+        return OK
+
+    records, _ = await run(tmp_path, perform, visits(5, 0.001))
+    assert [len(record.attempts) for record in records] == [1] * 5
+    assert {record.outcome for record in records} == {"ok"}
+    # The benchmark's own requests are still limited.
+    await limiter.acquire()
+    second = asyncio.create_task(limiter.acquire())
+    await asyncio.sleep(0)
+    assert second.cancel()
