@@ -55,6 +55,7 @@ from chandlery.bench.analysis.headline import (
 from chandlery.bench.analysis.metrics import METRICS_BY_NAME, metric_values
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.trial import TrialResult
+from chandlery.bench.analysis.validity import has_only_generator_problems
 from chandlery.bench.results.descriptor import ROLE_FOR_WHOLE_SITE, TargetDescriptor
 from chandlery.bench.results.folder import COMMAND_FAULT_LABEL
 from chandlery.bench.workload.chain_settings import BFT_PROTOCOL
@@ -457,7 +458,7 @@ def disqualification_of(
         return Disqualification.NOT_MEASURED
     if not all(load.passes_all_checks for load in target.audited_loads):
         return Disqualification.FAILED_CORRECTNESS_CHECK
-    met_slo = slo_verdict(fixed_rate_trials(result, target))
+    met_slo = _worst_outcome([is_met for _, is_met in slo_outcomes(result, target)])
     if met_slo is False:
         return Disqualification.MISSED_SLO
     if met_slo is None or not all(
@@ -470,11 +471,38 @@ def disqualification_of(
 def slo_verdict(trials: Sequence[TrialResult]) -> bool | None:
     """Return whether the trials met the SLO.
 
-    The result is False if any trial missed the SLO, and None if no trial could be
-    judged.
+    The result is False if any trial missed the SLO, and otherwise None if there is no
+    trial or one could not be judged.
     """
-    verdicts = [trial.slo_verdict.is_met for trial in trials]
-    return False if False in verdicts else any(verdicts) or None
+    return _worst_outcome([trial.slo_verdict.is_met for trial in trials])
+
+
+def _worst_outcome(outcomes: Sequence[bool | None]) -> bool | None:
+    if False in outcomes:
+        return False
+    return True if outcomes and all(outcomes) else None
+
+
+def slo_outcomes(
+    result: RunResult, target: TargetResult
+) -> list[tuple[TrialResult, bool | None]]:
+    """Return the trials that decide whether a target met the SLO, with their outcomes.
+
+    An invalid trial cannot meet the SLO, but can still miss it by more than the load
+    generator explains. Any other miss is undecided until the trial is repeated.
+    """
+    outcomes = [(t, t.slo_verdict.is_met) for t in fixed_rate_trials(result, target)]
+    loads = fixed_rate_load_names(result)
+    unrepeated = {trial.number for trial in target.unrepeated_invalid_trials}
+    for trial in target.trials:
+        is_met = trial.slo_verdict.is_met
+        if trial.is_valid or is_met or trial.load_name not in loads:
+            continue
+        if is_met is False and has_only_generator_problems(trial.validity_checks):
+            outcomes.append((trial, False))
+        elif trial.number in unrepeated:
+            outcomes.append((trial, None))
+    return outcomes
 
 
 def fixed_rate_load_names(result: RunResult) -> list[str]:

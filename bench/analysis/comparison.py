@@ -4,32 +4,42 @@
     after = Figure([49, 51, 50, 47], more_is_better=True)
     compare(after, before, between_runs=True).outcome  # Outcome.WORSE
 
-Two figures differ if they are more than three standard errors and more than 10 % apart.
-The distance is measured on a logarithmic scale, because a busy machine slows everything
-by a factor. Three standard errors rather than the usual two allow for medians, and for
-a scatter that is estimated from a handful of measurements.
+Two figures differ if they are more than 10 % apart, and further apart than their
+margins of error together. Distances are measured on a logarithmic scale, because a busy
+machine slows everything by a factor.
+
+A figure's margin of error is the distance to its quartile on the side of the other
+figure, combined with an assumed error. It ends at the median's confidence interval, if
+there are enough measurements for one. A worse measurement therefore cannot hide a
+difference: whatever it adds to the margin, it also adds to the distance between the
+figures. A standard deviation lacks this property, and so does any multiple of the
+distance to the quartile.
 """
 
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
-from statistics import fmean, median
+from statistics import median
+
+from chandlery.bench.analysis.statistics import median_interval
 
 STANDARD_ERRORS_MIN = 3.0
+"""The number of standard errors that a margin allows for each assumed error."""
 DIFFERENCE_RATIO_MIN = 1.1
 """Figures that are closer are not distinguished, however well they repeat."""
-ASSUMED_DEVIATION = 0.12
-"""A relative deviation that is counted along with the measured ones. One measurement
-shows no scatter, and a few can agree by chance.
+ASSUMED_DEVIATION = 0.125
+"""The relative deviation that is assumed for each measurement. One measurement shows no
+scatter, and a few can agree by chance. With this value, equal targets on a shared
+machine are ranked apart in less than 5 % of runs.
 """
 DRIFT_BETWEEN_RUNS = 0.135
 """The standard error that a change in the machine's speed adds to the ratio between
 two runs. The measurements within a run cannot show it.
 """
 CERTAIN_RATIO_OF_MAXIMA = 5.0
-"""Maxima that are further apart always differ. One bad trial also raises the scatter,
-and would otherwise hide itself, however bad it was.
+"""Maxima that are further apart always differ. One bad trial also widens the margin
+of error, and would otherwise hide itself, however bad it was.
 """
 
 
@@ -39,6 +49,8 @@ class Outcome(StrEnum):
     BETTER = "better"
     WORSE = "worse"
     NOT_DISTINGUISHED = "not distinguished"
+    UNDECIDED = "undecided"
+    """The figure may be worse than a baseline's, but the evidence is missing."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +73,8 @@ class Figure:
     """
     observed_up_to: float = math.inf
     """The value that an infinite figure is known to exceed."""
+    assumed_deviation: float = ASSUMED_DEVIATION
+    """If this is infinite, only a confidence interval limits the margin of error."""
 
     @property
     def value(self) -> float:
@@ -80,9 +94,9 @@ class Figure:
     @property
     def uncertainty_range(self) -> tuple[float, float]:
         """The range to show with a median. It covers every measurement, and at least
-        two standard errors on each side.
+        two assumed standard errors on each side.
         """
-        factor = math.exp(2 * _standard_error(self, self.resolution))
+        factor = math.exp(2 * _assumed_standard_error(self))
         return min(self.low, self.value / factor), max(self.high, self.value * factor)
 
 
@@ -105,6 +119,8 @@ class Comparison:
     """
     differing_conditions: Sequence[str] = ()
     """The settings that differ. If there are any, the figures were not compared."""
+    is_within_margin: bool = False
+    """Whether the figures are so close that their difference would not matter."""
 
 
 def compare(
@@ -129,27 +145,30 @@ def compare(
     if not is_finite or lower.is_lower_bound:
         return Comparison(Outcome.NOT_DISTINGUISHED, ratio)
 
-    resolution = 0.0
-    factor = 1.0
-    if not figure.is_exact:
-        resolution = max(figure.resolution, reference.resolution)
-        error = math.hypot(
-            _standard_error(figure, resolution),
-            _standard_error(reference, resolution),
-            DRIFT_BETWEEN_RUNS if between_runs else 0.0,
+    # The lower figure may have missed as much as its resolution. A coarse resolution of
+    # the higher figure cannot explain what that figure did measure.
+    resolution = 0.0 if figure.is_exact else lower.resolution
+    low = lower.value + resolution
+    high = higher.value + resolution
+    factor = _detectable_ratio(lower, higher, resolution, between_runs, margin)
+    if math.isinf(factor):
+        return Comparison(Outcome.NOT_DISTINGUISHED, ratio)
+    if figure.more_is_better:
+        worsening = 1 / _detectable_ratio(
+            figure, reference, resolution, between_runs, margin
         )
-        factor = math.exp(STANDARD_ERRORS_MIN * error)
-        if figure.uses_maximum:
-            factor = min(factor, CERTAIN_RATIO_OF_MAXIMA)
-        factor = max(factor, margin)
-    is_different = higher.value + resolution > factor * (lower.value + resolution)
-    worsening = 1 / factor if figure.more_is_better else factor
+    else:
+        worsening = _detectable_ratio(
+            reference, figure, resolution, between_runs, margin
+        )
+    is_different = high > factor * low
     return Comparison(
         outcome=if_different if is_different else Outcome.NOT_DISTINGUISHED,
         ratio=ratio,
         detectable_ratio=factor,
         worse_beyond=(reference.value + resolution) * worsening - resolution,
         could_be_as_bad_as=(figure.value + resolution) * worsening - resolution,
+        is_within_margin=high <= margin * low,
     )
 
 
@@ -162,11 +181,53 @@ def differing_conditions(one: Figure, other: Figure) -> tuple[str, ...]:
     )
 
 
-def _standard_error(figure: Figure, resolution: float) -> float:
-    """Return the standard error of the logarithm of a finite figure."""
-    logarithms = [math.log(value + resolution) for value in figure.measurements]
-    centre = fmean(logarithms)
-    deviations = [logarithm - centre for logarithm in logarithms]
-    variance = sum(d**2 for d in [*deviations, ASSUMED_DEVIATION]) / len(deviations)
-    # A maximum is a single measurement, so it does not settle as a median does.
-    return math.sqrt(variance if figure.uses_maximum else variance / len(deviations))
+def _detectable_ratio(
+    lower: Figure, higher: Figure, resolution: float, between_runs: bool, margin: float
+) -> float:
+    """Return the factor by which `higher` must exceed `lower` to differ from it."""
+    if higher.is_exact:
+        return 1.0
+    error = math.hypot(
+        _margin_of_error(lower, resolution, is_upward=True),
+        _margin_of_error(higher, resolution, is_upward=False),
+        STANDARD_ERRORS_MIN * DRIFT_BETWEEN_RUNS if between_runs else 0.0,
+    )
+    factor = math.exp(error)
+    if higher.uses_maximum:
+        factor = min(factor, CERTAIN_RATIO_OF_MAXIMA)
+    return max(factor, margin)
+
+
+def _margin_of_error(figure: Figure, resolution: float, is_upward: bool) -> float:
+    """Return how far above or below a finite figure its true value may lie, as the
+    logarithm of a factor.
+    """
+    value = figure.value + resolution
+
+    def closeness(measurement: float) -> float:
+        """A ratio between 0 and 1, so that an outlier has a limited effect."""
+        ratio = (measurement + resolution) / value
+        return min(1.0, 1 / ratio if is_upward else ratio)
+
+    quartile = _lower_quartile([*map(closeness, figure.measurements)])
+    assumed = STANDARD_ERRORS_MIN * _assumed_standard_error(figure)
+    error = math.hypot(math.log(quartile), assumed)
+    interval = median_interval(figure.measurements)
+    if interval is None or figure.uses_maximum:
+        return error
+    end = interval.high if is_upward else interval.low
+    return min(error, -math.log(closeness(end)))
+
+
+def _lower_quartile(values: Sequence[float]) -> float:
+    """Return the first quartile by Hazen's method. The standard library's methods
+    give either too narrow a margin for a few values, or one that an outlier decides.
+    """
+    ordered = sorted(values)
+    position = max(0.0, len(ordered) / 4 - 0.5)
+    below, above = ordered[math.floor(position)], ordered[math.ceil(position)]
+    return below + (above - below) * (position % 1)
+
+
+def _assumed_standard_error(figure: Figure) -> float:
+    return figure.assumed_deviation / math.sqrt(len(figure.measurements))

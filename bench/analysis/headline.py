@@ -1,4 +1,4 @@
-"""Collects each target's headline figures: throughput, latency, downtime, lost writes.
+"""Collects each target's headline figures, such as throughput, latency and downtime.
 
     for key, headline in headline_figures(result, target).items():
         print(headline.label, headline.figure.value, headline.unit)
@@ -9,7 +9,7 @@ changes the precision, such as durations, seeds and the number of trials.
 """
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, replace
 from enum import StrEnum
 
@@ -21,19 +21,25 @@ from chandlery.bench.analysis.failover import (
     group_fault_experiments,
 )
 from chandlery.bench.analysis.hosts import cluster_ranking_obstacle
-from chandlery.bench.analysis.metrics import Metric, metric_values
+from chandlery.bench.analysis.metrics import Metric, figure_of_metric, metric_values
 from chandlery.bench.analysis.peak import Peak
 from chandlery.bench.analysis.run import RunResult, TargetResult, target_capacity
+from chandlery.bench.analysis.trial import TrialResult
 from chandlery.bench.workload.scenario import (
     Scenario,
     derive_scenario_for_trial,
     faults_for_target,
     get_load_levels,
+    load_level_named,
     session_rate_for_load,
 )
 
 DOWNTIME_RESOLUTION_S_MIN = 1.0
 """Downtime varies by this much with the phase of health checks and of retries."""
+ERROR_RATE_RESOLUTION_COUNT = 8
+"""A few errors come and go by chance, so error rates are compared with this many
+errors added to each.
+"""
 DETECTION_TIMEOUT_KEY = "fault.detection_s"
 
 
@@ -42,6 +48,7 @@ class Quantity(StrEnum):
 
     THROUGHPUT = "throughput"
     LATENCY = "latency"
+    ERROR_RATE = "error rate"
     DOWNTIME = "downtime"
     """Downtime, or under load the time until service is normal again."""
     UNSERVED = "not served"
@@ -64,12 +71,14 @@ def headline_figures(
 ) -> dict[str, HeadlineFigure]:
     """Return the figures that were measured for a target, by key.
 
-    These are the peak under each mix, the median latency at the main load, the duration
-    of each fault's effect and the buyers that it cost, and the number of lost writes.
+    These are the peak under each mix, the median latency at the main load, the error
+    rate at each fixed load, the duration of each fault's effect and the buyers that it
+    cost, and the number of lost writes.
     """
     headlines = [
         *_throughput_headlines(result, target),
         *_latency_headlines(result, target),
+        *_error_rate_headlines(result, target),
         *_fault_headlines(result, target),
     ]
     if lost := lost_writes_figure(target):
@@ -101,6 +110,18 @@ def _latency_headlines(
     if figure := metric_figure(result, target, load, metric):
         label = median_latency_label(result, metric)
         yield HeadlineFigure(metric.name, Quantity.LATENCY, label, metric.unit, figure)
+
+
+def _error_rate_headlines(
+    result: RunResult, target: TargetResult
+) -> Iterator[HeadlineFigure]:
+    loads = result.equal_rate_load_names or result.load_level_names[:1]
+    for load in loads:
+        if figure := error_rate_figure(result, target, load):
+            label = "error rate before retries"
+            label += f" ({load})" if len(loads) > 1 else ""
+            key = f"error_rate/{load}"
+            yield HeadlineFigure(key, Quantity.ERROR_RATE, label, "%", figure)
 
 
 def _fault_headlines(
@@ -207,8 +228,35 @@ def metric_figure(
     """Return a metric's values in the valid trials at a load."""
     if not (values := metric_values(target.valid_trials_at(load), metric)):
         return None
-    conditions = _trial_conditions(_trial_scenario(result, target, load))
-    return Figure(values, metric.more_is_better, conditions)
+    conditions = _load_conditions(result, target, load)
+    return replace(figure_of_metric(metric, values), conditions=conditions)
+
+
+def error_rate_percent(trials: Sequence[TrialResult]) -> float | None:
+    """Return the percentage of the operations before any fault that had a failed
+    request, even if a retry succeeded. The trials are pooled, because a median would
+    hide the errors of one trial.
+    """
+    count = _operation_count(trials)
+    errors = sum(o.errors_before_retries for t in trials for o in t.operations.values())
+    return 100 * errors / count if count else None
+
+
+def error_rate_figure(
+    result: RunResult, target: TargetResult, load: str
+) -> Figure | None:
+    """Return the error rate before retries in the valid trials at a load."""
+    trials = target.valid_trials_at(load)
+    if (percent := error_rate_percent(trials)) is None:
+        return None
+    conditions = _load_conditions(result, target, load)
+    conditions["retry.attempt_timeout_ms"] = result.scenario.retry.attempt_timeout_ms
+    resolution = 100 * ERROR_RATE_RESOLUTION_COUNT / _operation_count(trials)
+    return Figure([percent], conditions=conditions, resolution=resolution)
+
+
+def _operation_count(trials: Sequence[TrialResult]) -> int:
+    return sum(one.count for trial in trials for one in trial.operations.values())
 
 
 def main_fault_figure(
@@ -322,6 +370,18 @@ def _sweep_conditions(result: RunResult, mix: str = "") -> dict[str, object]:
     cores = allowance.cores_per_server if allowance.limit_method else 0
     conditions = _session_conditions(result.scenario.with_mix(mix))
     return conditions | {"knee.server_cores": cores}
+
+
+def _load_conditions(
+    result: RunResult, target: TargetResult, load: str
+) -> dict[str, object]:
+    conditions = _trial_conditions(_trial_scenario(result, target, load))
+    conditions["of_peak"] = share = load_level_named(result.scenario, load).of_peak
+    if share is None:
+        return conditions
+    # The rate of such a load follows from the target's peak, not from `[arrivals]`.
+    del conditions["arrivals.sessions_per_s"]
+    return _sweep_conditions(result) | conditions
 
 
 def _trial_conditions(scenario: Scenario) -> dict[str, object]:

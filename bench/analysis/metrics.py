@@ -9,10 +9,12 @@ label and unit use the workload's words. A user's workload also has one metric f
 operation, named `OPERATION.latency_ms_p50`.
 """
 
+import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cache
 
+from chandlery.bench.analysis.comparison import ASSUMED_DEVIATION, Figure
 from chandlery.bench.analysis.statistics import (
     LatencyHistogram,
     LatencySummary,
@@ -44,6 +46,7 @@ class Metric:
     """Whether reports give the metric's ratios between targets and between runs."""
     operation_name: str = ""
     """The operation whose latency this is, unless it is about the counted ones."""
+    is_tail_latency: bool = False
 
 
 def _latency_extractor(quantile: float, operation: str = "") -> MetricExtractor:
@@ -110,6 +113,7 @@ def workload_metrics(workload: WorkloadProfile) -> tuple[Metric, ...]:
             "ms",
             False,
             _latency_extractor(p / 100),
+            is_tail_latency=p > 50,
         )
         for p in (50, 95, 99)
     ]
@@ -140,7 +144,7 @@ def workload_metrics(workload: WorkloadProfile) -> tuple[Metric, ...]:
         ),
         Metric(
             "goodput_orders_per_s",
-            "Throughput",
+            "Goodput at the offered rate",
             wording.rate_unit,
             True,
             _goodput_per_s,
@@ -191,6 +195,13 @@ def metric_values(trials: Sequence[TrialResult], metric: Metric) -> list[float]:
     """Return the metric's value in each trial that has one."""
     values = (metric.extract_value(trial) for trial in trials)
     return [value for value in values if value is not None]
+
+
+def figure_of_metric(metric: Metric, values: Sequence[float]) -> Figure:
+    """Return a metric's values in several trials as a figure that can be compared."""
+    # Tail latencies scatter far more between trials than is assumed of other figures.
+    deviation = math.inf if metric.is_tail_latency else ASSUMED_DEVIATION
+    return Figure(values, metric.more_is_better, assumed_deviation=deviation)
 
 
 def metric_median_interval(

@@ -6,33 +6,35 @@ client sessions:
 - At least the fraction `success_share` succeeded. An order succeeds if it is
   acknowledged, and a session succeeds if every step does.
 - The latency at `order_quantile` is within the limit. For a session, the latency of its
-  slowest step counts.
+  slowest step counts. Failures and slow responses together must not exceed the larger
+  of the two allowances, or else refusing a slow request would meet the SLO.
 
 Orders alone would mislead: on a stalled target most sessions never get past their first
 read, and the few orders that are placed look fast.
 
-Operations are ignored if the load generator itself affected them, because it stalled or
-ran out of file descriptors or ports. If most operations are ignored, there is no
-verdict.
+No operation is left out. If the load generator paused, or could not send a request, the
+load is judged twice: once for what is certain, and once as favourably for the target as
+the samples allow. If the two disagree, there is no verdict. A problem of the generator
+thus neither fails a target nor lets it pass.
 """
 
 import errno
+import math
 import os
 import re
-from bisect import bisect_right
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
-from operator import itemgetter
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import Annotated, Any, NamedTuple
 
+from chandlery.bench.analysis.pauses import GeneratorPauses
 from chandlery.bench.analysis.statistics import nearest_rank_quantile_ms
 from chandlery.bench.analysis.terms import (
     replace_control_characters,
     workload_wording,
 )
-from chandlery.bench.results.history import filter_records
 from chandlery.bench.results.json_keys import JsonKey
 from chandlery.bench.results.samples import (
+    NS_PER_MS,
     NS_PER_S,
     WORKLOAD_ERROR_PREFIX,
     OperationRecord,
@@ -152,10 +154,7 @@ def is_generator_failure(record: OperationRecord) -> bool:
     """Return whether an operation failed because of the workload's code, or because the
     load generator ran out of resources, such as file descriptors.
     """
-    return record.outcome != "ok" and (
-        is_workload_failure(record)
-        or _match_generator_error(_last_attempt_error(record)) is not None
-    )
+    return record.outcome != "ok" and _is_generator_error(_last_attempt_error(record))
 
 
 def is_workload_failure(record: OperationRecord) -> bool:
@@ -172,6 +171,23 @@ def has_unsent_request(record: OperationRecord) -> bool:
     return any(a.error and _match_generator_error(a.error) for a in record.attempts)
 
 
+def has_failed_request(record: OperationRecord) -> bool:
+    """Return whether the target failed a request of an operation, even if a retry then
+    succeeded.
+    """
+    if record.outcome == "ok" and len(record.attempts) < 2:
+        return False
+    return any(
+        attempt.outcome != "ok" and not _is_generator_error(attempt.error or "")
+        for attempt in record.attempts
+    )
+
+
+def _is_generator_error(error: str) -> bool:
+    is_workload_error = error.startswith(WORKLOAD_ERROR_PREFIX)
+    return is_workload_error or _match_generator_error(error) is not None
+
+
 def _last_attempt_error(record: OperationRecord) -> str:
     return (record.attempts[-1].error or "") if record.attempts else ""
 
@@ -182,12 +198,10 @@ def _match_generator_error(error: str) -> str | None:
 
 
 STALL_THRESHOLD_FRACTION_OF_SLO = 0.1
-"""A stall of the load generator matters if it lasts at least this fraction of the SLO's
-latency limit. Operations that overlap such a stall are not judged against the SLO.
+"""A step of a load sweep allows the load generator a lag of this fraction of the SLO's
+latency limit.
 """
-# The SLO is judged only if at least this fraction of the operations was unaffected by
-# problems of the load generator.
-UNDISTURBED_RECORD_FRACTION_MIN = 0.5
+UNDECIDED_SLO_REASON = "the load generator paused or could not send"
 
 
 @dataclass(frozen=True, slots=True)
@@ -227,42 +241,53 @@ def evaluate_slo(
     """Judge the operations of a fault-free phase against the SLO. `lag` holds the load
     generator's per-second samples of its own scheduling delay.
     """
-    stalls = generator_stalls(
-        lag, STALL_THRESHOLD_FRACTION_OF_SLO * objective.order_latency_ms
+    pauses = GeneratorPauses(lag)
+    limit_ns = objective.order_latency_ms * NS_PER_MS
+    certain = _judge_steps(
+        objective, records, workload, lambda record: _certain_result(record, pauses)
     )
-    usable = filter_records(
+    if not records:
+        return replace(certain, is_met=None, reasons_not_met=("no session arrived",))
+    if certain.is_met:
+        return certain
+    favourable = _judge_steps(
+        objective,
         records,
-        lambda r: not is_generator_failure(r) and not _overlaps_stall(stalls, r),
+        workload,
+        lambda record: _favourable_result(record, pauses, limit_ns),
     )
+    if favourable.is_met:
+        return replace(certain, is_met=None, reasons_not_met=(UNDECIDED_SLO_REASON,))
+    return certain
+
+
+def _judge_steps(
+    objective: ServiceLevelObjective,
+    records: Sequence[OperationRecord],
+    workload: WorkloadProfile,
+    result_of: Callable[[OperationRecord], "_StepResult"],
+) -> SloVerdict:
+    orders = []
     session_results: dict[int, _StepResult] = {}
-    for record in usable:
-        step = _step_result(record)
+    for record in records:
+        step = result_of(record)
+        if record.operation in workload.counted:
+            orders.append(step)
         earlier = session_results.get(record.session)
         session_results[record.session] = (
             step if earlier is None else earlier.merged_with(step)
         )
-    quantile = objective.order_quantile
-    counted = workload.counted
-    order_steps = (_step_result(r) for r in usable if r.operation in counted)
-    orders = _success_and_latency_stats(order_steps, quantile)
-    session_totals = _success_and_latency_stats(session_results.values(), quantile)
-    if not records:
-        return SloVerdict(None, orders, session_totals, ("no session arrived",))
-    if len(usable) < UNDISTURBED_RECORD_FRACTION_MIN * len(records):
-        reason = "the load generator stalled or could not send"
-        return SloVerdict(None, orders, session_totals, (reason,))
+    sessions = list(session_results.values())
+    order_stats = _success_and_latency_stats(orders, objective.order_quantile)
+    session_stats = _success_and_latency_stats(sessions, objective.order_quantile)
     misses = []
-    if any(r.operation in counted for r in records) or not session_totals.success_count:
-        misses += _describe_slo_misses(
-            objective,
-            orders,
-            workload_wording(workload).plural_noun,
-            workload_wording(workload).plural_noun,
-        )
+    if orders or not session_stats.success_count:
+        noun = workload_wording(workload).plural_noun
+        misses += _describe_slo_misses(objective, orders, order_stats, noun, noun)
     misses += _describe_slo_misses(
-        objective, session_totals, "sessions", "a session's slowest step"
+        objective, sessions, session_stats, "sessions", "a session's slowest step"
     )
-    return SloVerdict(not misses, orders, session_totals, tuple(misses))
+    return SloVerdict(not misses, order_stats, session_stats, tuple(misses))
 
 
 def generator_stalls(
@@ -289,11 +314,6 @@ def generator_stalls(
     return merged
 
 
-def _overlaps_stall(stalls: Sequence[tuple[int, int]], record: OperationRecord) -> bool:
-    first = bisect_right(stalls, record.intended_ns, key=itemgetter(1))
-    return first < len(stalls) and stalls[first][0] < record.final_ns
-
-
 class _StepResult(NamedTuple):
     """The combined result of one or more steps of a client session.
 
@@ -314,10 +334,28 @@ class _StepResult(NamedTuple):
         )
 
 
-def _step_result(record: OperationRecord) -> _StepResult:
-    return _StepResult(
-        record.latency_ns, record.outcome == "ok", record.outcome == "failed"
-    )
+def _certain_result(record: OperationRecord, pauses: GeneratorPauses) -> _StepResult:
+    """Deduct only the time for which a pause kept the request from being sent."""
+    latency_ns = record.latency_ns
+    if record.send_lag_ns > NS_PER_MS:
+        latency_ns -= min(record.send_lag_ns, pauses.longest_delay_ns(record))
+    return _StepResult(latency_ns, record.outcome == "ok", record.outcome == "failed")
+
+
+def _favourable_result(
+    record: OperationRecord, pauses: GeneratorPauses, limit_ns: float
+) -> _StepResult:
+    """Deduct every pause that may have delayed an operation. It counts as served if the
+    generator failed it, or if the rest of its timeout was within the latency limit.
+    """
+    if is_generator_failure(record):
+        return _StepResult(0, is_ok=True, is_refused=False)
+    paused_ns = pauses.longest_delay_ns(record)
+    latency_ns = record.latency_ns - paused_ns
+    is_timeout = _last_attempt_error(record) == "timeout"
+    if is_timeout and paused_ns and latency_ns <= limit_ns:
+        return _StepResult(latency_ns, is_ok=True, is_refused=False)
+    return _StepResult(latency_ns, record.outcome == "ok", record.outcome == "failed")
 
 
 def _success_and_latency_stats(
@@ -343,6 +381,7 @@ def _success_and_latency_stats(
 
 def _describe_slo_misses(
     objective: ServiceLevelObjective,
+    steps: Sequence[_StepResult],
     totals: SuccessAndLatencyStats,
     noun: str,
     latency_label: str,
@@ -357,4 +396,18 @@ def _describe_slo_misses(
             f"p{objective.order_quantile * 100:g} latency {latency_ms:,.0f} ms "
             f"for {latency_label}"
         )
+    limit_ns = objective.order_latency_ms * NS_PER_MS
+    in_time = sum(step.is_ok and step.max_latency_ns <= limit_ns for step in steps)
+    needed = count_needed_in_time(
+        totals.count, objective.order_quantile, objective.success_share
+    )
+    if not misses and in_time < needed:
+        misses.append(f"{in_time:,} of {totals.count:,} {noun} served in time")
     return misses
+
+
+def count_needed_in_time(count: int, quantile: float, success_share: float) -> int:
+    """Return how many of `count` operations must both succeed and be within a latency
+    limit that applies at `quantile`.
+    """
+    return math.ceil(round(min(quantile, success_share) * count, 6))

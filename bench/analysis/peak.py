@@ -144,9 +144,14 @@ class Peak:
 
 
 def peak_of_rounds(rounds: Iterable[PeakRound], mix: str) -> Peak | None:
-    """Return the peak under one mix, or None if it has no valid round."""
+    """Return the peak under one mix. Return None if it has no valid round, or if
+    nothing succeeded in the median round.
+    """
     valid = [r for r in rounds if r.mix == mix and not r.invalid_reason]
-    return Peak(valid) if valid else None
+    if not valid:
+        return None
+    peak = Peak(valid)
+    return peak if peak.orders_per_s and peak.median_round.sessions_per_s else None
 
 
 def count_peak_round(
@@ -184,8 +189,6 @@ def count_peak_round(
         for check in trial_disturbance_checks(raw) + workload_error_checks(raw.records)
         if not check.passes
     ]
-    if not (completed.orders and completed.sessions):
-        errors.append(f"no session with {scenario.workload.plural} succeeded")
     machine_load = measure_machine_load(raw, measured, phases)
     host_limit = shared_host_limit(raw.component_samples, start_ns, end_ns)
     return PeakRound(

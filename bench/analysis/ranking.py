@@ -37,13 +37,23 @@ class RankGroup:
         return max((pair.detectable_ratio for pair in self.comparisons), default=1.0)
 
     @property
-    def is_tie(self) -> bool:
-        """Whether there are several targets, and precise measurements distinguish no
-        two of them. The order of any other group is merely uncertain.
+    def is_undistinguished(self) -> bool:
+        """Whether there are several targets, and only noise keeps any two of them from
+        being ranked.
         """
         outcomes = {pair.outcome for pair in self.comparisons}
-        is_precise = self.detectable_ratio <= TIE_RATIO_MAX and not self.has_lower_bound
-        return is_precise and outcomes == {Outcome.NOT_DISTINGUISHED}
+        return outcomes == {Outcome.NOT_DISTINGUISHED} and not self.has_lower_bound
+
+    @property
+    def is_tie(self) -> bool:
+        """Whether there are several targets with close and precise figures. The order
+        of any other group is merely uncertain.
+        """
+        return (
+            self.is_undistinguished
+            and self.detectable_ratio <= TIE_RATIO_MAX
+            and all(pair.is_within_margin for pair in self.comparisons)
+        )
 
 
 def rank(

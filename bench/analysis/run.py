@@ -11,12 +11,17 @@ its code is executed.
 
 import dataclasses
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from math import comb
 from pathlib import Path
 from statistics import median
 from typing import Annotated, Any
 
+from chandlery.bench.analysis.answers import (
+    WRONG_ANSWER_CHECK_NAME,
+    wrong_answer_checks,
+)
 from chandlery.bench.analysis.metrics import Metric, workload_metrics
 from chandlery.bench.analysis.observations import LimitHitCount, merge_limit_hits
 from chandlery.bench.analysis.orders import CheckResult, OrderVerdict
@@ -47,6 +52,7 @@ from chandlery.bench.results.descriptor import TargetDescriptor, parse_descripto
 from chandlery.bench.results.folder import (
     CORES_USED_AT_IDLE_KEY,
     CPU_MS_PER_READ_KEY,
+    HISTORY_FILE,
     MANIFEST_FILE,
     SWEEP_PROBE_FOLDER_PREFIX,
     TRIAL_FOLDER_PREFIX,
@@ -60,6 +66,7 @@ from chandlery.bench.results.records import (
     Manifest,
     TargetMetadata,
 )
+from chandlery.bench.results.samples import iterate_records
 from chandlery.bench.workload.fitting import apply_load_fit
 from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.reading import parse_scenario
@@ -134,11 +141,32 @@ class TargetResult:
     peak_rounds: list[PeakRound] = field(default_factory=list)
     sweep_audits: list[SweepAudit] = field(default_factory=list)
     warnings: tuple[str, ...] = ()
+    failed_unmeasured_loads: list[SweepAudit] = field(default_factory=list)
+    """The failed checks of loads that give no figures, such as the one that chooses the
+    rate.
+    """
 
     @property
     def audited_loads(self) -> list[TrialResult | SweepAudit]:
         """All loads whose writes were to be read back: trials, rounds and steps."""
-        return [*self.trials, *self.sweep_audits]
+        return [*self.trials, *self.sweep_audits, *self.failed_unmeasured_loads]
+
+    @property
+    def has_wrong_answers(self) -> bool:
+        """Whether a successful response of any load failed the workload's check."""
+        checks = (c for load in self.audited_loads for c in load.correctness_checks)
+        return any(check.name == WRONG_ANSWER_CHECK_NAME for check in checks)
+
+    @property
+    def unrepeated_invalid_trials(self) -> list[TrialResult]:
+        """The completed, invalid trials for which no valid repeat stands in."""
+        valid = {(t.load_name, t.repetition) for t in self.trials if t.is_valid}
+        return [
+            trial
+            for trial in self.trials
+            if (trial.load_name, trial.repetition) not in valid
+            and trial.interrupted_at_s is None
+        ]
 
     @property
     def unidentified_write_count(self) -> int:
@@ -157,6 +185,8 @@ class TargetResult:
         verdicts = [load.order_verdict for load in self.audited_loads]
         if self.sweep_audits and any(v is not None and v.lost for v in verdicts):
             return "lost writes"
+        if self.has_sweep and self.has_wrong_answers:
+            return "wrong answers"
         # A trial that could not be read back after its fault shows no wrong data.
         loads: list[TrialResult | SweepAudit] = [*self.sweep_audits]
         loads += [trial for trial in self.trials if trial.order_verdict is not None]
@@ -231,7 +261,11 @@ class TargetResult:
         if self.no_throughput_reason:
             return True
         if self.peak_rounds:
-            return all(self.peak(counted.mix) for counted in self.peak_rounds)
+            # Rounds are not repeated, and an invalid one may have been the worst.
+            return all(
+                self.peak(counted.mix) and not counted.invalid_reason
+                for counted in self.peak_rounds
+            )
         return bool(rates_with_majority_verdict(self.probes))
 
     def machine_cpu_fraction(self, load_name: str) -> float | None:
@@ -451,10 +485,29 @@ def analyse_target(folder: RunFolder, name: str, scenario: Scenario) -> TargetRe
         sweep.rounds,
         sweep.audits,
         record.warnings,
+        _failed_unmeasured_loads(folder, name, trials, sweep),
     )
     if sweep.audits and target.no_throughput_reason:
         return replace(target, max_sustained_sessions_per_s=None)
     return target
+
+
+def _failed_unmeasured_loads(
+    folder: RunFolder, name: str, trials: Sequence[TrialResult], sweep: SweepLoads
+) -> list[SweepAudit]:
+    """Look for wrong answers in every history that no audit has covered. Such a load
+    chose the rate, was interrupted, or is a probe of an earlier release.
+    """
+    covered = {f"{TRIAL_FOLDER_PREFIX}-{trial.number}" for trial in trials}
+    covered |= {f"{SWEEP_PROBE_FOLDER_PREFIX}-{load.number}" for load in sweep.audits}
+    paths = sorted((folder.path / "targets" / name).glob(f"*/{HISTORY_FILE}*"))
+    checks = wrong_answer_checks(
+        record
+        for path in paths
+        if path.parent.name not in covered
+        for record in iterate_records(path.with_name(HISTORY_FILE))
+    )
+    return [SweepAudit(0, None, checks)] if checks else []
 
 
 SWEEP_FINISHED_KEY = "is_sweep_finished"

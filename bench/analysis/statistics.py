@@ -96,6 +96,11 @@ class LatencyHistogram:
                 latencies_ms[quantile] = bounds_us[bisect_left(cumulative, rank)] / 1000
         return latencies_ms
 
+    def count_within(self, limit_ms: float) -> int:
+        """Return the number of samples that do not exceed a latency."""
+        buckets = self._counts_by_bucket.items()
+        return sum(count for bound_us, count in buckets if bound_us / 1000 <= limit_ms)
+
     def max_ms(self) -> float:
         """Return the largest latency in ms."""
         return max(self._counts_by_bucket, default=0) / 1000

@@ -22,6 +22,7 @@ from typing import Annotated
 from chandlery.bench.analysis.cost import usage_between
 from chandlery.bench.analysis.objective import (
     STALL_THRESHOLD_FRACTION_OF_SLO,
+    UNDECIDED_SLO_REASON,
     evaluate_slo,
 )
 from chandlery.bench.analysis.observations import LimitHitCount, limits_hit_in_trial
@@ -211,9 +212,11 @@ def judge_probe(raw: RawTrial, scenario: Scenario, number: int) -> ProbeResult:
     checks = validity_checks(raw, measured, probe.phases, limits)
     checks += observer_lag_checks(raw, orders, objective)
     reasons = _failure_reasons(probe, given_up_s, (len(orders), ok_count), quantile_ms)
-    reasons = reasons or [
-        *(slo_result.reasons_not_met if slo_result.is_met is False else ())
-    ]
+    reasons = reasons or [*slo_result.reasons_not_met]
+    if UNDECIDED_SLO_REASON in slo_result.reasons_not_met:
+        checks.append(
+            ValidityCheck("undecided SLO", 1, 0, "times", UNDECIDED_SLO_REASON)
+        )
     if last - first > allowed_backlog_growth(
         len(measured), seconds, objective.order_latency_ms
     ):

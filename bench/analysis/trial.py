@@ -11,12 +11,14 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Annotated, Any
 
+from chandlery.bench.analysis.answers import wrong_answer_checks
 from chandlery.bench.analysis.faults import FaultTimeline, fault_timelines
 from chandlery.bench.analysis.objective import (
     FailureCount,
     SloVerdict,
     count_failures,
     evaluate_slo,
+    has_failed_request,
 )
 from chandlery.bench.analysis.observations import (
     BlockStatistics,
@@ -90,6 +92,25 @@ class OperationResult:
     latency_histogram: Annotated[LatencyHistogram, JsonKey("distribution")]
     mean_gas: float | None = None
     """The gas of all transactions of a successful operation in a user's workload."""
+    error_count: int | None = None
+    """Number of operations with a failed request, even if a retry succeeded. Results
+    that earlier releases published do not have it.
+    """
+    success_histogram: LatencyHistogram | None = None
+    """The latencies of the successful operations, if there were others."""
+
+    @property
+    def errors_before_retries(self) -> int:
+        """`error_count`, or the lowest value that the other counts allow."""
+        if self.error_count is not None:
+            return self.error_count
+        return max(self.retried_count, self.count - self.success_count)
+
+    def latency_at_quantile_ms(self, quantile: float) -> float | None:
+        """Return a percentile. Published results have only the usual ones."""
+        if quantile in self.latency.quantiles_ms:
+            return self.latency.quantiles_ms[quantile]
+        return self.latency_histogram.quantile_ms(quantile)
 
 
 @dataclass(frozen=True, slots=True)
@@ -329,7 +350,17 @@ def _operation_result(name: str, records: Sequence[OperationRecord]) -> Operatio
         if accepted_ns
         else None,
     )
-    return replace(result, mean_gas=_mean_gas(records))
+    successes = None
+    if result.success_count < result.count:
+        successes = LatencyHistogram.from_latencies(
+            record.latency_ns for record in records if record.outcome == "ok"
+        )
+    return replace(
+        result,
+        mean_gas=_mean_gas(records),
+        error_count=sum(map(has_failed_request, records)),
+        success_histogram=successes,
+    )
 
 
 def _mean_gas(records: Sequence[OperationRecord]) -> float | None:
@@ -451,6 +482,14 @@ def _success_rate(records: Sequence[OperationRecord]) -> float:
 
 
 def audit_trial(
+    raw: RawTrial, workload: WorkloadProfile
+) -> tuple[OrderVerdict | None, list[CheckResult]]:
+    """Check a load's writes and answers, in all of its phases."""
+    verdict, checks = _audit_writes(raw, workload)
+    return verdict, checks + wrong_answer_checks(raw.records)
+
+
+def _audit_writes(
     raw: RawTrial, workload: WorkloadProfile
 ) -> tuple[OrderVerdict | None, list[CheckResult]]:
     """Audit a trial's writes. A read-back that exists but was not made fails its check,

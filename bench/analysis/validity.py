@@ -5,6 +5,7 @@ By default, the load generator's p99 scheduling delay ("lag") must be within max
 0.1 % of the sessions. A chain's block observer must keep up, and at most 0.1 % of the
 operations may fail in a workload's own code. A trial that fails a check
 (`ValidityCheck`) is INVALID: it is published with the reason, but is not compared.
+Its audit still counts, and so does a miss of the SLO that the generator cannot explain.
 
 Other programs on the machine add latency. Their effect appears as generator lag, and as
 CPU time that neither the target nor the generator used.
@@ -46,6 +47,9 @@ UNRESPONSIVE_HOST_LIMIT_S = 5.0
 """Maximum time for which a host of a cluster may leave a ping unanswered."""
 UNSENT_LOAD_SHARE_MAX = 0.01
 """Maximum fraction of the load that may go unsent, whatever the scenario allows."""
+LAG_AFTER_FAULT_CHECK_NAME = "generator lag p99 after the fault"
+LAG_AFTER_FAULT_MS_MAX = 250.0
+"""A shorter lag cannot pass for downtime. A scenario may allow a longer one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,6 +117,8 @@ def validity_checks(
         extra_checks.append(
             ValidityCheck("operations not sent", unsent, unsent_max, "of all")
         )
+    if phases.after_fault_s:
+        extra_checks.append(_lag_after_fault_check(raw, phases, limits))
     return [
         *extra_checks,
         *workload_error_checks(raw.records),
@@ -137,6 +143,21 @@ def validity_checks(
     ]
 
 
+def _lag_after_fault_check(
+    raw: RawTrial, phases: PhaseDurations, limits: LoadGeneratorLimits
+) -> ValidityCheck:
+    """Return the check that a fault's stalls and timeouts are not the generator's."""
+    samples = [
+        line
+        for line in raw.generator_lag_samples
+        if phases.fault_at_s <= line["second"] < phases.load_duration_s
+    ]
+    count = len(raw.typed_metadata.totals_per_generator)
+    lag_ms = max(_generator_lag_p99_ms((), samples, i, count) for i in range(count))
+    allowed_ms = max(limits.lag_p99_ms, LAG_AFTER_FAULT_MS_MAX)
+    return ValidityCheck(LAG_AFTER_FAULT_CHECK_NAME, lag_ms, allowed_ms, "ms")
+
+
 def _lowest_operation_p99_ms(measured: Sequence[OperationRecord]) -> float:
     """Return the lowest p99 latency of any kind of operation, or 0 without records."""
     by_operation: dict[str, list[int]] = {}
@@ -153,6 +174,20 @@ def _lowest_operation_p99_ms(measured: Sequence[OperationRecord]) -> float:
 
 WORKLOAD_ERRORS_CHECK_NAME = "errors in the workload"
 WORKLOAD_ERROR_SHARE_MAX = 0.001
+GENERATOR_CHECK_NAMES = (
+    "operations not sent",
+    WORKLOAD_ERRORS_CHECK_NAME,
+    "generator lag p99",
+    LAG_AFTER_FAULT_CHECK_NAME,
+    "generator CPU",
+    "dropped arrivals",
+)
+"""The checks of problems for which the SLO's verdict makes allowance."""
+
+
+def has_only_generator_problems(checks: Sequence[ValidityCheck]) -> bool:
+    """Return whether a trial's failed checks leave a miss of the SLO standing."""
+    return all(check.passes or check.name in GENERATOR_CHECK_NAMES for check in checks)
 
 
 def workload_error_checks(records: Sequence[OperationRecord]) -> list[ValidityCheck]:

@@ -4,9 +4,9 @@
     verdict.exit_code, verdict.holds(Criterion.SLO)
 
 Each finding holds, fails or is undecided. A failed finding gives a red badge and the
-same exit code in every command. An undecided one, such as a workload that cannot be
-audited, gives a yellow badge. It is not an error of `compare`, but it shuts the gate,
-which opens only on evidence.
+same exit code in every command. An undecided one shuts the gate, which opens only on
+evidence. It is an invalid measurement for `compare` too if it concerns the SLO or a
+threshold. Any other, such as a workload that cannot be audited, gives a yellow badge.
 
 The SLO and the thresholds are judged before any fault, at the loads with a fixed rate.
 The other loads saturate the target on purpose.
@@ -16,13 +16,18 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from chandlery.bench.analysis.advice import fixed_rate_trials
+from chandlery.bench.analysis.advice import (
+    fixed_rate_load_names,
+    fixed_rate_trials,
+    slo_outcomes,
+)
 from chandlery.bench.analysis.failover import (
     coarse_resolution_s,
     worst_trial_downtime_s,
 )
+from chandlery.bench.analysis.objective import count_needed_in_time
 from chandlery.bench.analysis.run import RunResult, TargetResult
-from chandlery.bench.analysis.trial import TrialResult
+from chandlery.bench.analysis.trial import OperationResult, TrialResult
 from chandlery.bench.errors import ExitCode
 from chandlery.bench.workload.scenario import OperationThreshold
 
@@ -32,6 +37,8 @@ class Criterion(Enum):
 
     MEASURED = auto()
     FINISHED = auto()
+    REPEATED = auto()
+    """Every invalid trial was repeated with a valid result."""
     CHECKS = auto()
     AUDITED = auto()
     SLO = auto()
@@ -42,7 +49,12 @@ class Criterion(Enum):
     @property
     def failure_code(self) -> ExitCode:
         """The exit code of a run that fails this criterion."""
-        if self in (Criterion.MEASURED, Criterion.FINISHED, Criterion.AUDITED):
+        if self in (
+            Criterion.MEASURED,
+            Criterion.FINISHED,
+            Criterion.REPEATED,
+            Criterion.AUDITED,
+        ):
             return ExitCode.INVALID_MEASUREMENT
         return ExitCode.CHECK_FAILED
 
@@ -59,6 +71,16 @@ class Finding:
     holds: bool | None
     trial: TrialResult | None = None
     threshold: OperationThreshold | None = None
+
+    @property
+    def exit_code(self) -> ExitCode:
+        """The exit code of `compare` for a run with only this finding."""
+        if self.holds is False:
+            return self.criterion.failure_code
+        is_limit = self.criterion in (Criterion.SLO, *THRESHOLD_CRITERIA)
+        if self.holds is None and is_limit:
+            return ExitCode.INVALID_MEASUREMENT
+        return ExitCode.OK
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,11 +99,8 @@ class RunVerdict:
     @property
     def exit_code(self) -> ExitCode:
         """The exit code of `compare`, `bench report` and `bench reproduce`."""
-        return most_severe_code(
-            finding.criterion.failure_code
-            for finding in self.findings
-            if finding.holds is False
-        )
+        codes = (finding.exit_code for finding in self.findings)
+        return most_severe_code(code for code in codes if code is not ExitCode.OK)
 
 
 def most_severe_code(failures: Iterable[ExitCode]) -> ExitCode:
@@ -104,13 +123,12 @@ def judge_run(
     for target in result.targets:
         findings += _measurement_findings(result, target)
         findings += _audit_findings(result, target, allow_unaudited)
-        trials = fixed_rate_trials(result, target)
         findings += [
-            Finding(Criterion.SLO, target, trial.slo_verdict.is_met, trial)
-            for trial in trials
+            Finding(Criterion.SLO, target, is_met, trial)
+            for trial, is_met in slo_outcomes(result, target)
         ]
         for threshold in result.scenario.thresholds:
-            findings += _threshold_findings(target, trials, threshold)
+            findings += _threshold_findings(result, target, threshold)
         if max_downtime_s is not None:
             holds = _is_downtime_within(target, max_downtime_s)
             findings.append(Finding(Criterion.DOWNTIME, target, holds))
@@ -132,6 +150,21 @@ def _measurement_findings(result: RunResult, target: TargetResult) -> Iterator[F
     has_whole_trials = all(trial.interrupted_at_s is None for trial in target.trials)
     if not result.manifest.get("is_finished", has_whole_trials):
         yield Finding(Criterion.FINISHED, target, None)
+    # The trial that is missing from the medians may have been the worst.
+    for trial in target.unrepeated_invalid_trials:
+        yield Finding(Criterion.REPEATED, target, None, trial)
+
+
+def unread_data_reason(target: TargetResult) -> str:
+    """Return why an audit could not read a part of the stored data, or ""."""
+    prefix = "not audited: "
+    reasons = (
+        check.detail.removeprefix(prefix)
+        for load in target.audited_loads
+        for check in load.correctness_checks
+        if check.passed is None and check.detail.startswith(prefix)
+    )
+    return next(reasons, "")
 
 
 def _audit_findings(
@@ -145,31 +178,60 @@ def _audit_findings(
         bool(workload.audited)
         and not any(trial.unaudited_reason for trial in target.trials)
         and not target.unidentified_write_count
+        and not unread_data_reason(target)
     )
     holds = is_audited or allow_unaudited or not workload.write_operation_names
     yield Finding(Criterion.AUDITED, target, holds or None)
 
 
 def _threshold_findings(
-    target: TargetResult, trials: Iterable[TrialResult], threshold: OperationThreshold
+    result: RunResult, target: TargetResult, threshold: OperationThreshold
 ) -> list[Finding]:
-    findings = []
-    for trial in trials:
-        operation = trial.operations.get(threshold.operation)
-        if operation is None or not operation.count:
-            continue
-        outcomes: dict[Criterion, bool | None] = {}
-        if threshold.success_share is not None:
-            share = operation.success_count / operation.count
-            outcomes[Criterion.SUCCESS_THRESHOLD] = share >= threshold.success_share
-        if threshold.latency_ms is not None:
-            latency_ms = operation.latency_histogram.quantile_ms(threshold.quantile)
-            outcomes[Criterion.LATENCY_THRESHOLD] = (
-                None if latency_ms is None else latency_ms <= threshold.latency_ms
-            )
-        findings += [
-            Finding(criterion, target, holds, trial, threshold)
-            for criterion, holds in outcomes.items()
-        ]
-    unmeasured = Finding(Criterion.SUCCESS_THRESHOLD, target, None, None, threshold)
-    return findings or [unmeasured]
+    findings = [
+        Finding(criterion, target, holds, trial, threshold)
+        for trial in fixed_rate_trials(result, target)
+        for criterion, holds in _threshold_outcomes(result, trial, threshold).items()
+    ]
+    if not findings:
+        return [Finding(Criterion.SUCCESS_THRESHOLD, target, None, None, threshold)]
+    loads = fixed_rate_load_names(result)
+    return findings + [
+        Finding(criterion, target, None, trial, threshold)
+        for trial in target.unrepeated_invalid_trials
+        if trial.load_name in loads
+        for criterion, holds in _threshold_outcomes(result, trial, threshold).items()
+        if holds is False
+    ]
+
+
+def _threshold_outcomes(
+    result: RunResult, trial: TrialResult, threshold: OperationThreshold
+) -> dict[Criterion, bool | None]:
+    outcomes: dict[Criterion, bool | None] = {}
+    operation = trial.operations.get(threshold.operation)
+    if operation is None or not operation.count:
+        return outcomes
+    if threshold.success_share is not None:
+        share = operation.success_count / operation.count
+        outcomes[Criterion.SUCCESS_THRESHOLD] = share >= threshold.success_share
+    if threshold.latency_ms is not None:
+        success_share = threshold.success_share
+        if success_share is None:
+            success_share = result.scenario.objective.success_share
+        outcomes[Criterion.LATENCY_THRESHOLD] = _is_latency_within(
+            operation, threshold.latency_ms, threshold.quantile, success_share
+        )
+    return outcomes
+
+
+def _is_latency_within(
+    operation: OperationResult, limit_ms: float, quantile: float, success_share: float
+) -> bool | None:
+    """Judge a latency limit as the SLO does, so that failures cannot meet it."""
+    latency_ms = operation.latency_at_quantile_ms(quantile)
+    if latency_ms is None:
+        return None
+    served = operation.success_histogram
+    needed = count_needed_in_time(operation.count, quantile, success_share)
+    has_enough_in_time = served is None or served.count_within(limit_ms) >= needed
+    return latency_ms <= limit_ms and has_enough_in_time

@@ -14,6 +14,10 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 
+from chandlery.bench.analysis.answers import (
+    is_wrong_answers_reason,
+    wrong_answers_reason,
+)
 from chandlery.bench.analysis.cost import (
     COST_FILE,
     CostResult,
@@ -27,6 +31,7 @@ from chandlery.bench.analysis.cost import (
 from chandlery.bench.analysis.terms import profile_for_results
 from chandlery.bench.clients.control import sample_resources
 from chandlery.bench.clients.interface import ProgressCallback
+from chandlery.bench.commands.runs import update_report
 from chandlery.bench.commands.steady_workload import choose_steady_targets
 from chandlery.bench.errors import BenchError, ExitCode, check_range
 from chandlery.bench.faults.cgroups import (
@@ -60,7 +65,7 @@ IDLE_TO_LOAD_DURATION_RATIO = 0.5
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Run the command. Return 0 if every target was measured, and 5 otherwise."""
+    """Run the command. Return 1 for wrong answers, and 5 for an unmeasured target."""
     check_range("--seconds", arguments.seconds, 0.1, LOAD_DURATION_S_MAX)
     check_range("--rate", arguments.rate, 0.001, SESSIONS_PER_S_MAX)
     prices = load_prices(arguments.prices)
@@ -90,6 +95,10 @@ def run(arguments: argparse.Namespace) -> int:
             print("\n".join(["", *format_costs(result, prices)]))
         print(f"\n{capacity_hint(results[0])}")
         print(f"written to {(folder / COST_FILE).resolve()}")
+    if arguments.into is not None:
+        terminal.print_line(update_report(folder))
+    if any(is_wrong_answers_reason(result.failure_reason) for result in results):
+        return ExitCode.CHECK_FAILED
     is_complete = all(result.resource_demand is not None for result in results)
     return ExitCode.OK if is_complete else ExitCode.INVALID_MEASUREMENT
 
@@ -150,6 +159,8 @@ async def _measure_load_and_idle(
     await asyncio.sleep(PAUSE_BEFORE_IDLE_MEASUREMENT_S)
     progress(f"measuring {seconds * IDLE_TO_LOAD_DURATION_RATIO:g} s at rest")
     idle_usage = await measure_usage(seconds * IDLE_TO_LOAD_DURATION_RATIO)
+    if reason := wrong_answers_reason(session.records):
+        raise BenchError(reason)
     records = [r for r in session.records if from_s <= r.final_ns / NS_PER_S < to_s]
     ok_counts = Counter(
         record.operation for record in records if record.outcome == "ok"

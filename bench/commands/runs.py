@@ -9,16 +9,12 @@ import sys
 from pathlib import Path
 from typing import Any
 
+from chandlery.bench.analysis.changes import figure_changes, unpaired_targets
 from chandlery.bench.analysis.published import is_published, read_run
 from chandlery.bench.analysis.run import RunResult, TargetResult, analyse_run
 from chandlery.bench.analysis.verdict import judge_run
 from chandlery.bench.errors import BenchError, ExitCode, StorageError
-from chandlery.bench.report.changes import (
-    change_as_json,
-    change_table_lines,
-    figure_changes,
-    unpaired_targets,
-)
+from chandlery.bench.report.changes import change_as_json, change_table_lines
 from chandlery.bench.report.difference import (
     fault_differences,
     manifest_differences,
@@ -30,7 +26,7 @@ from chandlery.bench.report.fitting import unequal_rate_advice
 from chandlery.bench.report.gate import evaluate_gate_conditions, gate_exit_code
 from chandlery.bench.report.page import publish_report as publish_page
 from chandlery.bench.report.page import summary_lines, write_html_report
-from chandlery.bench.report.regression import requires_equivalence, skipped_comparisons
+from chandlery.bench.report.regression import describe_change, skipped_comparisons
 from chandlery.bench.results.folder import RunFolder, write_json
 from chandlery.bench.workload.variants import VARIANT_SEPARATOR, variant_name
 from chandlery.bench.workload.wording import replace_control_characters
@@ -73,6 +69,20 @@ def write_report(path: Path, as_json: bool) -> int:
     return int(code)
 
 
+def update_report(path: Path) -> str:
+    """Rebuild a run's report after a result was added to its folder. Return the line
+    that says where the report is.
+    """
+    if is_published(path):
+        return f"to update the page, run: chandlery bench publish {path} --to {path}"
+    page = path / "report.html"
+    try:
+        write_html_report(analyse_run(RunFolder.open(path)), page)
+    except OSError as error:
+        raise StorageError(page, error) from None
+    return f"report: {page.resolve()}"
+
+
 def diff(arguments: argparse.Namespace) -> int:
     """Print the differences between two runs; the exit code is always 0."""
     a = read_run_or_variant(arguments.a)
@@ -87,11 +97,13 @@ def diff(arguments: argparse.Namespace) -> int:
         print(f"The {name} run was not audited.\n")
     settings = _setting_differences(a, b)
     _print_list("The runs differ in", settings or ["nothing that is recorded"])
-    if requires_equivalence(b.scenario):
-        sentences = [d.summary_sentence for d in metric_differences(a, b)]
-        _print_list("The gate's test of equivalence, second over first", sentences)
-    elif others := [c for c in figure_changes(a, b) if c.outcome and not c.quantity]:
+    changes = figure_changes(a, b)
+    if others := [c for c in changes if c.outcome and not c.quantity]:
         print("Other figures:", *change_table_lines(others), "", sep="\n")
+    _print_list(
+        "Undecided",
+        [f"{c.target}, {c.label}: {describe_change(b, c)}" for c in changes if c.doubt],
+    )
     _print_list(
         "Faults in the first run, then the second (worst of each figure)",
         [change.summary_sentence for change in fault_differences(a, b)],

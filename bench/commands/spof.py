@@ -19,6 +19,10 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from chandlery.bench.analysis.answers import (
+    is_wrong_answers_reason,
+    wrong_answers_reason,
+)
 from chandlery.bench.analysis.orders import check_orders, check_writes
 from chandlery.bench.analysis.spof import (
     SPOF_FILE,
@@ -37,6 +41,7 @@ from chandlery.bench.analysis.spof import (
 )
 from chandlery.bench.analysis.terms import profile_for_results, why_not_audited
 from chandlery.bench.clients.control import wait_for_standbys
+from chandlery.bench.commands.runs import update_report
 from chandlery.bench.commands.steady_workload import choose_steady_targets
 from chandlery.bench.errors import (
     BenchError,
@@ -143,7 +148,9 @@ def run(arguments: argparse.Namespace) -> int:
         for matrix in matrices:
             print("\n".join(["", *format_spof_matrix(matrix)]))
         print(f"\nwritten to {(folder / SPOF_FILE).resolve()}")
-    if any(
+    if arguments.into is not None:
+        terminal.print_line(update_report(folder))
+    if any(is_wrong_answers_reason(m.failure_reason) for m in matrices) or any(
         result.has_lost_or_duplicated_orders
         for m in matrices
         for result in m.fault_results
@@ -273,7 +280,7 @@ async def _start_target_and_run_faults(
 ) -> tuple[SpofMatrix, bool]:
     """Start the target and inject the untested faults, stopping if it fails to recover.
 
-    Return the results so far, and whether all faults have been tested.
+    Return the results so far, and whether they are final.
     """
     stage_name = STAGE_FOLDER_TEMPLATE.format(number)
     folder = plan.folder / stage_name
@@ -335,13 +342,14 @@ async def _start_target_and_run_faults(
         session.descriptor.durability,
         session.operation_names,
         tuple(tested),
-        None,
+        wrong_answers_reason(session.records),
         baseline_p99s,
         page_baseline_s,
         profile_for_results(plan.workload),
         rate,
     )
-    return matrix, not list(_untested_faults(plan, session, tested, has_primary))
+    untested = list(_untested_faults(plan, session, tested, has_primary))
+    return matrix, matrix.failure_reason is not None or not untested
 
 
 def _extra_time_s(session: SteadyLoadSession) -> float:

@@ -31,7 +31,7 @@ def status_badges(result: RunResult) -> list[Badge]:
     for limit, holds in limits.items():
         name = limit.lower()
         if holds is None:
-            badges.append(Badge(f"{name}-undecided", f"{limit} undecided", "note"))
+            badges.append(Badge(f"{name}-undecided", f"{limit} UNDECIDED", "bad"))
         elif not holds:
             badges.append(Badge(f"{name}-missed", f"{limit} MISSED", "bad"))
     if memory_filesystems(result):
@@ -44,12 +44,14 @@ def _measurement_badge(result: RunResult, verdict: RunVerdict) -> Badge:
         return Badge("invalid", "measurement INVALID or incomplete", "bad")
     if not verdict.holds(Criterion.FINISHED):
         return Badge("incomplete", "run interrupted", "note")
-    if not result.is_complete:
+    if not (result.is_complete and verdict.holds(Criterion.REPEATED)):
         return Badge("incomplete", "fewer valid trials than planned", "note")
     return Badge("valid", "measurement valid", "good")
 
 
 def _audit_badge(result: RunResult, verdict: RunVerdict) -> Badge:
+    if any(target.has_wrong_answers for target in result.targets):
+        return Badge("failed", "WRONG ANSWERS", "bad")
     if not verdict.holds(Criterion.CHECKS):
         return Badge("failed", "audit FAILED", "bad")
     if verdict.holds(Criterion.AUDITED) and result.is_audited:

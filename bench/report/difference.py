@@ -1,15 +1,15 @@
 """Describes how two runs differ beyond the figures that `changes.py` compares.
 
 Differences in the service, workload, scenario, seed, versions or machine may explain a
-different result. The confidence intervals of the trials' metrics serve the gate's test
-of equivalence.
+different result. The ratios of the trials' metrics get confidence intervals.
 """
 
 import tomllib
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
+from chandlery.bench.analysis.changes import FigureChange, figure_changes, pair_targets
 from chandlery.bench.analysis.failover import WorstFigures, group_fault_experiments
 from chandlery.bench.analysis.metrics import Metric
 from chandlery.bench.analysis.run import RunResult
@@ -18,13 +18,12 @@ from chandlery.bench.analysis.statistics import (
     MedianComparison,
     compare_medians,
 )
-from chandlery.bench.report.changes import FigureChange, figure_changes, pair_targets
 from chandlery.bench.report.fault_cells import (
     downtime_cell,
     downtime_label,
     fault_experiment_title,
 )
-from chandlery.bench.report.ratios import COMPARISON_OUTCOME_LABELS
+from chandlery.bench.report.ratios import COMPARISON_OUTCOME_LABELS, direction_of_ratio
 from chandlery.bench.results.allowance import CPU_ALLOWANCE_KEY
 from chandlery.bench.results.document import (
     format_number,
@@ -73,13 +72,15 @@ class MetricDifference:
         """The ratio, its confidence interval and what they show."""
         ratio = format_number(self.verdict.ratio)
         interval = self.verdict.interval
+        direction = "worse" if self.is_worse else "better"
         if interval is None:
+            if self.verdict.is_significant:
+                return f"{ratio} times, {direction}"
             return f"{ratio} times; too few trials for a confidence interval"
         bounds = f"[{format_number(interval.low)}, {format_number(interval.high)}]"
         if not self.verdict.is_significant:
             outcome_label = COMPARISON_OUTCOME_LABELS[self.verdict.outcome]
             return f"{outcome_label}; ratio in {bounds}"
-        direction = "worse" if self.is_worse else "better"
         return f"{ratio} times, {direction}; ratio in {bounds}"
 
 
@@ -94,18 +95,24 @@ def metric_differences(a: RunResult, b: RunResult) -> list[MetricDifference]:
 def metric_difference(
     result: RunResult, change: FigureChange
 ) -> MetricDifference | None:
-    """Return the confidence interval of a change in the run `result`. Return None
+    """Return a change in the run `result` with its confidence interval. Return None
     unless the figure is a comparable metric of the trials.
     """
     if not (change.metric and change.outcome and change.before and change.after):
         return None
     before = change.before.measurements
     after = change.after.measurements
+    verdict = compare_medians(after, before, result.scenario.trials.equivalence_ratio)
+    # The change has its verdict already. The interval only adds whether the runs are
+    # equivalent.
+    direction = direction_of_ratio(change.metric, change.outcome)
+    if verdict.is_significant or direction is not ComparisonOutcome.NOT_SIGNIFICANT:
+        verdict = replace(verdict, outcome=direction)
     return MetricDifference(
         change.target,
         change.load_name,
         change.metric,
-        compare_medians(after, before, result.scenario.trials.equivalence_ratio),
+        verdict,
         min(len(before), len(after)),
         metric_label(result.workload, change.metric),
     )

@@ -18,6 +18,7 @@ from chandlery.bench.analysis.failover import (
     outages_in_trial,
 )
 from chandlery.bench.analysis.faults import FaultTimeline
+from chandlery.bench.analysis.headline import error_rate_percent
 from chandlery.bench.analysis.metrics import (
     RESOURCE_TOTAL_METRIC_NAMES,
     Metric,
@@ -162,6 +163,10 @@ def _target_json(result: RunResult, target: TargetResult) -> dict[str, Any]:
             for outage in outages_in_trial(target, trial)
         ],
         "probes": [_probe_json(probe) for probe in target.probes],
+        "error_rate_percent": {
+            load: error_rate_percent(target.valid_trials_at(load))
+            for load in result.load_level_names
+        },
         "medians": {
             load: {
                 name: _median_json(target, load, metric)

@@ -11,6 +11,7 @@ from chandlery.bench.analysis.failover import (
     coarse_resolution_s,
     worst_trial_downtime_s,
 )
+from chandlery.bench.analysis.headline import error_rate_percent
 from chandlery.bench.analysis.objective import SuccessAndLatencyStats
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.statistics import (
@@ -25,6 +26,7 @@ from chandlery.bench.analysis.verdict import (
     Criterion,
     Finding,
     judge_run,
+    unread_data_reason,
 )
 from chandlery.bench.errors import ExitCode
 from chandlery.bench.report.condition import (
@@ -40,6 +42,7 @@ from chandlery.bench.report.regression import regression_conditions
 from chandlery.bench.results.document import (
     format_count,
     format_milliseconds,
+    format_number,
     format_percent,
     format_seconds,
     join_with_and,
@@ -73,14 +76,19 @@ def evaluate_gate_conditions(
 
 
 def missed_threshold_lines(result: RunResult) -> list[str]:
-    """Return a sentence for each threshold of the scenario that a trial missed."""
+    """Return a sentence for each threshold that a trial missed, and for each threshold
+    or SLO that is undecided.
+    """
     lines = []
     for finding in judge_run(result).findings:
-        if finding.threshold and finding.trial and finding.holds is False:
+        is_undecided = finding.holds is None and finding.exit_code is not ExitCode.OK
+        if is_undecided or (finding.threshold and finding.holds is False):
             subject, detail = _describe_finding(result, finding)
+            trial = f", trial {finding.trial.number}" if finding.trial else ""
+            verb = "cannot decide" if is_undecided else "missed"
+            subject = subject if finding.threshold else "SLO"
             lines.append(
-                f"{finding.target.name}, trial {finding.trial.number} missed the "
-                f"{subject}: {detail}."
+                f"{finding.target.name}{trial} {verb} the {subject}: {detail}."
             )
     return lines
 
@@ -95,6 +103,11 @@ def _describe_finding(
             return "measured", _measurement_detail(result, finding)
         case Criterion.FINISHED:
             return "finished", "the run was interrupted; continue it with --resume"
+        case Criterion.REPEATED:
+            assert finding.trial is not None
+            checks = finding.trial.validity_checks
+            reasons = "; ".join(c.result_sentence for c in checks if not c.passes)
+            return "validity", f"{reasons}; no valid repeat, so measure again"
         case Criterion.CHECKS:
             return "checks", _checks_detail(target)
         case Criterion.AUDITED:
@@ -119,11 +132,20 @@ def _measurement_detail(result: RunResult, finding: Finding) -> str:
         return target.failure_reason
     if missing_loads := result.loads_without_valid_trial(target):
         return f"no valid trial at: {', '.join(missing_loads)}"
+    return f"the load sweep {sweep_problem(target)}"
+
+
+def sweep_problem(target: TargetResult) -> str:
+    """Say why a target has no valid load sweep, as in "was aborted"."""
     if target.is_sweep_aborted:
-        return "the load sweep was aborted"
+        return "was aborted"
     if not target.has_sweep:
-        return "the load sweep was not run"
-    return "the load sweep has no valid round"
+        return "was not run"
+    if not target.peak_rounds:
+        return "had no valid probe"
+    if error := max(counted.invalid_reason for counted in target.peak_rounds):
+        return f"had an invalid round ({error})"
+    return "had no successful session with a counted operation in its median round"
 
 
 def _checks_detail(target: TargetResult) -> str:
@@ -146,6 +168,8 @@ def _audit_detail(result: RunResult, finding: Finding) -> str:
     if count := finding.target.unidentified_write_count:
         reason = f"{format_count(count, 'acknowledged write')} without an id"
         advice = "call user.record_id()"
+    elif not reason and (reason := unread_data_reason(finding.target)):
+        advice = "measure again"
     if finding.holds is None:
         reason += f"; {advice}, or pass --allow-unaudited"
     return f"not audited: {reason}" if reason else ""
@@ -164,7 +188,9 @@ def _slo_detail(result: RunResult, trial: TrialResult) -> str:
         f"{format_milliseconds(slo.order_latency_ms)}"
     )
     if slo_result.is_met is None:
-        detail = "; ".join(slo_result.reasons_not_met)
+        return "; ".join(slo_result.reasons_not_met)
+    if rate := error_rate_percent([trial]):
+        detail += f"; error rate before retries: {format_number(rate)} %"
     return detail
 
 
@@ -179,14 +205,17 @@ def _threshold_detail(finding: Finding, threshold: OperationThreshold) -> str:
         )
     label = f"p{threshold.quantile * 100:g}"
     histogram = operation.latency_histogram
-    if (latency_ms := histogram.quantile_ms(threshold.quantile)) is None:
+    if (latency_ms := operation.latency_at_quantile_ms(threshold.quantile)) is None:
         needed = samples_needed_for_quantile(threshold.quantile)
         return (
             f"{label} needs {needed:,} samples, not {histogram.count:,}; lengthen the "
             "baseline or lower the quantile"
         )
     limit = format_milliseconds(threshold.latency_ms)
-    return f"{label} {format_milliseconds(latency_ms)}; the limit is {limit}"
+    detail = f"{label} {format_milliseconds(latency_ms)}"
+    if unserved := operation.count - operation.success_count:
+        detail += f", and {unserved:,} of {operation.count:,} not served"
+    return f"{detail}; the limit is {limit}"
 
 
 def _downtime_detail(target: TargetResult) -> str:

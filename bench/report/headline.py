@@ -6,7 +6,7 @@ show this table.
 from collections.abc import Callable, Sequence
 from statistics import median
 
-from chandlery.bench.analysis.headline import has_equal_servers
+from chandlery.bench.analysis.headline import error_rate_percent, has_equal_servers
 from chandlery.bench.analysis.metrics import (
     METRICS_BY_NAME,
     RESOURCE_TOTAL_METRIC_NAMES,
@@ -293,6 +293,13 @@ def _steady_state_rows(result: RunResult) -> list[ReportRow]:
         tone = "note" if share > BUSY_MACHINE_CPU_FRACTION else ""
         return ReportCell(f"{min(share, 1) * 100:.0f} %", None, tone)
 
+    def error_rate(target: TargetResult) -> ReportCell | None:
+        if (percent := error_rate_percent(target.valid_trials_at(load))) is None:
+            return None
+        return ReportCell(
+            f"{format_number(percent)} %", None, "note" if percent else ""
+        )
+
     median_row = row("order_latency_ms_p50")
     op_metrics = [metric for metric in result.metrics.values() if metric.operation_name]
     return _rows_under_heading(
@@ -307,6 +314,7 @@ def _steady_state_rows(result: RunResult) -> list[ReportRow]:
             row(m.name) or _row_for_rare_operation(result, trials, m.name)
             for m in op_metrics
         ),
+        _build_row_with_cell_per_target(result, "Errors before retries", error_rate),
         _build_row_with_cell_per_target(result, "Machine's CPU in use", machine_use),
         row("idle_cores"),
         row("cpu_ms_per_order"),

@@ -7,9 +7,11 @@ from statistics import median
 
 from chandlery.bench.analysis.advice import (
     byzantine_faults_tolerated,
+    fixed_rate_trials,
     has_unknown_validators,
     validator_count,
 )
+from chandlery.bench.analysis.headline import error_rate_percent
 from chandlery.bench.analysis.metrics import metric_values
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.terms import capitalized
@@ -34,6 +36,7 @@ from chandlery.bench.results.document import (
     format_count,
     format_milliseconds,
     format_number,
+    join_with_and,
 )
 from chandlery.bench.workload.wording import replace_control_characters
 
@@ -107,9 +110,21 @@ def _warnings(result: RunResult) -> list[str]:
         lines.append(
             "A blockchain ran on py-evm, which is slower than the native executor."
         )
+    lines.append(_error_rate_sentence(result))
     lines.append(describe_load_fit(result.typed_manifest.load_fit, result.workload))
     lines.append(small_allowance_advice(result))
     return [line for line in lines if line]
+
+
+def _error_rate_sentence(result: RunResult) -> str:
+    """Name the targets that failed requests without a fault, which retries can hide."""
+    rates = [
+        f"{format_number(percent)} % on {target.name}"
+        for target in result.targets
+        if (percent := error_rate_percent(fixed_rate_trials(result, target)))
+    ]
+    opening = "Without any fault, the error rate before retries was"
+    return f"{opening} {join_with_and(rates)}." if rates else ""
 
 
 def report_title(result: RunResult) -> str:

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from itertools import combinations
 
-from chandlery.bench.analysis.comparison import Figure, Outcome, compare
-from chandlery.bench.analysis.metrics import Metric, metric_values
+from chandlery.bench.analysis.comparison import Outcome, compare
+from chandlery.bench.analysis.metrics import Metric, figure_of_metric, metric_values
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.statistics import (
     ComparisonOutcome,
@@ -30,12 +30,6 @@ COMPARISON_OUTCOME_LABELS = {
     ComparisonOutcome.TOO_FEW_TRIALS: "too few trials",
 }
 """The text that the report shows for each outcome of a statistical comparison."""
-DIRECTION_BY_OUTCOME = {
-    Outcome.BETTER: ComparisonOutcome.LOWER,
-    Outcome.WORSE: ComparisonOutcome.HIGHER,
-    Outcome.NOT_DISTINGUISHED: ComparisonOutcome.NOT_SIGNIFICANT,
-}
-"""The direction of a ratio, for figures of which less is better."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +44,14 @@ class TargetComparison:
     denominator_target: TargetResult
     verdict: MedianComparison
     trial_counts: tuple[int, int]
+
+
+def direction_of_ratio(metric: Metric, outcome: Outcome) -> ComparisonOutcome:
+    """Return whether a metric's ratio is above or below 1, given its verdict."""
+    if outcome not in (Outcome.BETTER, Outcome.WORSE):
+        return ComparisonOutcome.NOT_SIGNIFICANT
+    is_higher = (outcome is Outcome.BETTER) == metric.more_is_better
+    return ComparisonOutcome.HIGHER if is_higher else ComparisonOutcome.LOWER
 
 
 def compare_targets(
@@ -67,8 +69,9 @@ def compare_targets(
     )
     # The confidence interval decides only whether the targets are equivalent.
     if verdict.interval and verdict.outcome is not ComparisonOutcome.EQUIVALENT:
-        comparison = compare(Figure(left_values), Figure(right_values), margin=margin)
-        verdict = replace(verdict, outcome=DIRECTION_BY_OUTCOME[comparison.outcome])
+        figures = (figure_of_metric(metric, v) for v in (left_values, right_values))
+        outcome = compare(*figures, margin=margin).outcome
+        verdict = replace(verdict, outcome=direction_of_ratio(metric, outcome))
     return TargetComparison(
         load, metric, left, right, verdict, (len(left_values), len(right_values))
     )

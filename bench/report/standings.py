@@ -98,7 +98,12 @@ def _audit_failure(target: TargetResult) -> str:
     verdicts = [load.order_verdict for load in target.audited_loads]
     if any(verdict is not None and verdict.lost for verdict in verdicts):
         return "lost acknowledged writes"
-    if any(verdict is not None and not verdict.passes for verdict in verdicts):
+    if target.has_wrong_answers:
+        return "gave wrong answers"
+    audited = (load for load in target.audited_loads if load.order_verdict is not None)
+    if any(verdict is not None and not verdict.passes for verdict in verdicts) or any(
+        not load.passes_all_checks for load in audited
+    ):
         return "failed the audit"
     return ""
 
@@ -176,12 +181,10 @@ class Standings:
 
     @property
     def tie_note(self) -> str:
-        """The sentence that says how precise the ties are, or "" if there are none."""
-        ratios = [group.detectable_ratio for group in self._groups() if group.is_tie]
-        if self.obstacle or not ratios:
+        """The sentence that says how close the ties are, or "" if there are none."""
+        if self.obstacle or not any(group.is_tie for group in self._groups()):
             return ""
-        factor = max(ratios)
-        return f"Ties are too close to rank: within a factor of {factor:.2f}."
+        return f"Ties are too close to rank: within a factor of {self.margin:.2f}."
 
     def winners(self) -> set[str]:
         """Return the targets in the first place, or none if there is no ranking."""
@@ -218,6 +221,8 @@ class Standings:
             return f"{setups} tied on {self.quantity}"
         if group.is_tie:
             return f"{setups} tied for {best}"
+        if is_only and group.is_undistinguished:
+            return f"the run was too short to rank {setups} by {self.quantity}"
         if is_only:
             return f"{setups} cannot be fully ranked by {self.quantity}"
         return f"{setups} had {best}, with their ranking uncertain"

@@ -15,7 +15,7 @@ from chandlery.bench.analysis.advice import (
     RankingResult,
     advise,
     disqualification_of,
-    fixed_rate_trials,
+    slo_outcomes,
     summarize_target,
 )
 from chandlery.bench.analysis.failover import group_fault_experiments
@@ -35,7 +35,7 @@ from chandlery.bench.report.failure_finding import failure_finding
 from chandlery.bench.report.findings import (
     throughput_finding,
 )
-from chandlery.bench.report.gate import missed_threshold_lines
+from chandlery.bench.report.gate import missed_threshold_lines, sweep_problem
 from chandlery.bench.report.headline import (
     median_offered_orders_per_s,
 )
@@ -134,7 +134,9 @@ def _slo_sentence(result: RunResult) -> str:
     if len(met_slo) == len(result.targets) > 1:
         met_slo = ["every target"]
     if not result.passes_all_checks and not met_slo:
-        return "In this run, no target both met the SLO and passed the audit."
+        has_wrong_answers = any(target.has_wrong_answers for target in result.targets)
+        checks = "every check" if has_wrong_answers else "the audit"
+        return f"In this run, no target both met the SLO and passed {checks}."
     when = "In this run"
     if group_fault_experiments(result):
         when = "Before any fault"
@@ -368,10 +370,7 @@ def describe_run_problems(result: RunResult) -> list[str]:
         elif result.scenario.knee is not None and not target.has_sweep:
             lines.append(f"{target.name}: the load sweep was not run.")
         elif target.has_sweep and not target.has_valid_sweep:
-            reason = "was aborted" if target.is_sweep_aborted else "had no valid probe"
-            errors = (counted.invalid_reason for counted in target.peak_rounds)
-            if not target.is_sweep_aborted and (error := max(errors, default="")):
-                reason = f"had no valid round ({error})"
+            reason = sweep_problem(target)
             lines.append(f"{target.name}: the load sweep is INVALID: it {reason}.")
         if disqualification_of(result, target) is Disqualification.MISSED_SLO:
             lines.append(f"{target.name} {_slo_miss_text(result, target)}.")
@@ -382,6 +381,13 @@ def describe_run_problems(result: RunResult) -> list[str]:
             for check in audit.correctness_checks
             if check.passed is False
         ]
+        lines += [
+            f"{target.name} FAILED the check '{check.name}' outside the measured "
+            f"loads: {check.detail}."
+            for load in target.failed_unmeasured_loads
+            for check in load.correctness_checks
+        ]
+        unrepeated = {trial.number for trial in target.unrepeated_invalid_trials}
         for trial in target.trials:
             trial_label = f"{target.name}, trial {trial.number}"
             lines += [
@@ -391,7 +397,7 @@ def describe_run_problems(result: RunResult) -> list[str]:
             ]
             if trial.interrupted_at_s is not None:
                 lines.append(f"{trial_label} was interrupted and is incomplete.")
-            elif not target.valid_trials_at(trial.load_name):
+            elif trial.number in unrepeated:
                 reason = "; ".join(
                     criterion.result_sentence
                     for criterion in trial.validity_checks
@@ -402,8 +408,8 @@ def describe_run_problems(result: RunResult) -> list[str]:
 
 
 def _slo_miss_text(result: RunResult, target: TargetResult) -> str:
-    trials = fixed_rate_trials(result, target)
-    missed_trials = [trial for trial in trials if trial.slo_verdict.is_met is False]
+    trials = slo_outcomes(result, target)
+    missed_trials = [trial for trial, is_met in trials if is_met is False]
     reasons = [
         f.reason
         for f in missed_trials[0].failure_counts

@@ -319,7 +319,7 @@ NOT_MEASURED = "not measured"
 METRIC_LABELS = {
     "place_order_latency_ms": "order latency",
     "browse_latency_ms": "catalogue read latency",
-    "goodput_orders_per_s": "throughput",
+    "goodput_orders_per_s": "goodput at the offered rate",
     "cpu_ms_per_order": "CPU per order",
     "availability_rto_s": "recovery time",
     "orders_lost": "orders lost",

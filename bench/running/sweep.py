@@ -217,10 +217,11 @@ class TargetSweep:
         )
 
     def _latest_closed_loop(self, mix: str) -> ClosedLoopMetadata | None:
-        """Read the course of the latest valid round under a mix, if there was one."""
+        """Read the course of the latest round under a mix that had any throughput."""
         if (peak := peak_of_rounds(self.loads.rounds, mix)) is None:
             return None
-        folder = self._folder.sweep_probe_folder(self._target, peak.rounds[-1].number)
+        latest = [counted for counted in peak.rounds if counted.sessions_per_s][-1]
+        folder = self._folder.sweep_probe_folder(self._target, latest.number)
         return TrialMetadata.from_json(read_json(folder / TRIAL_FILE)).closed_loop
 
     def _show_round(self) -> None:

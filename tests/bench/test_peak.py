@@ -319,9 +319,9 @@ def test_report_shows_throughput_against_clients_for_each_mix(result):
 @pytest.mark.parametrize(
     ("rates", "text"),
     [
-        ((123.9, 124.2), "124 (110 to 140)"),
-        ((2.96, 3.02), "2.99 (2.6 to 3.4)"),
-        ((50, 50), "50 (44 to 57)"),
+        ((123.9, 124.2), "124 (100 to 150)"),
+        ((2.96, 3.02), "2.99 (2.5 to 3.6)"),
+        ((50, 50), "50 (41 to 60)"),
     ],
 )
 def test_range_of_rounds_that_agree_by_chance_is_widened(rates, text):
@@ -352,7 +352,7 @@ def test_target_that_loses_preloaded_orders_is_not_measured(tmp_path, monkeypatc
 
 
 @pytest.mark.parametrize(
-    ("limited", "text"), [(300, "120 (65 to 300)"), (90, "at least 120 (65 to 300)")]
+    ("limited", "text"), [(300, "120 (90 to 300)"), (90, "at least 120 (90 to 300)")]
 )
 def test_median_is_a_lower_bound_only_if_a_limited_round_could_raise_it(limited, text):
     rounds = [

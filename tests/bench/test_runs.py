@@ -10,6 +10,7 @@ import pytest
 from chandlery.bench.analysis.cost import COST_FILE, CostResult, load_prices, save_costs
 from chandlery.bench.analysis.metrics import METRICS_BY_NAME
 from chandlery.bench.analysis.run import RunResult, analyse_run
+from chandlery.bench.analysis.spof import SpofMatrix
 from chandlery.bench.analysis.statistics import (
     ComparisonOutcome,
     MedianComparison,
@@ -25,6 +26,7 @@ from chandlery.bench.report.gate import evaluate_gate_conditions, gate_exit_code
 from chandlery.bench.results.folder import RunFolder, read_json, write_json
 from tests.bench.analysis.test_cost import demand
 from tests.bench.made_run import make_run, make_series
+from tests.bench.report.test_workloads import main
 from tests.bench.test_cli import bench
 from tests.common.wording import mentions
 
@@ -59,7 +61,8 @@ def test_diff_labels_higher_latency_as_worse_only_if_statistically_significant(
     assert "2 times, worse; ratio in [" in found(before, slower, metric)
     assert "0.5 times, better" in found(slower, before, metric)
     assert "not significant; ratio in [" in found(before, wild, metric)
-    assert "too few trials" in found(before, few, metric)
+    assert found(before, few, metric).endswith("worse")
+    assert "too few trials" in found(few, few, metric)
     assert "equivalent" in found(before, slower, "goodput_orders_per_s")
 
 
@@ -140,6 +143,26 @@ def test_gate_fails_on_a_significant_regression_from_an_earlier_run(
     assert code(wild, before) is ExitCode.INVALID_MEASUREMENT
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("waits_ms", "outcome", "exit_code"),
+    [
+        (STEADY, "not distinguished", 0),
+        ([1.3 * wait for wait in STEADY], "worse", 1),
+        ([5.0, 30.0, 8.0, 25.0, 9.0, 40.0], "undecided", 5),
+    ],
+)
+def test_diff_and_gate_show_the_same_verdict(
+    tmp_path, capsys, waits_ms, outcome, exit_code
+) -> None:
+    a = str(make_series(tmp_path / "a", {"single": STEADY}).path)
+    b = str(make_series(tmp_path / "b", {"single": waits_ms}).path)
+    main(["diff", a, b])
+    assert re.search(f"median order latency .* {outcome}\n", capsys.readouterr().out)
+    assert main(["gate", b, "--against", a, "--json"]) == exit_code
+    assert json.loads(capsys.readouterr().out)["headline"][0]["outcome"] == outcome
+
+
 def undecided(result: RunResult, earlier: RunResult) -> dict[str, str]:
     found = evaluate_gate_conditions(result, earlier)
     return {c.name: c.detail for c in found if c.holds is None}
@@ -182,7 +205,7 @@ def test_diff_and_gate_commands_print_results_and_set_exit_codes(
     b = make_series(tmp_path / "b", {"single": [2 * w for w in STEADY]}).path
     ran = bench("diff", str(a), str(b))
     assert ran.returncode == 0
-    assert mentions(ran.stdout, "p50: 2 times", "worse")
+    assert re.search(r"median order latency .* 2\.00 +worse", ran.stdout)
     ran = bench("diff", str(a), str(b), "--json")
     assert {row["target"] for row in json.loads(ran.stdout)["figures"]} == {"single"}
     assert bench("gate", str(a)).returncode == 0
@@ -242,6 +265,22 @@ def test_published_results_name_the_hardware_and_the_software_version(
         assert f"({name})" in page
         assert (tmp_path / "docs" / name).is_file()
     assert str(tmp_path) not in page
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["cost", "spof"])
+def test_into_rebuilds_the_report(tmp_path: Path, monkeypatch, command: str) -> None:
+    async def cost(target, *_):
+        return CostResult(target, failure_reason="a planted reason")
+
+    async def matrix(plan, _):
+        return SpofMatrix(plan.target, "", (), (), "a planted reason")
+
+    monkeypatch.setattr("chandlery.bench.commands.cost.measure_target_cost", cost)
+    monkeypatch.setattr("chandlery.bench.commands.spof.run_fault_matrix", matrix)
+    run = make_series(tmp_path, {"single": [10.0]}).path
+    main([command, "single", "--into", str(run)])
+    assert "a planted reason" in (run / "report.html").read_text()
 
 
 def test_reproduce_rejects_a_manifest_without_the_scenario_source(

@@ -13,6 +13,7 @@ from chandlery.bench.analysis.peak import (
     RATE_LIMIT_REASON,
     Peak,
     count_peak_round,
+    peak_of_rounds,
 )
 from chandlery.bench.clients.interface import AttemptResult
 from chandlery.bench.load.closed_loop import ClosedLoopGenerator
@@ -160,7 +161,7 @@ def test_refusals_do_not_count_as_throughput():
     truth = SyntheticSettings(orders_per_s_max=50)
     found = counted_round(truth, outcome=RequestOutcome.FAILED)
     assert found.requests_per_s == 0 < found.failed_requests_per_s
-    assert found.invalid_reason
+    assert peak_of_rounds([found], found.mix) is None
 
 
 def test_load_that_uses_up_its_sessions_is_not_counted():

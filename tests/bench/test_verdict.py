@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 from dataclasses import replace
 
 import pytest
@@ -17,12 +18,19 @@ from chandlery.bench.report.difference import fault_differences
 from chandlery.bench.report.failures import failure_summary_rows
 from chandlery.bench.report.figures import run_as_json
 from chandlery.bench.report.gate import evaluate_gate_conditions, gate_exit_code
-from chandlery.bench.results.folder import RunFolder
+from chandlery.bench.report.overview import build_overview
+from chandlery.bench.results.folder import RunFolder, read_json, write_json
 from chandlery.bench.results.history import read_trial
-from chandlery.bench.results.samples import AuditSnapshot
+from chandlery.bench.results.samples import (
+    AuditSnapshot,
+    LineWriter,
+    RequestAttempt,
+    iterate_records,
+)
 from chandlery.bench.workload.reading import parse_scenario
 from tests.bench.made_run import KILL_S, attempted
 from tests.bench.report.test_workloads import TOKENS, UNAUDITED, main, stored_run
+from tests.common.wording import mentions
 
 
 @pytest.fixture(scope="module")
@@ -85,6 +93,19 @@ def interrupted(result):
     return with_target(result, trials=[*result.targets[0].trials, trial])
 
 
+def with_invalid_trial(result, target, repetition):
+    [trial] = with_trials(result, target).targets[0].trials
+    late = [ValidityCheck("generator lag p99", 200, 5, "ms")]
+    trial = replace(trial, number=2, repetition=repetition, validity_checks=late)
+    return with_target(result, trials=[*result.targets[0].trials, trial])
+
+
+def undecided_slo(result):
+    [trial] = result.targets[0].trials
+    verdict = replace(trial.slo_verdict, is_met=None)
+    return with_target(result, trials=[replace(trial, slo_verdict=verdict)])
+
+
 def lossy(result):
     return with_trials(result, pauses(0), lost_count=1)
 
@@ -108,7 +129,18 @@ CASES = {
     "missing": (lambda run: replace(run, targets=[*run.targets, MISSING]), 5, "bad"),
     "abandoned": (lambda run: with_target(run, failure_reason="it crashed"), 5, "bad"),
     "no sweep": (lambda run: with_scenario(run, "[knee]"), 5, "bad"),
-    "few samples": (lambda run: with_scenario(run, THRESHOLD + "0.9999"), 0, "note"),
+    "few samples": (lambda run: with_scenario(run, THRESHOLD + "0.9999"), 5, "bad"),
+    "undecided SLO": (undecided_slo, 5, "bad"),
+    "miss in an invalid trial that was repeated": (
+        lambda run: with_invalid_trial(run, refuses(-9, -4), repetition=1),
+        1,
+        "bad",
+    ),
+    "invalid trial that was not repeated": (
+        lambda run: with_invalid_trial(run, pauses(0), repetition=2),
+        0,
+        "note",
+    ),
     "interrupted trial": (interrupted, 0, "note"),
     "resumed with no time to repeat the trial": (
         lambda run: replace(
@@ -150,6 +182,61 @@ def test_any_failed_check_of_an_audited_trial_withholds_the_throughput(sound):
     lost = CheckResult("no acknowledged address change lost", False, "1 of 9")
     trial = replace(target.trials[0], correctness_checks=[lost])
     assert replace(target, trials=[trial]).no_throughput_reason == "failed the audit"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("load", "at_s"),
+    [("trial-1", 1), ("trial-1", KILL_S + 1), ("knee-1", 1), ("capacity", 1)],
+    ids=["warm-up", "fault", "sweep", "choosing the rate"],
+)
+def test_one_wrong_answer_fails_the_run_in_every_phase(tmp_path, capsys, load, at_s):
+    run = stored_run(tmp_path, UNAUDITED)
+    folder = run.target_folder("single") / load
+    if load == "knee-1":
+        shutil.copytree(run.trial_folder("single", 1), folder)
+        loop = {"mix": "default", "round_number": 1, "counted_period_s": [8, 18]}
+        metadata = {**read_json(folder / "trial.json"), "closed_loop": loop}
+        write_json(folder / "trial.json", metadata)
+    folder.mkdir(exist_ok=True)
+
+    def report_with(error):
+        history = LineWriter(folder / "history.jsonl")
+        history.write_operation(attempted("transfer", at_s, at_s + 1, "failed", error))
+        history.close()
+        return main(["report", str(run.path)])
+
+    assert report_with("http_503") == 0
+    assert report_with("workload.py:7: in transfer: AssertionError: not mine") == 1
+    output = " ".join(capsys.readouterr().out.split())
+    assert mentions(output, "WRONG ANSWERS", "workload.py:7", "not mine")
+
+
+def test_errors_that_retries_hide_are_counted_and_reported(sound):
+    folder = RunFolder(sound.folder).trial_folder("single", 1)
+    raw = read_trial(folder)
+    refused = RequestAttempt(0, 1, "failed", "http_500")
+    records = [
+        replace(record, attempts=(refused, *record.attempts))
+        if record.session % 4 == 0
+        else record
+        for record in iterate_records(folder / "history.jsonl")
+    ]
+    trial = analyse_trial(replace(raw, records=records), sound.scenario, 1)
+    result = with_target(sound, trials=[trial])
+    assert trial.slo_verdict.is_met
+    rates = run_as_json(result)["targets"][0]["error_rate_percent"]
+    assert rates == {"declared": 25}
+    assert any("25 %" in line for line in build_overview(result).warnings)
+
+
+def test_generator_that_stalls_after_the_fault_invalidates_the_trial(sound):
+    raw = read_trial(RunFolder(sound.folder).trial_folder("single", 1))
+    stall = {"second": int(KILL_S) + 5, "lags_us": [*range(3_000_000, 0, -10_000)]}
+    lag = [*raw.generator_lag_samples, {**stall, "generator_cpu_ms": 0}]
+    trial = analyse_trial(replace(raw, generator_lag_samples=lag), sound.scenario, 1)
+    [failed] = [check for check in trial.validity_checks if not check.passes]
+    assert "after the fault" in failed.name
 
 
 def summary(result):

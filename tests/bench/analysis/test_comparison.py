@@ -44,7 +44,12 @@ def test_twice_the_throughput_is_ranked_ahead():
 
 @pytest.mark.parametrize(
     ("values", "within_run", "between_runs"),
-    [([10], 1.66, 1.92), ([8.7, 8.7, 11.3, 11.3], 1.36, 1.66), ([10] * 4, 1.14, 1.53)],
+    [
+        ([10], 1.70, 1.95),
+        ([8.7, 8.7, 11.3, 11.3], 1.38, 1.68),
+        ([10] * 4, 1.30, 1.62),
+        ([10] * 6, 1.10, 1.50),
+    ],
 )
 def test_fewer_or_scattered_measurements_need_a_larger_factor(
     values, within_run, between_runs
@@ -63,6 +68,25 @@ def test_fewer_or_scattered_measurements_need_a_larger_factor(
             assert (
                 compare(figure, reference, between_runs=is_between).outcome is outcome
             )
+
+
+@pytest.mark.parametrize(
+    ("lower", "higher"),
+    [
+        ([50, 51, 49, 5], [100, 101, 99, 98]),
+        ([50, 51, 49, 50, 5000], [100, 101, 99, 98, 0]),
+        ([273, 329, 340], [286, 711, 714]),
+    ],
+)
+def test_one_outlier_does_not_hide_a_factor_of_two(lower, higher):
+    peaks = (Figure(rates, more_is_better=True) for rates in (lower, higher))
+    assert compare(*peaks).outcome is Outcome.WORSE
+
+
+def test_coarser_resolution_does_not_hide_a_longer_downtime():
+    before = Figure([2], uses_maximum=True, resolution=1)
+    after = Figure([12], uses_maximum=True, resolution=10)
+    assert compare(after, before, between_runs=True).outcome is Outcome.WORSE
 
 
 def test_difference_within_the_margin_is_never_distinguished():
@@ -117,7 +141,7 @@ def test_one_lost_write_is_worse():
 
 
 def test_range_is_wider_than_rounds_that_agree_and_covers_those_that_do_not():
-    assert Figure([124, 124]).uncertainty_range == pytest.approx((110, 140), abs=0.5)
+    assert Figure([124, 124]).uncertainty_range == pytest.approx((104, 148), abs=0.5)
     assert Figure([65, 66, 67, 68, 83]).uncertainty_range[1] == 83
 
 

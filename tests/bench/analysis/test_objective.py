@@ -1,6 +1,7 @@
 """Tests of SLO evaluation, including delays caused by the load generator."""
 
 from dataclasses import replace
+from typing import Any
 
 import pytest
 
@@ -15,7 +16,7 @@ from chandlery.bench.analysis.objective import (
 from chandlery.bench.clients.http import NotConnected, RequestFailed
 from chandlery.bench.results.samples import OperationRecord, RequestAttempt
 from chandlery.bench.workload.scenario import ServiceLevelObjective
-from tests.bench.made_run import record
+from tests.bench.made_run import attempted, record
 from tests.common.wording import mentions
 
 ASKED = ServiceLevelObjective(
@@ -71,26 +72,62 @@ def test_slo_is_missed_if_catalogue_reads_fail_and_no_order_is_attempted() -> No
     assert evaluate_slo(ASKED, looks, QUIET).is_met is False
 
 
-def test_requests_the_generator_could_not_send_are_excluded_from_slo() -> None:
+def test_requests_the_generator_could_not_send_leave_the_slo_undecided() -> None:
     mixed = orders(80) + [failed(one, FULL) for one in orders(100)[80:]]
-    found = evaluate_slo(ASKED, mixed, QUIET)
-    assert found.is_met
-    assert found.order_stats.count == 80
+    assert evaluate_slo(ASKED, mixed, QUIET).is_met is None
+    mixed[:5] = [failed(one, "http_500") for one in mixed[:5]]
+    assert evaluate_slo(ASKED, mixed, QUIET).is_met is False
 
 
-def test_slo_verdict_excludes_requests_delayed_by_a_load_generator_stall() -> None:
-    """The generator stalls for 4 s of a 12 s baseline, which inflates the latencies."""
+def paused(second: int, length_s: float, **fields: int) -> list[dict[str, Any]]:
+    lags_us = [*range(int(length_s * 1e6), 0, -10_000)]
+    return [*QUIET, {"second": second, "lags_us": lags_us, **fields}]
+
+
+def test_requests_that_a_pause_kept_from_being_sent_do_not_miss_the_slo() -> None:
+    """The generator pauses from 3 s to 7 s of a 12 s baseline."""
+    end_ns = 7 * 10**9
     late = [
-        replace(one, final_ns=max(one.final_ns, int(7e9)))
-        if one.intended_ns >= 3e9
+        replace(one, sent_ns=end_ns, final_ns=end_ns + 10**7)
+        if 3e9 <= one.intended_ns < end_ns
         else one
-        for one in orders(70)
-    ] + orders(120)[70:]
+        for one in orders(120)
+    ]
     assert evaluate_slo(ASKED, late, QUIET).is_met is False
-    stalled = [{**QUIET[7], "lags_us": [4_000_000, 3_990_000, 200]}]
-    assert evaluate_slo(ASKED, late, [*QUIET[:7], *stalled]).is_met
-    found = evaluate_slo(ASKED, late[:80], [*QUIET[:7], *stalled])
-    assert found.is_met is None, "too little is left to judge by"
+    assert evaluate_slo(ASKED, late, paused(7, 4)).is_met
+
+
+@pytest.mark.parametrize(
+    ("wait_s", "error", "pause_s", "is_met"),
+    [
+        (10, "timeout", 0.2, False),
+        (10, "timeout", 9, None),
+        (3.3, None, 0.2, False),
+        (3.1, None, 0.2, None),
+        (0.5, "http_500", 9, False),
+    ],
+)
+def test_pause_excuses_at_most_its_length_and_never_proves_the_slo(
+    wait_s: float, error: str | None, pause_s: float, is_met: bool | None
+) -> None:
+    outcome = "unknown" if error else "ok"
+    hit = [attempted("place_order", 1, 1 + wait_s, outcome, error)] * 10
+    lag = paused(int(1 + wait_s), pause_s)
+    assert evaluate_slo(ASKED, orders() + hit, lag).is_met is is_met
+
+
+def test_pause_of_another_generator_excuses_nothing() -> None:
+    hit = [attempted("place_order", 1, 4.1, customer=0)] * 10
+    lag = paused(4, 0.2, generator=1)
+    assert evaluate_slo(ASKED, orders() + hit, lag).is_met is False
+
+
+def test_refusing_a_slow_order_does_not_meet_the_slo() -> None:
+    records = orders(94) + orders(100, 3100.0)[94:]
+    records[-1] = failed(records[-1], "http_503")
+    records += [record(number, 10.0) for number in range(100, 102)]
+    found = evaluate_slo(ASKED, records, QUIET)
+    assert found.reasons_not_met[0] == "96 of 102 orders served in time"
 
 
 def test_adjacent_generator_stalls_are_merged() -> None:

@@ -70,7 +70,7 @@ def test_each_finding_puts_the_best_setup_first(result):
     throughput, latency, failure = findings(with_peaks(result, 100, 200))
     assert labels(throughput) == labels(failure) == [f"1st: {CHAIN}", f"2nd: {SERVER}"]
     assert labels(latency) == [f"1st: {SERVER}", f"2nd: {CHAIN}"]
-    assert throughput.bars[0].spread == pytest.approx((177, 226), abs=0.5)
+    assert throughput.bars[0].spread == pytest.approx((168, 239), abs=0.5)
     assert mentions(throughput.main_clause, CHAIN, "highest", "200 orders/s")
     assert mentions(latency.main_clause, SERVER, "lowest", "10 ms")
     assert mentions(failure.further_clauses, SERVER, "6 s")
@@ -98,13 +98,19 @@ def test_price_states_the_cpu_at_the_fixed_load_and_at_the_peak(result):
 
 
 def test_close_peaks_of_two_rounds_tie(result):
-    finding = throughput_finding(with_peaks(result, 100, 115))
+    finding = throughput_finding(with_peaks(result, 100, 108))
     assert places(finding) == ["1st (tie)"] * 2
     assert "tied" in finding.sentence
     assert "too close" in finding.spread_note
     assert mentions(finding.main_clause, "0.2 core per server")
     ranked = throughput_finding(with_peaks(result, 100, 200))
     assert "too close" not in ranked.spread_note
+
+
+def test_distant_peaks_that_are_not_distinguished_do_not_tie(result):
+    finding = throughput_finding(with_peaks(result, 100, 140))
+    assert places(finding) == ["1st to 2nd"] * 2
+    assert "too short to rank" in finding.sentence
 
 
 def test_throughput_without_equal_allowances_is_stated_but_not_ranked(result):

@@ -217,9 +217,10 @@ def test_headline_figures_are_medians_of_trials_with_confidence_intervals(
     first, *others = trials = result.targets[0].trials
     first.operations["place_order"].latency.quantiles_ms[0.95] = None
     assert cell(result, "Order latency p95", "single") is None
-    assert cell(result, "Throughput", "single") is None, "it equals the offered load"
+    assert cell(result, "Goodput", "single") is None, "it equals the offered load"
     trials[1:] = [replace(trial, goodput_orders_per_s=4) for trial in others]
-    assert cell(result, "Throughput", "single") == "4 [4, 10]"
+    assert cell(result, "Goodput", "single") == "4 [4, 10]"
+    assert cell(result, "Errors before retries", "single") == "0 %"
 
 
 @pytest.mark.parametrize("later_s", [0.0002, 0.5])

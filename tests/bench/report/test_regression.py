@@ -56,7 +56,7 @@ class RunGenerator:
             for planned in plan
         ]
         rounds = []
-        for mix in scenario.mix_names:
+        for mix in scenario.mix_names if scenario.knee else ():
             for number in range(1, scenario.knee.rounds + 1):
                 rate = 100 * throughput * self.noise(ROUND_NOISE) / drift
                 rounds.append(PeakRound(number, mix, number, 16, rate, rate, rate))
@@ -128,6 +128,38 @@ def test_open_gate_says_which_regression_it_could_have_missed(generate):
     bounded = [c.name for c in conditions if "missed a regression to" in c.detail]
     for figure in ("peak", "order_latency", "browse_latency", "downtime", "cpu"):
         assert any(figure in name for name in bounded)
+
+
+def with_errors(run, share, trial_count=1):
+    """Give the first trials operations that succeeded only after a retry."""
+    [target] = run.targets
+    trials = list(target.trials)
+    for index, trial in enumerate(trials[:trial_count]):
+        operations = {
+            name: replace(operation, error_count=round(share * operation.count))
+            for name, operation in trial.operations.items()
+        }
+        trials[index] = replace(trial, operations=operations)
+    return replace(run, targets=[replace(target, trials=trials)])
+
+
+@pytest.mark.parametrize("name", ["quick", "standard"])
+def test_errors_that_retries_hide_shut_the_gate_even_in_one_trial(generate, name):
+    run = generate(load_scenario(find_scenario(name)))
+    conditions = evaluate_gate_conditions(with_errors(run, 0.25), run)
+    [failed] = [condition for condition in conditions if not condition.holds]
+    assert failed.holds is False
+    assert "error rate" in failed.name
+    assert code(with_errors(run, 0.005), run) is ExitCode.OK
+    assert code(with_errors(run, 0.26), with_errors(run, 0.25)) is ExitCode.OK
+
+
+def test_round_without_any_success_counts_against_the_peak(generate):
+    before, after = generate(QUICK), generate(QUICK, throughput=0.3)
+    rounds = after.targets[0].peak_rounds
+    rounds[0] = replace(rounds[0], orders_per_s=0.0, sessions_per_s=0.0)
+    assert after.targets[0].peak().spread()[0] == 0
+    assert code(after, before) is ExitCode.CHECK_FAILED
 
 
 def test_cpu_time_is_checked_if_it_is_declared(generate):
@@ -234,7 +266,7 @@ def test_one_variant_is_gated_and_diffed_against_another(tmp_path, capsys, names
     run = make_series(tmp_path, {names[0]: [10.0], names[1]: [30.0]}).path
     old, new = f"{run}@old", f"{run}@new"
     main(["diff", old, new, "--json"])
-    latency, _ = json.loads(capsys.readouterr().out)["headline"]
+    latency, *_ = json.loads(capsys.readouterr().out)["headline"]
     assert (latency["outcome"], round(latency["ratio"])) == ("worse", 3)
     assert main(["gate", new, "--against", old]) == ExitCode.CHECK_FAILED
     assert main(["gate", old, "--against", new]) == ExitCode.OK

@@ -1,0 +1,48 @@
+"""Finds wrong answers: responses that succeeded, but failed a workload's `assert`.
+
+Overload or a fault can excuse a timeout or a refusal, but never a wrong answer. One is
+enough to fail a run, in whatever phase it came.
+"""
+
+import re
+from collections import Counter
+from collections.abc import Iterable
+
+from chandlery.bench.analysis.objective import failure_reason
+from chandlery.bench.analysis.orders import CheckResult
+from chandlery.bench.results.samples import OperationRecord
+
+WRONG_ANSWER_CHECK_NAME = "no wrong answer"
+WRONG_ANSWERS_PREFIX = "wrong answers: "
+FAILED_ASSERT_PATTERN = re.compile(r"[^/:]*\.py:\d+:")
+"""The error of a failed `assert` starts with its line. That of any other exception
+starts with WORKLOAD_ERROR_PREFIX instead.
+"""
+
+
+def is_wrong_answer(record: OperationRecord) -> bool:
+    """Return whether an operation ended with a failed `assert`."""
+    if record.outcome == "ok" or not record.attempts:
+        return False
+    return bool(FAILED_ASSERT_PATTERN.match(record.attempts[-1].error or ""))
+
+
+def wrong_answer_checks(records: Iterable[OperationRecord]) -> list[CheckResult]:
+    """Return a failed check if any operation got a wrong answer, or else no check."""
+    reasons = Counter(map(failure_reason, filter(is_wrong_answer, records)))
+    if not reasons:
+        return []
+    reason, _ = reasons.most_common(1)[0]
+    detail = f"{reasons.total():,} failed an assert, most often at {reason}"
+    return [CheckResult(WRONG_ANSWER_CHECK_NAME, False, detail)]
+
+
+def wrong_answers_reason(records: Iterable[OperationRecord]) -> str | None:
+    """Return the failure reason of a load that has no list of checks, or None."""
+    checks = wrong_answer_checks(records)
+    return WRONG_ANSWERS_PREFIX + checks[0].detail if checks else None
+
+
+def is_wrong_answers_reason(reason: str | None) -> bool:
+    """Return whether a failure reason came from `wrong_answers_reason`."""
+    return reason is not None and reason.startswith(WRONG_ANSWERS_PREFIX)
