@@ -14,6 +14,7 @@ from chandlery.common.documents import did_you_mean_hint
 
 MAX_BALANCERS = 2
 MIN_DB_POOL_SIZE = 4
+MIN_FORWARDED_REQUESTS = 32
 APP_SERVERS_WITH_FULL_POOLS = 3
 """More app servers than this share the connections that this number would have."""
 CUSTOM_APP_DB_CONNECTIONS = 100
@@ -30,17 +31,26 @@ class WebServerSizing:
     db_pool_size: int = 16
     # Size of each worker's connection pool for reads from the primary database.
     pool_size_for_reads_on_primary: int = 8
+    # Number of concurrent requests that each load balancer forwards per worker. Two
+    # balancers together stay below a worker's own limit, so overload is refused by
+    # HAProxy. Refusing a request costs a worker about as much as serving it, so a
+    # worker that had to refuse the retries itself would never catch up.
+    forwarded_requests: int = 128
 
     def scaled_to_cores(self, cores: float) -> "WebServerSizing":
-        """Return this size with smaller pools if `cores` is a fraction. A small server
+        """Return this size with smaller limits if `cores` is a fraction. A small server
         cannot keep more connections busy, and opening them would overload it.
         """
         write_size, read_size = (
             max(MIN_DB_POOL_SIZE, math.ceil(size * min(1.0, cores)))
             for size in (self.db_pool_size, self.pool_size_for_reads_on_primary)
         )
+        requests = math.ceil(self.forwarded_requests * min(1.0, cores))
         return replace(
-            self, db_pool_size=write_size, pool_size_for_reads_on_primary=read_size
+            self,
+            db_pool_size=write_size,
+            pool_size_for_reads_on_primary=read_size,
+            forwarded_requests=max(MIN_FORWARDED_REQUESTS, requests),
         )
 
     def shared_among(self, app_servers: int) -> "WebServerSizing":
@@ -117,6 +127,18 @@ class Topology:
         """The names of the load balancers, if the topology has any."""
         others = (f"balancer{number}" for number in range(2, self.balancer_count + 1))
         return ("balancer", *others) if self.has_load_balancer else ()
+
+    @property
+    def requests_per_app_server(self) -> int | None:
+        """The concurrent requests that a load balancer forwards to one of the shop's
+        app servers. It is None for a user's service, whose capacity is unknown.
+        """
+        size = self.web_sizing
+        return (
+            None
+            if self.runs_custom_app
+            else size.forwarded_requests * size.worker_count
+        )
 
     def is_cross_region(self, app: str, balancer: str) -> bool:
         """Return True if an app server and a load balancer are in different regions."""

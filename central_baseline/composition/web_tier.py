@@ -632,6 +632,7 @@ def build_balanced_tier(
             partial(tier.topology.is_cross_region, balancer=name),
             tier.topology.haproxy_thread_count,
             tier.custom_app_health_path,
+            tier.topology.requests_per_app_server,
         )
         haproxies[name] = BalancerServer(settings, app_addresses)
     client = AllLoadBalancersClient(

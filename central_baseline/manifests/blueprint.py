@@ -460,6 +460,7 @@ def balancer_deployment_unit(
         Path(SCRATCH_DIR),
         Path("/dev/stdout"),
         backup_server_predicate=partial(rung.is_cross_region, balancer=name),
+        requests_per_server=rung.requests_per_app_server,
     )
     text = balancer_config(
         settings, {app: f"{app}:{WEB_PORT}" for app in members}, names_move

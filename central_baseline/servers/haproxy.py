@@ -12,7 +12,8 @@ arrived, and accepts any status below 500 as healthy.
 
 The load balancer also sheds load. Requests beyond an app server's concurrency limit
 wait in a bounded queue, in which writes have priority. When the queue fills, requests
-are rejected with `Retry-After`, starting with reads.
+are rejected with `Retry-After`, starting with reads. In front of the shop, a request
+is dropped when its client disconnects.
 
 Source: HAProxy 2.8 configuration manual (retry-on, disable-l7-retry, timeout check) and
 management guide (add server, del server). "timeout check" limits only the wait for a
@@ -43,9 +44,9 @@ MAX_THREADS = 64
 RESERVED_FILE_DESCRIPTORS = 200
 """Open files that HAProxy may use for its listeners, health checks and threads."""
 MAX_REQUESTS_PER_SERVER = 256
-"""Maximum number of concurrent requests that a load balancer sends to one app server.
+"""Default number of concurrent requests that a load balancer sends to one app server.
 """
-MAX_QUEUED_READS = 128
+MAX_QUEUED_READS = 256
 """Queue length at which the load balancer starts to reject reads."""
 MAX_QUEUED_REQUESTS = 512
 """Queue length at which the load balancer rejects all requests."""
@@ -106,7 +107,9 @@ class HealthCheckTiming:
 APP_HEALTH_CHECK_TIMING = HealthCheckTiming()
 
 
-def haproxy_options_for_app_server(checks: HealthCheckTiming) -> str:
+def haproxy_options_for_app_server(
+    checks: HealthCheckTiming, requests_per_server: int | None = None
+) -> str:
     """Return the options for an app server's `server` line in haproxy.cfg.
 
     With these options, HAProxy marks the server as down after failed health checks, and
@@ -115,7 +118,7 @@ def haproxy_options_for_app_server(checks: HealthCheckTiming) -> str:
     return (
         f"{checks.haproxy_options} downinter 500ms rise 2 observe layer4 error-limit 3 "
         "on-error mark-down on-marked-down shutdown-sessions "
-        f"maxconn {MAX_REQUESTS_PER_SERVER}"
+        f"maxconn {requests_per_server or MAX_REQUESTS_PER_SERVER}"
     )
 
 
@@ -165,6 +168,8 @@ class BalancerSettings:
     thread_count: int = 0  # With 0, HAProxy runs one thread per core.
     # The path of the health check, if the app servers run a user's service.
     custom_app_health_path: str | None = None
+    # The concurrency limit of each app server, or None for MAX_REQUESTS_PER_SERVER.
+    requests_per_server: int | None = None
 
     @property
     def admin_socket_path(self) -> Path:
@@ -198,6 +203,7 @@ class BalancerServer(ThirdPartyServer):
             place.admin_socket_path,
             place.health_check_timing,
             place.backup_server_predicate,
+            place.requests_per_server,
         )
 
     def config_files(self) -> dict[str, str]:
@@ -233,6 +239,8 @@ def _thread_limit_line(threads: int) -> str:
 SHOP_BACKEND_CONFIG = """\
     # Reuse connections, so that a reconnecting client costs the app server nothing.
     http-reuse always
+    # Drop the request of a client that has disconnected.
+    option abortonclose
     retries 3
     retry-on conn-failure empty-response response-timeout
     # Never resend a write, because it may have succeeded without a response.
@@ -291,6 +299,9 @@ def balancer_config(
         f"{' backup' if place.backup_server_predicate(name) else ''}\n"
         for name, address in members.items()
     )
+    limits = haproxy_options_for_app_server(
+        place.health_check_timing, place.requests_per_server
+    )
     return f"""\
 global
     log stdout format iso local0 notice
@@ -322,7 +333,7 @@ backend {APP_SERVER_BACKEND_NAME}
     balance leastconn
     option allbackups
 {_app_backend_config(place)}\
-    default-server {haproxy_options_for_app_server(place.health_check_timing)}{options}
+    default-server {limits}{options}
 {servers}"""
 
 
@@ -334,16 +345,19 @@ class HaproxyRuntimeClient:
         socket: Path,
         checks: HealthCheckTiming = APP_HEALTH_CHECK_TIMING,
         is_backup: Callable[[str], bool] = _treat_no_server_as_backup,
+        requests_per_server: int | None = None,
     ) -> None:
         """Create a client for the HAProxy admin socket at the given path.
 
-        The other two parameters apply to app servers added with `add_server`. `checks`
+        The other parameters apply to app servers added with `add_server`. `checks`
         sets their health check timing. The function `is_backup` decides which of them
         are backup servers.
         """
         self._backup_server_predicate = is_backup
         self._socket_path = socket
-        self._health_check_timing = checks
+        self._server_options = haproxy_options_for_app_server(
+            checks, requests_per_server
+        )
 
     async def send_command(self, command: str) -> str:
         """Send one command and return the response. Raises BalancerDown."""
@@ -373,7 +387,7 @@ class HaproxyRuntimeClient:
     async def add_server(self, name: str, address: str) -> None:
         """Add a server, which receives requests once its health check passes."""
         server = f"{APP_SERVER_BACKEND_NAME}/{name}"
-        options = haproxy_options_for_app_server(self._health_check_timing) + (
+        options = self._server_options + (
             " backup" if self._backup_server_predicate(name) else ""
         )
         response = await self.send_command(f"add server {server} {address} {options}")

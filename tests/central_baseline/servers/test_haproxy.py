@@ -7,6 +7,7 @@ import socket
 import subprocess
 from collections.abc import AsyncIterator
 from contextlib import ExitStack, asynccontextmanager, closing, nullcontext, suppress
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -14,6 +15,7 @@ from aiohttp import ClientSession
 
 from chandlery.central_baseline.addresses import EDGE_HEALTH_PATH, fetch_http_status
 from chandlery.central_baseline.errors import ProcessStartError
+from chandlery.central_baseline.rungs import MAX_BALANCERS, REDUNDANT_TOPOLOGY
 from chandlery.central_baseline.servers import haproxy
 from chandlery.central_baseline.servers.binaries import HAPROXY, find_executable
 from chandlery.central_baseline.servers.haproxy import (
@@ -25,6 +27,7 @@ from chandlery.central_baseline.servers.haproxy import (
     database_proxy_config,
 )
 from chandlery.central_baseline.servers.patroni import DatabaseNodeConfig
+from chandlery.central_baseline.web.services import MAX_READS_IN_FLIGHT
 from chandlery.common.ports import find_free_ports
 from tests.central_baseline.waiting import DEADLINE_S, until
 
@@ -252,6 +255,46 @@ async def test_overloaded_haproxy_prioritizes_writes_over_reads(
         app.is_open.set()
         assert await asyncio.gather(*admitted) == [(200, None)] * 3
     assert app.methods == ["PUT", "POST", "GET"]
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("patient_admin")
+async def test_queued_request_is_dropped_when_its_client_disconnects(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(haproxy, "MAX_REQUESTS_PER_SERVER", 1)
+    app = AppServer()
+    async with (
+        balancer(tmp_path, app, 3_600_000) as (url, runtime),
+        ClientSession() as http,
+    ):
+
+        async def ask(method: str) -> int:
+            async with http.request(method, f"{url}/api/orders") as reply:
+                return reply.status
+
+        app.is_open.clear()
+        running = asyncio.create_task(ask("PUT"))
+        await until(lambda: app.methods == ["PUT"])
+        abandoned = asyncio.create_task(ask("POST"))
+        await until_row(runtime, "BACKEND", "qcur", "1")
+        abandoned.cancel()
+        await until_row(runtime, "BACKEND", "qcur", "0")
+        app.is_open.set()
+        assert [await running, await ask("GET")] == [200, 200]
+    assert app.methods == ["PUT", "GET"]
+
+
+@pytest.mark.parametrize("cores", [0.1, 0.5, 1, 4])
+def test_balancers_together_forward_no_more_reads_than_a_web_server_accepts(
+    cores: float,
+) -> None:
+    topology = REDUNDANT_TOPOLOGY.sized_for_cpu_quota(cores)
+    size = topology.web_sizing.scaled_to_cores(cores)
+    limit = replace(topology, web_sizing=size).requests_per_app_server
+    assert MAX_BALANCERS * limit <= MAX_READS_IN_FLIGHT * size.worker_count
+    place = BalancerSettings("", 1, Path(), Path(), requests_per_server=limit)
+    assert f"maxconn {limit}\n" in balancer_config(place, {})
 
 
 @pytest.mark.usefixtures("patient_admin")
