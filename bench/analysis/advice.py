@@ -47,8 +47,8 @@ from chandlery.bench.analysis.failover import (
 from chandlery.bench.analysis.faults import FaultTimeline
 from chandlery.bench.analysis.headline import (
     DETECTION_TIMEOUT_KEY,
-    downtime_figure,
     has_equal_servers,
+    main_fault_figure,
     main_latency,
     peak_figure,
 )
@@ -90,7 +90,8 @@ class TargetSummary:
     """One target's results, as input to the recommendation. None means unknown.
 
     `latencies_ms` (median order latency) and `cpu_ms_per_order` hold one value for each
-    trial. `downtime` is that after the scenario's main fault.
+    trial. `downtime` is that after the scenario's main fault; under load, it is the
+    share of buyers not served.
     """
 
     name: str
@@ -387,11 +388,11 @@ def summarize_target(result: RunResult, target: TargetResult) -> TargetSummary:
             metric_values(trials, METRICS_BY_NAME["cpu_ms_per_order"])
         ),
         are_fault_trials_invalid=bool(faulted)
-        and not any(trial.is_valid for trial in faulted),
+        and not any(_judges_its_faults(target, trial) for trial in faulted),
         has_unknown_validators=descriptor is not None
         and has_unknown_validators(descriptor),
         is_resource_use_unmeasured=bool(target.unmetered_components_text),
-        downtime=downtime_figure(result, target, main_fault) if main_fault else None,
+        downtime=main_fault_figure(result, target, main_fault) if main_fault else None,
         peak=peak_figure(result, target) if has_equal_servers(result) else None,
         has_skipped_faults=any(
             target.name in fault.skip_targets for fault in result.scenario.faults
@@ -537,10 +538,15 @@ def worst_failure_severity(
             error_budget,
         )
         for trial in target.fault_trials
-        if trial.is_valid
+        if _judges_its_faults(target, trial)
         for outage in outages_in_trial(target, trial)
     ]
     return max(severities, default=None)
+
+
+def _judges_its_faults(target: TargetResult, trial: TrialResult) -> bool:
+    outages = outages_in_trial(target, trial)
+    return trial.is_valid and not any(outage.not_judged_reason for outage in outages)
 
 
 def _outage_severity(

@@ -16,6 +16,7 @@ from dataclasses import dataclass, replace
 from enum import Enum, auto
 
 from chandlery.bench.analysis.comparison import Comparison, Figure, Outcome, compare
+from chandlery.bench.analysis.failover import unjudged_outages
 from chandlery.bench.analysis.headline import (
     Quantity,
     headline_figures,
@@ -51,6 +52,8 @@ class Doubt(Enum):
     """The figure would be worse if it were exact. It is either a lower bound, or a
     downtime whose end was not observed.
     """
+    FAULT_NOT_JUDGED = auto()
+    """The figure leaves out a trial whose failures cannot be blamed on its fault."""
     TOO_FEW_TRIALS = auto()
     """The scenario requires equivalence, which the confidence interval does not show.
     """
@@ -194,10 +197,13 @@ def figure_changes(before: RunResult, after: RunResult) -> list[FigureChange]:
             base_target_name(old_target.name) == base_target_name(new_target.name)
         )
         must_be_equivalent = _keys_that_must_be_equivalent(after, paired)
+        has_unjudged_fault = bool(unjudged_outages(new_target))
         for change in paired:
             judged = _with_comparison(before, after, change)
             if is_repetition and _is_missing(judged):
                 judged = replace(judged, doubt=Doubt.MISSING)
+            elif has_unjudged_fault and _may_hide_worse_fault(judged):
+                judged = replace(judged, doubt=Doubt.FAULT_NOT_JUDGED)
             elif change.key in must_be_equivalent and _may_exceed_margin(after, judged):
                 judged = replace(judged, doubt=Doubt.TOO_FEW_TRIALS)
             changes.append(replace(judged, is_gated=_is_gated(after, judged)))
@@ -251,6 +257,14 @@ def _is_missing(change: FigureChange) -> bool:
     """
     is_required = change.is_median_latency or change.quantity is Quantity.DOWNTIME
     return is_required and change.after is None
+
+
+def _may_hide_worse_fault(change: FigureChange) -> bool:
+    return (
+        change.quantity is Quantity.DOWNTIME
+        and change.before is not None
+        and change.outcome is not Outcome.WORSE
+    )
 
 
 def _keys_that_must_be_equivalent(

@@ -103,6 +103,11 @@ class Outage:
         return bool(self.share_of_peak or self.trial.typed_metadata.server_cores)
 
     @property
+    def buyers_per_s(self) -> float:
+        """The offered load, including buyers who failed before they could order."""
+        return self.impact.buyer_count / max(1.0, self.observation_duration_s)
+
+    @property
     def served_share(self) -> float | None:
         """The share of buyers who got their order, or None if no buyer arrived."""
         count = self.impact.buyer_count
@@ -306,14 +311,17 @@ def worst_trial_downtime_s(target: TargetResult) -> float | None:
     """Return the most downtime that all faults of a valid trial caused together.
 
     The result is infinite if a trial ended without recovery. Otherwise it is None if
-    the target has no valid trial with a fault, or if a fault's downtime is unknown.
-    Trials with a fault that cannot be judged are left out; see `unjudged_outages`.
+    the target has no valid trial with a fault, or if a fault's downtime is unknown or
+    cannot be blamed on it.
     """
     totals_s = []
     is_known = True
     for trial in target.fault_trials:
+        if not trial.is_valid:
+            continue
         outages = outages_in_trial(target, trial)
-        if not trial.is_valid or any(outage.not_judged_reason for outage in outages):
+        if any(outage.not_judged_reason for outage in outages):
+            is_known = False
             continue
         if outages and not outages[-1].has_recovered:
             return math.inf

@@ -16,7 +16,7 @@ from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import accumulate
+from itertools import accumulate, pairwise
 
 from chandlery.bench.analysis.objective import is_generator_failure
 from chandlery.bench.analysis.outage import RequestTiming, request_timing_from_record
@@ -125,9 +125,13 @@ class _RecentFailures:
         self._failures_before = [0, *accumulate(not call.succeeded for call in calls)]
 
     def last_failure_in_excess(self) -> int | None:
-        """Return the index of the last failure with too many others shortly before."""
-        for index in reversed(range(len(self._calls))):
-            if not self._calls[index].succeeded and self._is_in_excess(index):
+        """Return the index of the last failure with too many others shortly before. A
+        failure after a hundred successes is a stray one, even soon after an outage.
+        """
+        failed = [index for index, call in enumerate(self._calls) if not call.succeeded]
+        for previous, index in reversed([*pairwise(failed)]):
+            is_stray = (index - previous) * FAILURE_SHARE_LIMIT > 1
+            if not is_stray and self._is_in_excess(index):
                 return index
         return None
 

@@ -341,7 +341,11 @@ def fault_chart(
     x = linear_axis("seconds since the fault", [end_s], -SECONDS_SHOWN_BEFORE_FAULT)
     # Scale the y axis to twice the normal order rate. The burst of orders after a
     # recovery is clipped, because it would dwarf the other bars.
-    offered_rate = max(1, round(max(o.trial.offered_orders_per_s for o in outages)))
+    rates = (
+        o.buyers_per_s if o.is_under_load else o.trial.offered_orders_per_s
+        for o in outages
+    )
+    offered_rate = max(1, round(max(rates)))
     has_series = any(o.trial.completed_orders_by_second for o in outages)
     ticks = [(0.0, "0"), (offered_rate, f"{offered_rate:,}")] if has_series else []
     height_px = 90 if experiment.is_under_load else 44

@@ -22,6 +22,8 @@ from chandlery.bench.report.fault_cells import (
     downtime_cell,
     downtime_label,
     fault_experiment_title,
+    format_downtime,
+    format_served_share,
 )
 from chandlery.bench.report.ratios import COMPARISON_OUTCOME_LABELS, direction_of_ratio
 from chandlery.bench.results.allowance import CPU_ALLOWANCE_KEY
@@ -144,10 +146,15 @@ class FaultDifference:
 
 
 def _describe_worst(worst: WorstFigures) -> str:
+    lost = "not audited" if worst.orders_lost is None else f"{worst.orders_lost:,} lost"
+    if worst.outage.is_under_load and worst.served_share is not None:
+        normal = "never normal"
+        if worst.outage.has_recovered:
+            normal = f"normal after {format_downtime(worst.time_to_normal_s or 0.0)}"
+        return f"{format_served_share(worst.served_share)} served, {normal}, {lost}"
     downtime = downtime_cell(worst.outage).text
     if worst.outage.has_recovered:
         downtime = f"{downtime_label([worst.outage]).lower()} {downtime}"
-    lost = "not audited" if worst.orders_lost is None else f"{worst.orders_lost:,} lost"
     return (
         f"{downtime}, {worst.failed_buyer_count:,} not served, "
         f"{worst.slow_buyer_count:,} delayed, {lost}"

@@ -192,7 +192,7 @@ def _valid_trial_outages(experiment: FaultExperiment, target: str) -> list[Outag
 def _offered_rate_cells(result: RunResult, experiment: FaultExperiment) -> list[str]:
     groups = (_valid_trial_outages(experiment, t.name) for t in result.targets)
     return [
-        format_number(group[0].trial.offered_orders_per_s) if group else NOT_AVAILABLE
+        format_number(group[0].buyers_per_s, 2) if group else NOT_AVAILABLE
         for group in groups
     ]
 

@@ -180,6 +180,11 @@ def describe_change(result: RunResult, change: FigureChange) -> str:
 
 
 def _describe_evidence(result: RunResult, change: FigureChange) -> str:
+    if change.doubt is Doubt.FAULT_NOT_JUDGED:
+        return (
+            "in a trial, the target was overloaded before the fault, or the load "
+            "generator reached its limit"
+        )
     if change.doubt is Doubt.INEXACT:
         if change.quantity is Quantity.DOWNTIME:
             return "observed for less than the baseline's downtime; raise fault.hold_s"

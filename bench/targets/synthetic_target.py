@@ -17,7 +17,7 @@ import math
 import sys
 import time
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from random import Random
 from typing import IO, Any
@@ -63,6 +63,10 @@ class SyntheticSettings:
     every `stall_every_s` seconds, for up to `stall_ms`. It has a cold start, during
     which its speed rises from a tenth, for its first `cold_orders` orders. If `batch_s`
     is set, it answers only at that interval, like a chain with slow blocks.
+
+    Two settings describe a server that comes back damaged from a restart. It uses
+    `batch_after_restart_s` as its `batch_s`, and accepts only every n-th new order,
+    where n is `accepts_one_in_after_restart`.
     """
 
     latency_median_ms: float = 0.0
@@ -74,6 +78,8 @@ class SyntheticSettings:
     stall_ms: float = 0.0
     cold_orders: int = 0
     batch_s: float = 0.0
+    batch_after_restart_s: float = 0.0
+    accepts_one_in_after_restart: int = 1
 
     def anomaly_for_nth_order(self, arrival: int) -> str:
         """Return the error to inject into the n-th new order (n = `arrival`), or ""."""
@@ -147,7 +153,11 @@ class FakeShop:
         self._latency_sequence = LatencySequence(truth)
         self._orders_path = folder / "orders.jsonl"
         self.orders: list[dict[str, Any]] = []
+        self._accepts_one_in = 1
+        self._is_accepted_by_idempotency_key: dict[str, bool] = {}
         if self._orders_path.exists():
+            self._accepts_one_in = truth.accepts_one_in_after_restart
+            truth = replace(truth, batch_s=truth.batch_after_restart_s or truth.batch_s)
             lines = self._orders_path.read_text().splitlines()
             self.orders = [json.loads(line) for line in lines]
         self._response_by_idempotency_key = {o["reference"]: o for o in self.orders}
@@ -184,6 +194,11 @@ class FakeShop:
         """Append to the log of what really happened, which tests compare against."""
         self._ground_truth_log.write(json.dumps(data) + "\n")
         self._ground_truth_log.flush()
+
+    def accepts_order(self, reference: str) -> bool:
+        """Return whether to serve an order. Every retry gets the same answer."""
+        known = self._is_accepted_by_idempotency_key
+        return known.setdefault(reference, len(known) % self._accepts_one_in == 0)
 
     def anomaly_for_order(self, reference: str) -> str:
         """Return the error to inject into the order with this reference, or "". Every
@@ -241,6 +256,8 @@ def make_app(shop: FakeShop) -> web.Application:
 
     async def place_order(request: web.Request) -> web.Response:
         body = await request.json()
+        if not shop.accepts_order(body["reference"]):
+            raise web.HTTPServiceUnavailable
         anomaly = shop.anomaly_for_order(body["reference"])
         await shop.simulate_latency("place_order", body["reference"])
         order = shop.place_order(body, anomaly)

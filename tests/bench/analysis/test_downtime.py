@@ -127,6 +127,15 @@ def test_missed_blocks_of_a_slow_chain_are_downtime(measure, halt_s):
     assert measure(chain(2, halt_s)) == near(halt_s)
 
 
+@pytest.mark.parametrize("interval_s", [0.5, 1, 2.5])
+def test_pauses_between_slow_blocks_do_not_add_up(measure, interval_s):
+    def target(at_s):
+        return chain(interval_s)(at_s) if at_s >= 0 else (FAST_S, "ok")
+
+    (downtime_s,) = measure(target)
+    assert downtime_s <= interval_s
+
+
 def test_lasting_rise_in_latency_counts_at_most_once(measure):
     (downtime_s,) = measure(lambda at_s: (2 if at_s >= 0 else FAST_S, "ok"), rate=2)
     assert downtime_s <= 2

@@ -1,0 +1,303 @@
+"""Tests the figures, ranking and gate of a failure against simulated targets.
+
+A target maps an operation and its start, in seconds since the fault, to its latency and
+outcome. Arrivals are random, but seeded.
+"""
+
+import json
+import math
+import random
+from dataclasses import replace
+from itertools import count
+
+import pytest
+
+from chandlery.bench.analysis.failover import (
+    ALREADY_OVERLOADED,
+    GENERATOR_LIMITED,
+    outages_in_trial,
+)
+from chandlery.bench.analysis.faults import customer_impacts
+from chandlery.bench.analysis.published import read_run, save_results
+from chandlery.bench.analysis.run import analyse_run
+from chandlery.bench.analysis.spof import OperationImpact, TimeSpan, operation_verdict
+from chandlery.bench.analysis.trial import analyse_trial
+from chandlery.bench.report.charts import fault_chart
+from chandlery.bench.report.failure_finding import failure_finding
+from chandlery.bench.report.failures import failure_summary_rows
+from chandlery.bench.report.figures import run_as_json
+from chandlery.bench.report.gate import evaluate_gate_conditions, gate_exit_code
+from chandlery.bench.results.folder import RunFolder
+from chandlery.bench.results.history import read_trial
+from chandlery.bench.results.samples import AuditSnapshot, StoredOrder
+from tests.bench.live.test_customer_stats import written
+from tests.bench.made_run import KILL_S, SCENARIO, attempted, make_run
+from tests.bench.report.test_figures import check_against_reference
+from tests.common.wording import mentions
+
+FAST = 0.01, "ok"
+REFUSED = 0.01, "failed"
+END_S = SCENARIO.phases.load_duration_s
+RATE_BY_OPERATION = {"place_order": 40, "track": 10, "change_address": 0.3}
+
+
+def healthy(operation, at_s):
+    return FAST
+
+
+def slow(operation, at_s):
+    """After the fault, it answers everybody, but only once a second."""
+    return (math.ceil(at_s) - at_s + 0.01, "ok") if at_s >= 0 else FAST
+
+
+def down_for(seconds):
+    return lambda _, at_s: REFUSED if 0 <= at_s < seconds else FAST
+
+
+def fails(share, name=None, from_s=0.0, to_s=math.inf, error=None):
+    """Return a target that refuses an exact share of one operation, or of all."""
+    calls = count(1)
+
+    def target(operation, at_s):
+        if name not in (None, operation) or not from_s <= at_s < to_s:
+            return FAST
+        number = next(calls)
+        is_hit = int(number * share) > int((number - 1) * share)
+        return (*REFUSED, error) if is_hit else FAST
+
+    return target
+
+
+def both(first, second):
+    return lambda *call: max(first(*call), second(*call), key=lambda o: o != FAST)
+
+
+def history(target):
+    generator = random.Random(1)
+    records = []
+    for operation, rate in RATE_BY_OPERATION.items():
+        at_s = 0.0
+        while (at_s := at_s + generator.expovariate(rate)) < END_S:
+            latency_s, *outcome = target(operation, at_s - KILL_S)
+            key = str(len(records))
+            fields = {"session": len(records), "reference": key}
+            if operation == "place_order" and outcome == ["ok"]:
+                fields |= {"order": key, "amount": 100}
+            records.append(
+                attempted(operation, at_s, at_s + latency_s, *outcome, **fields)
+            )
+    return sorted(records, key=lambda record: record.final_ns)
+
+
+@pytest.fixture(scope="module")
+def simulate(tmp_path_factory):
+    """Return a function that makes a run of one or two targets."""
+    folder = make_run(tmp_path_factory.mktemp("run"))
+    stored = analyse_run(folder)
+    raw = read_trial(folder.trial_folder("single", 1))
+
+    def trial_of(target, number, of_peak, generator):
+        records = history(target)
+        orders = [
+            StoredOrder(r.order, r.reference, 0, "paid", 100, 1)
+            for r in records
+            if r.order
+        ]
+        load = {"of_peak": of_peak, "server_cores": 0.2} if of_peak else {}
+        lag = [s | generator(s["second"] - KILL_S) for s in raw.generator_lag_samples]
+        changed = replace(
+            raw,
+            records=records,
+            audit=AuditSnapshot(tuple(orders), 100 * len(orders), len(orders), 9, ()),
+            metadata=raw.metadata | load | {"repetition": number},
+            generator_lag_samples=lag,
+        )
+        return analyse_trial(changed, stored.scenario, number)
+
+    def run(*targets, of_peak=0.7, generator=lambda at_s: {}):
+        """A list stands for several trials of one target."""
+        results = []
+        for result, target in zip(stored.targets, targets, strict=False):
+            repeats = enumerate(target if isinstance(target, list) else [target], 1)
+            trials = [trial_of(t, n, of_peak, generator) for n, t in repeats]
+            results.append(replace(result, trials=trials))
+        return replace(stored, targets=results)
+
+    return run
+
+
+def outage_of(result):
+    target = result.targets[0]
+    return outages_in_trial(target, target.trials[0])[0]
+
+
+def summary(result):
+    rows = [row for row in failure_summary_rows(result) if len(row) > 1]
+    return {label: getattr(cell, "text", cell) for label, cell, *_ in rows}
+
+
+def gate(result, baseline=None, max_downtime_s=None):
+    conditions = evaluate_gate_conditions(result, baseline, False, max_downtime_s)
+    about_fault = ("downtime", "to normal", "not served", "fault")
+    return gate_exit_code(
+        [c for c in conditions if any(word in c.name for word in about_fault)]
+    )
+
+
+def test_slow_target_that_keeps_serving_is_not_down(simulate):
+    outage = outage_of(simulate(slow))
+    assert outage.served_share == 1
+    assert outage.downtime_s <= outage.time_to_normal_s <= 1
+
+
+def test_collapsed_target_is_never_normal_although_orders_complete(simulate):
+    result = simulate(fails(0.7))
+    assert summary(result)["Back to normal after"] == "never in 36 s"
+    assert outage_of(result).served_share == pytest.approx(0.3, abs=0.03)
+    assert mentions(failure_finding(result).sentence, "70 %", "never", "place order")
+    assert gate(result, max_downtime_s=1000) == 1
+
+
+def test_partial_failure_lasts_until_its_last_operation_works(simulate):
+    outage = outage_of(simulate(both(down_for(4), fails(0.3, "track", to_s=20))))
+    assert outage.downtime_s == pytest.approx(4, abs=0.2)
+    assert outage.time_to_normal_s == pytest.approx(20, abs=0.6)
+
+
+@pytest.mark.parametrize("of_peak", [None, 0.7])
+@pytest.mark.parametrize("share", [1, 0.1])
+def test_operation_that_keeps_failing_is_named_everywhere(
+    simulate, tmp_path, of_peak, share
+):
+    def target():
+        return both(down_for(4), fails(share, "track"))
+
+    result = simulate(target(), of_peak=of_peak)
+    assert summary(result)["Still failing"] == "track"
+    assert "still failing: track" in failure_finding(result).sentence
+    (outage,) = run_as_json(result)["targets"][0]["outages"]
+    assert (outage["recovered"], outage["failing_operations"]) == (False, ["track"])
+    assert gate(result, max_downtime_s=1000) == 1
+
+    records = history(target())
+    assert written(tmp_path, *records).failing_operations_since(KILL_S) == ["track"]
+    stopped = [
+        name
+        for name in RATE_BY_OPERATION
+        if operation_verdict(records, name, TimeSpan(KILL_S, END_S), 10).impact
+        is OperationImpact.STOPS
+    ]
+    assert stopped == ["track"]
+
+
+@pytest.mark.parametrize(
+    "make_target",
+    [
+        lambda: fails(0.005, "place_order"),
+        lambda: fails(1, "track", from_s=-math.inf),
+        lambda: fails(1, "track", from_s=30, to_s=30.02),
+    ],
+    ids=["under 1 %", "never worked", "stray failure"],
+)
+def test_failures_that_do_not_prevent_a_recovery(simulate, make_target):
+    outage = outage_of(simulate(both(down_for(4), make_target())))
+    assert not outage.not_judged_reason
+    # A failure within a hundred orders of the outage still belongs to it.
+    assert 3.8 < outage.time_to_normal_s < 7
+
+
+def test_rare_operation_that_was_not_called_since_the_outage_is_not_named():
+    records = [
+        record
+        for record in history(down_for(20))
+        if record.operation != "change_address" or record.outcome != "ok"
+    ]
+    (impact,) = customer_impacts(records, SCENARIO, [KILL_S])
+    assert impact.failing_operations == ()
+
+
+def test_setups_are_ranked_by_the_buyers_that_they_served(simulate):
+    def places(*targets):
+        bars = failure_finding(simulate(*targets)).bars
+        return [(bar.label.partition(":")[0], bar.target) for bar in bars]
+
+    chain_first = [("1st", "validators-4"), ("2nd", "single")]
+    assert places(fails(0.5, to_s=20), slow) == chain_first
+    assert places(fails(1, "track"), down_for(10)) == chain_first
+
+
+@pytest.mark.parametrize("of_peak", [None, 0.7])
+def test_gate_fails_on_lost_buyers_but_not_on_slowness(simulate, of_peak):
+    serving = simulate(slow, of_peak=of_peak)
+    losing = simulate(both(down_for(1), fails(0.5, to_s=20)), of_peak=of_peak)
+    assert [gate(losing, serving), gate(serving, losing)] == [1, 0]
+
+
+def backlog(operation, at_s):
+    return max(0.01, (at_s + KILL_S) / 4), "ok"
+
+
+@pytest.mark.parametrize(
+    ("make_target", "evidence"),
+    [(lambda: fails(0.2, from_s=-10), "failed"), (lambda: backlog, "backlog grew")],
+)
+def test_fault_is_not_blamed_for_an_earlier_overload(simulate, make_target, evidence):
+    result = simulate(make_target(), down_for(4))
+    assert summary(result)["Buyers served"] == ALREADY_OVERLOADED
+    finding = failure_finding(result)
+    assert mentions(finding.sentence, "already overloaded", evidence)
+    assert not any("1st" in bar.label for bar in finding.bars)
+    assert gate(result, max_downtime_s=1000) == 5
+
+
+def test_overloaded_trial_is_named_and_cannot_open_the_gate(simulate):
+    result = simulate([down_for(4), fails(0.7, from_s=-10)])
+    assert summary(result)["Back to normal after"] == "4 s"
+    assert "Trial 2 is left out" in failure_finding(result).sentence
+    assert gate(result, max_downtime_s=1000) == 5
+    assert gate(result, simulate(down_for(4))) == 5
+
+
+def test_target_that_was_slow_before_the_fault_is_still_judged(simulate):
+    result = simulate(both(down_for(4), lambda *_: (4, "ok")))
+    assert not outage_of(result).not_judged_reason
+    assert "missed the SLO before the fault" in failure_finding(result).sentence
+
+
+@pytest.mark.parametrize(
+    "generator",
+    [
+        lambda at_s: {"generator_cpu_ms": 950} if 0 <= at_s < 5 else {},
+        lambda at_s: {"lags_us": [4_000_000]} if 4 <= at_s < 5 else {},
+    ],
+    ids=["short of CPU", "paused"],
+)
+def test_limit_of_the_generator_is_not_charged_to_the_target(simulate, generator):
+    result = simulate(down_for(5), generator=generator)
+    assert summary(result)["Buyers served"] == GENERATOR_LIMITED
+    assert gate(result, max_downtime_s=1) == 5
+    assert outage_of(simulate(healthy, generator=generator)).is_judged
+
+
+def test_requests_that_the_generator_could_not_send_cost_no_buyers(simulate):
+    outage = outage_of(simulate(fails(0.5, error="[Errno 24] Too many open files")))
+    assert (outage.served_share, outage.time_to_normal_s) == (1, 0)
+
+
+def test_only_a_light_load_is_called_light(simulate):
+    assert "light load" in failure_finding(simulate(slow, of_peak=None)).note
+    assert "light load" not in failure_finding(simulate(slow)).note
+
+
+def test_chart_and_figures_survive_publishing(simulate, tmp_path):
+    result = simulate(fails(0.7), slow)
+    for name in ("manifest.json", "scenario.toml"):
+        (tmp_path / name).write_bytes((result.folder / name).read_bytes())
+    (tmp_path / "figures.json").write_text("{}")
+    save_results(result, tmp_path)
+    published = read_run(RunFolder(tmp_path))
+    assert failure_finding(published) == failure_finding(result)
+    check_against_reference(json.loads(json.dumps(run_as_json(published))))
+    rows = [row for row in fault_chart(published).data_table.rows if row[0] == "single"]
+    offered, completed = (sum(int(row[n]) for row in rows[6:]) for n in (2, 3))
+    assert completed / offered == pytest.approx(0.3, abs=0.03)
