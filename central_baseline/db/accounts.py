@@ -45,15 +45,17 @@ ACCOUNT_ID_BY_NAME_SQL = """
 SELECT id FROM accounts WHERE (name = $1 OR login = $2) AND closed_at_s IS NULL
     AND name <> 'till' ORDER BY name = $1 DESC LIMIT 1
 """
-# This SQL fragment deletes a batch of expired sessions, skipping locked rows. It runs
-# with every login, so that the `sessions` table cannot grow without limit.
-DELETE_EXPIRED_SESSIONS_SQL = """
+# This SQL fragment deletes expired sessions, skipping locked rows. Each statement that
+# creates sessions may delete a few more than it creates. The table therefore cannot
+# grow without limit, and no login pays for a backlog of other customers' sessions.
+_DELETE_EXPIRED_SESSIONS_TEMPLATE = """
 swept AS (
-    DELETE FROM sessions WHERE token_hash IN (
+    DELETE FROM sessions WHERE token_hash = ANY(ARRAY(
         SELECT token_hash FROM sessions WHERE expires_at < now()
-        ORDER BY expires_at LIMIT 10000 FOR UPDATE SKIP LOCKED)
+        ORDER BY expires_at LIMIT 8 + {created} FOR UPDATE SKIP LOCKED))
 )
 """
+DELETE_EXPIRED_SESSIONS_SQL = _DELETE_EXPIRED_SESSIONS_TEMPLATE.format(created=1)
 _REGISTER_ACCOUNT_SQL = f"""
 WITH {DELETE_EXPIRED_SESSIONS_SQL}, made AS (
     INSERT INTO accounts (name, login, password_hash) VALUES ($1, $2, $3) RETURNING id
@@ -316,8 +318,9 @@ async def _insert_accounts(
             _PROVISION_ACCOUNTS_SQL, names, logins, roles, delivery
         )
         ids = {row["name"]: row["id"] for row in rows}
+        sweep = _DELETE_EXPIRED_SESSIONS_TEMPLATE.format(created=len(names))
         await connection.execute(
-            f"WITH {DELETE_EXPIRED_SESSIONS_SQL} INSERT INTO sessions (token_hash, "
+            f"WITH {sweep} INSERT INTO sessions (token_hash, "
             "account_id, expires_at) SELECT t, a, now() + make_interval(hours => $3) "
             "FROM unnest($1::bytea[], $2::bigint[]) AS new (t, a)",
             [token_digest(token) for token in tokens],
