@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, StrEnum, auto
 
+from chandlery.bench.analysis.answers import FAILED_ASSERT_PATTERN
 from chandlery.bench.analysis.logs import LoggedError
 from chandlery.bench.errors import ExitCode
 from chandlery.bench.results.samples import WORKLOAD_ERROR_PREFIX, OperationRecord
@@ -186,7 +187,8 @@ def classify_error(error: str) -> ErrorKind:
         return ErrorKind.BUSY
     if status is not None and status >= 500:
         return ErrorKind.SERVER_ERROR
-    return ErrorKind.WRONG_ANSWER if "AssertionError" in error else ErrorKind.REFUSED
+    is_wrong = FAILED_ASSERT_PATTERN.match(error)
+    return ErrorKind.WRONG_ANSWER if is_wrong else ErrorKind.REFUSED
 
 
 def count_unexcused_errors(

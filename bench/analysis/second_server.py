@@ -35,12 +35,13 @@ def second_server_failure(
     same version refused none on a target with one web server.
     """
     web_servers = _web_server_count(target)
-    refusals = _refusals(target)
+    allowed_share = 1 - result.scenario.objective.success_share
+    refusals = _refusals(target, allowed_share)
     if web_servers < 2 or not refusals:
         return None
     for other in result.targets:
         is_comparable = variant_name(other.name) == variant_name(target.name)
-        has_worked = other.trials and not _refusals(other)
+        has_worked = other.trials and not _refusals(other, 0.0)
         if is_comparable and has_worked and _web_server_count(other) == 1:
             return SecondServerFailure(other.name, web_servers, *refusals[0])
     return None
@@ -51,13 +52,18 @@ def _web_server_count(target: TargetResult) -> int:
     return sum(component.role in ("web", "server") for component in components)
 
 
-def _refusals(target: TargetResult) -> list[tuple[str, int | None]]:
-    """Return the text and status of each refusal in the setup or before any fault."""
+def _refusals(
+    target: TargetResult, allowed_share: float
+) -> list[tuple[str, int | None]]:
+    """Return the text and status of a refusal in the setup, and of those that hit more
+    than the allowed share of an operation before any fault.
+    """
     reasons = [("", target.failure_reason or "")] + [
         (f"{failure.operation} ended with ", failure.reason)
         for trial in target.trials
         for failure in trial.failure_counts
-        if failure.count_before_fault
+        if (operation := trial.operations.get(failure.operation)) is not None
+        and failure.count_before_fault > allowed_share * operation.count
     ]
     refusals = [
         (prefix + reason, int(match[1]) if match[1] else None)

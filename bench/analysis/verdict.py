@@ -27,6 +27,7 @@ from chandlery.bench.analysis.failover import (
 )
 from chandlery.bench.analysis.objective import count_needed_in_time
 from chandlery.bench.analysis.run import RunResult, TargetResult
+from chandlery.bench.analysis.second_server import second_server_failure
 from chandlery.bench.analysis.trial import OperationResult, TrialResult
 from chandlery.bench.errors import ExitCode
 from chandlery.bench.workload.scenario import OperationThreshold
@@ -39,6 +40,8 @@ class Criterion(Enum):
     FINISHED = auto()
     REPEATED = auto()
     """Every invalid trial was repeated with a valid result."""
+    SEVERAL_SERVERS = auto()
+    """What works on one web server also works on several."""
     CHECKS = auto()
     AUDITED = auto()
     SLO = auto()
@@ -145,7 +148,11 @@ def _is_downtime_within(target: TargetResult, limit_s: float) -> bool | None:
 
 
 def _measurement_findings(result: RunResult, target: TargetResult) -> Iterator[Finding]:
-    yield Finding(Criterion.MEASURED, target, result.is_fully_measured(target))
+    is_measured = result.is_fully_measured(target)
+    if is_measured or second_server_failure(result, target) is None:
+        yield Finding(Criterion.MEASURED, target, is_measured)
+    else:  # Measuring again would not help.
+        yield Finding(Criterion.SEVERAL_SERVERS, target, False)
     # Earlier releases left no sign of an interruption but the unfinished trial.
     has_whole_trials = all(trial.interrupted_at_s is None for trial in target.trials)
     if not result.manifest.get("is_finished", has_whole_trials):

@@ -42,6 +42,8 @@ def status_badges(result: RunResult) -> list[Badge]:
 def _measurement_badge(result: RunResult, verdict: RunVerdict) -> Badge:
     if not verdict.holds(Criterion.MEASURED):
         return Badge("invalid", "measurement INVALID or incomplete", "bad")
+    if not verdict.holds(Criterion.SEVERAL_SERVERS):
+        return Badge("several-servers", "FAILS on several servers", "bad")
     if not verdict.holds(Criterion.FINISHED):
         return Badge("incomplete", "run interrupted", "note")
     if not (result.is_complete and verdict.holds(Criterion.REPEATED)):

@@ -14,6 +14,7 @@ from chandlery.bench.analysis.failover import (
 from chandlery.bench.analysis.headline import error_rate_percent
 from chandlery.bench.analysis.objective import SuccessAndLatencyStats
 from chandlery.bench.analysis.run import RunResult, TargetResult
+from chandlery.bench.analysis.second_server import second_server_failure
 from chandlery.bench.analysis.statistics import (
     samples_needed_for_quantile,
 )
@@ -108,6 +109,13 @@ def _describe_finding(
             checks = finding.trial.validity_checks
             reasons = "; ".join(c.result_sentence for c in checks if not c.passes)
             return "validity", f"{reasons}; no valid repeat, so measure again"
+        case Criterion.SEVERAL_SERVERS:
+            failure = second_server_failure(result, target)
+            assert failure is not None
+            return (
+                "several servers",
+                f"unlike on {failure.works_on}, {failure.evidence}",
+            )
         case Criterion.CHECKS:
             return "checks", _checks_detail(target)
         case Criterion.AUDITED:

@@ -20,6 +20,7 @@ cards_in_memory = set()
 loans_in_memory = {}
 request_numbers = itertools.count(1)
 database = {}
+background_tasks = []
 
 
 @routes.post("/cards")
@@ -47,6 +48,21 @@ async def borrow(request):
             query = "INSERT INTO loans (receipt) VALUES ($1) RETURNING id"
             loan = loans_in_memory[receipt] = await db.fetchval(query, receipt)
     return web.json_response({"id": loan}, status=201)
+
+
+@routes.post("/reservations")
+async def reserve(request):
+    """Respond first, and store the loan a second later."""
+    receipt = (await request.json())["receipt"]
+
+    async def store():
+        await asyncio.sleep(1)
+        await database["primary"].execute(
+            "INSERT INTO loans (receipt) VALUES ($1)", receipt
+        )
+
+    background_tasks.append(asyncio.create_task(store()))
+    return web.json_response({}, status=201)
 
 
 async def count_loan(db):

@@ -6,6 +6,9 @@ import pytest
 
 from chandlery.bench.analysis.objective import FailureCount
 from chandlery.bench.analysis.run import analyse_run
+from chandlery.bench.analysis.verdict import judge_run
+from chandlery.bench.report.badges import status_badges
+from chandlery.bench.report.gate import evaluate_gate_conditions, gate_exit_code
 from chandlery.bench.report.summary import audit_summary, describe_run_problems
 from tests.bench.report.test_workloads import TOKENS, stored_run
 
@@ -40,6 +43,10 @@ def test_refused_setup_on_two_servers_is_a_finding(one_server, status, is_findin
     result = with_two_servers(one_server, failure_reason=reason, trials=[])
     assert blames_sessions(result) == is_finding
     assert " ".join(describe_run_problems(result)).count(reason) == 1
+    assert judge_run(result).exit_code == (1 if is_finding else 5)
+    assert ("INVALID" in status_badges(result)[0].text) != is_finding
+    conditions = evaluate_gate_conditions(result, None)
+    assert gate_exit_code(conditions) == (1 if is_finding else 5)
 
 
 def test_refusals_under_load_are_a_finding_unless_one_server_has_them_too(one_server):
