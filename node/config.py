@@ -321,6 +321,10 @@ class TxpoolConfig:
     """Minimum priority fee per gas that a transaction must offer to enter the pool. 0
     accepts any fee.
     """
+    time_budget_ms: NonNegativeCount = 0
+    """Raises the CPU time that one transaction may use above the chain's default. Set
+    the same value on all validators. It affects no round timeout. 0 keeps the default.
+    """
 
 
 @dataclass(frozen=True, slots=True)

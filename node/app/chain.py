@@ -12,7 +12,6 @@ from threading import Lock
 from typing import Any, TypeVar
 
 from chandlery.common.interpreter import is_optimized
-from chandlery.node.app.gas_cap import submit_txs_within_gas_cap
 from chandlery.node.app.monitors import DiskSpaceMonitor
 from chandlery.node.app.status import Role, status_json
 from chandlery.node.chain.block import Block, Header, HeaderRules
@@ -365,7 +364,7 @@ class NodeChain(Chain):
     async def submit_transactions(
         self, raws: Sequence[bytes]
     ) -> list[Hash32 | TxError]:
-        return await submit_txs_within_gas_cap(self, self._consensus_driver, raws)
+        return await self._consensus_driver.submit_transactions(raws)
 
     async def pending_block(self) -> PendingBlock:
         async with self._pending_block_lock:

@@ -638,9 +638,9 @@ def _disputed_transaction_findings(status: NodeStatusJson) -> Iterator[Finding]:
         detail = f" ({row['reason']})" if row["reason"] else ""
         yield Finding(
             f"transaction {row['hash']} is disputed",
-            f"the validators disagree about transaction {row['hash']}{detail}, so it "
-            f"was dropped at block {row['height']}: run the same release and executor "
-            "on all validators, report the bug, and submit the transaction again",
+            f"the validators disagree about transaction {row['hash']}{detail}, so this "
+            f"node gave up on it at block {row['height']}: run the same release and "
+            "executor on all validators, report the bug, and submit it again",
         )
 
 
@@ -650,8 +650,8 @@ def _slow_transaction_findings(status: NodeStatusJson) -> Iterator[Finding]:
             f"transaction {row['hash']} is too slow",
             f"transaction {row['hash']} needs more than its time budget of "
             f"{row['budget_ms']} ms of CPU time, so it was dropped at block "
-            f"{row['height']}: split up its work, or raise round_timeout_ms with "
-            "`chandlery changes propose --round-timeout-ms` and submit it again",
+            f"{row['height']}: split up its work, or raise txpool.time_budget_ms on "
+            "all validators and submit it again",
         )
 
 

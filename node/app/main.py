@@ -597,6 +597,7 @@ def _consensus_driver_settings(config: NodeConfig) -> DriverSettings:
         advertised_endpoint=endpoint,
         endpoint_for_observed_ip=make_public_endpoint_finder(config.p2p),
         public_url=url,
+        time_budget_ms=config.txpool.time_budget_ms,
     )
 
 

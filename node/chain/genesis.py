@@ -95,8 +95,7 @@ class ConsensusConfig:
     """The time between blocks while there are no transactions."""
     round_timeout_ms: int = 2_000
     """How long validators wait for a block in the first consensus round, before another
-    validator gets to propose. The timeout doubles when rounds fail. It is also the most
-    CPU time that one transaction may use.
+    validator gets to propose. The timeout doubles when rounds fail.
     """
     round_timeout_cap_factor: int = 8
     """The longest round timeout, as a multiple of `round_timeout_ms`."""

@@ -8,7 +8,8 @@ model). This implementation differs from it as follows:
    round. The model jumps to the lowest, which lets one Byzantine validator hold the
    others back. Any message shows a validator's round, not only a ROUND_CHANGE.
 2. Round timeouts are capped, and the messages of a stalled round are retransmitted. In
-   the model, timeouts double without limit and the network loses no messages.
+   the model, timeouts double without limit and the network loses no messages. The
+   driver extends a round beyond the cap for a heavy transaction (`node.driver.heavy`).
 3. The round timer restarts once a quorum is present in the round. Only failed rounds
    with a live quorum double the timeout, and it is not doubled for an absent proposer.
    After an outage, a missing proposer therefore costs the base timeout, not the cap.

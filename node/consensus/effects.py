@@ -70,6 +70,8 @@ class SetTimer:
     deadline_ms: int
     height: int
     round: int
+    is_extendable: bool = False
+    """Whether the round can still succeed, so that the driver may give it more time."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -581,12 +581,19 @@ class EffectCollector:
     def rearm_timer(self, kind: TimerKind, state: HeightState) -> None:
         """Emit SetTimer again for a timer that is already set."""
         deadline_ms = self.timer_deadlines_ms[kind]
-        self.emit(SetTimer(kind, deadline_ms, state.height, state.round))
+        is_extendable = kind is TimerKind.ROUND and (
+            state.round == 0
+            or state.is_quorum_in_current_round
+            or state.accepted_proposal is not None
+        )
+        self.emit(SetTimer(kind, deadline_ms, state.height, state.round, is_extendable))
 
     def shorten_timer(self, kind: TimerKind, wait_ms: int, state: HeightState) -> None:
         """Shorten a running timer so that it fires within `wait_ms`."""
-        if self.timer_deadlines_ms.get(kind, 0) > self.now_ms + wait_ms:
-            self.set_timer(kind, wait_ms, state)
+        deadline_ms = self.now_ms + wait_ms
+        if self.timer_deadlines_ms.get(kind, 0) > deadline_ms:
+            self.timer_deadlines_ms[kind] = deadline_ms
+            self.emit(SetTimer(kind, deadline_ms, state.height, state.round))
 
     def cancel_timer(self, kind: TimerKind) -> None:
         """Cancel the timer of this kind if it is set."""

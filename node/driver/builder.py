@@ -1,21 +1,22 @@
 """Builds a block so that no slow or crashing transaction holds up the others.
 
-Each transaction first gets the block's build time, as CPU time. One that needs more is
-heavy, and gets a second attempt with the full time budget, as the last transaction of
-its block. If it exceeds that too, it is dropped, and the block is built without it.
+Each transaction gets the block's build time, as CPU time. One that needs more is heavy.
+It is demoted, and the block is built without it. In a later turn it gets a block of its
+own and the whole time budget. The validator gives up on it only if it exceeds that too.
 
-Besu also drops a transaction that alone outlasts the time for creating a block. The
-budget here is CPU time, so that a busy, paused or throttled machine drops nothing.
+The budget is CPU time, so that a busy, paused or throttled machine drops nothing.
 """
 
 import logging
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
 from chandlery.node.chain.block import Header
 from chandlery.node.consensus.codec import MAX_PROPOSAL_TRANSACTIONS
 from chandlery.node.driver.context import DriverContext
+from chandlery.node.driver.disputes import DisputeTracker
+from chandlery.node.driver.drops import SlowTransaction as SlowTransaction
 from chandlery.node.execution.executor import (
     BUILD_TIMEOUT_MESSAGE,
     BlockEnv,
@@ -27,23 +28,11 @@ from chandlery.node.execution.executor import (
     TxError,
     UnknownState,
 )
+from chandlery.node.gossip.drop_notices import DropCause
 from chandlery.node.primitives.types import Hash32
-from chandlery.node.txpool.queues import QUARANTINE_DURATION_MS, TransactionsForBlock
-
-MAX_SLOW_TRANSACTIONS = 16
-"""Maximum number of slow transactions that the node's status lists."""
+from chandlery.node.txpool.queues import TransactionsForBlock
 
 log = logging.getLogger(__name__)
-
-
-@dataclass(frozen=True, slots=True)
-class SlowTransaction:
-    """A transaction that was dropped because it exceeded its CPU time budget."""
-
-    hash: Hash32
-    height: int
-    budget_ms: int
-    dropped_at_ms: int
 
 
 class BuildAttempt(NamedTuple):
@@ -52,14 +41,6 @@ class BuildAttempt(NamedTuple):
     candidates: TransactionsForBlock
     built: BuiltBlock
     refusals: list[TxError]
-
-
-def time_budget_message(budget_ms: int) -> str:
-    """Return the reason that the sender of a slow transaction gets."""
-    return (
-        f"it needs more than its time budget of {budget_ms} ms of CPU time; split up "
-        "its work, or raise the chain's round_timeout_ms"
-    )
 
 
 def _timed_out_hashes(attempt: BuildAttempt) -> list[Hash32]:
@@ -73,21 +54,9 @@ def _timed_out_hashes(attempt: BuildAttempt) -> list[Hash32]:
 class BlockBuilder:
     """Runs the executor's block builder, and enforces the time budget."""
 
-    def __init__(self, context: DriverContext) -> None:
+    def __init__(self, context: DriverContext, disputes: DisputeTracker) -> None:
         self._context = context
-        self._slow_transactions: dict[Hash32, SlowTransaction] = {}
-
-    def slow_transactions(self) -> tuple[SlowTransaction, ...]:
-        """Return the slow transactions that are still quarantined, oldest first."""
-        return tuple(self._slow_transactions.values())
-
-    def on_head(self) -> None:
-        """Forget the slow transactions that are included or no longer quarantined."""
-        context = self._context
-        for slow in self.slow_transactions():
-            is_old = context.now_ms - slow.dropped_at_ms > QUARANTINE_DURATION_MS
-            if is_old or slow.hash in context.head.transaction_hashes:
-                del self._slow_transactions[slow.hash]
+        self._disputes = disputes
 
     async def build(
         self,
@@ -95,50 +64,57 @@ class BlockBuilder:
         env: BlockEnv,
         candidates: TransactionsForBlock,
         limits: BuildLimits,
-        skips_heavy_transactions: bool,
     ) -> BuildAttempt:
-        """Build a block. The caller must drop the returned refusals, none of which is a
-        timeout. Raises UnknownState if the parent's state is gone.
+        """Build a block. The caller must handle the returned refusals, none of which is
+        a timeout. Raises UnknownState if the parent's state is gone.
         """
-        attempt = await self._attempt(parent, env, candidates, limits)
-        timed_out = _timed_out_hashes(attempt)
-        if not timed_out:
-            return attempt
-        heavy = timed_out[0]
-        if not skips_heavy_transactions:
-            await self._discard(attempt)
-            end = candidates.hashes.index(heavy) + 1
-            prefix = TransactionsForBlock(
-                candidates.hashes[:end], candidates.raw_transactions[:end]
-            )
-            budget_ms = self._context.consensus_config.round_timeout_ms
-            full_limits = replace(limits, timeout_ms=budget_ms)
-            attempt = await self._attempt(parent, env, prefix, full_limits)
-            timed_out = _timed_out_hashes(attempt)
-            if not timed_out:
-                return attempt
-            heavy = timed_out[0]
-            if heavy in self._context.pool:
-                self.drop_slow_transaction(heavy, budget_ms)
-        await self._discard(attempt)
-        others = self._lowest_gas_first(candidates, heavy)
-        attempt = await self._attempt(parent, env, others, limits)
-        # Any further heavy transaction gets its second attempt in a later block.
-        timed_out = _timed_out_hashes(attempt)
-        refusals = [error for error in attempt.refusals if error.hash not in timed_out]
-        return BuildAttempt(others, attempt.built, refusals)
+        if self._context.lone_heavy_transaction(candidates.hashes) is not None:
+            attempt = await self._attempt_heavy(parent, env, candidates, limits)
+        else:
+            attempt = await self._attempt_ordinary(parent, env, candidates, limits)
+            if timed_out := _timed_out_hashes(attempt):
+                await self._discard(attempt)
+                others = self._lowest_gas_first(candidates, timed_out[0])
+                attempt = await self._attempt_ordinary(parent, env, others, limits)
+        refusals = [e for e in attempt.refusals if e.message != BUILD_TIMEOUT_MESSAGE]
+        return BuildAttempt(attempt.candidates, attempt.built, refusals)
 
-    def drop_slow_transaction(self, tx_hash: Hash32, budget_ms: int) -> None:
-        """Quarantine a transaction that exceeded its budget, and list it as slow."""
+    async def _attempt_ordinary(
+        self,
+        parent: Header,
+        env: BlockEnv,
+        candidates: TransactionsForBlock,
+        limits: BuildLimits,
+    ) -> BuildAttempt:
+        started_ms = self._context.now_ms
+        attempt = await self._attempt(parent, env, candidates, limits)
+        heavy = _timed_out_hashes(attempt)
+        included = attempt.built.included_transaction_indexes
+        build_ms = max(limits.timeout_ms, self._context.consensus_config.build_time_ms)
+        is_late = self._context.now_ms - started_ms > 2 * build_ms
+        if is_late and included and not heavy:
+            # No transaction starts after the build time, so the last one took that long
+            # by itself. On a throttled machine, it may also outlast the round.
+            heavy = [candidates.hashes[included[-1]]]
+        for tx_hash in heavy:
+            self._disputes.demote(tx_hash)
+        return attempt
+
+    async def _attempt_heavy(
+        self,
+        parent: Header,
+        env: BlockEnv,
+        lone: TransactionsForBlock,
+        limits: BuildLimits,
+    ) -> BuildAttempt:
         context = self._context
-        self._slow_transactions[tx_hash] = SlowTransaction(
-            tx_hash, context.head_height + 1, budget_ms, context.now_ms
-        )
-        if len(self._slow_transactions) > MAX_SLOW_TRANSACTIONS:
-            del self._slow_transactions[next(iter(self._slow_transactions))]
-        context.record_dropped_transactions(
-            context.pool.quarantine(tx_hash, time_budget_message(budget_ms))
-        )
+        tx_hash = lone.hashes[0]
+        limits = replace(limits, timeout_ms=context.time_budget_ms)
+        with context.timing_heavy_transaction(tx_hash):
+            attempt = await self._attempt(parent, env, lone, limits)
+        if _timed_out_hashes(attempt):
+            self._disputes.give_up(tx_hash, DropCause.TOO_SLOW)
+        return attempt
 
     def _lowest_gas_first(
         self, candidates: TransactionsForBlock, excluded: Hash32

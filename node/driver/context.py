@@ -25,6 +25,7 @@ from chandlery.node.chain.validators import SignatureVerifier, Signer, SigningDo
 from chandlery.node.consensus.events import MAX_RECENT_PROPOSERS, Event
 from chandlery.node.consensus.messages import BlockReference
 from chandlery.node.driver.heads import BlockAndReceipts, FinalBlock, PubSubTopic
+from chandlery.node.driver.heavy import MAX_SLOWDOWN, HeavyTransactions
 from chandlery.node.driver.metrics import DriverMetrics
 from chandlery.node.driver.participation import ParticipationTracker
 from chandlery.node.driver.ports import (
@@ -159,6 +160,13 @@ TRANSFER_GAS = 21_000
 """The gas of a plain transfer, which is the least that a transaction uses."""
 SMALL_BLOCK_GAS_THRESHOLD = 500_000
 """A block that uses less gas than this always executes within a few milliseconds."""
+GAS_PER_BUDGET_MS = 30_000
+"""The time budget is at least a millisecond for this much of the block gas limit.
+
+The native executor reports a timeout instead of starting a precompile that may cost
+more per millisecond (`budget.rs`). With this minimum, no call can be given that much
+gas, so a transaction is never called too slow without having used its budget.
+"""
 MAX_TXS_TO_CHECK_ON_EVENT_LOOP, MAX_BYTES_TO_CHECK_ON_EVENT_LOOP = 128, 128_000
 """A body up to this size is checked against its header on the event loop."""
 
@@ -419,6 +427,8 @@ class DriverSettings:
     """The URL of this node's public JSON-RPC port. If set, it is announced to peers."""
     standby_ms: int = 0
     """A retired setting, which is accepted and ignored."""
+    time_budget_ms: int = 0
+    """Raises the CPU time budget of a transaction above the chain's default."""
 
 
 def _noop(*_: object) -> None:
@@ -513,6 +523,7 @@ class DriverContext:
     log of signed messages. Such a signature means that another host uses the key, or
     that the log is outdated.
     """
+    heavy_transactions: HeavyTransactions = field(init=False)
     executor_lock: ExecutorLock = field(init=False)
     participation_tracker: ParticipationTracker = field(init=False)
     signing_domain: SigningDomain = field(init=False)
@@ -527,6 +538,7 @@ class DriverContext:
     """The rules for validating the next block's header."""
 
     def __post_init__(self) -> None:
+        self.heavy_transactions = HeavyTransactions(self.pool)
         self.executor_lock = ExecutorLock(self.ports.workers)
         self.participation_tracker = ParticipationTracker(self.ports.clock.monotonic_ms)
         self.signing_domain = SigningDomain(self.genesis.chain_id, self.genesis.digest)
@@ -606,6 +618,39 @@ class DriverContext:
     def next_base_fee(self) -> int:
         """Return the base fee of the block after the head."""
         return self.header_rules.base_fee_after(self.head.header)
+
+    @property
+    def time_budget_ms(self) -> int:
+        """Return the most CPU time that one transaction may use."""
+        consensus = self.consensus_config
+        return max(
+            consensus.round_timeout_ms * consensus.round_timeout_cap_factor,
+            math.ceil(consensus.gas_limit / GAS_PER_BUDGET_MS),
+            self.settings.time_budget_ms,
+        )
+
+    def lone_heavy_transaction(self, hashes: Sequence[Hash32]) -> Hash32 | None:
+        """Return a block's only transaction if it is heavy, or else None. Such a block
+        gets the whole time budget.
+        """
+        if len(hashes) == 1 and hashes[0] in self.heavy_transactions:
+            return hashes[0]
+        return None
+
+    @contextmanager
+    def timing_heavy_transaction(self, tx_hash: Hash32) -> Iterator[None]:
+        """Measure an execution of a heavy transaction, and keep the round open."""
+        started_ms = self.now_ms
+        self.heavy_transactions.set_duration(
+            tx_hash, MAX_SLOWDOWN * self.time_budget_ms
+        )
+        try:
+            yield
+        finally:
+            duration_ms = min(
+                self.now_ms - started_ms, MAX_SLOWDOWN * self.time_budget_ms
+            )
+            self.heavy_transactions.set_duration(tx_hash, duration_ms)
 
     def sum_transaction_gas_limits(self, transactions: Sequence[Hash32]) -> float:
         """Return the sum of the gas limits of the transactions with these hashes.

@@ -1,11 +1,15 @@
-"""Keeps a transaction whose blocks always fail from stopping the chain.
+"""Keeps a heavy transaction, or one whose blocks always fail, from stopping the chain.
 
 Failed proposals prove nothing about a transaction, because an outage looks the same.
 They only defer it: it is left out of ordinary blocks, and is retried in blocks of
-deferred transactions, which are halved until they succeed or it fails alone.
+deferred transactions, which are halved until they succeed or it fails alone. A heavy
+transaction (see `builder`) is deferred at once, and is retried alone.
 
-A transaction is dropped as disputed only on evidence: more than f validators have each
-proposed it alone, with a result that differs from this node's. One of them is honest.
+A validator gives up on a transaction as disputed only on evidence: more than f
+validators have each proposed it alone, with a result that differs from this node's. One
+of them is honest. Without evidence, it gives up once its blocks with only that
+transaction have kept failing while its other blocks became final. Giving up does not
+drop the transaction; `drops` does that when enough validators agree.
 
 All of this affects only the content of new blocks, and never a vote.
 """
@@ -15,6 +19,8 @@ from dataclasses import dataclass, field
 from chandlery.node.consensus.messages import BlockReference
 from chandlery.node.consensus.timers import MAX_BLOCK_SIZE_HALVINGS
 from chandlery.node.driver.context import DriverContext
+from chandlery.node.driver.drops import DropCoordinator
+from chandlery.node.gossip.drop_notices import DropCause
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.txpool.queues import TransactionsForBlock
 
@@ -27,6 +33,11 @@ FAILED_PROPOSALS_BEFORE_DEFERRAL = 3
 MAX_RETRY_DELAY_DOUBLINGS = 9
 """The delay before this node retries a lone transaction is the round timeout, doubled
 for each of its failed retries up to this number of times.
+"""
+MAX_CONFIRMED_FAILURES = 4
+"""Number of failed retries after which this node gives up on a lone transaction. A
+retry counts only if another block of this node becomes final before the next, so an
+outage counts once, however long it lasts.
 """
 MAX_DISPUTED_TRANSACTIONS = 64
 """Maximum number of disputed transactions that are remembered. The oldest is evicted.
@@ -52,6 +63,9 @@ class _Failures:
     count: int = 0
     lone_retry_count: int = 0
     """Number of times that this node has proposed the deferred transaction alone."""
+    has_unconfirmed_failure: bool = False
+    confirmed_count: int = 0
+    """Number of lone retries that count towards MAX_CONFIRMED_FAILURES."""
 
 
 @dataclass(slots=True)
@@ -68,8 +82,11 @@ class DisputeTracker:
     The pool's limits and MAX_DISPUTED_TRANSACTIONS bound its memory.
     """
 
-    def __init__(self, context: DriverContext) -> None:
+    def __init__(self, context: DriverContext, drops: DropCoordinator) -> None:
         self._context = context
+        self._drops = drops
+        self._has_heavy_work_at_height = False
+        self._follows_heavy_work = False
         self._open_proposal: BlockReference | None = None
         """The latest proposed block, until it is final or another one follows it."""
         self._failures_at_height = 0
@@ -81,6 +98,24 @@ class DisputeTracker:
     def disputed_transactions(self) -> tuple[DisputedTransaction, ...]:
         """Return the disputed transactions that no block has included, oldest first."""
         return tuple(self._disputed.values())
+
+    def demote(self, tx_hash: Hash32) -> None:
+        """Mark a transaction as heavy, so that it gets a block of its own later."""
+        self._context.heavy_transactions.add(tx_hash)
+        self._defer_alone(tx_hash)
+
+    def give_up(self, tx_hash: Hash32, cause: DropCause, detail: str = "") -> None:
+        """Stop proposing a transaction and waiting for it, and notify the peers."""
+        context = self._context
+        self._defer_alone(tx_hash)
+        context.postponed_transactions[tx_hash] = context.now_ms
+        context.heavy_transactions.set_duration(tx_hash, 0)
+        self._drops.give_up(tx_hash, cause, detail)
+
+    def _defer_alone(self, tx_hash: Hash32) -> None:
+        failures = self._failures.setdefault(tx_hash, _Failures(1))
+        failures.fewest_transactions = 1
+        failures.count = max(failures.count, FAILED_PROPOSALS_BEFORE_DEFERRAL)
 
     def on_block_executed(self, block: BlockReference, rejection: str = "") -> None:
         """Record a block that this node has built, or executed for another proposer.
@@ -114,6 +149,7 @@ class DisputeTracker:
             failures = self._failures.setdefault(tx_hash, _Failures(size))
             if is_lone_retry and self._is_retry_due(tx_hash):
                 failures.lone_retry_count += 1
+                failures.has_unconfirmed_failure = True
                 doublings = min(failures.lone_retry_count, MAX_RETRY_DELAY_DOUBLINGS)
                 delay_ms = context.consensus_config.round_timeout_ms << doublings
                 context.postponed_transactions[tx_hash] = context.now_ms + delay_ms
@@ -133,20 +169,26 @@ class DisputeTracker:
         ordinary = pool.select_for_block(
             gas, max_bytes, base_fee, lambda tx_hash: not self._is_deferred(tx_hash)
         )
-        # Retries get the first proposal of a height. They get the longer rounds after
-        # it only if nothing else is pending, and if more time could help.
-        if not self._failures_at_height:
-            retries = pool.select_for_block(
-                gas, max_bytes, base_fee, self._is_retry_due
-            )
-        elif ordinary.hashes or self._has_rejection_at_height:
+        # Retries get the first proposal of a height, but heavy work and ordinary blocks
+        # take turns. Retries get the longer rounds after the first only if nothing else
+        # is pending, and if more time could help.
+        if ordinary.hashes and (self._failures_at_height or self._follows_heavy_work):
             return ordinary
-        else:
-            retries = pool.select_for_block(gas, max_bytes, base_fee, self._is_deferred)
-        return self._bisect(retries) if retries.hashes else ordinary
+        if self._has_rejection_at_height or self._has_heavy_work_at_height:
+            return ordinary
+        is_eligible = (
+            self._may_retry if self._failures_at_height else self._is_retry_due
+        )
+        retries = pool.select_for_block(gas, max_bytes, base_fee, is_eligible)
+        if not retries.hashes:
+            return ordinary
+        retries = self._bisect(retries)
+        if self._context.lone_heavy_transaction(retries.hashes) is not None:
+            self._has_heavy_work_at_height = True
+        return retries
 
     def on_head(self) -> None:
-        """Clear the new head's transactions, and quarantine the disputed ones."""
+        """Clear the new head's transactions, and give up on the hopeless ones."""
         context = self._context
         proposal = self._open_proposal
         if proposal is not None and proposal.digest == context.head.header.digest:
@@ -154,18 +196,32 @@ class DisputeTracker:
         self._fail_open_proposal()
         self._failures_at_height = 0
         self._has_rejection_at_height = False
+        heavy = context.lone_heavy_transaction(context.head.transaction_hashes)
+        self._follows_heavy_work = self._has_heavy_work_at_height or heavy is not None
+        self._has_heavy_work_at_height = False
+        context.heavy_transactions.forget_settled()
         if self._disputed or self._disagreements:
             for tx_hash in context.head.transaction_hashes:
                 self._disputed.pop(tx_hash, None)
                 self._disagreements.pop(tx_hash, None)
         for tx_hash in list(self._disagreements):
             if self._is_disputed(tx_hash):
-                self._quarantine(tx_hash)
+                self._give_up_on_disputed(tx_hash)
+        if context.head.header.coinbase == context.ports.signer.address:
+            self._confirm_failures()
         for tx_hash in list(self._failures):
             # A disputed transaction that a client submits again stays deferred.
             if tx_hash not in context.pool and tx_hash not in self._disputed:
                 del self._failures[tx_hash]
                 context.postponed_transactions.pop(tx_hash, None)
+
+    def _confirm_failures(self) -> None:
+        for tx_hash, failures in self._failures.items():
+            if failures.has_unconfirmed_failure and tx_hash in self._context.pool:
+                failures.has_unconfirmed_failure = False
+                failures.confirmed_count += 1
+                if failures.confirmed_count >= MAX_CONFIRMED_FAILURES:
+                    self.give_up(tx_hash, DropCause.BLOCKS_KEEP_FAILING)
 
     def _fail_open_proposal(self) -> None:
         if self._open_proposal is not None:
@@ -179,9 +235,12 @@ class DisputeTracker:
             failures is not None and failures.count >= FAILED_PROPOSALS_BEFORE_DEFERRAL
         )
 
+    def _may_retry(self, tx_hash: Hash32) -> bool:
+        return self._is_deferred(tx_hash) and not self._drops.has_given_up(tx_hash)
+
     def _is_retry_due(self, tx_hash: Hash32) -> bool:
         due_at_ms = self._context.postponed_transactions.get(tx_hash, 0)
-        return self._is_deferred(tx_hash) and self._context.now_ms >= due_at_ms
+        return self._may_retry(tx_hash) and self._context.now_ms >= due_at_ms
 
     def _is_disputed(self, tx_hash: Hash32) -> bool:
         context = self._context
@@ -216,12 +275,11 @@ class DisputeTracker:
             [deferred.raw_transactions[index] for index in half],
         )
 
-    def _quarantine(self, tx_hash: Hash32) -> None:
+    def _give_up_on_disputed(self, tx_hash: Hash32) -> None:
         context = self._context
         self._disputed[tx_hash] = DisputedTransaction(
             tx_hash, context.head_height, self._disagreements.pop(tx_hash).reason
         )
         if len(self._disputed) > MAX_DISPUTED_TRANSACTIONS:
             del self._disputed[next(iter(self._disputed))]
-        reason = "the validators disagree about its result"
-        context.record_dropped_transactions(context.pool.quarantine(tx_hash, reason))
+        self.give_up(tx_hash, DropCause.DISPUTED)

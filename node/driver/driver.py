@@ -28,7 +28,6 @@ from chandlery.node.consensus.engine import EngineStatus, QbftEngine
 from chandlery.node.consensus.timers import EngineConfig
 from chandlery.node.driver.accounts import NonceAndBalanceRefresher
 from chandlery.node.driver.body_fetcher import BodyFetcher
-from chandlery.node.driver.builder import SlowTransaction
 from chandlery.node.driver.commits import BlockCommitter
 from chandlery.node.driver.context import (
     DriverContext,
@@ -37,6 +36,7 @@ from chandlery.node.driver.context import (
     DriverTasks,
 )
 from chandlery.node.driver.disputes import DisputedTransaction
+from chandlery.node.driver.drops import SlowTransaction
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.driver.loop import EngineLoop
 from chandlery.node.driver.pacing import BlockPacer
@@ -121,7 +121,7 @@ class DriverStatus:
     needs_snapshot: bool = False
     """Whether this node is behind, and no peer that is ahead has its next block."""
     disputed_transactions: tuple[DisputedTransaction, ...] = ()
-    """The transactions that were dropped because the validators disagree on them."""
+    """The transactions that this node gave up on because the validators disagree."""
     slow_transactions: tuple[SlowTransaction, ...] = ()
     """The transactions that have recently exceeded their CPU time budget."""
 
@@ -198,6 +198,7 @@ class Driver:
             commits=committer,
             on_confirmed=self._start_consensus,
             refuse=self._fail,
+            drops=self._proposal_handler.drops,
         )
         """The callbacks through which the network layer delivers peers' messages and
         connection changes (`node.driver.ports.PeerEventHandler`).
@@ -278,15 +279,6 @@ class Driver:
         finally:
             await self._close()
 
-    @property
-    def is_validator(self) -> bool:
-        """Whether this node is a validator of the next height."""
-        return self._context.is_validator
-
-    def on_slow_transaction(self, tx_hash: Hash32, budget_ms: int) -> None:
-        """Record that a client's transaction was refused for its CPU time."""
-        self._proposal_handler.builder.drop_slow_transaction(tx_hash, budget_ms)
-
     def stop(self) -> None:
         """Make `run` return."""
         if self._stopped_future is not None and not self._stopped_future.done():
@@ -321,7 +313,7 @@ class Driver:
             is_syncing=sync.is_syncing(),
             needs_snapshot=sync.needs_snapshot(),
             disputed_transactions=self._proposal_handler.disputes.disputed_transactions(),
-            slow_transactions=self._proposal_handler.builder.slow_transactions(),
+            slow_transactions=self._proposal_handler.drops.slow_transactions(),
             executable_transaction_count=executable,
             nonce_gapped_transaction_count=gapped,
             is_disk_full=context.is_disk_full,
@@ -388,7 +380,7 @@ class Driver:
     def _on_head(self, has_new_validators: bool) -> None:
         self._body_fetcher.on_head()
         self._proposal_handler.disputes.on_head()
-        self._proposal_handler.builder.on_head()
+        self._proposal_handler.drops.on_head()
         self.peer_dispatcher.sync_runner.resume_sync_from_head()
         bloom = int.from_bytes(self.head.header.logs_bloom, "big")
         if (

@@ -110,6 +110,7 @@ class EngineLoop:
         self._now_s: Callable[[], float]
         self._timers: dict[TimerKind, Timer] = {}
         self._timer_requests_by_kind: dict[TimerKind, SetTimer] = {}
+        self._round_timer_set_at_ms = 0
         self.dropped_event_count = 0
 
     def post_event(self, event: Event) -> None:
@@ -334,7 +335,7 @@ class EngineLoop:
         kind = effect.kind
         if kind is TimerKind.ROUND:
             metrics = self._context.metrics
-            now_ms = self._context.now_ms
+            now_ms = self._round_timer_set_at_ms = self._context.now_ms
             metrics.record_round_start(effect.height, effect.round, now_ms)
         if kind not in self._timers:
             clock = self._context.ports.clock
@@ -347,7 +348,16 @@ class EngineLoop:
             self._timers[effect.kind].set(None)
 
     def _on_timer(self, kind: TimerKind) -> None:
+        context = self._context
         effect = self._timer_requests_by_kind[kind]
+        if effect.is_extendable:
+            min_round_ms = context.heavy_transactions.min_round_ms()
+            end_ms = self._round_timer_set_at_ms + min_round_ms
+            if context.now_ms < end_ms:
+                # The minimum shrinks when an execution ends, so check it again soon.
+                check_ms = context.now_ms + context.consensus_config.round_timeout_ms
+                self._timers[kind].set(min(end_ms, check_ms))
+                return
         self.post_event(
             TimerFired(self._context.now_ms, kind, effect.height, effect.round)
         )

@@ -18,6 +18,7 @@ from chandlery.node.driver.body_fetcher import BodyFetcher
 from chandlery.node.driver.commits import BlockCommitter
 from chandlery.node.driver.context import DriverContext
 from chandlery.node.driver.discovery import PeerExchange, RelayRoutePlanner
+from chandlery.node.driver.drops import DropCoordinator
 from chandlery.node.driver.ports import WireMessage
 from chandlery.node.driver.signatures import (
     MAX_SIGNED_HEIGHT_ABOVE_HEAD,
@@ -36,8 +37,10 @@ from chandlery.node.gossip.messages import (
     Blocks,
     CollectedSignatures,
     CollectSignatures,
+    DropNotices,
     GetBlockByDigest,
     GetBlocks,
+    GetDropNotices,
     GetSignatures,
     GetTransactions,
     NodeRecords,
@@ -247,6 +250,7 @@ class PeerDispatcher:
         commits: BlockCommitter,
         on_confirmed: Callable[[], None],
         refuse: Callable[[Exception], None],
+        drops: DropCoordinator | None = None,
     ) -> None:
         """`on_confirmed` is called once enough peers have answered the startup check of
         this validator's log of signed messages. `refuse` is a callback that stops the
@@ -256,6 +260,7 @@ class PeerDispatcher:
         self.gossip = spreading
         self.transaction_intake = admission
         self.body_fetcher = fetching
+        self.drops = drops or DropCoordinator(context)
         self.observed_signatures = ObservedSignatures()
         self.signature_collector = SignatureCollector(context, self.observed_signatures)
         self.own_signature_checker = SafetyLogAuditor(
@@ -292,6 +297,8 @@ class PeerDispatcher:
             ),
             NodeRecords: self.peer_exchange.on_address_records,
             OldestBlock: self.sync_runner.on_oldest_block_announced,
+            GetDropNotices: self.drops.on_request,
+            DropNotices: self.drops.on_notices,
         }
 
     def start(self) -> None:
@@ -370,4 +377,5 @@ class PeerDispatcher:
         self.own_signature_checker.on_peer_status(peer, status)
         self.lost_safety_log_monitor.on_peer_status(peer, status)
         self.gossip.on_status(peer, status)
+        self.drops.poll_peers_if_due()
         self.sync_runner.on_peer_status(peer, status)

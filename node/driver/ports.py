@@ -27,8 +27,10 @@ from chandlery.node.gossip.messages import (
     Blocks,
     CollectedSignatures,
     CollectSignatures,
+    DropNotices,
     GetBlockByDigest,
     GetBlocks,
+    GetDropNotices,
     GetSignatures,
     GetTransactions,
     NodeRecords,
@@ -61,6 +63,8 @@ WireMessage: TypeAlias = (
     | CollectedSignatures
     | NodeRecords
     | OldestBlock
+    | GetDropNotices
+    | DropNotices
 )
 
 

@@ -22,6 +22,7 @@ from chandlery.node.driver.body_fetcher import BodyFetcher, VerifiedBlock
 from chandlery.node.driver.builder import BlockBuilder
 from chandlery.node.driver.context import DriverContext, ExecutedBlock
 from chandlery.node.driver.disputes import DisputeTracker
+from chandlery.node.driver.drops import DropCoordinator
 from chandlery.node.execution.executor import (
     BlockEnv,
     BlockInvalid,
@@ -34,6 +35,7 @@ from chandlery.node.execution.executor import (
     UnknownState,
 )
 from chandlery.node.execution.validation import may_accept_list_recipient
+from chandlery.node.gossip.drop_notices import DropCause
 from chandlery.node.primitives.types import Hash32
 from chandlery.node.txpool.pool import TxPool
 from chandlery.node.txpool.queues import (
@@ -48,6 +50,12 @@ MAX_ERROR_DETAIL_CHARACTERS = 300
 full message may quote the whole transaction.
 """
 EXECUTOR_CRASH_PREFIX = "executing it failed: "
+DROP_REASONS_BY_ERROR_KIND: dict[object, DropReason] = {
+    ErrorKind.INSUFFICIENT_FUNDS: DropReason.UNPAYABLE,
+    ErrorKind.NONCE_TOO_LOW: DropReason.NONCE_USED,
+    ErrorKind.GAS_LIMIT_TOO_HIGH: DropReason.INVALID,
+}
+"""The refusals that every node's pool also finds by itself, so they need no notice."""
 
 log = logging.getLogger(__name__)
 
@@ -55,12 +63,8 @@ log = logging.getLogger(__name__)
 def drop_refused_transaction(pool: TxPool, error: TxError) -> list[DroppedTransaction]:
     """Remove a transaction that the block builder refused."""
     detail = error.message[:MAX_ERROR_DETAIL_CHARACTERS]
-    if error.kind is ErrorKind.INSUFFICIENT_FUNDS:
-        return pool.drop(error.hash, DropReason.UNPAYABLE, detail)
-    if error.kind is ErrorKind.NONCE_TOO_LOW:
-        return pool.drop(error.hash, DropReason.NONCE_USED, detail)
-    if error.kind is ErrorKind.GAS_LIMIT_TOO_HIGH:
-        return pool.drop(error.hash, DropReason.INVALID, detail)
+    if reason := DROP_REASONS_BY_ERROR_KIND.get(error.kind):
+        return pool.drop(error.hash, reason, detail)
     return pool.quarantine(error.hash, detail)
 
 
@@ -110,8 +114,9 @@ class ProposalHandler:
     def __init__(self, context: DriverContext, fetching: BodyFetcher) -> None:
         self._context = context
         self._body_fetcher = fetching
-        self.disputes = DisputeTracker(context)
-        self.builder = BlockBuilder(context)
+        self.drops = DropCoordinator(context)
+        self.disputes = DisputeTracker(context, self.drops)
+        self.builder = BlockBuilder(context, self.disputes)
         self._active_validations: dict[Hash32, ValidateBlock] = {}
         self._block_hash_awaiting_validation: Hash32 | None = None
         """The block of the latest ValidateBlock, for whose verdict the engine waits."""
@@ -124,8 +129,8 @@ class ProposalHandler:
     def on_build_block(self, effect: BuildBlock) -> None:
         """Start building a block, and post BlockBuilt when it is done."""
         self._latest_build_request = effect
-        # The task outlives its height. A slow transaction can cost this node its turn,
-        # and would do so at every turn if the build were cancelled before dropping it.
+        # The task outlives its height. A heavy transaction can cost this node its turn,
+        # and would do so at every turn if the build were cancelled before measuring it.
         self._context.tasks.spawn(self._build_block_unless_superseded(effect))
 
     def on_validate_block(self, effect: ValidateBlock) -> None:
@@ -152,10 +157,9 @@ class ProposalHandler:
             return
         env = self._block_env(parent)
         selection, limits = self._select_transactions(effect, env)
-        is_last_resort = effect.halvings >= MAX_BLOCK_SIZE_HALVINGS
         try:
             selection, built, refusals = await self.builder.build(
-                parent, env, selection, limits, skips_heavy_transactions=is_last_resort
+                parent, env, selection, limits
             )
         except UnknownState:
             # Block sync may have replaced the parent's state in the meantime.
@@ -177,15 +181,22 @@ class ProposalHandler:
             await self._discard_execution_results([header.digest])
             return
         for error in refusals:
-            context.record_dropped_transactions(
-                drop_refused_transaction(context.pool, error)
-            )
+            self._on_transaction_refused(error)
         await self._cache_body(
             ExecutedBlock(reference, built.block, raw_txs, built.execution_result)
         )
         self.disputes.on_block_executed(reference)
         now_ms = context.now_ms
         context.post_event(BlockBuilt(now_ms, effect.height, effect.round, reference))
+
+    def _on_transaction_refused(self, error: TxError) -> None:
+        context = self._context
+        if error.kind in DROP_REASONS_BY_ERROR_KIND:
+            dropped = drop_refused_transaction(context.pool, error)
+            context.record_dropped_transactions(dropped)
+        else:
+            detail = error.message[:MAX_ERROR_DETAIL_CHARACTERS]
+            self.disputes.give_up(error.hash, DropCause.REFUSED_BY_EXECUTOR, detail)
 
     def _select_transactions(
         self, effect: BuildBlock, env: BlockEnv
@@ -335,8 +346,7 @@ class ProposalHandler:
         reference = verified.reference
         encoded = block.encode()
         try:
-            gas = self._context.sum_transaction_gas_limits(reference.transaction_hashes)
-            result = await self._execute_with_timeout(encoded, block.digest, gas)
+            result = await self._execute_within_limit(encoded, reference)
         except BlockInvalid as error:
             return str(error) or "its header does not match the result of executing it"
         except (ExecutorFailed, ExecutionTimeout):
@@ -352,8 +362,21 @@ class ProposalHandler:
         )
         return ""
 
+    async def _execute_within_limit(
+        self, block: bytes, reference: BlockReference
+    ) -> ExecutionResult:
+        """Execute a block. One with only a heavy transaction gets the time budget."""
+        context = self._context
+        gas = context.sum_transaction_gas_limits(reference.transaction_hashes)
+        execute = partial(self._execute_with_timeout, block, reference.digest, gas)
+        heavy = context.lone_heavy_transaction(reference.transaction_hashes)
+        if heavy is None:
+            return await execute(self._execution_timeout_ms)
+        with context.timing_heavy_transaction(heavy):
+            return await execute(context.time_budget_ms)
+
     async def _execute_with_timeout(
-        self, block: bytes, digest: Hash32, gas: float
+        self, block: bytes, digest: Hash32, gas: float, timeout_ms: int
     ) -> ExecutionResult:
         """Execute a block. Raises ExecutionTimeout.
 
@@ -364,7 +387,7 @@ class ProposalHandler:
         lock = self._context.executor_lock
         if not _has_quorum_voted_for_block(self._active_validations[digest]):
             try:
-                work = partial(executor.execute, block, self._execution_timeout_ms)
+                work = partial(executor.execute, block, timeout_ms)
                 return await lock(work, gas)
             except ExecutionTimeout:
                 if not _has_quorum_voted_for_block(self._active_validations[digest]):

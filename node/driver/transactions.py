@@ -229,7 +229,6 @@ class _QueuedSubmission:
     raw_transactions: list[bytes]
     origin_peer: Address | None
     result_future: "asyncio.Future[list[SubmitResult]] | None"
-    tx_gas_cap: int | None = None
 
 
 class IncomingTransactionQueue:
@@ -267,16 +266,12 @@ class IncomingTransactionQueue:
         self._full_pool_submissions_at_height = (-1, 0)
         self._is_running = False
 
-    async def submit(
-        self, raws: Sequence[bytes], gas_cap: int | None = None
-    ) -> list[SubmitResult]:
+    async def submit(self, raws: Sequence[bytes]) -> list[SubmitResult]:
         """Add a client's transactions to the pool. Return a hash or an error for each
         transaction, in order.
 
         Accepted transactions have been written to the on-disk journal when this
-        returns. A transaction whose gas limit exceeds `gas_cap` is refused with
-        `RefusalReason.EXCEEDS_TX_GAS_CAP`. The caller may then measure how much gas it
-        really uses, and submit it again without a cap.
+        returns.
         """
         if not self._has_queue_room(raws) or self._is_throttled_by_full_pool(len(raws)):
             pending_count = self._queued_transaction_count + len(self._context.pool)
@@ -287,7 +282,7 @@ class IncomingTransactionQueue:
             return _refuse_transactions(raws, message)
         loop = asyncio.get_running_loop()
         future: asyncio.Future[list[SubmitResult]] = loop.create_future()
-        self._enqueue(_QueuedSubmission(list(raws), None, future, gas_cap))
+        self._enqueue(_QueuedSubmission(list(raws), None, future))
         return await future
 
     def _has_queue_room(self, raw_txs: Sequence[bytes]) -> bool:
@@ -420,10 +415,10 @@ class IncomingTransactionQueue:
             )
         self._queued_transaction_count -= len(raw_txs)
         self._queued_bytes -= sum(map(len, raw_txs))
-        caps = [item.tx_gas_cap for item in from_clients for _ in item.raw_transactions]
-        offset = len(caps)
-        capped = list(map(self._refuse_if_over_gas_cap, infos[:offset], caps))
-        results = iter(self._add_to_pool(None, raw_txs[:offset], capped, accounts))
+        offset = sum([len(item.raw_transactions) for item in from_clients])
+        results = iter(
+            self._add_to_pool(None, raw_txs[:offset], infos[:offset], accounts)
+        )
         for submission in from_peers:
             end = offset + len(submission.raw_transactions)
             admissions = self._add_to_pool(
@@ -444,23 +439,6 @@ class IncomingTransactionQueue:
             future = submission.result_future
             if future is not None and not future.done():
                 future.set_result(client_results)
-
-    def _refuse_if_over_gas_cap(
-        self, info: TxSummary | TxError, cap: int | None
-    ) -> TxSummary | TxError:
-        """Return a EXCEEDS_TX_GAS_CAP error if the transaction's gas limit exceeds
-        `cap`. Otherwise return `info` unchanged.
-
-        There are two exceptions: a duplicate, and a transaction above the pool's own
-        gas limit. Both are returned unchanged, so that the client gets the pool's more
-        specific error.
-        """
-        if cap is None or isinstance(info, TxError) or info.gas_limit <= cap:
-            return info
-        pool = self._context.pool
-        if info.gas_limit > pool.limits.max_transaction_gas or info.hash in pool:
-            return info
-        return gas_cap_refusal(info.hash, cap)
 
     def _add_to_pool(
         self,
@@ -487,9 +465,7 @@ class IncomingTransactionQueue:
         for outcome, raw in zip(outcomes, raw_txs, strict=True):
             if not isinstance(outcome, TxError):
                 new_txs[outcome] = raw
-            # EXCEEDS_TX_GAS_CAP errors are not counted as refusals, because the caller
-            # may submit the transaction again without a cap.
-            elif outcome.kind is not RefusalReason.EXCEEDS_TX_GAS_CAP:
+            else:
                 context.metrics.refused_transaction_counts[str(outcome.kind)] += 1
                 if origin is None and outcome.kind is RefusalReason.ALREADY_KNOWN:
                     self._gossip.rebroadcast_transactions([outcome.hash])
@@ -517,14 +493,6 @@ class IncomingTransactionQueue:
         ):
             reason = "it sent many malformed transactions"
             self._context.ports.network.report(origin, reason)
-
-
-def gas_cap_refusal(tx_hash: Hash32, cap: int) -> TxError:
-    """Return the error for a transaction that exceeds the gas cap."""
-    kind = RefusalReason.EXCEEDS_TX_GAS_CAP
-    return TxError(
-        tx_hash, kind, f"{kind}: it uses more than {cap} gas; split up its work"
-    )
 
 
 def build_submit_results(

@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass
 
+from chandlery.node.gossip.drop_notices import DropNotice
 from chandlery.node.gossip.records import NodeRecord
 from chandlery.node.primitives.types import Address, Hash32
 
@@ -16,6 +17,9 @@ FIRST_VERSION_VERIFYING_BEFORE_RELAY = 6
 """The first version of the peer protocol in which a node checks a PROPOSAL's
 transaction hashes before it passes them on.
 """
+FIRST_VERSION_WITH_DROP_NOTICES = 7
+"""The first version of the peer protocol that supports DropNotices and its request."""
+MAX_DROP_NOTICES_PER_MESSAGE = 256
 MAX_TRANSACTION_BYTES = 131_072
 """Maximum size of a transaction that is sent outside a block."""
 
@@ -45,6 +49,20 @@ class Transactions:
 
     request_id: int
     transactions: tuple[bytes, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class GetDropNotices:
+    """A request for notices about these transactions. A peer with none stays silent."""
+
+    hashes: tuple[Hash32, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class DropNotices:
+    """Notices of validators that have given up on transactions."""
+
+    notices: tuple[DropNotice, ...]
 
 
 @dataclass(frozen=True, slots=True)

@@ -131,7 +131,9 @@ class SendOnceClient(SimulatedClient):
     """A client that sends each transaction once, and stops if one is not included."""
 
     cpu_ms: int = 0
-    """If set, the client sends a single transaction, which needs this CPU time."""
+    """If set, the client sends a single transaction, which needs this CPU time. If that
+    is dropped, it sends a payment with the same nonce.
+    """
 
     async def run(self, is_shopping: bool) -> None:
         """Send transactions until `is_stopping` is set and none is pending."""
@@ -142,12 +144,21 @@ class SendOnceClient(SimulatedClient):
                     self.account_address, self.nonce, kind, PAYEE_ADDRESS, self.cpu_ms
                 )
                 self.pending_transaction = raw
-                is_included = await self._send_once(self.random.choice(servers), raw)
+                server = self.random.choice(servers)
+                is_included = await self._send_once(server, raw)
+                if self.cpu_ms and _has_reported_drop(server, raw):
+                    await self._reuse_nonce(server)
                 self.pending_transaction = None
                 if self.cpu_ms or not is_included:
                     return
                 self.nonce += 1
             await asyncio.sleep(self.random.random() * MAX_THINK_TIME_S)
+
+    async def _reuse_nonce(self, server: HostAsSeenByClient) -> None:
+        raw = self.pending_transaction = encode_transaction(
+            self.account_address, self.nonce, TX_KIND_PAY, PAYEE_ADDRESS
+        )
+        await self._send_once(server, raw)
 
     async def _send_once(self, server: HostAsSeenByClient, raw: bytes) -> bool:
         """Wait until the transaction has left the pool, and return whether it is final.
@@ -167,6 +178,11 @@ class SendOnceClient(SimulatedClient):
         self.history.acknowledged_transactions[digest] = server.name
         self.history.log_event(server.name, f"acknowledges {digest.hex()[:8]}")
         return True
+
+
+def _has_reported_drop(server: HostAsSeenByClient, raw: bytes) -> bool:
+    driver = server.driver
+    return driver is not None and bool(driver.pool.recent_drops.get(keccak256(raw)))
 
 
 async def submit_transaction_burst(

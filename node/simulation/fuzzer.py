@@ -12,7 +12,14 @@ from typing import get_args
 
 from chandlery.node.chain.validators import Signer, SigningDomain
 from chandlery.node.driver.ports import WireMessage
-from chandlery.node.gossip.messages import CollectedSignatures, Signatures
+from chandlery.node.gossip.messages import (
+    CollectedSignatures,
+    DropNotices,
+    GetDropNotices,
+    GetTransactions,
+    Signatures,
+    Transactions,
+)
 from chandlery.node.primitives.types import Address
 from chandlery.node.simulation.history import CONSENSUS_MESSAGE_TYPES
 from chandlery.node.simulation.machine.keys import host_name
@@ -20,7 +27,16 @@ from chandlery.node.simulation.machine.network import encode_and_decode_message
 from chandlery.node.simulation.mutations import MessageMutator
 from chandlery.node.transport.frames import FrameError, encode_frame
 
-MESSAGE_TYPES: tuple[type, ...] = get_args(WireMessage)
+TREATED_LIKE: dict[type, type] = {
+    GetDropNotices: GetTransactions,
+    DropNotices: Transactions,
+}
+"""Message types that share the random choices of another type. Choices of their own
+would change the attacks of the seeds that are kept as regression tests.
+"""
+MESSAGE_TYPES: tuple[type, ...] = tuple(
+    kind for kind in get_args(WireMessage) if kind not in TREATED_LIKE
+)
 MUTATION_RATE_CHOICES = (0.0, 0.0, 0.3, 1.0, 1.0)
 FORWARDING_RATE_CHOICES = (0.0, 0.0, 0.05, 0.3)
 WITHHELD_MESSAGE_FRACTIONS = (0.0, 0.0, 0.1, 0.4)
@@ -35,6 +51,10 @@ malformed frames get a node banned.
 """
 MAX_MUTATION_ATTEMPTS = 4
 """Maximum number of mutations that are tried in search of a decodable one."""
+
+
+def _kind_of(message: WireMessage) -> type:
+    return TREATED_LIKE.get(type(message), type(message))
 
 
 class Fuzzer:
@@ -80,7 +100,7 @@ class Fuzzer:
         self, peer: Address, message: WireMessage
     ) -> list[WireMessage]:
         """Return the messages to send to `peer` in place of `message`."""
-        kind = type(message)
+        kind = _kind_of(message)
         random = self._random
         is_too_large = (
             self._withholds_large_messages
@@ -107,7 +127,7 @@ class Fuzzer:
             return []
         if random.random() < MESSAGE_SAMPLING_PROBABILITY:
             self._mutator.collect_field_samples(message)
-        if random.random() >= self._forwarding_rates_by_type[type(message)]:
+        if random.random() >= self._forwarding_rates_by_type[_kind_of(message)]:
             return []
         target = random.choice((peer, random.choice(self._targeted_peers)))
         return [(target, self._mutate_message(target, message))]
@@ -128,7 +148,8 @@ class Fuzzer:
 
     def _mutate_message(self, peer: Address, message: WireMessage) -> WireMessage:
         self._mutation_rng.seed(
-            self._mutation_seeds_by_type[type(message)] or self._random.getrandbits(32)
+            self._mutation_seeds_by_type[_kind_of(message)]
+            or self._random.getrandbits(32)
         )
         for _ in range(MAX_MUTATION_ATTEMPTS):
             mutated = self._mutator.mutate_random_field(message)

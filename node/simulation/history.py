@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from hashlib import blake2b
 
 from chandlery.node.chain.block import Block
+from chandlery.node.chain.genesis import ConsensusConfig
 from chandlery.node.chain.validators import CommitCertificate, MessageCode
 from chandlery.node.consensus.messages import (
     CommitMessage,
@@ -125,7 +126,7 @@ class DropRecord:
     host: str
     transaction: DroppedTransaction
     pool_limits: PoolLimits
-    round_timeout_ms: int
+    consensus_config: ConsensusConfig
     unconfirmed_count: int
     """Number of submitted transactions that were not in the host's chain."""
 

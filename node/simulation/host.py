@@ -19,7 +19,9 @@ from chandlery.node.driver.context import DriverPorts, DriverSettings
 from chandlery.node.driver.driver import Driver
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.driver.ports import StorageFailed, WorkerThreads
+from chandlery.node.gossip.drop_notices import DropCause, DropNotice
 from chandlery.node.gossip.gossip import TransactionGossip
+from chandlery.node.gossip.messages import MAX_DROP_NOTICES_PER_MESSAGE, DropNotices
 from chandlery.node.gossip.records import NodeRecord
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address, Hash32
@@ -472,6 +474,22 @@ class Host:
             self.observer.check_node_invariants()
             if self.ledger is not None and self.random.random() < 0.4:
                 self.ledger.flush()
+
+    def send_false_drop_notices(self) -> None:
+        """Claim that every transaction sent so far has exceeded the time budget."""
+        if self.driver is None or self._network_port is None:
+            return
+        environment = self._environment
+        timestamp = self.driver.head.header.timestamp
+        hashes = list(environment.history.submissions)[-MAX_DROP_NOTICES_PER_MESSAGE:]
+        notices = [
+            DropNotice(self.signer.address, tx_hash, DropCause.TOO_SLOW, 1, timestamp)
+            for tx_hash in hashes
+            if self.location(tx_hash) is None
+        ]
+        domain = environment.signing_domain
+        if signed := tuple(n.signed_by(self.signer, domain) for n in notices):
+            self._network_port.broadcast(DropNotices(signed))
 
     def _on_power_cut(self) -> None:
         self._environment.loop.call_soon(

@@ -20,6 +20,7 @@ from chandlery.node.chain.block import Block
 from chandlery.node.chain.validators import CommitCertificate, Signer, SigningDomain
 from chandlery.node.consensus import codec
 from chandlery.node.consensus.messages import ProposalMessage, RoundChange, Signed
+from chandlery.node.gossip.drop_notices import DropNotice
 from chandlery.node.gossip.records import NodeRecord, sign_record
 from chandlery.node.simulation.machine.keys import SimulatedVerifier
 
@@ -200,6 +201,8 @@ class MessageMutator:
                     return replace(record, signed=self._sign_payload(payload))
             case RoundChange(prepared_round=None, prepared_digest=bytes()):
                 return replace(record, prepared_round=max(0, record.round - 1))
+            case DropNotice(validator) if validator == own_address:
+                return record.signed_by(self._signer, self._signing_domain)
             case NodeRecord(address, kind, at_ms, location) if address == own_address:
                 return sign_record(
                     self._signer, self._signing_domain, kind, at_ms, location

@@ -426,7 +426,7 @@ class HostObserver:
                 self._host_name,
                 item,
                 driver.pool.limits,
-                driver.consensus_config.round_timeout_ms,
+                driver.consensus_config,
                 sum(
                     location is None or location[0] > driver.head.header.number
                     for location in locations

@@ -58,8 +58,10 @@ is 0, so a rule that waits for more than f validators acts on a single one.
 """
 LONG_OUTAGE_ENDS_AT_S = 50.0
 """The end of an outage that lasts for many turns of every proposer."""
-SLOW_TRANSACTION_CPU_MS = (300, 600, 1_500, 3_500, 20_000)
-"""The possible CPU times of a slow transaction. The first two fit the time budget."""
+SLOW_TRANSACTION_CPU_MS = (300, 600, 1_500, 3_500, 7_900, 20_000, 60_000)
+"""The possible CPU times of a slow transaction. The last two exceed the time budget."""
+CALIBRATED_ROUND_TIMEOUTS_MS = (500, 500, 1_500)
+"""The round timeouts of new networks, with the native executor and with py-evm."""
 
 
 def max_byzantine_validators(count: int) -> int:
@@ -150,6 +152,8 @@ class FaultKind(StrEnum):
     SEND_ONCE = "client that sends only once, to"
     SLOW_TRANSACTION = "slow transaction, sent to"
     CPU_QUOTA = "CPU quota"
+    CALIBRATED_TIMERS = "timers of a real network"
+    FALSE_DROP_NOTICES = "claims to have given up on every transaction"
 
 
 SEND_ONCE_FAULTS = (FaultKind.SEND_ONCE, FaultKind.SLOW_TRANSACTION)
@@ -353,6 +357,11 @@ class SimulationPlan(ReleasedFields):
         ]
         return tuple(dict.fromkeys(name for names in lost for name in names))
 
+    def parameter_of(self, kind: FaultKind, default: float = 0.0) -> float:
+        """Return the numeric parameter of the first fault of this kind."""
+        values = (f.numeric_parameter for f in self.faults if f.kind is kind)
+        return next(values, default)
+
     def with_faults(self, kept: tuple[int, ...]) -> "SimulationPlan":
         """Return a copy of the plan with only the faults whose indices are in `kept`.
 
@@ -403,8 +412,8 @@ def plan_from_seed(seed: int, size: int | None = None) -> SimulationPlan:
 
 
 def _plan_with_send_once_clients(seed: int, size: int | None) -> SimulationPlan:
-    """Return a long outage of the client's validator, or else a slow transaction: on a
-    healthy network, under a CPU quota, or among the seed's other faults.
+    """Return a long outage of the client's node, or else a slow transaction: on a
+    healthy network, under a lasting CPU quota, or among the seed's other faults.
     """
     random = Random(f"{seed}/transactions")
     random_size = random.randint(1, 7)
@@ -419,9 +428,15 @@ def _plan_with_send_once_clients(seed: int, size: int | None) -> SimulationPlan:
     if not names:
         return plan
     host = (random.choice(names),)
+    faults = list(plan.faults)
+    if style != "faults":
+        faults += _random_timers_and_false_notices(random, plan, host[0])
+    if random.random() < 0.5 and (style != "faults" or _allows_follower(plan)):
+        faults += _follower_faults(random, plan, host[0], style != "faults")
+        host = (FOLLOWER_HOST_NAMES[1],)
     at_s = round(random.uniform(FAULTS_START_AT_S, 8), 3)
     end_s = LONG_OUTAGE_ENDS_AT_S if style == "outage" else FAULTS_END_AT_S
-    faults = [*plan.faults, Fault(FAULTS_START_AT_S, end_s, FaultKind.SEND_ONCE, host)]
+    faults.append(Fault(FAULTS_START_AT_S, end_s, FaultKind.SEND_ONCE, host))
     if style == "outage":
         kind = random.choice((FaultKind.PARTITION, FaultKind.DROP_OUTBOUND_MESSAGES))
         faults.append(Fault(at_s, end_s, kind, host))
@@ -430,8 +445,40 @@ def _plan_with_send_once_clients(seed: int, size: int | None) -> SimulationPlan:
         faults.append(Fault(at_s, at_s, FaultKind.SLOW_TRANSACTION, host, cpu_ms))
     if style == "quota":
         share = random.choice((0.15, 0.5))
-        faults.append(Fault(0.0, end_s, FaultKind.CPU_QUOTA, plan.validators, share))
-    return replace(plan, faults=tuple(faults), faults_end_at_s=end_s)
+        faults.append(Fault(0.0, math.inf, FaultKind.CPU_QUOTA, plan.validators, share))
+    return replace(plan, faults=tuple(dict.fromkeys(faults)), faults_end_at_s=end_s)
+
+
+def _random_timers_and_false_notices(
+    random: Random, plan: SimulationPlan, client_host: str
+) -> Iterator[Fault]:
+    """Yield a real network's timers, and sometimes a validator with false notices."""
+    timeout_ms = random.choice(CALIBRATED_ROUND_TIMEOUTS_MS)
+    yield Fault(0.0, math.inf, FaultKind.CALIBRATED_TIMERS, (), timeout_ms)
+    others = [name for name in plan.validators if name != client_host]
+    if others and random.random() < 0.5:
+        liar = (random.choice(others),)
+        yield Fault(0.0, math.inf, FaultKind.FALSE_DROP_NOTICES, liar)
+
+
+def _follower_faults(
+    random: Random, plan: SimulationPlan, peer: str, may_have_one_link: bool
+) -> Iterator[Fault]:
+    """Yield an honest follower, whose only link sometimes leads to `peer`."""
+    follower = FOLLOWER_HOST_NAMES[1:]
+    yield Fault(0.0, math.inf, FaultKind.ADD_HONEST_FOLLOWER, follower)
+    if may_have_one_link and random.random() < 0.5:
+        for name in plan.validators:
+            if name != peer:
+                yield Fault(0.0, math.inf, FaultKind.MISSING_LINK, (*follower, name))
+
+
+def _allows_follower(plan: SimulationPlan) -> bool:
+    # A recovery of all validators needs the cooperation of every node that has blocks.
+    return not (
+        plan.validators_with_wiped_safety_log
+        or plan.hosts_with_fault(FaultKind.IP_CHANGE)
+    )
 
 
 def _plan_with_incident(seed: int, size: int | None) -> SimulationPlan:
@@ -916,11 +963,7 @@ def _fuzzer_faults(plan: SimulationPlan, random: Random, _: float) -> Iterator[F
     )
     if candidates and not names and random.random() < 0.6:
         names.append(random.choice(candidates))
-    # A recovery of all validators needs the cooperation of every node that has blocks.
-    if not (
-        plan.validators_with_wiped_safety_log
-        or plan.hosts_with_fault(FaultKind.IP_CHANGE)
-    ):
+    if _allows_follower(plan):
         if random.random() < 0.35:
             names.append(FOLLOWER_HOST_NAMES[0])
         if random.random() < 0.15:

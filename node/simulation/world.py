@@ -42,6 +42,7 @@ from chandlery.node.simulation.machine.ledger import (
     ExecutionCache,
     ExecutionTimeModel,
     encode_settings_choice,
+    transaction_cpu_ms,
 )
 from chandlery.node.simulation.machine.network import (
     IpReachabilityModel,
@@ -78,6 +79,9 @@ RESTORE_TIMEOUT_S = 30.0
 """Seconds that a restored validator gets to poll its peers, to give up on false heights
 and to wait for the blocks that it must not sign.
 """
+CALIBRATED_GAS_LIMIT = 240_000_000
+MIN_TIME_BUDGET_MS = 8_000
+"""The time budget that the manual promises for the gas limit CALIBRATED_GAS_LIMIT."""
 TARGETED_MESSAGE_LOSS_RATE = 0.9
 HOST_CHECK_INTERVAL_S = 1.0
 SAFETY_LOG_BACKUP_COUNT = 4
@@ -98,12 +102,22 @@ IRREVERSIBLE_FAULT_KINDS = (
 TraceEntryCallback = Callable[[str, dict[str, object]], None]
 
 
-def simulation_consensus_config(size: int) -> ConsensusConfig:
-    """Return a consensus configuration with short timers.
+def simulation_consensus_config(
+    size: int, calibrated_timeout_ms: int = 0
+) -> ConsensusConfig:
+    """Return the settings that a new network gets with the round timeout
+    `calibrated_timeout_ms`, or else a configuration with frequent blocks.
 
-    Networks of even size get the block timing of new networks, and the others get the
-    one that earlier releases wrote.
+    In the latter, networks of even size get the block timing of new networks, and the
+    others get the one that earlier releases wrote.
     """
+    if calibrated_timeout_ms:
+        return replace(
+            NEW_NETWORK_CONSENSUS_CONFIG,
+            round_timeout_ms=calibrated_timeout_ms,
+            build_time_ms=calibrated_timeout_ms // 4,
+            gas_limit=CALIBRATED_GAS_LIMIT,
+        )
     timing = ConsensusConfig() if size % 2 else NEW_NETWORK_CONSENSUS_CONFIG
     return ConsensusConfig(
         gathering_ms=timing.gathering_ms,
@@ -116,7 +130,9 @@ def simulation_consensus_config(size: int) -> ConsensusConfig:
 
 
 @lru_cache(maxsize=16)
-def simulation_genesis(size: int, founded_s: int = -10) -> Genesis:
+def simulation_genesis(
+    size: int, founded_s: int = -10, calibrated_timeout_ms: int = 0
+) -> Genesis:
     """Return the genesis of a network with `size` validators and funded clients."""
     return make_genesis(
         chain_id=CHAIN_ID,
@@ -125,9 +141,27 @@ def simulation_genesis(size: int, founded_s: int = -10) -> Genesis:
             client_account_address(number): 10**24
             for number in range(FUNDED_ACCOUNT_COUNT)
         },
-        consensus=simulation_consensus_config(size),
+        consensus=simulation_consensus_config(size, calibrated_timeout_ms),
         timestamp=START_UNIX_TIME_S + founded_s,
     )
+
+
+def _genesis_of(plan: SimulationPlan) -> Genesis:
+    timeout_ms = int(plan.parameter_of(FaultKind.CALIBRATED_TIMERS))
+    return simulation_genesis(plan.validator_count, plan.genesis_at_s, timeout_ms)
+
+
+def promised_time_budget_ms(config: ConsensusConfig) -> int:
+    """Return the time budget, independently of the code under test."""
+    by_gas_ms = MIN_TIME_BUDGET_MS * config.gas_limit // CALIBRATED_GAS_LIMIT
+    return max(config.round_timeout_ms * config.round_timeout_cap_factor, by_gas_ms)
+
+
+def slow_transaction_duration_s(plan: SimulationPlan) -> float:
+    """Return how long one execution of the plan's slow transaction takes, if any."""
+    budget_ms = promised_time_budget_ms(_genesis_of(plan).consensus)
+    cpu_ms = min(plan.parameter_of(FaultKind.SLOW_TRANSACTION), budget_ms)
+    return cpu_ms / 1000 / plan.parameter_of(FaultKind.CPU_QUOTA, 1.0)
 
 
 def fault_recovery_timeout_s(plan: SimulationPlan) -> float:
@@ -137,7 +171,7 @@ def fault_recovery_timeout_s(plan: SimulationPlan) -> float:
     FAULT_RECOVERY_SLACK_S. Slow work that is still in progress, restores and clients
     that send only once add their own time.
     """
-    config = simulation_consensus_config(plan.validator_count)
+    config = _genesis_of(plan).consensus
     cap_s = config.round_timeout_ms * config.round_timeout_cap_factor / 1000
     block_s = (config.empty_block_period_ms + config.round_timeout_ms) / 1000
     slow = [
@@ -149,6 +183,9 @@ def fault_recovery_timeout_s(plan: SimulationPlan) -> float:
     if plan.hosts_with_fault(*SEND_ONCE_FAULTS):
         # A transaction that only one validator holds may have to wait for its turn.
         extra_s += plan.validator_count * block_s
+    if duration_s := slow_transaction_duration_s(plan):
+        # Every validator may have to build a block with it, and to execute another.
+        extra_s += plan.validator_count * (2 * duration_s + cap_s + block_s)
     return (
         (max_byzantine_validators(plan.validator_count) + 1) * cap_s
         + block_s
@@ -171,7 +208,7 @@ class SimulatedCluster:
         self.plan = plan
         self.loop = loop
         self.history = SimulationHistory(partial(getattr, loop, "now_ms"))
-        self.genesis = simulation_genesis(plan.validator_count, plan.genesis_at_s)
+        self.genesis = _genesis_of(plan)
         domain = SigningDomain(CHAIN_ID, self.genesis.digest)
         random = self._seeded_random("wire")
         self.network = SimulatedNetwork(loop, random, domain, self.history)
@@ -303,11 +340,22 @@ class SimulatedCluster:
                     f"account {client.account_address[0]:x} "
                     f"waits for nonce {client.nonce}"
                 )
+        self.history.unfinished_client_requests += self._find_kept_slow_transactions()
         self._record_when_finalization_resumed()
         for fault in self.plan.faults:
             # The extra time must not let a network pass that missed its deadline.
             if fault.kind is FaultKind.CONSTANT_DELAY and self._can_simulation_end():
                 await self._run_constant_delay(fault)
+
+    def _find_kept_slow_transactions(self) -> list[str]:
+        """Describe the slow transactions that healthy hosts still report as pending."""
+        return [
+            f"{host.name} still holds the slow transaction {tx_hash.hex()[:8]}"
+            for host in self.healthy_hosts
+            if host.driver is not None
+            for tx_hash, raw in host.driver.pool.oldest(len(host.driver.pool))
+            if transaction_cpu_ms(raw)
+        ]
 
     async def _run_constant_delay(self, fault: Fault) -> None:
         """Check the rounds under a constant delay, on an idle or a busy chain."""
@@ -361,6 +409,8 @@ class SimulatedCluster:
             copies = self._safety_log_copies.setdefault(host.name, [])
             copies.append(host.disk.durable_content("safety.log"))
             del copies[:-SAFETY_LOG_BACKUP_COUNT]
+        for name in self.plan.hosts_with_fault(FaultKind.FALSE_DROP_NOTICES):
+            self.hosts[name].send_false_drop_notices()
         if self.network.ip_reachability is not None:
             self.network.redial_all()
         self._record_when_finalization_resumed()
@@ -825,7 +875,10 @@ class SimulatedCluster:
             for client in clients
         ):
             return False
-        if self.find_hosts_silent_since_restore():
+        if (
+            self.find_hosts_silent_since_restore()
+            or self._find_kept_slow_transactions()
+        ):
             return False
         hosts = [host for host in self.healthy_hosts if not host.fatal_exit_reason]
         if not all(

@@ -39,12 +39,15 @@ from chandlery.node.consensus.messages import (
     RoundChangeMessage,
 )
 from chandlery.node.driver.ports import WireMessage
+from chandlery.node.gossip.drop_notices import DropCause, DropNotice
 from chandlery.node.gossip.gossip import MAX_REQUEST_HASHES
 from chandlery.node.gossip.messages import (
     FIRST_VERSION_REPORTING_OLDEST_BLOCK,
+    FIRST_VERSION_WITH_DROP_NOTICES,
     FIRST_VERSION_WITH_NODE_RECORDS,
     MAX_BATCH_TRANSACTIONS,
     MAX_BLOCKS_PER_RESPONSE,
+    MAX_DROP_NOTICES_PER_MESSAGE,
     MAX_NODE_RECORDS_PER_MESSAGE,
     MAX_SIGNATURES_PER_RESPONSE,
     MAX_STRIPPED_QBFT_MESSAGE_BYTES,
@@ -53,8 +56,10 @@ from chandlery.node.gossip.messages import (
     Blocks,
     CollectedSignatures,
     CollectSignatures,
+    DropNotices,
     GetBlockByDigest,
     GetBlocks,
+    GetDropNotices,
     GetSignatures,
     GetTransactions,
     NodeRecords,
@@ -71,7 +76,7 @@ from chandlery.node.gossip.records import (
     decode_ip,
     decode_record,
 )
-from chandlery.node.primitives.types import Address, Hash32
+from chandlery.node.primitives.types import Address, Hash32, Signature
 from chandlery.node.transport import limits, rate_limits
 from chandlery.node.transport.limits import (
     MAX_BATCHED_TRANSACTION_BYTES,
@@ -203,6 +208,8 @@ class FrameKind(IntEnum):
     COLLECTED_SIGNATURES = 13
     NODE_RECORDS = 14
     OLDEST_BLOCK = 15
+    GET_DROP_NOTICES = 16
+    DROP_NOTICES = 17
 
 
 MIN_WIRE_VERSION_BY_MESSAGE_TYPE: dict[type, int] = {
@@ -211,6 +218,8 @@ MIN_WIRE_VERSION_BY_MESSAGE_TYPE: dict[type, int] = {
     CollectedSignatures: 3,
     NodeRecords: FIRST_VERSION_WITH_NODE_RECORDS,
     OldestBlock: FIRST_VERSION_REPORTING_OLDEST_BLOCK,
+    GetDropNotices: FIRST_VERSION_WITH_DROP_NOTICES,
+    DropNotices: FIRST_VERSION_WITH_DROP_NOTICES,
 }
 """For each message type that older releases lack, the peer protocol version that
 introduced it.
@@ -370,7 +379,7 @@ def message_rate_limit_cost(message: WireMessage) -> int:
     match message:
         case TransactionBatch(transactions) | Transactions(_, transactions):
             return 1 + len(transactions) // TXS_OR_HASHES_PER_RATE_LIMIT_TOKEN
-        case GetTransactions(hashes=hashes):
+        case GetTransactions(hashes=hashes) | GetDropNotices(hashes=hashes):
             return (
                 DATA_REQUEST_TOKEN_COST
                 + len(hashes) // TXS_OR_HASHES_PER_RATE_LIMIT_TOKEN
@@ -379,6 +388,8 @@ def message_rate_limit_cost(message: WireMessage) -> int:
             return COLLECT_SIGNATURES_TOKEN_COST
         case NodeRecords(_, records):
             return 1 + len(records)
+        case DropNotices(notices):
+            return 1 + len(notices)
         case GetBlocks() | GetBlockByDigest() | GetSignatures():
             return DATA_REQUEST_TOKEN_COST
         case _:
@@ -418,6 +429,10 @@ def _message_to_frame_fields(message: WireMessage) -> tuple[Any, ...]:
             return (FrameKind.SIGNATURES, request_id, messages)
         case OldestBlock(height):
             return (FrameKind.OLDEST_BLOCK, height)
+        case GetDropNotices(hashes):
+            return (FrameKind.GET_DROP_NOTICES, b"".join(hashes))
+        case DropNotices(notices):
+            return (FrameKind.DROP_NOTICES, list(map(_drop_notice_fields, notices)))
         case Unlinked(validators):
             return (FrameKind.UNLINKED, b"".join(validators))
         case CollectSignatures(request_id, validator, already_asked, wait_ms):
@@ -515,6 +530,38 @@ def _read_oldest_block_message(reader: MsgpackReader) -> OldestBlock:
     return OldestBlock(reader.read_int())
 
 
+def _drop_notice_fields(notice: DropNotice) -> tuple[Any, ...]:
+    return (
+        notice.validator,
+        notice.tx_hash,
+        int(notice.cause),
+        notice.budget_ms,
+        notice.timestamp,
+        notice.signature,
+    )
+
+
+def _read_drop_notices(reader: MsgpackReader) -> DropNotices:
+    notices = []
+    for _ in range(reader.read_array_length(MAX_DROP_NOTICES_PER_MESSAGE)):
+        reader.expect_array(6)
+        notice = DropNotice(
+            validator=Address(reader.read_fixed_bytes(20)),
+            tx_hash=Hash32(reader.read_fixed_bytes(32)),
+            cause=DropCause(reader.read_int(len(DropCause) - 1)),
+            budget_ms=reader.read_int(),
+            timestamp=reader.read_int(),
+            signature=Signature(reader.read_fixed_bytes(65)),
+        )
+        notices.append(notice)
+    return DropNotices(tuple(notices))
+
+
+def _read_drop_notices_request(reader: MsgpackReader) -> GetDropNotices:
+    joined = reader.read_bytes(32 * MAX_DROP_NOTICES_PER_MESSAGE)
+    return GetDropNotices(tuple(_split_concatenated_hashes(joined)))
+
+
 def _read_unlinked_validators(reader: MsgpackReader) -> Unlinked:
     return Unlinked(_read_validator_addresses(reader))
 
@@ -575,6 +622,8 @@ FIELD_COUNTS_BY_FRAME_KIND: dict[int, int] = {
     FrameKind.COLLECTED_SIGNATURES: 3,
     FrameKind.NODE_RECORDS: 2,
     FrameKind.OLDEST_BLOCK: 1,
+    FrameKind.GET_DROP_NOTICES: 1,
+    FrameKind.DROP_NOTICES: 1,
 }
 MAX_FIELDS_PER_FRAME = 1 + max(FIELD_COUNTS_BY_FRAME_KIND.values())
 MAX_FRAME_KIND = int(max(FIELD_COUNTS_BY_FRAME_KIND))
@@ -594,6 +643,8 @@ DECODERS_BY_FRAME_KIND: dict[int, Callable[[MsgpackReader], WireMessage]] = {
     FrameKind.COLLECTED_SIGNATURES: _read_collected_signatures,
     FrameKind.NODE_RECORDS: _read_node_records,
     FrameKind.OLDEST_BLOCK: _read_oldest_block_message,
+    FrameKind.GET_DROP_NOTICES: _read_drop_notices_request,
+    FrameKind.DROP_NOTICES: _read_drop_notices,
 }
 
 

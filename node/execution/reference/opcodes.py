@@ -612,7 +612,6 @@ BLAKE2_INPUT_BYTES = 213
 # py-evm computes BLAKE2F in pure Python on platforms without the package blake2b-py.
 BLAKE2_SECONDS_PER_ROUND = 5e-8 if find_spec("blake2b") else 8e-6
 SLOW_PRECOMPILE_COSTS = {
-    0x07: _PrecompileCost(96, 6_000, 0.01),  # multiplication on alt_bn128
     0x08: _PrecompileCost(192, 34_000, 0.05),  # pairing on alt_bn128
     0x0C: _PrecompileCost(
         160, 6_200, 0.001
@@ -711,17 +710,20 @@ def _modexp_result_if_base_is_empty(data: bytes) -> bytes | None:
 
 
 def estimate_precompile_duration_s(address: bytes, data: bytes, gas: int) -> float:
-    """Estimate an upper bound on a precompile's running time in seconds."""
+    """Estimate an upper bound on a precompile's running time in seconds. A call with
+    too little gas or with input of an invalid length fails at once.
+    """
     number = int.from_bytes(address, "big")
     if number == MODEXP_ADDRESS:
         fee = int(_compute_modexp_gas_fee_eip_2565(data))
-        return min(fee, gas) * MODEXP_SECONDS_PER_GAS
+        return fee * MODEXP_SECONDS_PER_GAS if fee <= gas else 0.0
     if number == BLAKE2_ADDRESS:
-        return min(int.from_bytes(data[:4], "big"), gas) * BLAKE2_SECONDS_PER_ROUND
+        rounds = int.from_bytes(data[:4], "big")
+        is_run = rounds <= gas and len(data) == BLAKE2_INPUT_BYTES and data[-1] <= 1
+        return rounds * BLAKE2_SECONDS_PER_ROUND if is_run else 0.0
     cost = SLOW_PRECOMPILE_COSTS.get(number)
     if cost is None:
         return 0.0
-    units = min(
-        -(-len(data) // cost.bytes_per_input_item), gas // cost.gas_per_input_item
-    )
-    return units * cost.seconds_per_input_item
+    units, remainder = divmod(len(data), cost.bytes_per_input_item)
+    is_run = not remainder and units * cost.gas_per_input_item <= gas
+    return units * cost.seconds_per_input_item if is_run else 0.0

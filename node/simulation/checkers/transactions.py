@@ -10,16 +10,27 @@ from chandlery.node.simulation.machine.ledger import (
     sender_and_nonce,
     transaction_cpu_ms,
 )
-from chandlery.node.simulation.plan import SEND_ONCE_FAULTS
-from chandlery.node.simulation.world import SimulatedCluster
+from chandlery.node.simulation.plan import SEND_ONCE_FAULTS, FaultKind
+from chandlery.node.simulation.world import (
+    SimulatedCluster,
+    promised_time_budget_ms,
+    slow_transaction_duration_s,
+)
 from chandlery.node.txpool.queues import DropReason
 
 CLOCK_ROUNDING_MS = 2
-MAX_DELAY_IN_ROUND_TIMEOUTS = 6
-"""The longest time that a payment may take while a slow transaction is the only fault.
-A height then takes up to three round timeouts: one for the first proposer, and less
-than two for the second. A payment may just miss one such height and wait for the next.
+MAX_DELAY_IN_EXECUTIONS = 3
+"""While a slow transaction is the only fault, a payment may wait for this many of its
+executions, and for one maximum round timeout.
 """
+FAULTS_WITHOUT_DELAY = (
+    *SEND_ONCE_FAULTS,
+    FaultKind.CPU_QUOTA,
+    FaultKind.CALIBRATED_TIMERS,
+    FaultKind.FALSE_DROP_NOTICES,
+    FaultKind.ADD_HONEST_FOLLOWER,
+)
+"""The faults under which that limit holds."""
 
 
 def check_drop_reasons(cluster: SimulatedCluster) -> Iterator[str]:
@@ -58,27 +69,37 @@ def _is_reason_true(drop: DropRecord, cluster: SimulatedCluster) -> bool:
             return drop.unconfirmed_count >= min(
                 capacity, limits.max_nonce_gapped_per_sender
             )
-        case DropReason.QUARANTINED if "time budget" in transaction.detail:
-            return transaction_cpu_ms(raw) > drop.round_timeout_ms
-        case DropReason.QUARANTINED if "disagree" in transaction.detail:
-            honest = [host.signer.address for host in cluster.honest_hosts]
-            return any(
-                block.header.coinbase in honest and raw in block.transactions
-                for block in history.rejected_blocks
-            )
+        case DropReason.QUARANTINED:
+            causes = transaction.detail.split(", or ")
+            return any(_is_cause_true(cause, drop, cluster) for cause in causes)
         case _:
             # Simulated clients can always pay, and send only valid transactions.
             return False
+
+
+def _is_cause_true(cause: str, drop: DropRecord, cluster: SimulatedCluster) -> bool:
+    """Check one of the alternative causes that the validators' notices give."""
+    raw = drop.transaction.raw_transaction
+    if "time budget" in cause:
+        return transaction_cpu_ms(raw) > promised_time_budget_ms(drop.consensus_config)
+    # Simulated blocks may keep failing only because the executors disagree.
+    honest = [host.signer.address for host in cluster.honest_hosts]
+    return ("disagree" in cause or "kept failing" in cause) and any(
+        block.header.coinbase in honest and raw in block.transactions
+        for block in cluster.history.rejected_blocks
+    )
 
 
 def check_delay_from_slow_transaction(cluster: SimulatedCluster) -> Iterator[str]:
     """Check the latency of all payments, if no fault of a host or link adds to it."""
     plan = cluster.plan
     kinds = {fault.kind for fault in plan.faults}
-    if not kinds or kinds - set(SEND_ONCE_FAULTS) or plan.possible_equivocators:
+    if not kinds or kinds - set(FAULTS_WITHOUT_DELAY) or plan.possible_equivocators:
         return
     history = cluster.history
-    limit_ms = MAX_DELAY_IN_ROUND_TIMEOUTS * cluster.genesis.consensus.round_timeout_ms
+    config = cluster.genesis.consensus
+    limit_ms = config.round_timeout_ms * config.round_timeout_cap_factor
+    limit_ms += int(MAX_DELAY_IN_EXECUTIONS * slow_transaction_duration_s(plan) * 1000)
     final_at_ms = _finalization_times_ms(history)
     for tx_hash, submission in history.submissions.items():
         start_ms = max(submission.at_ms, plan.genesis_at_s * 1000)

@@ -278,16 +278,16 @@ class ExecutionTimeModel:
         self, block: bytes, limit_ms: int | None, cpu_ms: int = 0
     ) -> None:
         """Account for one execution of `block`, whose transactions need `cpu_ms`.
-        Raises ExecutionTimeout.
+        Raises ExecutionTimeout. As in the real executors, the limit is CPU time.
         """
         if self.slow_block_duration_s:
             self._block_durations_s.setdefault(block, self.slow_block_duration_s)
         cost_s = self._block_durations_s.get(block, 0.0)
-        cost_s += cpu_ms / 1000 / self.cpu_share
-        if limit_ms is not None and cost_s * 1000 > limit_ms:
-            self._accumulated_duration_s += limit_ms / 1000
+        if limit_ms is not None and cost_s * 1000 + cpu_ms > limit_ms:
+            self.spend_cpu_time(limit_ms)
             raise ExecutionTimeout(f"not executed within {limit_ms} ms")
         self._accumulated_duration_s += cost_s
+        self.spend_cpu_time(cpu_ms)
 
     def read_and_reset_elapsed_seconds(self) -> float:
         """Return the time charged since the previous call."""

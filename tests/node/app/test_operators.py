@@ -4,15 +4,12 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
-from itertools import count
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import aiohttp
 import pytest
 
-from chandlery.node.app import gas_cap
 from chandlery.node.app.main import Node, open_node
 from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.config import load_config
@@ -25,8 +22,6 @@ from tests.node.driver.cluster import CHAIN_ID, CUSTOMERS, DEADLINE_S, FAST
 from tests.node.driver.test_outcomes import signed
 
 pytestmark = pytest.mark.slow
-
-ENDLESS = bytes.fromhex("5b5f56")
 
 
 @asynccontextmanager
@@ -56,42 +51,14 @@ async def get(node: Node, path: str) -> tuple[int, str]:
         return answer.status, await answer.text()
 
 
-async def test_node_rejects_a_transaction_for_high_gas_use_but_not_a_high_gas_limit(
+async def test_configured_time_budget_does_not_change_the_round_timeout(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(gas_cap, "per_transaction_gas_cap", lambda *_: 100_000)
+    monkeypatch.setenv("CHANDLERY_TXPOOL_TIME_BUDGET_MS", str(10**9))
     async with first_node(tmp_path, 1) as node:
-        heavy = signed(CUSTOMERS[0], 0, to=b"", data=ENDLESS, gas=FAST.gas_limit)
-        with pytest.raises(RpcError, match="more than 100000 gas"):
-            await ask(node, "eth_sendRawTransaction", heavy)
-        light = signed(CUSTOMERS[0], 0, gas=FAST.gas_limit)
-        receipt = await ask(node, "eth_sendRawTransactionSync", light)
-        assert int(receipt["gasUsed"], 16) == 21_000
-
-
-async def test_follower_refuses_a_transaction_that_exceeds_the_time_budget(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("chandlery.node.driver.driver.Driver.is_validator", False)
-    monkeypatch.setattr(gas_cap, "MIN_GAS_CAP", 100_000)
-    monkeypatch.setattr(gas_cap, "time", SimpleNamespace(thread_time=count().__next__))
-    async with first_node(tmp_path, 1) as node:
-        slow = signed(CUSTOMERS[0], 0, to=b"", data=ENDLESS, gas=200_000)
-        with pytest.raises(RpcError, match="time budget"):
-            await ask(node, "eth_sendRawTransaction", slow)
-        [listed] = node.consensus_driver.status().slow_transactions
-        assert listed.hash == keccak256(slow)
-        light = signed(CUSTOMERS[0], 0, gas=200_000)
-        receipt = await ask(node, "eth_sendRawTransactionSync", light)
-        assert int(receipt["gasUsed"], 16) == 21_000
-
-
-def test_gas_cap_grows_with_the_round_timeout_and_is_lower_with_py_evm() -> None:
-    assert gas_cap.per_transaction_gas_cap("native", 500) == 60_000_000
-    assert gas_cap.per_transaction_gas_cap("native", 2_000) == 240_000_000
-    assert (
-        gas_cap.per_transaction_gas_cap("native, verified with pyevm", 500) == 8_000_000
-    )
+        driver = node.consensus_driver
+        assert driver._context.time_budget_ms == 10**9
+        assert driver.consensus_config.round_timeout_ms == FAST.round_timeout_ms
 
 
 async def test_transaction_status_shows_whether_it_was_dropped_or_included(

@@ -185,7 +185,7 @@ SLOW = {"hash": "0x510e", "height": 7, "budget_ms": 500}
         (well(ready=False), "not ready"),
         (well(disputed_transactions=[DISPUTE]), "transaction 0xd15b"),
         (well(slow_transactions=[SLOW]), "transaction 0x510e"),
-        (well(slow_transactions=[SLOW]), "round_timeout_ms"),
+        (well(slow_transactions=[SLOW]), "time_budget_ms"),
     ],
 )
 def test_all_commands_give_the_same_diagnosis(

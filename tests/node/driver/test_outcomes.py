@@ -139,11 +139,11 @@ class Timed(PyEvmExecutor):
         return replace(built, refused_transactions=((at, error),))
 
 
-async def test_slow_transaction_is_dropped_only_if_it_outlasts_the_round_timeout(
+async def test_slow_transaction_is_dropped_only_if_it_exceeds_the_time_budget(
     tmp_path: Path,
 ) -> None:
     consensus = replace(FAST, build_time_ms=10)
-    budget_ms = consensus.round_timeout_ms
+    budget_ms = consensus.round_timeout_ms * consensus.round_timeout_cap_factor
     cluster = Cluster(tmp_path, 1, consensus)
     [node] = cluster.nodes
     node.executor_of = Timed

@@ -1,11 +1,13 @@
 """Tests the CPU time budget of a transaction on both executors."""
 
+import math
 import time
 from contextlib import closing
 from dataclasses import replace
 
 import pytest
 
+from chandlery.node.driver.context import GAS_PER_BUDGET_MS
 from chandlery.node.execution.executor import BUILD_TIMEOUT_MESSAGE
 from chandlery.node.execution.pyevm import PyEvmExecutor
 from chandlery.node.execution.reference import blocks
@@ -39,6 +41,28 @@ def test_slow_transaction_is_aborted_and_leaves_no_trace(tmp_path, kind, work):
         [(_, error)] = built.refused_transactions
         assert error.message == BUILD_TIMEOUT_MESSAGE
         assert built.block == chain.build([]).block
+
+
+@pytest.mark.parametrize("kind", ["pyevm", "native"])
+@pytest.mark.parametrize(
+    ("precompile", "data"),
+    [
+        (0x05, (2**20).to_bytes(32) * 3),
+        (0x08, bytes(192 * 600 + 1)),
+        (0x09, b"\xff" * 4 + bytes(209)),
+    ],
+    ids=["unaffordable modexp", "pairing of a wrong length", "unaffordable blake2f"],
+)
+def test_call_that_fails_at_once_is_not_too_slow(tmp_path, kind, precompile, data):
+    if kind == "native":
+        pytest.importorskip("chandlery_native")
+    gas = 29_000_000
+    smallest_budget_ms = math.ceil(gas / GAS_PER_BUDGET_MS)
+    with closing(open_executor(kind, tmp_path, GENESIS)) as executor:
+        failing = Draft(precompile.to_bytes(20), data=data, gas=gas).sign("bob")
+        limits = replace(LIMITS, timeout_ms=smallest_budget_ms)
+        built = LocalChain(executor, GENESIS).build([failing], limits)
+    assert not built.refused_transactions
 
 
 def test_pause_during_a_transaction_does_not_use_up_its_budget(tmp_path, monkeypatch):

@@ -344,10 +344,3 @@ def test_calibrated_full_block_executes_within_maximum_round_timeout() -> None:
 def test_calibration_measures_py_evm_gas_per_second() -> None:
     speed = benchmark_executor("pyevm")
     assert 0 < speed.gas_per_s < float("inf")
-    assert 0 < speed.slowest_gas_per_s < float("inf")
-
-
-def test_calibrated_round_timeout_allows_for_the_slowest_work_per_gas() -> None:
-    speed = ExecutorCalibration("x", 1e9, slowest_gas_per_s=5e5)
-    fitted = speed.tune_gas_limit_and_timeouts(ConsensusConfig(), 1)
-    assert fitted.round_timeout_ms == 2_000

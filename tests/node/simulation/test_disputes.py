@@ -105,21 +105,11 @@ def test_disputed_transaction_is_named_and_the_others_are_included(
         others = [payment(5), *(payment(a, n) for a in (6, 7) for n in range(15))]
         await world.hosts["A"].submit([*others, disputed, payment(5, 2)])
         await until(lambda: are_final(world, others))
-        await until(lambda: named(world))
+        pools = [host.driver.pool for host in world.running_honest_hosts()]
+        await until(lambda: all(keccak256(disputed) not in pool for pool in pools))
         assert named(world) == {keccak256(disputed)}
-        # Validators without evidence keep the transaction, but it starts no blocks.
-        hosts = world.running_honest_hosts()
-        await until(
-            lambda: not any(h.driver._context.has_executable_transaction for h in hosts)
-        )
-        if bug is miscompute and not dead:
-            pools = [host.driver.pool for host in hosts]
-            await until(lambda: all(keccak256(disputed) not in pool for pool in pools))
-            await world.hosts["A"].submit([payment(5, 1)])
-            await until(lambda: are_final(world, [payment(5, 1), payment(5, 2)]))
-        # Once the dead validator is back, a quorum shares a result and includes it.
-        for name in faulty if dead else "":
-            del world.hosts[name].ledger._apply_transactions
+        await world.hosts["A"].submit([payment(5, 1)])
+        await until(lambda: are_final(world, [payment(5, 1), payment(5, 2)]))
 
     run(scenario, size, client_count=1)
 

@@ -1,10 +1,17 @@
-"""Tests that no outage drops a transaction, and no slow one holds up the others."""
+"""Tests that an accepted transaction is included, or dropped for a true reason."""
 
 import asyncio
+import math
 from dataclasses import replace
 
 import pytest
 
+from chandlery.node.chain.genesis import NEW_NETWORK_CONSENSUS_CONFIG
+from chandlery.node.driver import drops
+from chandlery.node.driver.heavy import HeavyTransactions
+from chandlery.node.gossip.drop_notices import DropCause, DropNotice
+from chandlery.node.gossip.messages import DropNotices
+from chandlery.node.networks.calibration import ExecutorCalibration
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.simulation.clients import PAYEE_ADDRESS, client_account_address
 from chandlery.node.simulation.machine.ledger import (
@@ -19,15 +26,28 @@ from chandlery.node.simulation.plan import (
     plan_from_seed,
 )
 from chandlery.node.simulation.run import simulate_with_setup
+from chandlery.node.simulation.world import simulation_consensus_config
 from chandlery.node.txpool.pool import TxPool
 from chandlery.node.txpool.queues import DropReason, TransactionsForBlock
-from tests.node.simulation.test_disputes import payment
+from tests.node.simulation.test_disputes import are_final, payment, until
 
 SEND_ONCE = Fault(1.0, 1.0, FaultKind.SEND_ONCE, ("A",))
+REAL_TIMERS = Fault(0.0, math.inf, FaultKind.CALIBRATED_TIMERS, (), 500)
+FOLLOWER = Fault(0.0, math.inf, FaultKind.ADD_HONEST_FOLLOWER, ("Y",))
+BUDGET_MS = 8_000
 
 
-def slow_transaction(cpu_ms):
-    return Fault(2.0, 2.0, FaultKind.SLOW_TRANSACTION, ("A",), cpu_ms)
+def slow_transaction(cpu_ms, host="A"):
+    return Fault(2.0, 2.0, FaultKind.SLOW_TRANSACTION, (host,), cpu_ms)
+
+
+def lasting(kind, hosts, value=0.0):
+    return Fault(0.0, math.inf, kind, tuple(hosts), value)
+
+
+def compute(account, cpu_ms, nonce=0):
+    sender = client_account_address(account)
+    return encode_transaction(sender, nonce, TX_KIND_COMPUTE, PAYEE_ADDRESS, cpu_ms)
 
 
 def run(size, *faults, until_s=8.0, scenario=None):
@@ -55,38 +75,123 @@ def test_payment_that_is_sent_once_survives_a_long_one_way_outage(size):
     assert is_everything_included(history)
 
 
-@pytest.mark.parametrize("size", [1, 3, 4])
-def test_transaction_over_the_time_budget_is_dropped_by_every_validator(size):
-    findings, history = run(size, SEND_ONCE, slow_transaction(1_001), until_s=12.0)
+def test_simulated_real_timers_are_those_of_a_new_network():
+    speed = ExecutorCalibration("native", 1e9)
+    real = speed.tune_gas_limit_and_timeouts(NEW_NETWORK_CONSENSUS_CONFIG, 1)
+    assert simulation_consensus_config(1, real.round_timeout_ms) == real
+
+
+@pytest.mark.parametrize("size", [1, 2, 3, 4, 7])
+def test_every_node_drops_a_transaction_over_the_budget_and_frees_its_nonce(size):
+    """The client's follower is connected to only one validator."""
+    links = [
+        lasting(FaultKind.MISSING_LINK, "Y" + name) for name in "BCDEFG"[: size - 1]
+    ]
+    slow = slow_transaction(BUDGET_MS + 1, "Y")
+    findings, history = run(size, REAL_TIMERS, FOLLOWER, *links, slow)
     assert not findings
-    assert len(history.drops) == size
+    assert len(history.drops) == size + 1
     assert all("time budget" in drop.transaction.detail for drop in history.drops)
+    assert len(history.acknowledged_transactions) == 1
 
 
-@pytest.mark.parametrize("size", [1, 4])
-@pytest.mark.parametrize("cpu_share", [1.0, 0.1])
-def test_transaction_within_the_time_budget_is_never_dropped(size, cpu_share):
-    quota = Fault(0.0, 20.0, FaultKind.CPU_QUOTA, tuple("ABCD"[:size]), cpu_share)
-    findings, history = run(size, quota, slow_transaction(1_000), until_s=20.0)
+@pytest.mark.parametrize(("size", "dead"), [(1, ""), (3, ""), (4, ""), (4, "D")])
+@pytest.mark.parametrize("cpu_ms", [120, 500, BUDGET_MS])
+@pytest.mark.parametrize("cpu_share", [1.0, 0.15])
+def test_transaction_within_the_time_budget_is_included(size, dead, cpu_ms, cpu_share):
+    quota = lasting(FaultKind.CPU_QUOTA, "ABCD"[:size], cpu_share)
+    crashes = [lasting(FaultKind.KILL, name) for name in dead]
+    slow = slow_transaction(cpu_ms)
+    findings, history = run(size, REAL_TIMERS, quota, *crashes, SEND_ONCE, slow)
     assert not findings
     assert is_everything_included(history)
 
 
-def test_payments_overtake_several_slow_transactions():
+def test_checker_finds_rounds_that_are_too_short_under_a_quota(monkeypatch):
+    monkeypatch.setattr(HeavyTransactions, "min_round_ms", lambda _: 0)
+    quota = lasting(FaultKind.CPU_QUOTA, "A", 0.15)
+    findings, _ = run(1, REAL_TIMERS, quota, slow_transaction(2_000))
+    assert "still holds the slow transaction" in findings
+
+
+def test_checker_finds_a_follower_that_hides_a_drop(monkeypatch):
+    monkeypatch.setattr(drops.DropCoordinator, "on_notices", lambda *_: None)
+    findings, _ = run(1, FOLLOWER, slow_transaction(20_000, "Y"))
+    assert "Y still holds the slow transaction" in findings
+
+
+@pytest.mark.parametrize("size", [2, 3, 4])
+def test_one_validator_cannot_make_another_node_drop_a_transaction(size, monkeypatch):
+    faults = (
+        FOLLOWER,
+        lasting(FaultKind.FALSE_DROP_NOTICES, "B"),
+        slow_transaction(3_000, "Y"),
+    )
+    findings, history = run(size, *faults)
+    assert not findings
+    assert is_everything_included(history)
+    monkeypatch.setattr(drops, "notices_needed", lambda _: 1)
+    assert "false reason" in run(size, *faults)[0]
+
+
+@pytest.mark.parametrize(
+    ("named", "signer", "age_s", "is_dropped"),
+    [
+        ("C", "C", 0, True),
+        ("B", "B", 0, False),
+        ("C", "B", 0, False),
+        ("Y", "Y", 0, False),
+        ("C", "C", drops.NOTICE_LIFETIME_S, False),
+    ],
+)
+def test_second_notice_counts_only_if_current_and_signed_by_another_validator(
+    named, signer, age_s, is_dropped
+):
+    async def scenario(world):
+        hosts = world.hosts
+        driver = hosts["A"].driver
+        waiting = payment(5, nonce=1)
+        await hosts["A"].submit([waiting])
+
+        def notice(named, signer, age_s):
+            timestamp = driver.head.header.timestamp - age_s
+            address = hosts[named].signer.address
+            return DropNotice(
+                address, keccak256(waiting), DropCause.DISPUTED, 1, timestamp
+            ).signed_by(hosts[signer].signer, driver._context.signing_domain)
+
+        message = DropNotices((notice("B", "B", 0), notice(named, signer, age_s)))
+        driver.peer_dispatcher.on_message(hosts["B"].signer.address, message)
+        assert (keccak256(waiting) not in driver.pool) == is_dropped
+
+    run(4, FOLLOWER, scenario=scenario)
+
+
+def test_follower_learns_of_a_drop_whose_notices_it_missed():
+    deaf = Fault(1.0, 40.0, FaultKind.DROP_INBOUND_MESSAGES, ("Y",))
+    findings, history = run(
+        4, FOLLOWER, deaf, slow_transaction(20_000, "Y"), until_s=40
+    )
+    assert not findings
+    assert [drop.host for drop in history.drops if drop.at_ms > 40_000] == ["Y"]
+
+
+@pytest.mark.parametrize("size", [1, 4])
+@pytest.mark.parametrize("cpu_ms", [3_007, 9_007])
+def test_payments_overtake_several_heavy_transactions(size, cpu_ms):
+    """The checkers limit each payment's delay to that of one heavy transaction."""
+
     async def scenario(world):
         await asyncio.sleep(2)
-        senders = map(client_account_address, (1, 2, 3, 4, 7))
-        await world.hosts["A"].submit(
-            [
-                encode_transaction(s, 0, TX_KIND_COMPUTE, PAYEE_ADDRESS, 9_007)
-                for s in senders
-            ]
-        )
-        await asyncio.sleep(20)
+        host = world.hosts["A"]
+        heavy = [compute(account, cpu_ms) for account in (1, 2, 3, 4, 7)]
+        await host.submit(heavy)
+        await until(lambda: not any(keccak256(r) in host.driver.pool for r in heavy))
+        assert are_final(world, heavy) == (cpu_ms <= BUDGET_MS)
 
-    findings, history = run(4, SEND_ONCE, slow_transaction(9_000), scenario=scenario)
+    slow = slow_transaction(cpu_ms)
+    findings, _ = run(size, REAL_TIMERS, SEND_ONCE, slow, scenario=scenario)
     assert not findings
-    assert history.drops
 
 
 def test_checker_finds_a_builder_without_a_time_budget(monkeypatch):
@@ -96,7 +201,7 @@ def test_checker_finds_a_builder_without_a_time_budget(monkeypatch):
         return build(self, parent, env, raws, replace(limits, timeout_ms=10**9))
 
     monkeypatch.setattr(LedgerExecutor, "build", build_without_limit)
-    findings, _ = run(4, SEND_ONCE, slow_transaction(3_500))
+    findings, _ = run(4, SEND_ONCE, slow_transaction(60_000))
     assert "delay: payment" in findings
 
 

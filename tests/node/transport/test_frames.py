@@ -33,6 +33,7 @@ from chandlery.node.consensus.messages import (
     RoundChangeMessage,
 )
 from chandlery.node.driver.ports import WireMessage
+from chandlery.node.gossip.drop_notices import DropCause, DropNotice
 from chandlery.node.gossip.messages import (
     MAX_BATCH_TRANSACTIONS,
     MAX_BLOCKS_PER_RESPONSE,
@@ -42,8 +43,10 @@ from chandlery.node.gossip.messages import (
     Blocks,
     CollectedSignatures,
     CollectSignatures,
+    DropNotices,
     GetBlockByDigest,
     GetBlocks,
+    GetDropNotices,
     GetSignatures,
     GetTransactions,
     NodeRecords,
@@ -107,6 +110,10 @@ MESSAGES: list[WireMessage] = [
     Unlinked((ADDRESS, Address(bytes(20)))),
     Unlinked(()),
     OldestBlock(512),
+    GetDropNotices((DIGEST,)),
+    DropNotices(
+        (DropNotice(ADDRESS, DIGEST, DropCause.DISPUTED, 8, 9, RECORD.signature),)
+    ),
     CollectSignatures(6, ADDRESS, (ADDRESS,), 2_000),
     CollectedSignatures(6, (ADDRESS,), (b"message",)),
     NodeRecords("", ()),
@@ -157,6 +164,8 @@ def test_each_message_type_is_charged_its_defined_rate_limit_cost() -> None:
     assert [costs.pop(kind) for kind in questions] == [DATA_REQUEST_TOKEN_COST] * 4
     assert costs.pop(CollectSignatures) == COLLECT_SIGNATURES_TOKEN_COST
     assert costs.pop(NodeRecords) == 3  # Each record may need a signature check.
+    assert costs.pop(GetDropNotices) == DATA_REQUEST_TOKEN_COST
+    assert costs.pop(DropNotices) == 2  # So may each notice.
     assert set(costs.values()) == {1}
 
 
@@ -172,7 +181,7 @@ def test_frames_are_decoded_lazily() -> None:
 
 def test_frame_kinds_have_fixed_wire_numbers() -> None:
     kinds = {msgpack.unpackb(encode_frame(message))[0] for message in MESSAGES}
-    assert sorted(kinds) == [kind.value for kind in FrameKind] == list(range(16))
+    assert sorted(kinds) == [kind.value for kind in FrameKind] == list(range(18))
     status = encode_frame(Status(7, DIGEST, 3, has_log=False)).hex()
     assert status == "950407c420" + DIGEST.hex() + "0300"
 
@@ -186,7 +195,7 @@ MALFORMED = {
     "no array": (b"\x05", "expected an array"),
     "invalid byte": (b"\xc1", "expected an array"),
     "no kind": (b"\x90", "malformed msgpack"),
-    "unknown kind": (frame(16, 1), "expected a number from 0 to 15"),
+    "unknown kind": (frame(18, 1), "expected a number from 0 to 17"),
     "seen from nowhere": (
         frame(FrameKind.NODE_RECORDS, b"anna", []),
         "a node's record",
