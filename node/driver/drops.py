@@ -130,7 +130,9 @@ class DropCoordinator:
         for notice in message.notices:
             if notice.tx_hash not in context.pool or not self._is_current(notice):
                 continue
-            if self._notice_of(notice.validator, notice.tx_hash) is None:
+            # A restarted validator, perhaps with a higher budget, decides afresh.
+            is_own = notice.validator == context.ports.signer.address
+            if not is_own and self._notice_of(notice.validator, notice.tx_hash) is None:
                 verifier = context.ports.signature_verifier
                 if not notice.has_valid_signature(context.signing_domain, verifier):
                     context.ports.network.report(peer, "it sent a forged drop notice")

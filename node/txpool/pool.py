@@ -634,10 +634,10 @@ class TxPool:
             queue.nonce_gapped_count > self.limits.max_nonce_gapped_per_sender
             or self._nonce_gapped_count > self.limits.max_nonce_gapped_transactions
         ):
+            entry = self._remove_entry(queue, queue.last_entry())
+            detail = str(RefusalReason.TOO_MANY_NONCE_GAPPED)
             dropped.append(
-                DroppedTransaction.from_evicted_entry(
-                    self._remove_entry(queue, queue.last_entry())
-                )
+                DroppedTransaction.from_entry(entry, DropReason.EVICTED, detail)
             )
         return dropped
 

@@ -64,11 +64,13 @@ def _is_reason_true(drop: DropRecord, cluster: SimulatedCluster) -> bool:
             if transaction.detail:
                 return age_on_host_ms >= limits.nonce_gapped_lifetime_ms
             return age_on_host_ms >= limits.transaction_lifetime_ms
+        case DropReason.EVICTED if "missing nonce" in transaction.detail:
+            return drop.unconfirmed_count > min(
+                limits.max_nonce_gapped_transactions, limits.max_nonce_gapped_per_sender
+            )
         case DropReason.EVICTED:
             capacity, _ = limits.max_count_and_bytes(is_local=True)
-            return drop.unconfirmed_count >= min(
-                capacity, limits.max_nonce_gapped_per_sender
-            )
+            return drop.unconfirmed_count >= capacity
         case DropReason.QUARANTINED:
             causes = transaction.detail.split(", or ")
             return any(_is_cause_true(cause, drop, cluster) for cause in causes)
