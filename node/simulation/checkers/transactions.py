@@ -10,7 +10,7 @@ from chandlery.node.simulation.machine.ledger import (
     sender_and_nonce,
     transaction_cpu_ms,
 )
-from chandlery.node.simulation.plan import SEND_ONCE_FAULTS, FaultKind
+from chandlery.node.simulation.plan import SEND_ONCE_FAULTS, FaultKind, quorum_size
 from chandlery.node.simulation.world import (
     SimulatedCluster,
     promised_time_budget_ms,
@@ -21,7 +21,7 @@ from chandlery.node.txpool.queues import DropReason
 CLOCK_ROUNDING_MS = 2
 MAX_DELAY_IN_EXECUTIONS = 3
 """While a slow transaction is the only fault, a payment may wait for this many of its
-executions, and for one maximum round timeout.
+executions, and for the rounds in which a quorum of proposers starts one each.
 """
 FAULTS_WITHOUT_DELAY = (
     *SEND_ONCE_FAULTS,
@@ -100,7 +100,9 @@ def check_delay_from_slow_transaction(cluster: SimulatedCluster) -> Iterator[str
         return
     history = cluster.history
     config = cluster.genesis.consensus
-    limit_ms = config.round_timeout_ms * config.round_timeout_cap_factor
+    # The first three rounds together are shorter than the longest one.
+    long_rounds = max(1, quorum_size(plan.validator_count) - 2)
+    limit_ms = long_rounds * config.round_timeout_ms * config.round_timeout_cap_factor
     limit_ms += int(MAX_DELAY_IN_EXECUTIONS * slow_transaction_duration_s(plan) * 1000)
     final_at_ms = _finalization_times_ms(history)
     for tx_hash, submission in history.submissions.items():
