@@ -172,7 +172,7 @@ def test_scaling_table_shows_servers_bottleneck_and_gain_of_each_step(result):
     assert [(row[1], row[-2].split(",")[0], row[-1]) for row in rows] == [
         ("3", "web", ""),
         ("4", "web", "2.0 x step 1"),
-        ("6", "database", "1.2 x step 2"),
+        ("6", "database", "1.2 x step 2: no clear change"),
         ("8", "database", f"1.0 x step 3: {no_gain}"),
         ("4", "validator", ""),
         ("7", "validator", f"0.8 x step 5: {no_gain}"),
