@@ -312,7 +312,8 @@ def _add_run_arguments(parser: argparse.ArgumentParser) -> None:
         action="append",
         metavar="NAME",
         help="a topology, validators-N, chain=URL, service=URL, chain=DESCRIPTOR or "
-        "central=DESCRIPTOR; a topology takes the suffixes -web-N and -replicas-N, "
+        "central=DESCRIPTOR; a topology takes the suffixes -web-N, -replicas-N "
+        "and -dbsize-N, "
         "validators-N takes -pyevm, -native, -plain, -proven, -followers-N and "
         "-blocks-Nms, and both take -size-N, -detect-Ns and @VARIANT (repeatable; "
         "default: the scenario's targets)",

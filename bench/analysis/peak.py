@@ -18,11 +18,13 @@ from chandlery.bench.analysis.sweep import (
     SATURATED_CPU_FRACTION,
     ServerLoad,
     blocks_per_s_between,
+    busiest_server,
     disturbance_from_checks,
     machine_cpu_checks,
     server_and_machine_cpu_use,
     validity_limits_for_sweep,
 )
+from chandlery.bench.analysis.tiers import TierUsage, tier_usage
 from chandlery.bench.analysis.validity import (
     measure_machine_load,
     observer_lag_checks,
@@ -67,6 +69,7 @@ class PeakRound:
     """The fraction of the machine's CPU that other programs or a hypervisor took."""
     sessions_per_s_by_clients: dict[int, float] = field(default_factory=dict)
     """The goodput at each level of the ladder from which `clients` was chosen."""
+    tier_usage: TierUsage = field(default_factory=TierUsage)
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,8 +128,8 @@ class Peak:
 
     @property
     def bottleneck(self) -> ServerLoad | None:
-        """The server that used the most CPU."""
-        return max(self.server_loads, key=lambda s: s.used_cores, default=None)
+        """The server that used the most CPU, relative to its allowance."""
+        return busiest_server(self.server_loads)
 
     def cpu_s_per_session(self, server: ServerLoad) -> float:
         """Return the CPU demand of one of `server_loads`."""
@@ -209,6 +212,7 @@ def count_peak_round(
         limits_hit=limits_hit_in_trial(raw),
         competing_cpu_fraction=machine_load.competing_cpu_fraction,
         sessions_per_s_by_clients=_goodput_by_clients(loop.ladder),
+        tier_usage=tier_usage(raw, start_s, end_s),
     )
 
 

@@ -132,10 +132,12 @@ def fit_capacity_model(
     result: RunResult, target: TargetResult, mix: str | None = None
 ) -> CapacityModel | None:
     """Fit a target's model under a mix, by default the scenario's own. Return None
-    unless a server used up its CPU allowance at the peak.
+    unless its servers are equal, and one used up its CPU allowance at the peak.
     """
     peak = target.peak(mix)
     if peak is None or peak.lower_bound_reason:
+        return None
+    if not _has_equal_servers(peak):
         return None
     bottleneck = peak.bottleneck
     if bottleneck is None or not bottleneck.allowed_cores:
@@ -161,6 +163,10 @@ def fit_capacity_model(
     return CapacityModel(
         target.name, dict(counts), bottleneck.allowed_cores, demands, usable, peak.mix
     )
+
+
+def _has_equal_servers(peak: Peak) -> bool:
+    return len({server.allowed_cores for server in peak.server_loads}) == 1
 
 
 def _expected_orders_per_s(result: RunResult, peak: Peak) -> float:
@@ -222,7 +228,7 @@ def check_projection_accuracy(result: RunResult) -> Iterator[ProjectionAccuracy]
             name = step.target.name
             if architecture_name(name) != model.target_name_without_numbers:
                 continue
-            if step.peak is None:
+            if step.peak is None or not _has_equal_servers(step.peak):
                 continue
             if step.server_counts.keys() != model.server_counts.keys():
                 continue

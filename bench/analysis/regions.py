@@ -13,6 +13,7 @@ from chandlery.bench.workload.scenario import (
     Scenario,
 )
 from chandlery.bench.workload.schedule import shard_of_customer
+from chandlery.bench.workload.shop import PAGE_LOAD_OPERATION
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,6 +31,7 @@ class SiteResult:
     order_p95_ms: float | None
     sessions_after_fault: Annotated[int, JsonKey("after_fault")]
     sessions_served_after_fault: Annotated[int, JsonKey("served_after")]
+    page_p50_ms: float | None = None
 
 
 def site_results(
@@ -42,12 +44,13 @@ def site_results(
     count = len(scenario.sites)
     read = "read"
     order = "measured"
-    group_of = {scenario.workload.main_read: read}
+    page = "page"
+    group_of = {PAGE_LOAD_OPERATION: page, scenario.workload.main_read: read}
     group_of |= dict.fromkeys(scenario.workload.counted, order)
     histograms = {
         (site, operation): LatencyHistogram()
         for site in range(count)
-        for operation in (read, order)
+        for operation in (read, order, page)
     }
     for record in baseline if count else ():
         key = (
@@ -73,6 +76,7 @@ def site_results(
             histograms[index, order].quantile_ms(0.95),
             len(sessions_by_site[index]),
             sum(sessions_by_site[index].values()),
+            histograms[index, page].quantile_ms(0.5),
         )
         for index, site in enumerate(scenario.sites)
     ]

@@ -17,8 +17,9 @@ from chandlery.bench.analysis.comparison import (
 )
 from chandlery.bench.analysis.peak import Peak
 from chandlery.bench.analysis.run import RunResult, TargetResult
-from chandlery.bench.analysis.sweep import ServerLoad
-from chandlery.bench.workload.scenario import HOLIDAY_LOAD_CURVE
+from chandlery.bench.analysis.sweep import SATURATED_CPU_FRACTION, ServerLoad
+from chandlery.bench.analysis.tiers import TierUsage
+from chandlery.bench.workload.scenario import HOLIDAY_LOAD_CURVE, Scenario
 
 BUSIEST_HOUR_TO_MEAN_RATIO = max(HOLIDAY_LOAD_CURVE) / mean(HOLIDAY_LOAD_CURVE)
 DAILY_VISITS_TO_PEAK_RATE_FACTOR = BUSIEST_HOUR_TO_MEAN_RATIO / 86_400
@@ -46,8 +47,43 @@ class ScalingStep:
 
     @property
     def cores(self) -> float:
-        """The CPU allowance of each server, or 0 if it is unknown."""
-        return max((s.allowed_cores or 0.0 for s in self.servers), default=0.0)
+        """The CPU allowance of the smallest server, or 0 if it is unknown."""
+        return min((s.allowed_cores or 0.0 for s in self.servers), default=0.0)
+
+    def cores_for(self, role: str) -> float:
+        """Return the CPU allowance of a role's servers, or `cores` if there is none."""
+        sizes = (s.allowed_cores or 0.0 for s in self.servers if s.role == role)
+        return max(sizes, default=self.cores)
+
+    @property
+    def total_cores(self) -> float:
+        """The CPU allowance of all servers together."""
+        return sum(server.allowed_cores or 0.0 for server in self.servers)
+
+    @property
+    def saturated_role(self) -> str:
+        """The role of the server whose CPU limited the peak, or ""."""
+        if self.peak is None or self.peak.lower_bound_reason:
+            return ""
+        server = self.peak.bottleneck
+        if server is None or (server.utilization or 0) < SATURATED_CPU_FRACTION:
+            return ""
+        return server.role
+
+    @property
+    def database_cpu_ms_per_session(self) -> float | None:
+        """The CPU time of all database servers, or None if there is no separate one."""
+        if self.peak is None:
+            return None
+        databases = [s for s in self.peak.server_loads if s.role == "database"]
+        if not databases:
+            return None
+        return 1000 * sum(map(self.peak.cpu_s_per_session, databases))
+
+    @property
+    def tier_usage(self) -> TierUsage:
+        """The use of the standbys, the cache and the edges in the median round."""
+        return self.peak.median_round.tier_usage if self.peak else TierUsage()
 
     @property
     def is_chain(self) -> bool:
@@ -103,6 +139,7 @@ class ScalingStep:
         return (
             self.is_chain == other.is_chain
             and 0 < other.cores <= self.cores
+            and other.cores_for("database") <= self.cores_for("database")
             and len(other.servers) <= len(self.servers)
             and all(other.server_counts[role] <= counts[role] for role in counts)
             and (not self.is_chain or other.server_counts <= counts)
@@ -128,11 +165,23 @@ def differ_clearly(
     return comparison.outcome is not Outcome.NOT_DISTINGUISHED
 
 
+def is_mix_skipped(scenario: Scenario, target: TargetResult, mix: str | None) -> bool:
+    """Return whether a target was left out of a mix on purpose."""
+    if any(counted.mix == mix for counted in target.peak_rounds):
+        return False
+    return any(
+        one.name == mix and one.targets and target.name not in one.targets
+        for one in scenario.mixes
+    )
+
+
 def scaling_steps(result: RunResult, mix: str | None = None) -> list[ScalingStep]:
-    """Return a step for each target under a mix, by default the scenario's own."""
+    """Return a step for each target of a mix, by default the scenario's own."""
     margin = result.scenario.trials.equivalence_ratio
     steps: list[ScalingStep] = []
     for number, target in enumerate(result.targets, 1):
+        if is_mix_skipped(result.scenario, target, mix):
+            continue
         peak = target.peak(mix)
         if peak is not None:
             loads = peak.server_loads

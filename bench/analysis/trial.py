@@ -46,6 +46,7 @@ from chandlery.bench.analysis.terms import (
     why_not_audited,
     workload_wording,
 )
+from chandlery.bench.analysis.tiers import edge_hit_ratio
 from chandlery.bench.analysis.validity import (
     MachineLoad,
     ValidityCheck,
@@ -168,6 +169,7 @@ class TrialResult:
         field(default_factory=list)
     )
     limits_hit: list[LimitHitCount] = field(default_factory=list)
+    edge_hit_ratio: float | None = None
     workload: WorkloadProfile = SHOP_WORKLOAD
     combined_operations_result: Annotated[
         OperationResult | None, JsonKey("combined")
@@ -265,6 +267,9 @@ def analyse_trial(raw: RawTrial, scenario: Scenario, number: int) -> TrialResult
         if len(scenario.arrivals) > 1
         else [],
         limits_hit=limits_hit_in_trial(raw),
+        edge_hit_ratio=edge_hit_ratio(
+            raw, phases.warmup_s, phases.warmup_s + phases.baseline_s
+        ),
         workload=workload,
         combined_operations_result=_combined_operations_result(orders, scenario),
     )

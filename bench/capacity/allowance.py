@@ -114,13 +114,24 @@ class CpuLimiter:
     """Holds the servers of one running target to an allowance. `size` is the size of
     these servers, as a multiple of the standard size. `fault_cgroups` is the folder of
     the cgroups through which faults are injected into them, if they have such.
+    `server_sizes` replaces `size` for the servers that it names.
     """
 
     def __init__(
-        self, allowance: CpuAllowance, size: int = 1, fault_cgroups: Path | None = None
+        self,
+        allowance: CpuAllowance,
+        size: int = 1,
+        fault_cgroups: Path | None = None,
+        server_sizes: Mapping[str, int] | None = None,
     ) -> None:
         self._fault_cgroups = fault_cgroups
         self.cores = allowance.cores_per_server * size
+        self.cores_by_server = {
+            name: allowance.cores_per_server * own_size
+            for name, own_size in (server_sizes or {}).items()
+            if own_size != size
+        }
+        """The allowances that differ from `cores`."""
         self._limit_method = allowance.limit_method
         self._total_server_cores = allowance.total_server_cores
         self._cpu = read_machine_cpu(CPU_TOPOLOGY_DIR)
@@ -150,11 +161,14 @@ class CpuLimiter:
                     for generation in _discover_pids_in_process_tree(pids):
                         groups.add_processes(name, generation)
                     undo.callback(groups.set_cpu_limit, name, None)
-                    groups.set_cpu_limit(name, self.cores)
+                    groups.set_cpu_limit(name, self._cores_of(name))
                     cgroups[name] = groups.parent_cgroup_dir / name
             yield {
                 name: CpuLimit(cgroups.get(name), cpus.get(name)) for name in servers
             }
+
+    def _cores_of(self, server: str) -> float:
+        return self.cores_by_server.get(server, self.cores)
 
     def _pin_servers_to_cores(
         self, servers: PidsByServer, undo: ExitStack
@@ -166,7 +180,7 @@ class CpuLimiter:
         if has_quota and not self._total_server_cores:
             return {}
         # The largest target decides, so that all targets get the same kind of core.
-        total = self._total_server_cores or len(servers) * self.cores
+        total = self._total_server_cores or sum(map(self._cores_of, servers))
         placement = place_servers(self._cpu, total, has_quota)
         if placement is None:
             raise OSError("the machine no longer has enough cores for equal servers")
@@ -180,10 +194,10 @@ class CpuLimiter:
         if has_quota:
             _set_affinity(all_pids, threads)
             return dict.fromkeys(servers, frozenset(threads))
-        count = int(self.cores)
         cpus = {}
-        for index, (name, pids) in enumerate(servers.items()):
-            own_threads = threads[index * count : (index + 1) * count]
+        for name, pids in servers.items():
+            count = int(self._cores_of(name))
+            own_threads, threads = threads[:count], threads[count:]
             _set_affinity(pids, own_threads)
             cpus[name] = frozenset(own_threads)
         return cpus

@@ -223,6 +223,24 @@ class ChainClient:
         except RequestFailed as error:
             raise RequestError(error.as_attempt_result(is_write=False)) from None
 
+    async def load_page(self, operation: Operation, path: str) -> None:
+        """Request a web page from the node that serves the customer's reads. It is no
+        error if the node has no such page. Raises RequestError.
+        """
+        try:
+            reply = await self._nodes_for_reads.send_with_failover(
+                self._preferred_node(operation.session.customer),
+                operation.attempt_number,
+                partial(self._nodes.get_page, path=path),
+            )
+        except RequestFailed as error:
+            raise RequestError(error.as_attempt_result(is_write=False)) from None
+        if reply.status >= 500 or reply.status == 429:
+            reason = reply.error_reason
+            raise RequestError(
+                AttemptResult(RequestOutcome.FAILED, retryable=True, error=reason)
+            )
+
     def _preferred_node(self, customer: int) -> int:
         return 0 if self._prefers_first_node else customer
 

@@ -209,6 +209,12 @@ class NodeClient(FailoverEndpoints):
             raise result
         return result
 
+    async def get_page(self, node: int, path: str) -> JsonResponse:
+        """Request a web page from one node. Raises RequestFailed."""
+        reply = await self._http.request("GET", self.urls[node].rstrip("/") + path)
+        self.record_activity(node)
+        return reply
+
     async def call_batch(
         self, node: int, calls: Sequence[tuple[str, tuple[Any, ...]]]
     ) -> list[Any]:

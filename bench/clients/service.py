@@ -6,6 +6,7 @@ Users fail over between edge servers or load balancers by the rule in `failover`
 from collections.abc import Mapping
 from functools import partial
 
+from chandlery.bench.clients.edges import CACHE_STATUS_HEADER, EdgeHitCounter
 from chandlery.bench.clients.failover import FailoverEndpoints, HealthChecker
 from chandlery.bench.clients.http import HttpClient, JsonResponse
 from chandlery.bench.clients.web import WebClient
@@ -30,6 +31,12 @@ class ServiceEndpoints(FailoverEndpoints):
         self._roles = {c.name: c.role for c in descriptor.components}
         self._http = http
         self._health_path = health_path
+        self.edges = [
+            index
+            for index, name in enumerate(self.components)
+            if self._roles.get(name) == "edge"
+        ]
+        """The indices of the edge caches."""
 
     async def is_healthy(self, node: int) -> bool:
         """Return whether an entrance can serve requests. A proxy responds by itself,
@@ -62,7 +69,8 @@ class ServiceClient:
         self.endpoints = ServiceEndpoints(
             descriptor, self.health_check_http_client, health_path
         )
-        self.web_client = WebClient(urls, headers)
+        self.edge_hits = EdgeHitCounter(self.endpoints.edges)
+        self.web_client = WebClient(urls, headers, self.edge_hits)
         """Sends the requests of a user's workload; the shop uses `http_client`."""
         self.prefers_first_endpoint = prefers_first
         self._health_checker = HealthChecker(self.endpoints)
@@ -82,9 +90,13 @@ class ServiceClient:
 
     def preferred_endpoint(self, customer: int) -> int:
         """Return the index of the entrance that a user prefers. With several geographic
-        sites, the nearest entrance is listed first. Otherwise users are spread evenly.
+        sites, the nearest entrance is listed first. Otherwise users are spread evenly,
+        and only over the edge caches if there are any, as DNS would send them.
         """
-        return 0 if self.prefers_first_endpoint else customer % len(self.endpoints.urls)
+        if self.prefers_first_endpoint:
+            return 0
+        entrances = self.endpoints.edges or range(len(self.endpoints.urls))
+        return entrances[customer % len(entrances)]
 
     async def request(
         self,
@@ -121,4 +133,6 @@ class ServiceClient:
         )
         if reply.status < 500:
             self.endpoints.record_activity(endpoint)
+        if endpoint in self.edge_hits.entrances:
+            self.edge_hits.record(reply.header(CACHE_STATUS_HEADER))
         return reply

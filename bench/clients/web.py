@@ -19,6 +19,7 @@ import aiohttp
 import orjson
 from yarl import URL
 
+from chandlery.bench.clients.edges import CACHE_STATUS_HEADER, EdgeHitCounter
 from chandlery.bench.clients.http import (
     KEEP_ALIVE_S,
     InFlightRequestLimiter,
@@ -120,7 +121,13 @@ def _cookie_url(path: str) -> URL:
 class WebClient:
     """The connections to a service's entrances. `headers` go with every request."""
 
-    def __init__(self, urls: Sequence[str], headers: Mapping[str, str]) -> None:
+    def __init__(
+        self,
+        urls: Sequence[str],
+        headers: Mapping[str, str],
+        edge_hits: EdgeHitCounter | None = None,
+    ) -> None:
+        self._edge_hits = edge_hits or EdgeHitCounter()
         self._urls = [URL(url) for url in urls]
         self._headers = headers
         self.added_headers: Mapping[str, str] = {}
@@ -163,6 +170,8 @@ class WebClient:
             raise _request_failed(error) from None
         finally:
             self._limiter.release()
+        if entrance in self._edge_hits.entrances:
+            self._edge_hits.record(reply.headers.get(CACHE_STATUS_HEADER))
         for name, received in reply.cookies.items():
             cookie = copy(received)
             cookie["domain"] = ""

@@ -194,7 +194,7 @@ def _check_targets(
                 executables_required_by_service(spec.application)
             except (BenchError, OSError) as error:
                 problems.add("targets", f"{spec.name}: {error}")
-        if spec.size != 1:
+        if spec.size != 1 or spec.dbsize != 1:
             problems.add(
                 "targets",
                 f"{spec.name}: with --cluster, a server has the size of its host; "

@@ -27,8 +27,8 @@ from chandlery.bench.load.workers import (
 )
 from chandlery.bench.machine.cpu import read_machine_cpu
 from chandlery.bench.results.allowance import CPU_LIMITED_BY_QUOTA, CpuAllowance
-from chandlery.bench.results.descriptor import PRIMARY, VERTICAL_SCALING_TOPOLOGY
-from chandlery.bench.targets.spec import TargetSpec, target_roles_by_component
+from chandlery.bench.results.descriptor import VERTICAL_SCALING_TOPOLOGY
+from chandlery.bench.targets.spec import TargetSpec, server_sizes
 from chandlery.bench.workload.scenario import SERVER_CORES_MIN, Scenario
 from chandlery.bench.workload.variants import base_target_name
 from chandlery.common.disks import (
@@ -165,6 +165,8 @@ def server_size_warnings(
     """Yield a warning if a target's name promises larger servers than it gets."""
     if not allowance.limit_method and any(spec.size > 1 for spec in specs):
         yield "-size-N has no effect, because no server's CPU is limited"
+    if not allowance.limit_method and any(spec.dbsize > 1 for spec in specs):
+        yield "-dbsize-N has no effect, because no server's CPU is limited"
     if allowance.limit_method and any(
         base_target_name(spec.text) == VERTICAL_SCALING_TOPOLOGY for spec in specs
     ):
@@ -176,10 +178,7 @@ def server_size_warnings(
 
 def _largest_server_count(specs: Sequence[TargetSpec]) -> int:
     """Return the number of standard-size servers in the largest target."""
-    return max(
-        len(target_roles_by_component(spec).keys() - {PRIMARY}) * spec.size
-        for spec in specs
-    )
+    return max(sum(server_sizes(spec).values()) for spec in specs)
 
 
 def check_same_cpu_allowance(

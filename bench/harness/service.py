@@ -570,6 +570,10 @@ class ServiceWorkloadAdapter(WorkloadAdapter):
         """Close all connections."""
         await self.client.close()
 
+    def observations(self) -> list[dict[str, Any]]:
+        """Return the hits of the edge caches, if there are any."""
+        return self.client.edge_hits.observations()
+
     def target(self) -> Service:
         """Return the argument of the workload's `setup` and `read_back`."""
         return Service(self)

@@ -32,6 +32,7 @@ from chandlery.bench.report.hosts import throughput_ranking_obstacle
 from chandlery.bench.report.scaling import is_scaling_run, scaling_sentence
 from chandlery.bench.report.setups import Setup, targets_with_setups
 from chandlery.bench.report.setups import setup_phrase as setup_phrase
+from chandlery.bench.report.staleness import measured_edge_hit_ratio, staleness_text
 from chandlery.bench.report.standings import (
     UNEQUAL_LOADS,
     Entry,
@@ -59,7 +60,7 @@ REGIONS_NOTE = (
     "Their joint median can jump from one region's latency to the next, so see each "
     "region below."
 )
-CDN_NOTE = "The CDN does not speed up reads: its edges serve pages, but not prices."
+CDN_NOTE = "In this run's release, the CDN's edges served pages, but not prices."
 
 
 def findings(result: RunResult) -> list[Finding]:
@@ -237,7 +238,8 @@ def _latency_finding_at(result: RunResult, load: str, metric: Metric) -> Finding
         if other.operation_name and other.operation_name == result.workload.main_read:
             reads = _latency_standings(result, load, other)
             if reads.winners() and reads.winners().isdisjoint(standings.winners()):
-                rest += as_sentences([reads.first_sentence()])
+                staleness = _staleness_clause(result)
+                rest += as_sentences([f"{reads.first_sentence()}; {staleness}"])
     count = max(len(target.valid_trials_at(load)) for target in result.targets)
     absent = "faults or CPU limits" if result.cpu_allowance.limit_method else "faults"
     notes = [f"Measured without {absent}, in {format_count(count, 'trial')}."]
@@ -249,6 +251,7 @@ def _latency_finding_at(result: RunResult, load: str, metric: Metric) -> Finding
         t.descriptor
         and t.descriptor.rung == "cdn"
         and t.name not in result.typed_manifest.services
+        and measured_edge_hit_ratio(t) is None
         for t in result.measured_targets
     ):
         notes.append(CDN_NOTE)
@@ -262,6 +265,13 @@ def _latency_finding_at(result: RunResult, load: str, metric: Metric) -> Finding
         note=" ".join(notes),
         spread_note=_spread_note(standings, "Lines span the trials."),
     )
+
+
+def _staleness_clause(result: RunResult) -> str:
+    limits = (
+        f"{staleness_text(result, t)} on {t.name}" for t in result.measured_targets
+    )
+    return f"reads may be stale by {', '.join(limits)}"
 
 
 def _latency_entry(

@@ -49,6 +49,7 @@ from chandlery.bench.report.fault_cells import longest_stall_cell as longest_sta
 from chandlery.bench.report.fault_cells import lost_orders_cell as lost_orders_cell
 from chandlery.bench.report.fault_cells import outage_cell as outage_cell
 from chandlery.bench.report.ratios import format_confidence_interval
+from chandlery.bench.report.staleness import staleness_text
 from chandlery.bench.report.throughput import (
     bottleneck_cell,
     latency_limits_ms,
@@ -314,6 +315,11 @@ def _steady_state_rows(result: RunResult) -> list[ReportRow]:
             row(m.name) or _row_for_rare_operation(result, trials, m.name)
             for m in op_metrics
         ),
+        _build_row_with_cell_per_target(
+            result, "Reads may be stale by", lambda t: staleness_text(result, t)
+        )
+        if result.workload.main_read in result.scenario.operations
+        else None,
         _build_row_with_cell_per_target(result, "Errors before retries", error_rate),
         _build_row_with_cell_per_target(result, "Machine's CPU in use", machine_use),
         row("idle_cores"),

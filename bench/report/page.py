@@ -54,6 +54,7 @@ from chandlery.bench.report.scaling import (
     scaling_table_note,
 )
 from chandlery.bench.report.sections import detail_chapters, detail_sections
+from chandlery.bench.report.step_costs import step_costs_lines
 from chandlery.bench.report.summary import (
     is_smoke_run,
     latency_and_cpu_ratio_sentence,
@@ -343,6 +344,8 @@ def summary_lines(result: RunResult) -> list[str]:
         _wrapped(overview.problems),
         *opening,
         as_terminal_lines([summary_table(result)]),
+        _wrapped([scaling_table_note(result)] if is_scaling_run(result) else []),
+        step_costs_lines(result),
         _wrapped(region_lines(result)),
         _wrapped(log_lines(result)),
         _wrapped([f"- {x}" for x in main_caveats(result)[:TERMINAL_CAVEATS_MAX]]),

@@ -11,6 +11,7 @@ from chandlery.bench.analysis.terms import (
     throughput_excludes_reads,
 )
 from chandlery.bench.report.setups import Setup, describe_setups
+from chandlery.bench.report.staleness import STALENESS_NOTE, staleness_text
 from chandlery.bench.results.descriptor import TargetDescriptor, site_diagram_entries
 from chandlery.bench.results.document import (
     NOT_AVAILABLE,
@@ -29,6 +30,7 @@ from chandlery.bench.results.folder import (
     LINKS_DELAYED_BY_RELAY,
     LINKS_DELAYED_PER_PACKET,
 )
+from chandlery.bench.workload.shop import PAGE_LOAD_OPERATION
 
 if TYPE_CHECKING:
     from chandlery.bench.workload.sites import ComponentToSiteAssignment
@@ -69,6 +71,8 @@ def regions_section(result: RunResult) -> Section:
             LINKS_DELAYED_PER_PACKET if uses_packets else LINKS_DELAYED_BY_RELAY
         ]
     )
+    if throughput_excludes_reads(result.workload):
+        note += f" {STALENESS_NOTE}"
     blocks: list[ReportBlock] = [
         table,
         Paragraph(note, "soft"),
@@ -103,24 +107,31 @@ def _target_placements(
 def regions_table(result: RunResult) -> ReportTable:
     """Return a table of each target's latencies in each region."""
     header = ["region"]
-    has_reads = throughput_excludes_reads(result.workload)
     for target in result.measured_targets:
-        first, *others = (["read"] if has_reads else []) + [
-            result.wording.singular_noun
-        ]
+        first, *others = _latency_columns(result, target).values()
         header += [f"{target.name}: {first}", *others]
         header += ["sessions served after the fault"] if _has_faults(target) else []
     rows: list[ReportRow] = []
     for index, site in enumerate(result.scenario.sites):
         row: list[ReportCell | str] = [site.name]
         for target in result.measured_targets:
-            for field in (["read_p50_ms"] if has_reads else []) + ["order_p50_ms"]:
+            for field in _latency_columns(result, target):
                 ms = _median_latency_ms(result, target, index, field)
                 row.append(ReportCell(format_milliseconds(ms), ms))
             if _has_faults(target):
                 row.append(_served_sessions_cell(target, index))
         rows.append(row)
     return ReportTable(header, rows)
+
+
+def _latency_columns(result: RunResult, target: TargetResult) -> dict[str, str]:
+    """Return the heading of each latency of a target, by the field that holds it."""
+    columns = {}
+    if PAGE_LOAD_OPERATION in result.scenario.operations:
+        columns["page_p50_ms"] = "page"
+    if throughput_excludes_reads(result.workload):
+        columns["read_p50_ms"] = f"read (staleness: {staleness_text(result, target)})"
+    return columns | {"order_p50_ms": result.wording.singular_noun}
 
 
 def region_lines(result: RunResult) -> list[str]:

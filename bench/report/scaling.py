@@ -50,6 +50,7 @@ from chandlery.bench.results.document import (
     format_count,
     format_number,
 )
+from chandlery.bench.results.folder import to_json_data
 from chandlery.bench.workload.scenario import get_load_levels
 from chandlery.bench.workload.wording import capitalized
 
@@ -58,10 +59,12 @@ SIDE_BY_SIDE_TARGETS_MAX = 4
 BACKEND_HEADINGS = {"centralized": "Centralized", "chain": "Blockchain"}
 BACKEND_PHRASES = {"centralized": "the centralized backend", "chain": "the blockchain"}
 VISITS_PER_DAY_NOTE = (
-    "Visits per day are those of a holiday whose busiest hour, at "
-    f"{BUSIEST_HOUR_TO_MEAN_RATIO:.1f} times the day's mean, just reaches the peak. "
-    "The gain compares visits."
+    "Visits per day are an extrapolation from seconds of load, to a holiday whose "
+    f"busiest hour, at {BUSIEST_HOUR_TO_MEAN_RATIO:.1f} times the day's mean, just "
+    "reaches the peak. The gain compares visits."
 )
+INDIVISIBLE_ROLES = ("database", "validator")
+"""The roles that handle every write, so that only larger servers relieve them."""
 
 
 def is_scaling_run(result: RunResult) -> bool:
@@ -80,13 +83,13 @@ def scaling_table(result: RunResult) -> ReportTable:
             str(len(step.servers)) if step.servers else None,
             peak_cell(result, target, mix) or throughput_cell(result, target),
             *([_visits_per_day_cell(step)] if has_days else []),
-            _saturated_role(step.peak) or bottleneck_cell(result, target, mix),
+            step.saturated_role or bottleneck_cell(result, target, mix),
             _gain_cell(step),
         ]
 
     per_day = ["visits/day"] if has_days else []
     header = ("servers", result.wording.rate_unit, *per_day, "bottleneck", "gain")
-    return _table_of_steps(result, header, cells)
+    return table_of_steps(result, header, cells)
 
 
 def scaling_table_note(result: RunResult) -> str:
@@ -94,11 +97,12 @@ def scaling_table_note(result: RunResult) -> str:
     return VISITS_PER_DAY_NOTE if result.workload in WORKLOADS_WITH_DAILY_CURVE else ""
 
 
-def _table_of_steps(
+def table_of_steps(
     result: RunResult,
     header: Sequence[str],
     cells: Callable[[ScalingStep, str], Sequence[str | None]],
 ) -> ReportTable:
+    """Return a table with one row per step, grouped by mix."""
     rows: list[ReportRow] = []
     mixes = result.scenario.mix_names
     for mix in mixes:
@@ -108,14 +112,6 @@ def _table_of_steps(
             texts = (NOT_AVAILABLE if c is None else c for c in cells(step, mix))
             rows.append([f"{step.number}. {step.target.name}", *texts])
     return ReportTable(("step", *header), rows, has_numeric_columns=True)
-
-
-def _saturated_role(peak: Peak | None) -> str:
-    """Return the role of the server whose CPU limited a peak, or ""."""
-    if peak is None or peak.lower_bound_reason or peak.bottleneck is None:
-        return ""
-    server = peak.bottleneck
-    return server.role if (server.utilization or 0) >= SATURATED_CPU_FRACTION else ""
 
 
 def _visits_per_day_cell(step: ScalingStep) -> str | None:
@@ -161,7 +157,7 @@ def utilization_section(result: RunResult) -> Section:
         "The servers' figures are those of the median round. The machine's include the "
         "load generator."
     )
-    blocks = (_table_of_steps(result, header, cells), Paragraph(note, "soft"))
+    blocks = (table_of_steps(result, header, cells), Paragraph(note, "soft"))
     return Section(title, blocks, appears_in_markdown=is_scaling_run(result))
 
 
@@ -184,6 +180,8 @@ def scaling_steps_as_json(result: RunResult) -> list[dict[str, Any]]:
             "extends": step.base.target.name if step.base else None,
             "gain": step.gain,
             "adds_availability": step.adds_availability,
+            "database_cpu_ms_per_session": step.database_cpu_ms_per_session,
+            "tier_usage": to_json_data(step.tier_usage),
             "utilization": {server.name: server.utilization for server in step.servers},
         }
         for mix in result.scenario.mix_names
@@ -194,18 +192,37 @@ def scaling_steps_as_json(result: RunResult) -> list[dict[str, Any]]:
 
 def scaling_sentence(result: RunResult) -> str:
     """Say how each backend's peak grew under the first mix. Return "" without peaks."""
-    steps = scaling_steps(result)
+    steps = [step for step in scaling_steps(result) if step.peak and step.servers]
+    standard = result.cpu_allowance.cores_per_server
+    enlarged = [
+        step
+        for step in steps
+        for role in INDIVISIBLE_ROLES
+        if role in step.server_counts and step.cores_for(role) > standard
+    ]
+    enlarged_backends = {step.is_chain for step in enlarged}
+    is_one_sided = len(enlarged_backends) == 1 < len({step.is_chain for step in steps})
+    # A backend that has only larger servers cannot be left out.
+    is_one_sided &= any(
+        step not in enlarged for step in steps if step.is_chain in enlarged_backends
+    )
+    if is_one_sided:
+        steps = [step for step in steps if step not in enlarged]
     sentences = []
     for backend, subject in BACKEND_PHRASES.items():
         peaks = [
             (step, step.peak)
             for step in steps
-            if step.peak and step.servers and backend_of(step.target) == backend
+            if step.peak and backend_of(step.target) == backend
         ]
         if peaks:
             sentences.append(f"{subject} {_growth_text(result, peaks)}.")
     if sentences and len(mixes := result.scenario.mix_names) > 1:
         sentences[0] = f'in the mix "{mixes[0]}", {sentences[0]}'
+    if is_one_sided:
+        sentences.append(
+            "only one backend's bottleneck was enlarged, so that step is left out here."
+        )
     return " ".join(map(capitalized, sentences))
 
 
@@ -216,8 +233,10 @@ def _growth_text(result: RunResult, peaks: Sequence[tuple[ScalingStep, Peak]]) -
         bound = "at least " if peak.lower_bound_reason else ""
         text = f"{bound}{format_number(peak.orders_per_s)}{unit}"
         text += f" on {format_count(len(step.servers), 'server')}"
-        size = round(step.cores / (result.cpu_allowance.cores_per_server or 1), 2)
-        return text if size == 1 else f"{text} with {size:g} times the CPU"
+        largest = step.cores_for("database")
+        size = round(largest / (result.cpu_allowance.cores_per_server or 1), 2)
+        cpu = "CPU" if largest == step.cores else "CPU for the database"
+        return text if size == 1 else f"{text} with {size:g} times the {cpu}"
 
     best, best_peak = max(peaks, key=lambda pair: pair[1].sessions_per_s)
     first, first_peak = peaks[0]

@@ -47,6 +47,7 @@ from chandlery.bench.report.scaling import (
     utilization_section,
 )
 from chandlery.bench.report.spof_matrix import spof_report_blocks
+from chandlery.bench.report.step_costs import step_costs_section
 from chandlery.bench.report.trust import trust_note, trust_table
 from chandlery.bench.results.document import (
     NOT_AVAILABLE,
@@ -146,6 +147,7 @@ def _limits_chapter(result: RunResult, shared: Collection[str]) -> Chapter:
 
 def _throughput_chapter(result: RunResult) -> Chapter:
     sections = [
+        step_costs_section(result),
         peak_section(result),
         _sweep_section(result),
         utilization_section(result),

@@ -56,6 +56,7 @@ TITLE_SUFFIX_BY_TOPOLOGY = {
 }
 TITLE_SUFFIX_BY_NAME_PATTERN = {
     r"-size-(\d+)\b": r" (\1x CPU)",
+    r"-dbsize-(\d+)\b": r" (\1x database CPU)",
     r"-pyevm\b": " (py-evm)",
     r"-plain\b": " (no TLS)",
     r"-proven\b": " (verifying clients)",
@@ -158,7 +159,8 @@ def _title(target: TargetResult, is_external: bool) -> str:
         title = "Replicated PostgreSQL" if is_replicated else "PostgreSQL"
         if not is_replicated or "-web-" in options:
             title += f" with {format_count(counts['web'], 'web server')}"
-        title += TITLE_SUFFIX_BY_TOPOLOGY.get(descriptor.rung, "")
+        suffix = TITLE_SUFFIX_BY_TOPOLOGY.get(descriptor.rung, "")
+        title += suffix.replace(" with ", " and ") if " with " in title else suffix
     for pattern, suffix in TITLE_SUFFIX_BY_NAME_PATTERN.items():
         if match := re.search(pattern, options):
             title += match.expand(suffix)

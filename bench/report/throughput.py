@@ -1,6 +1,7 @@
 """Describes a load sweep: its peak, its range, its servers and its bottleneck."""
 
 import math
+from collections import Counter
 from collections.abc import Sequence
 from decimal import ROUND_CEILING, ROUND_FLOOR, Context
 from statistics import median
@@ -8,6 +9,7 @@ from statistics import median
 from chandlery.bench.analysis.headline import figure_of_peak
 from chandlery.bench.analysis.peak import Peak
 from chandlery.bench.analysis.run import RunResult, TargetResult, target_capacity
+from chandlery.bench.analysis.scaling import is_mix_skipped
 from chandlery.bench.analysis.sweep import (
     SATURATED_CPU_FRACTION,
     STRICT_LATENCY_LIMIT_MS,
@@ -158,6 +160,8 @@ def sweep_result_lines(scenario: Scenario, target: TargetResult) -> list[str]:
     unit = workload_wording(scenario.workload).rate_unit
     lines = []
     for mix in scenario.mix_names:
+        if is_mix_skipped(scenario, target, mix):
+            continue
         peak = target.peak(mix)
         line = f"peak {peak_text(peak)} {unit}" if peak else "no valid round"
         if target.probes and mix == scenario.mix_names[0]:
@@ -221,13 +225,14 @@ def server_count_and_size_cell(target: TargetResult) -> str | None:
     """Format the number and size of a target's servers."""
     if not (servers := cpu_limited_servers(target)):
         return None
-    return f"{len(servers)} of {format_core_count(servers[0].allowed_cores or 0.0)}"
+    sizes = Counter(server.allowed_cores or 0.0 for server in servers)
+    return ", ".join(f"{n} of {format_core_count(cores)}" for cores, n in sizes.items())
 
 
 def server_count_cell(result: RunResult, target: TargetResult) -> str | None:
     """Format the number of a target's servers, and their size unless it is standard."""
     servers = cpu_limited_servers(target)
-    if servers and servers[0].allowed_cores == result.cpu_allowance.cores_per_server:
+    if {s.allowed_cores for s in servers} == {result.cpu_allowance.cores_per_server}:
         return str(len(servers))
     return server_count_and_size_cell(target)
 

@@ -62,6 +62,7 @@ TARGET_SUFFIX_DESCRIPTIONS = {
     r".*-followers-1\b": " and 1 follower",
     r".*-followers-(?!1\b)(\d+)\b": r" and \1 followers",
     r".*-size-(\d+)\b": r" at \1 times the standard size",
+    r".*-dbsize-(\d+)\b": r", with databases of \1 times the size",
     r"validators-.*-pyevm\b": " on py-evm",
     r"validators-.*-plain\b": " without TLS",
     r"validators-.*-proven\b": " whose clients verify it",

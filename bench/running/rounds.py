@@ -35,6 +35,7 @@ from chandlery.bench.running.target_runner import StartedTarget, TargetRunner
 from chandlery.bench.targets.spec import (
     TargetSpec,
 )
+from chandlery.bench.workload.scenario import Scenario
 
 WAITING_TARGETS_CORES_MAX = 0.1
 """Maximum CPU that all waiting targets together may use during another one's trial."""
@@ -74,7 +75,7 @@ class SweepRounds:
         """Find the sweeps that are not finished. Call this if the scenario changes."""
         self._open_sweeps = {
             name: TargetSweep(
-                self._run.scenario,
+                self._scenario_of(name),
                 self._run.folder,
                 name,
                 self._terminal.show_status,
@@ -84,11 +85,14 @@ class SweepRounds:
             if self._run.scenario.knee and not state.metadata.get(SWEEP_FINISHED_KEY)
         }
 
+    def _scenario_of(self, target: str) -> Scenario:
+        return self._run.scenario.with_mixes_for(target, self._run.targets)
+
     def estimate_remaining_s(self) -> float:
         """Estimate the seconds that the missing rounds need."""
         return sum(
             self._runner.time_estimator.remaining_sweep_duration_s(
-                self._run.scenario, name, sweep.pending_rounds
+                self._scenario_of(name), name, sweep.pending_rounds
             )
             for name, sweep in self._open_sweeps.items()
             if not self._run.targets[name].is_abandoned

@@ -55,6 +55,7 @@ from chandlery.bench.targets.remote import (
 )
 from chandlery.bench.targets.spec import (
     TargetSpec,
+    server_sizes,
 )
 from chandlery.bench.workload.fault_kinds import FAULT_KINDS_USING_CGROUPS
 from chandlery.bench.workload.scenario import (
@@ -210,6 +211,7 @@ class TargetRunner:
                     self._cpu_allowance,
                     target.state.spec.size,
                     cgroups.folder if cgroups else None,
+                    server_sizes(target.state.spec),
                 )
                 stack.enter_context(limiter)
             yield replace(self.trial_plan(target), cpu_limiter=limiter)

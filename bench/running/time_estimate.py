@@ -66,7 +66,11 @@ def expected_run_minutes(scenario: Scenario, targets: Sequence[str]) -> int:
     estimator = RunTimeEstimator()
     specs = [parse_target(text) for text in targets]
     trials = plan_trials(scenario, targets, 0) + plan_fault_trials(scenario, specs, 0)
-    seconds = len(targets) * estimator.remaining_sweep_duration_s(scenario) + sum(
+    sweeps_s = sum(
+        estimator.remaining_sweep_duration_s(scenario.with_mixes_for(target, targets))
+        for target in targets
+    )
+    seconds = sweeps_s + sum(
         estimator.expected_trial_duration_s(
             trial.target, trial.scenario(scenario).phases.load_duration_s
         )

@@ -67,6 +67,7 @@ from chandlery.bench.results.samples import (
 from chandlery.bench.running.fault_schedule import FaultSchedule
 from chandlery.bench.running.saturation import ClientController, OutOfSessions
 from chandlery.bench.running.session import LoadSession
+from chandlery.bench.running.tier_counters import counter_increases, read_tier_counters
 from chandlery.bench.targets.launch import RunningTarget
 from chandlery.bench.workload.profile import AUDIT_UNSUPPORTED_MESSAGE
 from chandlery.bench.workload.scenario import CLIENTS_MAX, Scenario
@@ -207,6 +208,7 @@ async def _measure_trial(plan: TrialPlan, session: LoadSession) -> None:
         }
         if plan.cpu_limiter is not None:
             start_metadata[SERVER_CORES_KEY] = plan.cpu_limiter.cores
+            start_metadata["cores_by_server"] = plan.cpu_limiter.cores_by_server
         if plan.running_target.site_network is not None:
             start_metadata["links"] = plan.running_target.site_network.delay_method
         write_json(folder / TRIAL_START_FILE, start_metadata)
@@ -217,7 +219,11 @@ async def _measure_trial(plan: TrialPlan, session: LoadSession) -> None:
         _collect_longest_host_outage(plan)  # Only silence during the load matters.
         aborted_at_s = None
         if plan.closed_loop is not None:
+            target, progress = plan.running_target, plan.report_progress
+            before = await read_tier_counters(target, progress)
             report = await _run_closed_loop(plan, session, load)
+            after = await read_tier_counters(target, progress)
+            report.trial_metadata["tier_counters"] = counter_increases(before, after)
         else:
             async with AsyncExitStack() as cpu_limit:
                 await cpu_limit.enter_async_context(

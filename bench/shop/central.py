@@ -338,6 +338,13 @@ class CentralShopWorkload(ServiceWorkload):
         )
         _body_of_successful_attempt(reply, is_write=False)
 
+    @read
+    async def load_page(self, user: ServiceUser) -> None:
+        """Load the storefront's HTML."""
+        reply = await user.send("GET", "/")
+        if reply.status != 200:
+            _body_of_successful_attempt(reply, is_write=False)
+
     @write
     async def place_order(self, user: ServiceUser) -> AttemptResult:
         """Order and pay with one request."""

@@ -50,12 +50,22 @@ from chandlery.bench.workload.chain_settings import DeclaredNodeLimits
 from chandlery.bench.workload.schedule import Session
 from chandlery.bench.workload.shop import SHOP_WORKLOAD
 
+STOREFRONT_PATH = "/shop/"
+
 
 class ChainShopWorkload(ChainWorkload):
     """The shop's operations. They avoid the ABI encoder, which costs CPU time."""
 
-    def __init__(self, shop: ShopContract) -> None:
+    def __init__(self, shop: ShopContract, chain: ChainClient | None = None) -> None:
         self.shop = shop
+        self._chain = chain
+
+    @read
+    async def load_page(self, user: ChainUser) -> None:
+        """Load the storefront's HTML from the customer's node."""
+        assert self._chain is not None, "the adapter passes its client"
+        user.requests += 1
+        await self._chain.load_page(user.operation, STOREFRONT_PATH)
 
     @read
     async def browse(self, user: ChainUser) -> None:
@@ -125,7 +135,7 @@ class ChainAdapter(ChainWorkloadAdapter):
         chain = ChainClient(
             urls, components, funders, client, gateway, asks_first, limits, followers
         )
-        super().__init__(ChainShopWorkload(shop), chain, seed=seed)
+        super().__init__(ChainShopWorkload(shop, chain), chain, seed=seed)
         self._shop = shop
         self._first_audited_block = 0
         self._initial_order_count = 0

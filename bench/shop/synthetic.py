@@ -39,6 +39,11 @@ class SyntheticShop(ServiceWorkload):
         """Read the catalogue."""
         await _fetch_json_or_raise(user, "GET", "/catalogue")
 
+    @read
+    async def load_page(self, user: ServiceUser) -> None:
+        """Request a page, which the fake shop does not have."""
+        await user.send("GET", "/")
+
     @write
     async def place_order(self, user: ServiceUser) -> AttemptResult:
         """Place an order."""

@@ -4,6 +4,7 @@
     horizontal-web-4               a topology with four web servers
     replicated-web-4-replicas-3    a topology with four web servers and three standbys
     single-size-2                  any local target with twice the CPU per server
+    cached-dbsize-2                a topology with twice the CPU per database server
     validators-4                   a local chain with four validators
     validators-4-followers-2       the chain with two followers that serve the reads
     validators-4-blocks-250ms      the chain with at most one block every 250 ms
@@ -83,7 +84,7 @@ CENTRAL_RUNGS = (
 )
 """The names of the centralized topologies that can be benchmark targets."""
 SCALING_SUFFIX_PATTERN = re.compile(
-    r"-(web|replicas|followers|size)-([0-9]{1,9})(?=-|$)"
+    r"-(web|replicas|followers|size|dbsize)-([0-9]{1,9})(?=-|$)"
 )
 SERVER_CPU_MULTIPLIER_MAX = 64
 BLOCK_TIME_SUFFIX_PATTERN = re.compile(r"-blocks-([0-9]{1,9})ms(?=-|$)")
@@ -107,8 +108,8 @@ REMOTE_TARGET_PATTERN = re.compile(
 # Matches HOST:PORT, which is a URL that lacks its http:// prefix.
 HOST_PORT_PATTERN = re.compile(r"[\w.-]+:[0-9]+(,.*)?")
 _TARGET_NAME_SUFFIXES_HINT = (
-    " (a name may end in -web-N, -replicas-N, -followers-N, -size-N, -blocks-Nms and "
-    "-detect-Ns)"
+    " (a name may end in -web-N, -replicas-N, -followers-N, -size-N, -dbsize-N, "
+    "-blocks-Nms and -detect-Ns)"
 )
 
 
@@ -124,8 +125,9 @@ class TargetSpec(ReleasedFields):
     the default. `external_chain_settings` holds what the scenario says about a remote
     chain. `web` and `replicas` are the numbers of web servers and standby databases, or
     0 for the topology's default. `size` multiplies each server's CPU allowance, in runs
-    that set allowances. `block_time_ms` is a chain's block time, or 0 for blocks on
-    demand. `application` is the user's application that runs instead of the shop.
+    that set allowances, and `dbsize` further multiplies that of the database servers.
+    `block_time_ms` is a chain's block time, or 0 for blocks on demand. `application` is
+    the user's application that runs instead of the shop.
     """
 
     text: str
@@ -143,6 +145,7 @@ class TargetSpec(ReleasedFields):
     size: int = 1
     block_time_ms: int = 0
     application: UserApplication | None = field(default=None, repr=False)
+    dbsize: int = 1
 
     # Earlier releases used these names.
     accounts: str = released_field("accounts_file")
@@ -333,6 +336,7 @@ def _parse_with_scaling_suffixes(text: str) -> TargetSpec:
             "replicas": (2, STANDBYS_MAX),
             "followers": (1, VALIDATORS_MAX - spec.validator_count),
             "size": (1, SERVER_CPU_MULTIPLIER_MAX),
+            "dbsize": (1, SERVER_CPU_MULTIPLIER_MAX),
         }[count_name]
         counts[count_name] = int(digits)
         if not low <= counts[count_name] <= high:
@@ -349,6 +353,8 @@ def _explain_unsupported_scaling(spec: TargetSpec, count_name: str) -> str:
         return f"{spec.text} has no load balancer; try horizontal-web-N"
     if count_name == "replicas" and PRIMARY not in roles:
         return f"{spec.text} has no standby databases; try replicated-replicas-N"
+    if count_name == "dbsize" and "database" not in roles:
+        return f"{spec.text} has no database server; try {spec.text}-size-N"
     if count_name == "followers" and spec.kind != "validators":
         return "only a chain has followers; try validators-4-followers-N"
     if count_name == "followers" and PROVEN_READS_OPTION in spec.options:
@@ -459,6 +465,15 @@ def target_roles_by_component(spec: TargetSpec) -> RoleByComponent:
         case "descriptor":
             return _descriptor_components(Path(spec.remote_location))
     return {}
+
+
+def server_sizes(spec: TargetSpec) -> dict[str, int]:
+    """Return each server's CPU allowance, as a multiple of the standard size."""
+    return {
+        name: spec.size * (spec.dbsize if role == "database" else 1)
+        for name, role in target_roles_by_component(spec).items()
+        if role != PRIMARY
+    }
 
 
 def _scale_components_of_role(

@@ -14,6 +14,11 @@ from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.settings import TomlTables, fill_in_scenario_defaults
 from chandlery.bench.workload.shop import SHOP_WORKLOAD
 
+INHERITED_USERS_MAX = 1000
+"""A workload may register or fund its users one by one before every load, so it gets
+more of them only from a scenario file of the user's own.
+"""
+
 
 def adapt_scenario_to_workload(
     own: TomlTables, where: str, is_shipped: bool, workload: WorkloadProfile
@@ -26,6 +31,8 @@ def adapt_scenario_to_workload(
             "workload's setup"
         )
     tables = fill_in_scenario_defaults(own, where) | {"past_orders": 0}
+    if "customers" not in user_tables:
+        tables["customers"] = min(tables["customers"], INHERITED_USERS_MAX)
     if "session" not in user_tables:
         tables["session"] = _adapt_sessions_to_workload(tables["session"], workload)
     if "mix" not in user_tables:

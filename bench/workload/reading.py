@@ -644,6 +644,9 @@ def _check_skipped_targets(scenario: Scenario) -> Iterator[str]:
     for number, fault in enumerate(scenario.faults):
         location = f"fault[{number}].skip_targets"
         yield from _unknown_name_errors(fault.skip_targets, scenario.targets, location)
+    for number, mix in enumerate(scenario.mixes):
+        location = f"mix[{number}].targets"
+        yield from _unknown_name_errors(mix.targets, scenario.targets, location)
 
 
 def _check_relative_loads(scenario: Scenario) -> Iterator[str]:
@@ -700,7 +703,7 @@ CHECKS_FOR_ALL_RUNS: dict[ScenarioCheck, str] = {
 CHECKS_FOR_NEW_RUNS: dict[ScenarioCheck, str] = {
     _check_scenario_and_session_names: "name session",
     _check_faults_take_effect: "fault load trials",
-    _check_skipped_targets: "fault targets",
+    _check_skipped_targets: "fault mix targets",
     _check_relative_loads: "load mix knee session",
     _check_traces: "load phases fault",
     _check_arrivals: "arrivals load phases fault",

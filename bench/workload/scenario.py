@@ -11,7 +11,7 @@ the analysis both derive a trial's scenario with this module, so the results cov
 exactly the seconds that were run.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from typing import TYPE_CHECKING, Annotated, Any
@@ -287,8 +287,9 @@ class SessionKind:
     """How often this type of session occurs, relative to the other types. Required."""
     steps: tuple[str, ...]
     """The operations, in order. The shop has `browse`, `place_order`, `track`,
-    `read_profile` and `change_address`, and `track` needs an earlier `place_order`.
-    With `--workload`, name that file's operations. Required.
+    `read_profile`, `change_address` and `load_page`, which requests the storefront's
+    HTML. `track` needs an earlier `place_order`. With `--workload`, name that file's
+    operations. Required.
     """
 
 
@@ -534,6 +535,10 @@ class SessionMix:
     """A unique name for the mix. Required."""
     session: tuple[SessionKind, ...]
     """Its types of session, with the keys of `[[session]]`. Required."""
+    targets: tuple[str, ...] = ()
+    """If set, only these of the scenario's targets are measured under the mix, to save
+    time. This applies only if the run has exactly the scenario's targets.
+    """
 
 
 PEAK_FRACTIONS_CHECK = FieldCheck(
@@ -669,6 +674,13 @@ class Scenario:
         if self.knee is None:
             return []
         return [self.knee.mix, *(mix.name for mix in self.mixes)]
+
+    def with_mixes_for(self, target: str, run_targets: Iterable[str]) -> "Scenario":
+        """Return this scenario without the mixes that a target of a run skips."""
+        if {*run_targets} != {*self.targets}:
+            return self
+        mixes = (m for m in self.mixes if not m.targets or target in m.targets)
+        return replace(self, mixes=tuple(mixes))
 
     def with_mix(self, name: str) -> "Scenario":
         """Return this scenario with the sessions of one of `mix_names`."""

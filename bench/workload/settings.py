@@ -43,7 +43,7 @@ FORMER_TARGETS_BY_SCENARIO = {
     "matched": ("redundant-detect-20s", "validators-4-detect-20s"),
     "scaling": (
         "database",
-        "cached-web-4",
+        "horizontal-web-1",
         "validators-4-blocks-250ms",
         "validators-4-blocks-250ms-followers-2",
         "validators-7-blocks-250ms-followers-2",
@@ -110,6 +110,9 @@ def _drop_conflicting_settings(parent: TomlTables, own: TomlTables) -> None:
             fault.pop("hold_s", None)
         if "targets" in own:
             fault.pop("skip_targets", None)
+    if "targets" in own:
+        for mix in parent.get("mix", ()):
+            mix.pop("targets", None)
     if own.get("knee") is False:
         parent.pop("mix", None)
     if "mix" in parent:

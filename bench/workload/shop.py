@@ -18,6 +18,7 @@ from chandlery.bench.workload.wording import (
 )
 
 ADDRESS_CHANGE_OPERATION = "change_address"
+PAGE_LOAD_OPERATION = "load_page"
 SHOP_WORKLOAD = WorkloadProfile(
     name="candle shop",
     operations=(
@@ -26,6 +27,7 @@ SHOP_WORKLOAD = WorkloadProfile(
         OperationProfile("track", READ_OPERATION_KIND, needs="place_order"),
         OperationProfile("read_profile", READ_OPERATION_KIND),
         OperationProfile(ADDRESS_CHANGE_OPERATION, WRITE_OPERATION_KIND),
+        OperationProfile(PAGE_LOAD_OPERATION, READ_OPERATION_KIND),
     ),
     counted=("place_order",),
     audited=("place_order",),

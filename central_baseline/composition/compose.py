@@ -164,6 +164,7 @@ def _build_admin_config(tier: WebTier, edges: EdgeTier, dcs: str) -> dict[str, o
         "token": tier.secrets.admin_token,
         "urls": tier.admin_urls,
         "dsn": database.audit_dsn,
+        **({"cache": tier.cache_address} if tier.cache_address else {}),
         **({"service": True} if tier.topology.runs_custom_app else {}),
         **(cluster if database.patroni_urls else {}),
         **({"dns": edges.dns_admin_config} if edges.dns_admin_config else {}),

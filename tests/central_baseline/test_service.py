@@ -13,7 +13,13 @@ from urllib.parse import urlsplit
 import aiohttp
 import asyncpg
 import pytest
+from valkey.asyncio import Valkey
 
+from chandlery.bench.clients.service import ServiceClient
+from chandlery.bench.clients.web import ClientState, WebRequest
+from chandlery.bench.results.descriptor import load_descriptor
+from chandlery.bench.running.tier_counters import counter_increases, read_tier_counters
+from chandlery.bench.targets.launch import RunningTarget
 from chandlery.central_baseline import daemon, operations
 from chandlery.central_baseline.composition.service import (
     CustomAppComponent,
@@ -245,6 +251,38 @@ class TestReplicatedService:
                 for cookie in ("user=1", "user=2"):
                     status = await cache_status(f"/asset?{header}", Cookie=cookie)
                     assert status == "MISS"
+
+    async def test_benchmark_sees_the_use_of_standbys_cache_and_edges(
+        self, rung: UpRung, client: Client
+    ) -> None:
+        descriptor = load_descriptor(rung.layout.deployment_descriptor_file)
+        target = RunningTarget("cdn", descriptor, rung.folder)
+        environment = (await client.ask("GET", "/environment")).body
+        before = await read_tier_counters(target, pytest.fail)
+        async with Valkey.from_url(environment["REDIS_URL"]) as cache:
+            await cache.set("present", 1)
+            await cache.mget("present", "present", "absent")
+        standby = await asyncpg.connect(environment["DATABASE_REPLICA_URL"])
+        assert await standby.fetchval("SELECT pg_is_in_recovery()")
+        for _ in range(50):
+            await standby.execute("SELECT count(*) FROM pg_class")
+        await standby.close()
+        used: dict[str, int] = {}
+        async with asyncio.timeout(UP_TIMEOUT_S):
+            while used.get("standby_transactions", 0) < 50:  # Statistics arrive late.
+                after = await read_tier_counters(target, pytest.fail)
+                used = counter_increases(before, after)
+        assert (used["cache_hits"], used["cache_misses"]) == (2, 1)
+
+        service = ServiceClient(descriptor, "aiohttp", {})
+        entrance = service.preferred_endpoint(0)
+        for path in ("/asset?counted", "/asset?counted", "/count/b"):
+            request = WebRequest("GET", path)
+            await service.web_client.send(request, ClientState(), False, entrance)
+        await service.web_client.close()
+        seconds = service.edge_hits.observations()
+        assert sum(second["edge_responses"] for second in seconds) == 3
+        assert sum(second["edge_hits"] for second in seconds) == 1
 
     async def test_startup_lock_admits_one_service_instance_at_a_time(
         self, rung: UpRung

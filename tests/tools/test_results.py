@@ -109,7 +109,7 @@ def test_interrupted_measurement_resumes_without_repeating_finished_runs(root, w
 def test_published_load_sweeps_have_the_same_cpu_allowance(root, work):
     run = FakeRunner()
     run_unfinished_measurements(root, work, run)
-    allowance = ("--server-cores", "0.15")
+    allowance = ("--server-cores", "0.1")
     assert run.options == {"standard": allowance, "scaling": allowance, "world": ()}
 
 

@@ -98,6 +98,18 @@ def test_cpu_quota_throttles_a_process_tree_until_it_is_released(hierarchy, serv
     assert not group.parent.exists()
 
 
+def test_larger_server_gets_a_larger_quota(hierarchy, server):
+    allowance = CpuAllowance(CPU_LIMITED_BY_QUOTA, 0.1)
+    quotas = {}
+    file = "cpu.max" if hierarchy.is_v2 else quota.V1_QUOTA_FILE
+    for name in ("db1", "app1"):
+        limiter = CpuLimiter(allowance, server_sizes={"db1": 2, "app1": 1})
+        with limiter, limiter.limit_server_cpu({name: server[:1]}):
+            text = (hierarchy.cgroup_of(server[0]) / file).read_text()
+            quotas[name] = int(text.split()[0])
+    assert quotas["db1"] == 2 * quotas["app1"]
+
+
 def test_a_server_keeps_its_cores_if_a_cgroup_move_resets_them(
     hierarchy, server, monkeypatch
 ):

@@ -334,7 +334,7 @@ def extend(folder: Path, name: str, settings: str):
 def test_inherited_settings_do_not_defeat_those_of_the_file(tmp_path: Path) -> None:
     sweep = extend(tmp_path, "scaling", 'load = [{name = "a", of_knee = 0.5}]').knee
     assert sweep.steps
-    assert sweep.server_cores == 0.15
+    assert sweep.server_cores == 0.1
     settings = 'phases.after_fault_s = 99\nknee = false\ntargets = ["single"]'
     scenario = extend(tmp_path, "standard", settings)
     assert {(f.hold_s, f.skip_targets) for f in scenario.faults} == {(None, ())}
@@ -343,7 +343,7 @@ def test_inherited_settings_do_not_defeat_those_of_the_file(tmp_path: Path) -> N
 
 @pytest.mark.parametrize(
     ("name", "target"),
-    [("scaling", "cached-web-4"), ("matched", "redundant-detect-20s")],
+    [("scaling", "horizontal-web-1"), ("matched", "redundant-detect-20s")],
 )
 def test_former_target_is_inherited_if_a_fault_names_it(tmp_path, name, target) -> None:
     fault = f'fault = [{{kind = "kill", targets = ["{target}"]}}]'
