@@ -9,6 +9,8 @@ import math
 
 from chandlery.bench.analysis.failover import (
     coarse_resolution_s,
+    outages_in_trial,
+    unjudged_outages,
     worst_trial_downtime_s,
 )
 from chandlery.bench.analysis.headline import error_rate_percent
@@ -19,6 +21,7 @@ from chandlery.bench.analysis.statistics import (
     samples_needed_for_quantile,
 )
 from chandlery.bench.analysis.terms import (
+    replace_control_characters,
     unaudited_write_names,
     why_not_audited,
 )
@@ -231,9 +234,20 @@ def _downtime_detail(target: TargetResult) -> str:
     if downtime_s is None:
         if not target.fault_trials:
             return "not measured, because no trial had a [[fault]]"
+        if unjudged := unjudged_outages(target):
+            outage = unjudged[0]
+            return f"trial {outage.trial.number} was {outage.not_judged_reason}"
         return "not measured for every fault"
     if math.isinf(downtime_s):
-        return "no recovery by the end of a trial"
+        failing = {
+            replace_control_characters(name)
+            for trial in target.fault_trials
+            for outage in outages_in_trial(target, trial)
+            if outage.is_judged
+            for name in outage.impact.failing_operations
+        }
+        names = f" (still failing: {', '.join(sorted(failing))})" if failing else ""
+        return f"no recovery by the end of a trial{names}"
     detail = f"{format_seconds(downtime_s)} in the worst trial"
     if resolution_s := coarse_resolution_s(target):
         detail += f", but a stall of {format_seconds(resolution_s)} could go unnoticed"
