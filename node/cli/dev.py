@@ -31,7 +31,7 @@ NUMERIC_OPTIONS = {
         "N",
         1,
         1_000,
-        "number of funded accounts (default: 10)",
+        "number of funded accounts (default: 10, or 20 with --compat hardhat)",
     ),
     "balance": (
         ("--balance",),

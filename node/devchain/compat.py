@@ -16,6 +16,7 @@ from chandlery.node.rpc.methods.transactions import (
 from chandlery.node.rpc.params import Params
 
 HARDHAT_COMPAT_MODE = "hardhat"
+HARDHAT_ACCOUNT_COUNT = 20
 PRIORITY_FEE_METHOD = "eth_maxPriorityFeePerGas"
 HEX_ZERO = "0x0"
 EMPTY_HEX = "0x"

@@ -47,6 +47,7 @@ from chandlery.node.devchain.clock import (
     unix_time_s,
 )
 from chandlery.node.devchain.compat import (
+    HARDHAT_ACCOUNT_COUNT,
     HARDHAT_COMPAT_MODE,
     DevChainRpcMethods,
     EthConfigBeforePrague,
@@ -57,6 +58,7 @@ from chandlery.node.devchain.dump import MAX_COMPRESSED_DUMP_BYTES
 from chandlery.node.devchain.fees import EthCallHandlersWithFees
 from chandlery.node.devchain.fork_settings import ForkSettings
 from chandlery.node.devchain.hardhat_errors import HardhatFailureReporter
+from chandlery.node.devchain.hardhat_traces import add_hardhat_traces
 from chandlery.node.devchain.history import Snapshots
 from chandlery.node.devchain.journal import ChainJournal
 from chandlery.node.devchain.output import (
@@ -150,8 +152,10 @@ class DevSettings:
     """
     mnemonic: str = field(default=DEFAULT_MNEMONIC, repr=False)
     """The BIP-39 mnemonic from which the funded accounts are derived."""
-    accounts: int = DEFAULT_ACCOUNT_COUNT
-    """Number of funded accounts."""
+    accounts: int = 0
+    """Number of funded accounts. 0 selects ten, or Hardhat's twenty if `compat` is
+    "hardhat" and the chain has no `directory`.
+    """
     balance: int = DEFAULT_BALANCE_WEI
     """The initial balance of each account, in wei."""
     timestamp: int | None = None
@@ -195,6 +199,13 @@ class DevSettings:
     follows the wall clock. "auto" is "wall" until the time is set or advanced, and
     "virtual" from then on.
     """
+
+    def __post_init__(self) -> None:
+        if not self.accounts:
+            # A saved chain has funded ten accounts, whichever mode opens it.
+            is_hardhat = self.compat == HARDHAT_COMPAT_MODE and self.directory is None
+            count = HARDHAT_ACCOUNT_COUNT if is_hardhat else DEFAULT_ACCOUNT_COUNT
+            object.__setattr__(self, "accounts", count)
 
     @property
     def has_gas_cap(self) -> bool:
@@ -289,6 +300,7 @@ class DevNode:
             add_block_tag_resolution(chain, dispatcher, settings.slots_in_an_epoch)
         if settings.compat == HARDHAT_COMPAT_MODE:
             add_hardhat_compat_handlers(dispatcher)
+            add_hardhat_traces(chain, dispatcher)
             HardhatFailureReporter(chain, settings.sources).wrap_handlers(dispatcher)
         if settings.print_traces:
             print_traces(self.chain, self.activity_logger.explainer, settings.sources)

@@ -64,7 +64,9 @@ from chandlery.node.rpc.formats import created_contract_address
 from chandlery.node.rpc.params import Params
 
 CALL_TRACER = TracerConfig("callTracer", {"onlyTopCall": False})
-OPCODE_TRACER = TracerConfig("", {"disableStack": True, "disableStorage": True})
+OPCODE_TRACER = TracerConfig(
+    "", {"disableStack": True, "disableStorage": True, "disableMemory": True}
+)
 
 
 TRACED_LAST_STEPS = 100_000
