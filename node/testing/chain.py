@@ -406,8 +406,9 @@ class InProcessChain(ContractApiMixin):
         """Set an account's balance of an ERC-20 token, whose source is not needed.
 
         A `totalSupply` that the token stores changes by the same amount, unless
-        `adjust_supply` is False. Raises DevChainError, and changes nothing, if no
-        single storage slot gives either value, as with a rebasing token.
+        `adjust_supply` is False. Raises DevChainError, and changes nothing, if the
+        two values cannot be set exactly or other balances would change too, as with a
+        token that is based on shares.
         """
         token_address, holder = (
             parse_address(to_address(each)) for each in (token, account)
@@ -424,10 +425,14 @@ class InProcessChain(ContractApiMixin):
     ) -> list[SlotWrite]:
         header, view = await self._node.chain.state_at(LATEST_BLOCK)
         env = BlockEnv.from_header(header)
+        # A balance may depend on the time, so use the time that view functions see.
+        if time := self.block_overrides_for_calls().get("time"):
+            env = replace(env, timestamp=int(time, 16))
+        others = [Address(address) for address in self._account_addresses]
         try:
             return await self._node.chain.run_blocking(
                 lambda: plan_balance_change(
-                    view, env, token, holder, balance, adjust_supply
+                    view, env, token, holder, balance, adjust_supply, others
                 )
             )
         except UnsupportedToken as error:

@@ -71,12 +71,18 @@ def solidity_storage(name: str, details: SolidityDetails, root: Path) -> StructT
             for entry in layout["storage"]
         }
     variables.update(declarations.namespaces())
-    return StructType(lambda: _shorten_unique_names(variables))
+    names = _shorten_unique_names(variables)
+    # A library's namespace never takes a name away from the contract's own variables.
+    used = dict(declarations.library_namespaces())
+    for short, variable in _shorten_unique_names(variables | used).items():
+        if any(variable is namespace for namespace in used.values()):
+            names[short] = variable
+    return StructType(lambda: names)
 
 
 def _shorten_unique_names(variables: Mapping[str, Variable]) -> dict[str, Variable]:
     """Keep the form `Base.name` only where several base contracts declare the name."""
-    names = {qualified: qualified.partition(".")[2] for qualified in variables}
+    names = {qualified: qualified.rpartition(".")[2] for qualified in variables}
     counts = Counter(names.values())
     return {
         name if counts[name] == 1 else qualified: variables[qualified]
@@ -132,6 +138,23 @@ def _elementary_type(identifier: str) -> StorageType:
     return UnknownType(f"the type {identifier} is not supported")
 
 
+def _scope_name(path: str, outer: Node) -> str:
+    """Return the name of a library, or the file's for a definition outside of one."""
+    is_contract = outer["nodeType"] == "ContractDefinition"
+    return str(outer["name"]) if is_contract else Path(path).stem
+
+
+def _namespace_slot(node: Node) -> int | None:
+    """Return the first slot of a struct that has an ERC-7201 storage location."""
+    if node["nodeType"] != "StructDefinition":
+        return None
+    comment = (node.get("documentation") or {}).get("text", "")
+    if (match := NAMESPACE_PATTERN.search(comment)) is None:
+        return None
+    seed = int.from_bytes(keccak256(match[1].encode())) - 1
+    return int.from_bytes(keccak256(seed.to_bytes(WORD_BYTES))) & ~0xFF
+
+
 class _Declarations:
     """What solc's syntax trees, if there are any, declare for one contract."""
 
@@ -143,6 +166,7 @@ class _Declarations:
             for node in (outer, *outer.get("nodes", ()))
         }
         self._name = name
+        self._trees = trees
         self._contracts = [
             self.nodes_by_id[base]
             for node in trees.get(source_name, {}).get("nodes", ())
@@ -188,13 +212,61 @@ class _Declarations:
         return int(match[1])
 
     def namespaces(self) -> Iterator[tuple[str, Variable]]:
-        """Yield the structs that have an ERC-7201 storage location."""
+        """Yield the contract's structs that have an ERC-7201 storage location."""
         for name, node in self._members("StructDefinition"):
-            comment = (node.get("documentation") or {}).get("text", "")
-            if match := NAMESPACE_PATTERN.search(comment):
-                seed = int.from_bytes(keccak256(match[1].encode())) - 1
-                slot = int.from_bytes(keccak256(seed.to_bytes(WORD_BYTES))) & ~0xFF
+            if (slot := _namespace_slot(node)) is not None:
                 yield name, Variable(self.type_of(node), slot)
+
+    def library_namespaces(self) -> Iterator[tuple[str, Variable]]:
+        """Yield the ERC-7201 namespaces that the contract uses but does not inherit."""
+        used = self._used_declarations()
+        inherited = {contract["id"] for contract in self._contracts}
+        found = [
+            (path, f"{_scope_name(path, outer)}.{node['name']}", node, slot)
+            for path, tree in self._trees.items()
+            for outer in tree["nodes"]
+            if outer["id"] not in inherited
+            for node in outer.get("nodes", [outer])
+            if node["id"] in used and (slot := _namespace_slot(node)) is not None
+        ]
+        counts = Counter(name for _, name, _, _ in found)
+        for path, name, node, slot in found:
+            unique_name = name if counts[name] == 1 else f"{path}:{name}"
+            yield unique_name, Variable(self.type_of(node), slot)
+
+    def _used_declarations(self) -> set[int]:
+        """Return the ids of what the contract refers to, also through libraries.
+
+        The functions of other contracts are not followed, because they run on their
+        own storage. A library counts as a whole.
+        """
+        owners = {
+            node["id"]: outer
+            for tree in self._trees.values()
+            for outer in tree["nodes"]
+            for node in (outer, *outer.get("nodes", ()))
+        }
+        used: set[int] = set()
+        followed: set[int] = set()
+        pending: list[Any] = list(self._contracts)
+        while pending:
+            node = pending.pop()
+            if isinstance(node, list):
+                pending += node
+            elif isinstance(node, dict):
+                pending += node.values()
+                # Inline assembly names what it refers to as `declaration`.
+                target = node.get("referencedDeclaration", node.get("declaration"))
+                if target is None or target not in owners:
+                    continue
+                used.add(target)
+                owner = owners[target]
+                is_shared_code = owner.get("contractKind") in (None, "library")
+                if is_shared_code and owner["id"] not in followed:
+                    followed.add(owner["id"])
+                    used.update(member["id"] for member in owner.get("nodes", ()))
+                    pending.append(owner)
+        return used
 
     def type_of(self, node: Node) -> StorageType:
         """Return the type that a node names or defines."""

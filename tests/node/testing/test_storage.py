@@ -285,3 +285,111 @@ def test_deal_keeps_packed_neighbours_and_refuses_what_does_not_fit(chain):
     assert (token.holders(me), token.totalSupply()) == ((1, 0, 2), 106)
     with pytest.raises(DevChainError, match="not an ERC-20"):
         chain.deal(me, token, 1)
+
+
+COMPUTING_TOKEN = """
+    contract Token {
+        mapping(address => uint) units;
+        uint totalUnits = 100;
+        uint supply = 100;
+        uint start = block.timestamp;
+        address founder = msg.sender;
+        function mint(address who) external { units[who] = 100; }
+        function totalSupply() external view returns (uint) { return %s; }
+        function balanceOf(address who) external view returns (uint) { %s; }
+    }
+"""
+SHARES = "return units[who] * supply / totalUnits"
+
+
+@pytest.mark.parametrize(
+    ("supply", "balance"),
+    [
+        ("supply", SHARES),
+        ("supply", f"if (units[who] == 0) return 0; {SHARES}"),
+        ("supply", "return units[who] / (totalUnits / supply)"),
+        ("supply", "return who == founder ? supply : units[who]"),
+        ("supply * totalUnits / 100", "return units[who] * totalUnits / 100"),
+    ],
+    ids=["shares", "shortcut", "reflection", "remainder", "index"],
+)
+def test_deal_has_exactly_its_effect_or_none(chain, supply, balance):
+    token = chain.deploy_source(COMPUTING_TOKEN % (supply, balance))
+    alice, bob = chain.make_address("alice"), chain.make_address("bob")
+    token.mint(alice)
+    holders = (alice, bob, chain.accounts[0])
+
+    def values():
+        balances = {str(holder): token.balanceOf(holder) for holder in holders}
+        return balances | {"supply": token.totalSupply()}
+
+    for holder, amount in ((bob, 50), (alice, 200), (alice, 0)):
+        for adjusts in (True, False):
+            with chain.isolated():
+                expected, storage = values(), copy.copy(token.storage)
+                try:
+                    chain.deal(token, holder, amount, adjust_supply=adjusts)
+                except DevChainError:
+                    assert adjusts
+                    assert token.storage == storage
+                else:
+                    expected["supply"] += (amount - expected[holder]) * adjusts
+                    expected[holder] = amount
+                assert values() == expected
+
+
+def test_deal_never_reaches_a_balance_by_changing_the_price_of_a_share(chain):
+    balance = "if (units[who] == 0) return 0; return units[who] / 100 * supply"
+    token = chain.deploy_source(COMPUTING_TOKEN % ("1", balance))
+    token.mint(alice := chain.make_address("alice"))
+    with pytest.raises(DevChainError, match="computes its balances"):
+        chain.deal(token, alice, 150)
+    with pytest.raises(DevChainError, match="single slot"):
+        chain.request("anvil_dealERC20", alice, token, hex(150))
+    assert token.balanceOf(alice) == 100
+
+
+def test_deal_verifies_the_balance_at_the_time_that_view_functions_see(chain):
+    balance = "return units[who] * (1 + (block.timestamp - start) / 1 days)"
+    with chain.isolated():
+        token = chain.deploy_source(COMPUTING_TOKEN % ("supply", balance))
+        chain.increase_time(86_400)
+        with pytest.raises(DevChainError, match="computes its balances"):
+            chain.deal(token, chain.accounts[1], 51)
+
+
+def test_namespaces_are_found_in_the_libraries_that_a_contract_uses(chain):
+    def library(name, namespace):
+        return f"""library {name} {{
+            /// @custom:storage-location erc7201:{namespace}
+            struct Layout {{ uint count; }}
+            function get() internal pure returns (Layout storage data) {{
+                bytes32 seed = bytes32(uint(keccak256("{namespace}")) - 1);
+                bytes32 slot = keccak256(abi.encode(seed)) & ~bytes32(uint(0xff));
+                assembly {{ data.slot := slot }}
+            }}
+        }}"""
+
+    libraries = "".join(library(name, name.lower()) for name in ("A", "B", "Unused"))
+    contract = chain.deploy_source(
+        libraries
+        + """
+        /// @custom:storage-location erc7201:free
+        struct Free { uint count; }
+        function free(Free storage) pure {}
+        library Outer { function b() internal view returns (uint) {
+            return B.get().count;
+        } }
+        contract Other { function f() external { Unused.get().count++; } }
+        contract Counter {
+            function counts() external view returns (uint, uint) {
+                return (A.get().count, Outer.b());
+            }
+            function ask(Other other) external { other.f(); }
+            function use(Free storage data) internal pure { free(data); }
+        }"""
+    )
+    contract.storage["A.Layout"].count = 1
+    contract.storage["B.Layout"].count = 2
+    assert contract.counts() == (1, 2)
+    assert sorted(dir(contract.storage)) == ["A.Layout", "B.Layout", "Free"]
