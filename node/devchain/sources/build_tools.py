@@ -40,6 +40,10 @@ HARDHAT_CONFIG_FILE_NAMES = tuple(
 )
 BUILD_TIMEOUT_S = 1_800
 """A large project can take many minutes to compile with `via_ir`."""
+FORGE_BUILD_ARGUMENTS = ("build", "--skip", "*.vy", "--skip", "*.vyi")
+"""Vyper is compiled separately, by the release that each pragma asks for. forge knows
+only one Vyper, and builds nothing if that is missing or does not fit.
+"""
 FORGE_CACHE_FILE_NAME = "solidity-files-cache.json"
 HARDHAT_OUTPUT_QUERY = 'console.log("\\nartifacts=" + config.paths.artifacts)\n'
 
@@ -88,7 +92,7 @@ class BuildTool:
 
     def _build_with_forge(self) -> BuildOutput:
         started_ns = time.time_ns() - MTIME_RESOLUTION_NS
-        self._run("build")
+        self._run(*FORGE_BUILD_ARGUMENTS)
         config = parse_json(self._run("config", "--json"), "forge's configuration")
         folder = self.root / config["out"]
         if not config["cache"]:  # The build has then written every artifact anew.
@@ -105,7 +109,7 @@ class BuildTool:
             for file in samples.values()
         ):
             cache.unlink()
-            self._run("build")
+            self._run(*FORGE_BUILD_ARGUMENTS)
             entries = self._read_forge_cache(cache)
         return BuildOutput(folder, [str(folder / entry["path"]) for entry in entries])
 

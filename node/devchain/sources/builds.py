@@ -27,6 +27,7 @@ from chandlery.node.devchain.sources.files import (
 from chandlery.node.devchain.sources.imports import ImportResolver
 from chandlery.node.devchain.sources.solidity import MAX_ARTIFACT_FILE_BYTES
 from chandlery.node.devchain.sources.source_map import SourcesError
+from chandlery.node.devchain.sources.vyper import source_and_import_paths
 
 SETTING_VARIABLE_PREFIXES = ("FOUNDRY_", "DAPP_", "HARDHAT_")
 OTHER_SETTING_FILES = (".env", "package.json", "remappings.txt")
@@ -102,8 +103,14 @@ def _imported_files(root: Path, sources: Sequence[Path]) -> list[str]:
     """Return the files that `sources` import from elsewhere, such as npm packages."""
     imports = ImportResolver(root)
     names = {os.path.relpath(source, root) for source in sources}
-    imported = imports.transitive_imports(names).keys() - names
-    return sorted(str(imports.find_source_file(name)) for name in imported)
+    solidity = {name for name in names if name.endswith(".sol")}
+    files = {
+        imports.find_source_file(name)
+        for name in imports.transitive_imports(solidity).keys() - solidity
+    }
+    vyper: dict[str, object] = {name: {} for name in names - solidity}
+    files.update(source_and_import_paths(vyper, root / "compiled.json"))
+    return sorted(map(str, files.difference(sources)))
 
 
 def _input_fingerprint(

@@ -13,7 +13,11 @@ from chandlery.node.devchain.sources.build_tools import (
     HARDHAT_CONFIG_FILE_NAMES,
     foundry_settings,
 )
-from chandlery.node.devchain.sources.files import FileRevision, file_revision
+from chandlery.node.devchain.sources.files import (
+    FileRevision,
+    file_revision,
+    npm_package_paths,
+)
 from chandlery.node.devchain.sources.source_map import SourcesError
 
 MOCCASIN_CONFIG_FILE_NAME = "moccasin.toml"
@@ -68,15 +72,26 @@ def library_folders(root: Path) -> list[Path]:
     return [root / str(name) for name in names]
 
 
+def import_folders(root: Path) -> list[Path]:
+    """Return the library and npm folders in which imports are looked up, in order."""
+    return [*library_folders(root), *npm_package_paths(root, "")]
+
+
 def vyper_search_folders(source_folder: Path) -> list[Path]:
-    """Return the folders in which Moccasin looks for a source's imports, in order."""
+    """Return the folders in which a project's tool looks for Vyper imports, in order.
+
+    Raises SourcesError.
+    """
     folders = []
     for root in enclosing_project_roots(source_folder.absolute()):
         if settings := _moccasin_settings(root):
             libraries = root / str(settings["lib"])
             folders += [root, root / str(settings["src"])]
             folders += [libraries / "github", libraries / "pypi", libraries]
-    return [folder for folder in folders if folder.is_dir()]
+        tool_files = (FOUNDRY_CONFIG_FILE_NAME, *HARDHAT_CONFIG_FILE_NAMES)
+        if any((root / name).is_file() for name in tool_files):
+            folders += [root, *import_folders(root)]
+    return [folder for folder in dict.fromkeys(folders) if folder.is_dir()]
 
 
 def _moccasin_settings(root: Path) -> dict[str, Any]:

@@ -21,9 +21,11 @@ from chandlery.node.devchain.sources.files import (
     NPM_PACKAGES_FOLDER,
     FileRevision,
     file_revision,
-    npm_package_paths,
 )
-from chandlery.node.devchain.sources.folders import DEFAULT_LIBRARY_FOLDER
+from chandlery.node.devchain.sources.folders import (
+    DEFAULT_LIBRARY_FOLDER,
+    import_folders,
+)
 from chandlery.node.devchain.sources.source_map import STRING_PATTERN, SourcesError
 
 COMMENT_PATTERN = re.compile(rf"({STRING_PATTERN})|//[^\n]*|/\*.*?\*/", re.DOTALL)
@@ -93,6 +95,7 @@ class ImportResolver:
     def __init__(self, root: Path) -> None:
         """Read the project's remappings. Raises SourcesError."""
         self._root = root
+        self._search_folders = [root, *import_folders(root)]
         self.remappings = [*self._inferred_remappings(), *self._configured_remappings()]
         self._remapping_rules = []
         for text in self.remappings:
@@ -140,12 +143,8 @@ class ImportResolver:
 
     def find_source_file(self, name: str) -> Path | None:
         """Return the file that solc calls `name`, or None if it does not exist."""
-        local_path = self._root / name
-        return (
-            local_path
-            if local_path.is_file()
-            else next(npm_package_paths(self._root, name), None)
-        )
+        paths = (folder / name for folder in self._search_folders)
+        return next(filter(Path.is_file, paths), None)
 
     def transitive_imports(self, names: Iterable[str]) -> dict[str, SolidityFile]:
         """Return these files and all that they import. solc reports missing files."""

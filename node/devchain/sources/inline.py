@@ -90,7 +90,7 @@ def compile_vyper_text(
             mirror = Path(temporary)
             _link_other_files(root, mirror, Path(name))
             (mirror / name).write_text(f"{text}\n{generated_text}", encoding="utf-8")
-            document = run_vyper(compiler, name, mirror)
+            document = run_vyper(compiler, name, mirror, root)
         write_cache_entry(cache_path, document)
     if generated_text:
         for key in ("source_map", "source_map_runtime"):

@@ -545,11 +545,43 @@ class SmartContractProject:
         files = imports.transitive_imports(
             map(self._path_relative_to_root, self._file_index[".sol"])
         )
-        return [
-            source
+        # A library's file has two names if it is imported without the library folder.
+        names_by_file = {
+            imports.find_source_file(source): source
             for source in files
             if _is_path_suffix_of(path, source)
             and contract_name in files[source].deployability_by_contract
+        }
+        return list(names_by_file.values()) or [
+            self._path_relative_to_root(file)
+            for file in self._files_of_outside_libraries(".sol")
+            if _is_path_suffix_of(path, file)
+            and contract_name in read_solidity(file).deployability_by_contract
+        ]
+
+    def _files_of_outside_libraries(self, suffix: str) -> list[Path]:
+        """Return the files of the library folders that lie outside the project."""
+        folders = (Path(os.path.normpath(path)) for path in library_folders(self.root))
+        return [
+            file
+            for folder in folders
+            if not folder.is_relative_to(self.root)
+            for file in _cached_package_file_index(folder).rescan_if_changed()[suffix]
+        ]
+
+    def _unindexed_vyper_sources(self, path: str, contract_name: str) -> list[Path]:
+        """Return the Vyper contracts in npm packages and in outside libraries."""
+        if path.endswith((".vy", ".vyi")) and (
+            file := ImportResolver(self.root).find_source_file(path)
+        ):
+            return [file] if file.stem == contract_name else []
+        files = self._files_of_outside_libraries(".vy")
+        for package in _installed_npm_dependencies(self.root):
+            files += _cached_package_file_index(package).rescan_if_changed()[".vy"]
+        return [
+            file
+            for file in files
+            if file.stem == contract_name and _is_path_suffix_of(path, file)
         ]
 
     def _find_in_dependencies(
@@ -584,6 +616,9 @@ class SmartContractProject:
             if build.creation_code_hex or not compiled
         ]
         published = _select_contracts_by_name(published, path, contract_name)
+        if not compiled and not published:
+            vyper_files = self._unindexed_vyper_sources(path, contract_name)
+            compiled = list(map(self._compile_vyper, vyper_files))
         return _select_contracts_by_name(compiled + published, "", contract_name)
 
     def _is_from_project_file(self, contract: CompiledContract) -> bool:

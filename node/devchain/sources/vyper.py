@@ -194,6 +194,7 @@ class _SourceIdRegistry:
         search_dirs = [
             contract_dir,
             *vyper_search_folders(contract_dir),
+            *vyper_search_folders(output_dir),
             output_dir,
             Path(),
             *map(Path, sys.path),
@@ -385,7 +386,7 @@ MAX_COMPILER_OUTPUT_BYTES = 64 * 1024 * 1024
 
 
 _LOADED_CONTRACTS: dict[
-    tuple[Path, str], tuple[dict[str, str], list[CompiledContract]]
+    tuple[Path, str, tuple[Path, ...]], tuple[dict[str, str], list[CompiledContract]]
 ] = {}
 """The digests of the inputs and the contracts of each source that this process used."""
 
@@ -401,14 +402,16 @@ def compile_vyper(
     name = os.path.relpath(source, root)
     artifact_path = root.absolute() / "compiled.json"
     inputs = {str(path.absolute()) for path in (source, *modules)}
-    hashes, contracts = _LOADED_CONTRACTS.get((artifact_path, name), ({}, []))
+    search_folders = tuple(_search_folders(root, name))
+    key = artifact_path, name, search_folders
+    hashes, contracts = _LOADED_CONTRACTS.get(key, ({}, []))
     if inputs <= hashes.keys() and hashes == _source_file_hashes(hashes):
         return contracts
     compiler = select_vyper(
         name, "\n".join(_read_source_lines(source)), root, may_install
     )
     version = str(compiler.version)
-    cache_path = _cache_file_path(root, name)
+    cache_path = _cache_file_path(root, name, search_folders)
     cached = _read_cached_compiler_output(cache_path, inputs, version)
     document = cached or run_vyper(compiler, name, root)
     hashes = _source_file_hashes(
@@ -425,7 +428,7 @@ def compile_vyper(
             replace(contract, find_changed_sources=list)
             for contract in contracts_from_vyper_output(document, artifact_path)
         ]
-    _LOADED_CONTRACTS[artifact_path, name] = hashes, contracts
+    _LOADED_CONTRACTS[key] = hashes, contracts
     return contracts
 
 
@@ -438,7 +441,10 @@ def make_abi_only_contract(
     )
 
 
-def run_vyper(compiler: VyperCompiler, name: str, root: Path) -> dict[str, Any]:
+def run_vyper(
+    compiler: VyperCompiler, name: str, root: Path, original_root: Path | None = None
+) -> dict[str, Any]:
+    """Compile a file. If `root` mirrors a project, `original_root` is that project."""
     is_interface = name.endswith(".vyi")
     command = [
         *compiler.command,
@@ -448,7 +454,10 @@ def run_vyper(compiler: VyperCompiler, name: str, root: Path) -> dict[str, Any]:
     ]
     # The last path has the highest precedence. Vyper 0.3 has no search path.
     if compiler.version.release >= (0, 4):
-        for folder in reversed(vyper_search_folders((root / name).parent)):
+        folders = _search_folders(root, name)
+        if original_root is not None:  # Libraries may lie outside of the project.
+            folders += _search_folders(original_root, name)
+        for folder in reversed(folders):
             command += ["-p", str(folder)]
     try:
         completed = subprocess.run(
@@ -467,9 +476,15 @@ def run_vyper(compiler: VyperCompiler, name: str, root: Path) -> dict[str, Any]:
     return {name: {"abi": output}} if is_interface else dict(output)
 
 
-def _cache_file_path(root: Path, name: str) -> Path:
+def _search_folders(root: Path, name: str) -> list[Path]:
+    """Return the search path of a source, which may be a library's outside `root`."""
+    folders = vyper_search_folders((root / name).parent) + vyper_search_folders(root)
+    return list(dict.fromkeys(folders))
+
+
+def _cache_file_path(root: Path, name: str, search_folders: Sequence[Path]) -> Path:
     # The environment matters, because modules are also imported from its packages.
-    key = repr((sys.prefix, root.absolute(), name))
+    key = repr((sys.prefix, root.absolute(), name, search_folders))
     digest = hashlib.sha256(key.encode()).hexdigest()[:32]
     return user_cache_subfolder("vyper") / f"{digest}.json"
 

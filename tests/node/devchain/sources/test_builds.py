@@ -112,6 +112,51 @@ def test_changed_remappings_cause_a_new_build(tool, tmp_path, request):
             assert chain.deploy("Vault").rate() == rate
 
 
+MIXED_VYPER = '''import pkg.rates as rates
+
+@external
+@view
+def rate() -> uint256:
+    """Return the rate."""
+    return rates.RATE
+'''
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("tool", "libraries"),
+    [
+        ("forge", "lib"),
+        pytest.param("forge", "../shared", marks=pytest.mark.long),
+        pytest.param("hardhat2", "../node_modules", marks=pytest.mark.long),
+        pytest.param("hardhat3", "../node_modules", marks=pytest.mark.long),
+    ],
+)
+def test_solidity_and_vyper_build_together_and_import_from_libraries(
+    tool, libraries, tmp_path, request
+):
+    pytest.importorskip("vyper", reason="the compiler is not installed")
+    (root := tmp_path / "project").mkdir()
+    (tmp_path / "node_modules").mkdir()
+    install(tool, root, request)
+    if tool == "forge":
+        with (root / "foundry.toml").open("a") as settings:
+            settings.write(f'libs = ["{libraries}"]\n')
+    package = root / libraries / "pkg"
+    write(package, {"package.json": {"name": "pkg", "version": "1.0.0"}})
+    rates = RATES.replace("external", "internal") % 1
+    write(package, {"Rates.sol": rates, "Packaged.vy": MIXED_VYPER})
+    sources = {"Vault.sol": VAULT % "pkg/Rates.sol", "Pool.vy": MIXED_VYPER}
+    write(root / "contracts", sources)
+    with DevChain(root) as chain:
+        for rate in (2, 3):
+            write(package, {"rates.vy": f"RATE: constant(uint256) = {rate}"})
+            assert chain.deploy("Pool").rate() == rate
+        assert chain.deploy("Vault").rate() == 1
+        assert chain.deploy("pkg/Packaged.vy").rate() == 3
+        assert chain.deploy_source(MIXED_VYPER).rate() == 3
+
+
 @pytest.mark.usefixtures("no_compilers")
 class TestWithoutACompiler:
     @pytest.mark.parametrize("kind", OUTPUTS)
