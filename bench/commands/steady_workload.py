@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from chandlery.bench.analysis.answers import wrong_answers_reason
 from chandlery.bench.analysis.run import read_manifest_and_scenario
 from chandlery.bench.commands.workload_options import (
     ChosenWorkload,
@@ -14,13 +15,14 @@ from chandlery.bench.commands.workload_options import (
     load_stored_workload,
     targets_for_variants,
 )
-from chandlery.bench.errors import BenchError
+from chandlery.bench.errors import BenchError, ExitCode
 from chandlery.bench.harness.mistakes import WorkloadError
 from chandlery.bench.progress import Terminal
 from chandlery.bench.report.fitting import describe_load_fit
-from chandlery.bench.results.folder import RunFolder
+from chandlery.bench.results.folder import HISTORY_FILE, RunFolder
 from chandlery.bench.results.records import Manifest
-from chandlery.bench.running.fitting import measure_capacity
+from chandlery.bench.results.samples import iterate_records
+from chandlery.bench.running.fitting import CAPACITY_FOLDER, measure_capacity
 from chandlery.bench.running.preparing import prepare_with_progress
 from chandlery.bench.running.session import (
     SteadyLoadPlan,
@@ -65,7 +67,9 @@ class SteadyTargets:
         return UserLoad(spec, file, sessions, customers)
 
     def fit_rate(self, rate: float, folder: Path, terminal: Terminal) -> float:
-        """Return a default rate, lowered if it would overload the user's service."""
+        """Return a default rate, lowered if it would overload the user's service.
+        Raises BenchError if the service gives a wrong answer meanwhile.
+        """
         if self.workload is None:
             return rate
         if (fit := self.run_fit) and fit.is_lowered and fit.sessions_per_s:
@@ -82,7 +86,12 @@ class SteadyTargets:
             plan = SteadyLoadPlan(
                 spec.text, folder / spec.name, 0.0, rate, user_load=self.user_load(spec)
             )
-            if capacity := run_event_loop(_start_and_measure(plan, terminal)):
+            history = plan.folder / CAPACITY_FOLDER / HISTORY_FILE
+            history.unlink(missing_ok=True)  # An earlier command may have left one.
+            capacity = run_event_loop(_start_and_measure(plan, terminal))
+            if reason := wrong_answers_reason(iterate_records(history)):
+                raise BenchError(f"{spec.name} gave {reason}", ExitCode.CHECK_FAILED)
+            if capacity:
                 capacities[spec.name] = capacity
                 measured_variants.add(spec.variant)
         terminal.activity_prefix = ""

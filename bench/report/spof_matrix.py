@@ -4,6 +4,7 @@ from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 
+from chandlery.bench.analysis.answers import is_wrong_answers_reason
 from chandlery.bench.analysis.spof import (
     SLO_MS,
     SPOF_FILE,
@@ -263,7 +264,9 @@ def _matrix_summary_sentences(matrix: SpofMatrix) -> list[str]:
     ]
     skipped = _skipped_fault_sentences(matrix.fault_results)
     sentences = []
-    if matrix.failure_reason is not None:
+    if is_wrong_answers_reason(matrix.failure_reason):
+        sentences.append(f"The target gave {matrix.failure_reason}.")
+    elif matrix.failure_reason is not None:
         sentences.append(f"The test was not finished: {matrix.failure_reason}")
     if not injected:
         return [*sentences, "No fault was run, so nothing is known.", *skipped]

@@ -16,7 +16,7 @@ from chandlery.bench.commands.workload_options import (
     WorkloadOptions,
     load_chosen_workload,
 )
-from chandlery.bench.errors import ExitCode
+from chandlery.bench.errors import BenchError, ExitCode
 from chandlery.bench.progress import Terminal
 from chandlery.bench.report.failure_finding import database_recovery_sentence
 from chandlery.bench.report.fitting import small_allowance_advice
@@ -33,6 +33,7 @@ from chandlery.bench.results.folder import (
     write_json,
 )
 from chandlery.bench.results.records import Observation
+from chandlery.bench.results.samples import LineWriter
 from chandlery.bench.running import database_watch, preparing
 from chandlery.bench.running.fitting import find_capacity
 from chandlery.bench.targets.spec import parse_target
@@ -46,6 +47,7 @@ from chandlery.bench.workload.fitting import (
 )
 from chandlery.bench.workload.reading import find_scenario, load_scenario
 from tests.bench.harness.files import saved
+from tests.bench.made_run import attempted
 from tests.bench.report.test_workloads import TOKENS, stored_run
 
 QUICK = load_scenario(find_scenario("quick"), workload=TOKENS)
@@ -186,6 +188,29 @@ def test_rate_of_a_run_is_measured_again_for_other_weights(
         [parse_target("single")], workload, scenario, fit, has_equal_weights
     )
     assert targets.fit_rate(12, tmp_path, Terminal()) == rate
+
+
+def test_wrong_answer_while_the_rate_is_chosen_fails_only_that_command(
+    tmp_path, monkeypatch
+):
+    errors = iter(["workload.py:7: in note: AssertionError", "http_503"])
+
+    async def measure(plan, terminal):
+        (plan.folder / "capacity").mkdir(parents=True, exist_ok=True)
+        history = LineWriter(plan.folder / "capacity/history.jsonl")
+        history.write_operation(attempted("note", 0, 1, "failed", next(errors)))
+        history.close()
+        return 100.0
+
+    monkeypatch.setattr(steady_workload, "_start_and_measure", measure)
+    workload = load_chosen_workload(WorkloadOptions(saved(tmp_path)))
+    targets = steady_workload.SteadyTargets(
+        [parse_target("single")], workload, None, None, False
+    )
+    with pytest.raises(BenchError, match=r"wrong answers.*workload\.py:7") as raised:
+        targets.fit_rate(12, tmp_path, Terminal())
+    assert raised.value.exit_code is ExitCode.CHECK_FAILED
+    assert targets.fit_rate(12, tmp_path, Terminal()) == 12
 
 
 @pytest.mark.parametrize("workload", [None, TOKENS])
