@@ -126,3 +126,42 @@ BEGIN
     RETURN QUERY SELECT * FROM place_batch(buyer, buyer_references, of_shapes, of_sizes,
         of_scents, quantities, expected_prices, expected_version, addresses, window_s);
 END $$;
+
+-- An order that returns its candles to the stock now calls `lock_products` too. Purchases
+-- then wait for its commit, instead of treating the product as locked elsewhere.
+CREATE OR REPLACE FUNCTION move_order(
+    moved_id bigint, actor bigint, by_action text,
+    premise_status text, premise_deadline_s bigint,
+    new_status text, new_deadline_s bigint, escrow numeric,
+    refund numeric, proceeds numeric, restock integer, envelope bytea
+) RETURNS SETOF orders LANGUAGE plpgsql AS $$
+DECLARE
+    moved orders;
+BEGIN
+    UPDATE orders SET status = new_status, deadline_s = new_deadline_s,
+        delivery = coalesce(envelope, delivery)
+    WHERE id = moved_id AND status = premise_status
+      AND deadline_s = premise_deadline_s
+    RETURNING * INTO moved;
+    IF NOT FOUND THEN
+        RAISE EXCEPTION 'the order has moved on' USING ERRCODE = 'SH001';
+    END IF;
+    INSERT INTO events (order_id, actor_id, action, status, escrow_change, at_s)
+    VALUES (moved_id, actor, by_action, new_status, escrow, shop_now());
+    IF restock > 0 THEN
+        BEGIN
+            PERFORM lock_products(ARRAY[moved.shape], ARRAY[moved.size], ARRAY[moved.scent]);
+        EXCEPTION WHEN SQLSTATE 'SH004' THEN
+            NULL; -- The update waits for the other transaction, and holds up no batch.
+        END;
+        UPDATE skus SET stock = stock + restock
+        WHERE shape = moved.shape AND size = moved.size AND scent = moved.scent;
+    END IF;
+    IF refund > 0 THEN
+        UPDATE accounts SET owed = owed + refund WHERE id = moved.account_id;
+    END IF;
+    IF proceeds > 0 THEN
+        UPDATE accounts SET owed = owed + proceeds WHERE name = 'till';
+    END IF;
+    RETURN NEXT moved;
+END $$;

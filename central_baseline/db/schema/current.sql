@@ -83,6 +83,11 @@ BEGIN
     INSERT INTO events (order_id, actor_id, action, status, escrow_change, at_s)
     VALUES (moved_id, actor, by_action, new_status, escrow, shop_now());
     IF restock > 0 THEN
+        BEGIN
+            PERFORM lock_products(ARRAY[moved.shape], ARRAY[moved.size], ARRAY[moved.scent]);
+        EXCEPTION WHEN SQLSTATE 'SH004' THEN
+            NULL; -- The update waits for the other transaction, and holds up no batch.
+        END;
         UPDATE skus SET stock = stock + restock
         WHERE shape = moved.shape AND size = moved.size AND scent = moved.scent;
     END IF;

@@ -163,6 +163,53 @@ async def test_locked_product_delays_only_its_own_purchases(
     assert not (await again).is_idempotent_replay
 
 
+CANCEL_SQL = """
+SELECT FROM orders o, move_order(o.id, o.account_id, 'cancel', o.status, o.deadline_s,
+    'cancelled', 0, 0, 0, 0, o.quantity, NULL)
+WHERE o.id = $1
+"""
+BLOCKS_ANOTHER_TRANSACTION_SQL = """
+SELECT EXISTS (SELECT FROM pg_locks
+    WHERE NOT granted AND pg_backend_pid() = ANY(pg_blocking_pids(pid)))
+"""
+
+
+async def until_blocked(task: asyncio.Task, blocker: asyncpg.Connection) -> None:
+    while not await blocker.fetchval(BLOCKS_ANOTHER_TRANSACTION_SQL):
+        assert not task.done(), task.result()
+        await asyncio.sleep(0.01)
+
+
+async def test_purchase_waits_for_a_cancellation_instead_of_being_refused(
+    shop: Client, database: Database
+) -> None:
+    [buyer] = await buyers_of(shop, 1)
+    request = await request_for(shop, DESIGNS[0])
+    unpaid = await OrderService(database).place_order(buyer, request, None)
+    purchase = await purchase_of(database, buyer, await request_for(shop, DESIGNS[0]))
+    async with database.transaction() as cancellation:
+        await cancellation.execute(CANCEL_SQL, unpaid.stored_order.id)
+        batch = asyncio.create_task(orders.insert_purchases(database, [purchase]))
+        await until_blocked(batch, cancellation)
+    assert await batch != [None]
+
+
+async def test_cancellation_that_waits_for_a_locked_product_holds_up_no_batch(
+    shop: Client, database: Database
+) -> None:
+    [buyer] = await buyers_of(shop, 1)
+    request = await request_for(shop, DESIGNS[0])
+    unpaid = await OrderService(database).place_order(buyer, request, None)
+    async with database.transaction() as operator:
+        await operator.execute("SELECT FROM skus FOR UPDATE")
+        cancellation = asyncio.create_task(
+            database.write(CANCEL_SQL, unpaid.stored_order.id)
+        )
+        await until_blocked(cancellation, operator)
+        assert await orders.find_locked_products(database, DESIGNS) == set(DESIGNS)
+    await cancellation
+
+
 async def test_revoked_idempotency_key_rolls_back_the_whole_batch_insert(
     shop: Client, database: Database
 ) -> None:
