@@ -612,6 +612,8 @@ def _load_shop(
 ) -> int:
     # The keys come first, so that no interruption leaves addresses without their key.
     keys.apply()
+    # On macOS, opening /dev/fd/N duplicates the descriptor, and so shares its offset.
+    dump.seek(0)
     with tempfile.TemporaryFile() as output:
         # If this process is killed, psql finishes the copy. It therefore inherits the
         # lock, and writes its results to a file instead of a pipe.
@@ -627,6 +629,7 @@ def _load_shop(
             f"--command={COUNT_ORDERS_SQL}",
             pass_fds=(dump.fileno(), output.fileno(), lock.fileno()),
         )
+        output.seek(0)
         printed = output.read()
     if result.returncode in PSQL_STATEMENT_ERROR_CODES:
         keys.undo()
@@ -737,6 +740,8 @@ def _dump_shop_data(layout: DirectoryLayout, dump: IO[bytes]) -> None:
     ).returncode:
         if time.monotonic() > deadline:
             raise CentralError(f"cannot dump {layout.folder}: {result.stderr.strip()}")
+        dump.seek(0)
+        dump.truncate()
         time.sleep(DATABASE_POLL_INTERVAL_S)
 
 

@@ -2,7 +2,9 @@
 
 import asyncio
 import json
+import os
 import shutil
+import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
@@ -148,6 +150,32 @@ async def test_orders_and_accounts_are_copied_only_into_a_shop_without_orders(
         with pytest.raises(UnsafeOperationError, match="orders of its own"):
             await copy(shop.rung, bigger)
         assert len(await client.all_orders()) == len(before) + 1
+
+
+async def test_copy_works_where_the_tools_share_the_offsets_of_its_files(
+    shop, bigger, monkeypatch
+):
+    """This imitates /dev/fd on macOS. The first dump also fails halfway."""
+    run_tool = operations.run_postgres_tool
+    failures = [subprocess.CompletedProcess([], 1, "", "the primary is gone")]
+
+    def run_with_shared_offsets(layout, tool, *args, pass_fds=()):
+        if pass_fds:
+            assert os.lseek(pass_fds[0], 0, os.SEEK_CUR) == 0
+        if tool == "pg_dump":
+            assert os.fstat(pass_fds[0]).st_size == 0
+            if failures:
+                os.write(pass_fds[0], b"COPY public.orders")
+                return failures.pop()
+        result = run_tool(layout, tool, *args, pass_fds=pass_fds)
+        for descriptor in pass_fds:
+            os.lseek(descriptor, 0, os.SEEK_END)
+        return result
+
+    monkeypatch.setattr(operations, "run_postgres_tool", run_with_shared_offsets)
+    [token] = await shop.provision()
+    assert (await shop.buy(token)).status == 201
+    assert await copy(shop.rung, bigger) == len(await shop.all_orders())
 
 
 async def test_copy_survives_a_deadlock_with_a_request(
