@@ -6,6 +6,7 @@ import asyncio
 import hashlib
 import os
 from collections.abc import AsyncIterator
+from dataclasses import replace
 
 import asyncpg
 import pytest
@@ -13,7 +14,11 @@ import pytest
 from chandlery.central_baseline.db import accounts, migrations, orders
 from chandlery.central_baseline.db.accounts import Account
 from chandlery.central_baseline.db.catalogue import read_catalogue
-from chandlery.central_baseline.db.database import Database, DatabaseUnavailable
+from chandlery.central_baseline.db.database import (
+    LOCK_TIMEOUT_MS,
+    Database,
+    DatabaseUnavailable,
+)
 from chandlery.central_baseline.db.migrations import (
     Migration,
     has_pending_migrations,
@@ -218,6 +223,22 @@ async def test_migration_gives_up_on_a_locked_table_and_lets_requests_pass(
     assert await has_pending_migrations(database)
     await other_client.execute("ROLLBACK")
     assert await migrate(dsn) > 0
+
+
+@only_0006
+async def test_migration_waits_less_for_a_lock_than_the_requests_behind_it(
+    older, monkeypatch
+):
+    dsn, database = older
+    files = load_migration_files()
+    record = "CREATE TABLE limits AS SELECT name, setting FROM pg_settings"
+    files[-1] = replace(files[-1], sql=record)
+    monkeypatch.setattr(migrations, "load_migration_files", lambda: files)
+    await migrate(dsn)
+    limits = dict(await database.read("SELECT name, setting FROM limits"))
+    assert 0 < int(limits["lock_timeout"]) < LOCK_TIMEOUT_MS
+    assert int(limits["statement_timeout"]) > 0
+    assert int(limits["idle_in_transaction_session_timeout"]) > 0
 
 
 @only_0006
