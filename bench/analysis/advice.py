@@ -368,7 +368,8 @@ VERIFIED_READS_MODE = "proof"
 def summarize_target(result: RunResult, target: TargetResult) -> TargetSummary:
     """Summarize one target's results as input to `advise`."""
     descriptor = target.descriptor
-    trials = target.valid_trials_at(fixed_rate_load_names(result)[0])
+    loads = fixed_rate_load_names(result) or result.load_level_names
+    trials = target.valid_trials_at(loads[0])
     faulted = [
         t
         for t in target.fault_trials
@@ -510,11 +511,12 @@ def fixed_rate_load_names(result: RunResult) -> list[str]:
     """Return the names of the load levels that offer every target the same rate.
 
     The SLO is judged only at these levels. The other levels depend on each target's
-    maximum throughput, and saturate the target on purpose.
+    maximum throughput, and saturate the target on purpose. If there are only those, the
+    first one below the peak stands in. The result is empty if there is none.
     """
     loads = get_load_levels(result.scenario)
     fixed = [load.name for load in loads if not load.is_relative]
-    return fixed or [loads[0].name]
+    return fixed or [load.name for load in loads if not load.is_overload][:1]
 
 
 def fixed_rate_trials(result: RunResult, target: TargetResult) -> list[TrialResult]:

@@ -25,7 +25,7 @@ from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
-from chandlery.bench.analysis.outage import RequestTiming, TimeInterval
+from chandlery.bench.analysis.outage import RequestTiming, SlowStep, TimeInterval
 
 STALL_THRESHOLD_S_MIN = 0.25
 """A shorter stall is never downtime. A disk flush or the scheduler can cause one."""
@@ -72,7 +72,7 @@ def find_stalls(waits: Sequence[RequestTiming], threshold_s: float) -> list[Stal
     """Return the stalls that count, in chronological order. The last one ends at
     infinity if no order completed after it. `waits` includes those before the fault.
     """
-    by_arrival = sorted(waits)
+    by_arrival = sorted(wait for wait in waits if not isinstance(wait, SlowStep))
     arrivals_s = [wait.start_s for wait in by_arrival]
     stalls = []
     for start_s, end_s in _stall_periods(waits, threshold_s):

@@ -5,7 +5,7 @@ outside the SLO. `attribution` says when a fault cannot be judged.
 """
 
 import math
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Annotated
@@ -307,44 +307,63 @@ def _is_stalled_at_end(impact: CustomerImpact, end_s: float) -> bool:
     return to_s >= end_s and to_s - from_s >= lasting_s
 
 
-def worst_trial_downtime_s(target: TargetResult) -> float | None:
-    """Return the most downtime that all faults of a valid trial caused together.
+def trial_downtimes_s(target: TargetResult) -> list[float | None]:
+    """Return the downtime that all faults caused together, for each valid trial.
 
-    The result is infinite if a trial ended without recovery. Otherwise it is None if
-    the target has no valid trial with a fault, or if a fault's downtime is unknown or
-    cannot be blamed on it.
+    It is infinite if the trial ended without recovery. Otherwise it is None if a
+    fault's downtime is unknown, or cannot be blamed on the fault.
     """
-    totals_s = []
-    is_known = True
-    for trial in target.fault_trials:
-        if not trial.is_valid:
-            continue
-        outages = outages_in_trial(target, trial)
-        if any(outage.not_judged_reason for outage in outages):
-            is_known = False
-            continue
-        if outages and not outages[-1].has_recovered:
-            return math.inf
-        if len(outages) < len(trial.faults) or any(
-            outage.has_only_longest_stall or outage.downtime_s is None
-            for outage in outages
-        ):
-            is_known = False
-        # Faults that begin together have the same periods.
-        periods = {p for o in outages for p in o.impact.downtime_periods_s or ()}
-        totals_s.append(total_s(periods))
-    return max(totals_s, default=None) if is_known else None
+    return [_trial_downtime_s(target, t) for t in target.fault_trials if t.is_valid]
+
+
+def _trial_downtime_s(target: TargetResult, trial: TrialResult) -> float | None:
+    outages = outages_in_trial(target, trial)
+    if any(outage.not_judged_reason for outage in outages):
+        return None
+    if outages and not outages[-1].has_recovered:
+        return math.inf
+    if len(outages) < len(trial.faults) or any(
+        outage.has_only_longest_stall or outage.downtime_s is None for outage in outages
+    ):
+        return None
+    # Faults that begin together have the same periods.
+    return total_s({p for o in outages for p in o.impact.downtime_periods_s or ()})
+
+
+def worst_trial_downtime_s(target: TargetResult) -> float | None:
+    """Return the highest of `trial_downtimes_s`. Unless that is infinite, return None
+    if there is no such trial, or if another trial may have been worse.
+    """
+    totals_s = trial_downtimes_s(target)
+    worst_s = max((s for s in totals_s if s is not None), default=None)
+    is_known = None not in totals_s and not unjudged_outages(target)
+    return worst_s if is_known or worst_s == math.inf else None
 
 
 def unjudged_outages(target: TargetResult) -> list[Outage]:
-    """Return the outages of valid trials that cannot be blamed on their faults."""
-    return [
-        outage
-        for trial in target.fault_trials
-        if trial.is_valid
-        for outage in outages_in_trial(target, trial)
-        if outage.not_judged_reason
-    ]
+    """Return the outages that a target's figures leave out, but that may be worse."""
+    groups = defaultdict[tuple[str, str], list[Outage]](list)
+    for trial in target.fault_trials:
+        for outage in outages_in_trial(target, trial):
+            groups[trial.load_name, outage.fault.kind].append(outage)
+    return [outage for group in groups.values() for outage in _unjudged(group)]
+
+
+def _unjudged(outages: Sequence[Outage]) -> list[Outage]:
+    """Select those of a fault's outages that cannot be blamed on it.
+
+    The clients of a collapsed target retry until they overload the load generator,
+    which makes the trial invalid. A repeat that recovers must not hide that collapse.
+    """
+    valid = [outage for outage in outages if outage.trial.is_valid]
+    unjudged = [outage for outage in valid if outage.not_judged_reason]
+    if valid and all(outage.has_recovered for outage in valid):
+        unjudged += [
+            outage
+            for outage in outages
+            if not outage.has_recovered and outage.trial.interrupted_at_s is None
+        ]
+    return unjudged
 
 
 def coarse_resolution_s(target: TargetResult) -> float:
@@ -401,9 +420,8 @@ class FaultExperiment:
         return [outage for outage in outages if outage.is_judged]
 
     def unjudged_outages(self, target: str) -> list[Outage]:
-        """Return the target's outages in the other valid trials."""
-        outages = self.outages_by_target.get(target, ())
-        return [o for o in outages if o.trial.is_valid and o.not_judged_reason]
+        """Return the target's outages that are left out, but may have been worse."""
+        return _unjudged(self.outages_by_target.get(target, ()))
 
     @property
     def is_under_load(self) -> bool:

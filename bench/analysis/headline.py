@@ -115,7 +115,9 @@ def _latency_headlines(
 def _error_rate_headlines(
     result: RunResult, target: TargetResult
 ) -> Iterator[HeadlineFigure]:
-    loads = result.equal_rate_load_names or result.load_level_names[:1]
+    levels = get_load_levels(result.scenario)
+    below_peak = [level.name for level in levels if not level.is_overload]
+    loads = result.equal_rate_load_names or below_peak[:1]
     for load in loads:
         if figure := error_rate_figure(result, target, load):
             label = "error rate before retries"

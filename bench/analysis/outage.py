@@ -36,6 +36,14 @@ class RequestTiming(NamedTuple):
     succeeded: bool
 
 
+class SlowStep(RequestTiming):
+    """A buyer's wait for a step before the order, which was answered late. `succeeded`
+    is False because no order completed, but the buyer continues.
+    """
+
+    __slots__ = ()
+
+
 @dataclass(frozen=True, slots=True)
 class OutageFigures:
     """The figures of one outage. Durations exclude any time before the fault."""
@@ -155,4 +163,4 @@ def buyer_request_timing(
     is_met = wait.succeeded and wait.end_s - wait.start_s <= limit_s
     if is_met or not any(step in counted for step in steps_left):
         return None
-    return wait._replace(succeeded=False)
+    return SlowStep(wait.start_s, wait.end_s, False) if wait.succeeded else wait

@@ -23,6 +23,7 @@ from chandlery.bench.analysis.advice import (
 )
 from chandlery.bench.analysis.failover import (
     coarse_resolution_s,
+    trial_downtimes_s,
     worst_trial_downtime_s,
 )
 from chandlery.bench.analysis.objective import count_needed_in_time
@@ -44,6 +45,8 @@ class Criterion(Enum):
     """What works on one web server also works on several."""
     CHECKS = auto()
     AUDITED = auto()
+    BELOW_PEAK = auto()
+    """Some load stayed below the peak, so that the SLO could be judged."""
     SLO = auto()
     SUCCESS_THRESHOLD = auto()
     LATENCY_THRESHOLD = auto()
@@ -130,6 +133,8 @@ def judge_run(
             Finding(Criterion.SLO, target, is_met, trial)
             for trial, is_met in slo_outcomes(result, target)
         ]
+        if not fixed_rate_load_names(result):
+            findings.append(Finding(Criterion.BELOW_PEAK, target, None))
         for threshold in result.scenario.thresholds:
             findings += _threshold_findings(result, target, threshold)
         if max_downtime_s is not None:
@@ -139,10 +144,9 @@ def judge_run(
 
 
 def _is_downtime_within(target: TargetResult, limit_s: float) -> bool | None:
-    downtime_s = worst_trial_downtime_s(target)
-    if downtime_s is not None and downtime_s > limit_s:
+    if any(total_s and total_s > limit_s for total_s in trial_downtimes_s(target)):
         return False
-    if downtime_s is None or coarse_resolution_s(target) > limit_s:
+    if worst_trial_downtime_s(target) is None or coarse_resolution_s(target) > limit_s:
         return None
     return True
 

@@ -111,7 +111,6 @@ class NodeClient(FailoverEndpoints):
         self._transport_name = client
         self._http = HttpClient(list(urls), client)
         self._allowed_nodes: Sequence[int] = range(len(self.urls))
-        self._node_groups: Sequence[Sequence[int]] = ()
 
     def restricted_to_node_groups(self, *groups: Sequence[int]) -> "NodeClient":
         """Return a copy of this client that sends customers only to the nodes in
@@ -121,21 +120,6 @@ class NodeClient(FailoverEndpoints):
         client = copy(self)
         client._node_groups = [group for group in groups if group]
         return client
-
-    def choose_node(self, home: int, attempt: int = 1) -> int:
-        """Return the index of the node for a customer's attempt, counted from 1."""
-        if not self._node_groups:
-            return super().choose_node(home, attempt)
-        order = [
-            g[(home + n) % len(g)] for g in self._node_groups for n in range(len(g))
-        ]
-        first = (attempt - 1) % len(order)
-        order = order[first:] + order[:first]
-        up = [node for node in order if not self._is_down_by_node[node]] or order
-        return next(
-            (n for n in up if attempt > 1 or not self.extra_rtt_vs_nearest_node_s(n)),
-            up[0],
-        )
 
     def restricted_to(self, numbers: Sequence[int]) -> "NodeClient":
         """Return a copy of this client whose `call_any_node` method uses only the nodes

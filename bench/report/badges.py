@@ -34,6 +34,8 @@ def status_badges(result: RunResult) -> list[Badge]:
             badges.append(Badge(f"{name}-undecided", f"{limit} UNDECIDED", "bad"))
         elif not holds:
             badges.append(Badge(f"{name}-missed", f"{limit} MISSED", "bad"))
+    if not verdict.holds(Criterion.BELOW_PEAK):
+        badges.append(Badge("overload", "SLO not judged", "note"))
     if memory_filesystems(result):
         badges.append(Badge("memory", "data in memory, not on a disk", "note"))
     return badges

@@ -270,10 +270,12 @@ def daily_load_chart(result: RunResult) -> Chart | None:
     """Return a chart of order latency and throughput over time, from each target's
     first valid trial. Return None if the arrival rate was constant.
     """
+    traced = (load.name for load in result.scenario.loads if load.trace)
+    load_name = next(traced, result.load_level_names[0])
     periods = {
         target.name: trial.order_statistics_by_period
         for target in result.measured_targets
-        for trial in target.valid_trials_at(result.load_level_names[0])[:1]
+        for trial in target.valid_trials_at(load_name)[:1]
         if trial.order_statistics_by_period
     }
     if not periods:

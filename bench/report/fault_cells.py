@@ -147,6 +147,10 @@ def not_judged_remark(outage: Outage) -> str:
     if outage.not_judged_reason == ALREADY_OVERLOADED:
         evidence = outage.fault.overload_before_fault
         return f"was already overloaded before the fault ({evidence})"
+    if not outage.trial.is_valid:
+        return "did not recover, but the measurement was invalid"
+    if not outage.has_recovered:
+        return "did not recover, but the load generator also reached its own limit"
     return "was not measured, because the load generator reached its own limit"
 
 

@@ -241,8 +241,16 @@ def _latency_finding_at(result: RunResult, load: str, metric: Metric) -> Finding
                 staleness = _staleness_clause(result)
                 rest += as_sentences([f"{reads.first_sentence()}; {staleness}"])
     count = max(len(target.valid_trials_at(load)) for target in result.targets)
-    absent = "faults or CPU limits" if result.cpu_allowance.limit_method else "faults"
-    notes = [f"Measured without {absent}, in {format_count(count, 'trial')}."]
+    conditions = "without faults"
+    if any(
+        trial.typed_metadata.server_cores
+        for target in result.targets
+        for trial in target.valid_trials_at(load)
+    ):
+        conditions += ", under the CPU allowance"
+    elif result.cpu_allowance.limit_method:
+        conditions += " or CPU limits"
+    notes = [f"Measured {conditions}, in {format_count(count, 'trial')}."]
     if sites := result.scenario.sites:
         notes.append(f"The clients were in {format_count(len(sites), 'region')}.")
         if len(sites) > 1:

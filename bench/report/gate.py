@@ -10,6 +10,7 @@ import math
 from chandlery.bench.analysis.failover import (
     coarse_resolution_s,
     outages_in_trial,
+    trial_downtimes_s,
     unjudged_outages,
     worst_trial_downtime_s,
 )
@@ -38,6 +39,7 @@ from chandlery.bench.report.condition import (
 )
 from chandlery.bench.report.condition import PassFailCondition as PassFailCondition
 from chandlery.bench.report.condition import gate_exit_code as gate_exit_code
+from chandlery.bench.report.fault_cells import not_judged_remark
 from chandlery.bench.report.fitting import describe_load_fit
 from chandlery.bench.report.regression import (
     METRIC_NAME_BY_ALIAS as METRIC_NAME_BY_ALIAS,
@@ -123,6 +125,8 @@ def _describe_finding(
             return "checks", _checks_detail(target)
         case Criterion.AUDITED:
             return "audit", _audit_detail(result, finding)
+        case Criterion.BELOW_PEAK:
+            return "objective", "not judged; add a [[load]] that stays below the peak"
         case Criterion.SLO:
             assert finding.trial is not None
             return "objective", _slo_detail(result, finding.trial)
@@ -132,7 +136,7 @@ def _describe_finding(
             return subject, _threshold_detail(finding, finding.threshold)
         case Criterion.DOWNTIME:
             limit = format_seconds(max_downtime_s)
-            return "downtime", f"{_downtime_detail(target)}; the limit is {limit}"
+            return "downtime", f"{_downtime_detail(finding)}; the limit is {limit}"
 
 
 def _measurement_detail(result: RunResult, finding: Finding) -> str:
@@ -229,14 +233,17 @@ def _threshold_detail(finding: Finding, threshold: OperationThreshold) -> str:
     return f"{detail}; the limit is {limit}"
 
 
-def _downtime_detail(target: TargetResult) -> str:
+def _downtime_detail(finding: Finding) -> str:
+    target = finding.target
     downtime_s = worst_trial_downtime_s(target)
+    if finding.holds is False:
+        downtime_s = max(filter(None, trial_downtimes_s(target)))
     if downtime_s is None:
         if not target.fault_trials:
             return "not measured, because no trial had a [[fault]]"
         if unjudged := unjudged_outages(target):
             outage = unjudged[0]
-            return f"trial {outage.trial.number} was {outage.not_judged_reason}"
+            return f"in trial {outage.trial.number}, it {not_judged_remark(outage)}"
         return "not measured for every fault"
     if math.isinf(downtime_s):
         failing = {

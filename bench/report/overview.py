@@ -36,8 +36,10 @@ from chandlery.bench.results.document import (
     format_count,
     format_milliseconds,
     format_number,
+    format_percent,
     join_with_and,
 )
+from chandlery.bench.workload.scenario import LoadLevel
 from chandlery.bench.workload.wording import replace_control_characters
 
 SMOKE_RUN_LABEL = "Smoke run: one trial per target"
@@ -111,6 +113,7 @@ def _warnings(result: RunResult) -> list[str]:
             "A blockchain ran on py-evm, which is slower than the native executor."
         )
     lines.append(_error_rate_sentence(result))
+    lines += [_overload_sentence(result, load) for load in result.scenario.loads]
     lines.append(describe_load_fit(result.typed_manifest.load_fit, result.workload))
     lines.append(small_allowance_advice(result))
     return [line for line in lines if line]
@@ -125,6 +128,27 @@ def _error_rate_sentence(result: RunResult) -> str:
     ]
     opening = "Without any fault, the error rate before retries was"
     return f"{opening} {join_with_and(rates)}." if rates else ""
+
+
+def _overload_sentence(result: RunResult, load: LoadLevel) -> str:
+    """Say how the targets fared at a load that overloads them on purpose."""
+    served = [
+        f"{target.name} served {format_percent(min(shares))} of the sessions"
+        for target in result.targets
+        if (
+            shares := [
+                trial.slo_verdict.session_stats.success_fraction
+                for trial in target.valid_trials_at(load.name)
+                if trial.slo_verdict.session_stats.count
+            ]
+        )
+    ]
+    if not (load.is_overload and served):
+        return ""
+    return (
+        f'The load "{load.name}" reached {format_percent(load.highest_share_of_peak)} '
+        f"of the peak, so the SLO does not apply to it. There, {join_with_and(served)}."
+    )
 
 
 def report_title(result: RunResult) -> str:

@@ -15,6 +15,7 @@ from chandlery.bench.analysis.advice import (
     RankingResult,
     advise,
     disqualification_of,
+    fixed_rate_load_names,
     slo_outcomes,
     summarize_target,
 )
@@ -92,6 +93,8 @@ def conclusion_sentence(result: RunResult) -> str:
         return "Nothing was measured: no trial was completed."
     if result.has_only_medians:
         return MEDIANS_ONLY_NOTE
+    if not fixed_rate_load_names(result):
+        return "No load stayed below the peak, so this run recommends nothing."
     advice = recommend_targets(result)
     if is_smoke_run(result) and advice.kind is not AdviceKind.UNTOLD:
         return _slo_sentence(result)

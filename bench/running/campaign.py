@@ -384,6 +384,10 @@ class Campaign:
             "reason": reason,
         }
         self._run.manifest["left_out"].append(entry)
+        self._terminal.activity_prefix = (
+            f"{trial.target} {trial.load_level.name} {trial.repetition}: "
+        )
+        self._terminal.print_line(f"skipped, because {reason}")
 
     def _estimate_remaining_run_s(self) -> float:
         """Estimate the seconds needed for the remaining trials and sweeps."""

@@ -510,6 +510,17 @@ class LoadLevel:
         """Whether the rate depends on what the load sweep finds for each target."""
         return self.of_peak is not None or self.of_knee is not None
 
+    @property
+    def highest_share_of_peak(self) -> float:
+        """`of_peak` at the highest point of the trace, or 0 for another rate."""
+        factor = max((point.factor for point in self.trace), default=1.0)
+        return factor * (self.of_peak or 0.0)
+
+    @property
+    def is_overload(self) -> bool:
+        """Whether the load reaches the peak, so that failed requests are expected."""
+        return self.highest_share_of_peak >= 1
+
 
 @dataclass(frozen=True, slots=True)
 class TrialSettings:

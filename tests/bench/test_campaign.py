@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from chandlery.bench.analysis import validity
 from chandlery.bench.analysis.run import RunResult, analyse_run
 from chandlery.bench.commands.compare import RunRequest, measure_all_targets, resume
 from chandlery.bench.errors import BenchError
@@ -288,10 +289,16 @@ def test_run_started_by_an_older_release_resumes_with_a_version_warning(
     assert mentions(" ".join(all_caveats(result)), "chandlery 0.1.0")
 
 
+@pytest.fixture
+def late_generator(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Report a lag of 1 ms. In a short trial, a real one can meet any limit."""
+    monkeypatch.setattr(validity, "_generator_lag_p99_ms", lambda *_: 1.0)
+
+
+@pytest.mark.usefixtures("late_generator")
 def test_invalid_trial_is_rerun_up_to_the_limit_and_reported(
     tmp_path: Path,
 ) -> None:
-    # No generator can meet this lag limit, so every trial is rejected.
     scenario = tiny(
         baseline_s="0.3", lag_p99_ms="0.1", lag_share_of_p99="0", reruns_max="2"
     )
@@ -303,6 +310,7 @@ def test_invalid_trial_is_rerun_up_to_the_limit_and_reported(
     assert page.count("INVALID: generator lag p99") >= 3
 
 
+@pytest.mark.usefixtures("late_generator")
 def test_resumed_run_reruns_an_invalid_trial_despite_a_spent_time_budget(
     tmp_path: Path,
 ) -> None:

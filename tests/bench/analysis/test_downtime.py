@@ -7,8 +7,9 @@ from itertools import cycle
 
 import pytest
 
-from chandlery.bench.analysis.downtime import total_s
+from chandlery.bench.analysis.downtime import find_stalls, total_s
 from chandlery.bench.analysis.faults import customer_impacts
+from chandlery.bench.analysis.outage import RequestTiming, buyer_request_timing
 from tests.bench.analysis.test_faults import step
 from tests.bench.made_run import SCENARIO
 
@@ -163,3 +164,15 @@ def test_trickle_of_successes_hides_little_downtime(measure):
     outcomes = cycle(["failed"] * 39 + ["ok"])
     (downtime_s,) = measure(lambda s: (FAST_S, next(outcomes) if 0 <= s < 20 else "ok"))
     assert 18.5 < downtime_s < 20.4
+
+
+@pytest.mark.parametrize("is_answered", [True, False])
+def test_brief_stall_is_an_outage_only_if_the_reads_in_it_fail(is_answered):
+    """The buyers who arrive in the stall are stuck at the step before their order."""
+    starts_s = [n / 10 for n in range(100)]
+    waits = [RequestTiming(s, s + 0.01, True) for s in starts_s if not 4 <= s < 6]
+    reads = (RequestTiming(s, 6.5, is_answered) for s in starts_s if 4 <= s < 6)
+    steps = ["browse", "place_order"]
+    waits += [buyer_request_timing(read, "browse", steps, 0.25) for read in reads]
+    (stall,) = find_stalls(waits, 0.25)
+    assert stall.is_outage is not is_answered

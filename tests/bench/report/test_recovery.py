@@ -22,14 +22,18 @@ from chandlery.bench.analysis.published import read_run, save_results
 from chandlery.bench.analysis.run import analyse_run
 from chandlery.bench.analysis.spof import OperationImpact, TimeSpan, operation_verdict
 from chandlery.bench.analysis.trial import analyse_trial
+from chandlery.bench.analysis.validity import LAG_AFTER_FAULT_CHECK_NAME, ValidityCheck
 from chandlery.bench.report.charts import fault_chart
 from chandlery.bench.report.failure_finding import failure_finding
 from chandlery.bench.report.failures import failure_summary_rows
 from chandlery.bench.report.figures import run_as_json
+from chandlery.bench.report.findings import latency_finding
 from chandlery.bench.report.gate import evaluate_gate_conditions, gate_exit_code
+from chandlery.bench.report.overview import build_overview
 from chandlery.bench.results.folder import RunFolder
 from chandlery.bench.results.history import read_trial
 from chandlery.bench.results.samples import AuditSnapshot, StoredOrder
+from chandlery.bench.workload.scenario import LoadLevel, TracePoint
 from tests.bench.live.test_customer_stats import written
 from tests.bench.made_run import KILL_S, SCENARIO, attempted, make_run
 from tests.bench.report.test_figures import check_against_reference
@@ -256,6 +260,48 @@ def test_overloaded_trial_is_named_and_cannot_open_the_gate(simulate):
     assert "Trial 2 is left out" in failure_finding(result).sentence
     assert gate(result, max_downtime_s=1000) == 5
     assert gate(result, simulate(down_for(4))) == 5
+
+
+def test_unjudged_trial_does_not_excuse_the_downtime_of_another(simulate):
+    result = simulate([down_for(10), fails(0.7, from_s=-10)])
+    assert gate(result, max_downtime_s=5) == 1
+
+
+def test_valid_repeat_does_not_hide_a_collapse_that_made_a_trial_invalid(simulate):
+    def with_invalid_first_trial(*trials):
+        result = simulate([*trials])
+        (target,) = result.targets
+        check = ValidityCheck(LAG_AFTER_FAULT_CHECK_NAME, 900, 250, "ms")
+        first, repeat = target.trials
+        first = replace(first, validity_checks=[check], repetition=repeat.repetition)
+        return replace(result, targets=[replace(target, trials=[first, repeat])])
+
+    result = with_invalid_first_trial(fails(0.7), down_for(4))
+    assert mentions(failure_finding(result).sentence, "Trial 1", "did not recover")
+    assert gate(result, max_downtime_s=1000) == 5
+    assert gate(result, simulate(down_for(4))) == 5
+    recovered = with_invalid_first_trial(down_for(4), down_for(4))
+    assert gate(recovered, max_downtime_s=1000) == 0
+    always_down = with_invalid_first_trial(fails(1), fails(1))
+    assert gate(always_down, simulate(fails(1))) == 0
+
+
+@pytest.mark.parametrize(("factor", "is_overload"), [(1, False), (4, True)])
+def test_slo_does_not_apply_to_a_load_above_the_peak(simulate, factor, is_overload):
+    result = simulate(fails(0.3, from_s=-math.inf), of_peak=0.5)
+    name = result.targets[0].trials[0].load_name
+    trace = TracePoint(0, 1), TracePoint(5, factor)
+    load = LoadLevel(name, None, None, with_fault=True, of_peak=0.5, trace=trace)
+    result = replace(result, scenario=replace(result.scenario, loads=(load,)))
+    overview = build_overview(result)
+    text = " ".join([*overview.problems, *overview.warnings])
+    assert mentions(text, "200 % of the peak", "of the sessions") is is_overload
+    assert mentions(text, "error rate") is not is_overload
+    assert mentions(text, "missed the SLO") is not is_overload
+    assert "under the CPU allowance" in latency_finding(result).note
+    conditions = evaluate_gate_conditions(result, None)
+    objective = [c for c in conditions if "objective" in c.name]
+    assert gate_exit_code(objective) == (5 if is_overload else 1)
 
 
 def test_target_that_was_slow_before_the_fault_is_still_judged(simulate):
