@@ -10,6 +10,7 @@ import pytest
 from chandlery.bench.analysis.run import analyse_run
 from chandlery.bench.capacity.quota import ensure_cpu_quota_available, find_hierarchy
 from chandlery.bench.commands.compare import RunRequest, measure_all_targets, resume
+from chandlery.bench.load.generator import LoadGenerator
 from chandlery.bench.machine.cgroups import V1_QUOTA_FILE, QuotaUnavailable
 from chandlery.bench.progress import Terminal
 from chandlery.bench.results.folder import RunFolder
@@ -76,6 +77,8 @@ def test_server_that_restarts_in_a_busy_trial_keeps_its_allowance(
     launchers = []
     quotas_us = []
     run_faults = FaultSchedule.run
+    run_load = LoadGenerator.run
+    restart_observed = asyncio.Event()
 
     def make_launcher(spec, folder, *_):
         launchers.append(Launcher("synthetic", folder))
@@ -93,9 +96,19 @@ def test_server_that_restarts_in_a_busy_trial_keeps_its_allowance(
                     break
                 await asyncio.sleep(0.01)
         quotas_us.append(server_quota_us(folder))
+        if faults:
+            restart_observed.set()
+
+    async def outlast_restart(generator, *arguments):
+        """The limit ends with the load, which a slow restart would outlast."""
+        report = await run_load(generator, *arguments)
+        if generator._scenario.faults:
+            await restart_observed.wait()
+        return report
 
     monkeypatch.setattr(target_runner, "make_launcher", make_launcher)
     monkeypatch.setattr(FaultSchedule, "run", observe_restart)
+    monkeypatch.setattr(LoadGenerator, "run", outlast_restart)
     text = f"{BUSY}server_cores = 0.5\n[[fault]]\ntrial = 'x'\nof_peak = 0.9\n{fault}"
     (target,) = campaign(parse_scenario(text, "busy.toml"), tmp_path).targets
     light, busy = target.trials
