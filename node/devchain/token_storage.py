@@ -13,6 +13,10 @@ SlotWrite = tuple[Address, int, int]
 Slot = tuple[Address, int]
 STRANGER = Address(keccak256(b"an address that holds no token")[-20:])
 TOTAL_SUPPLY_CALLDATA = keccak256(b"totalSupply()")[:4]
+FUNDED_READ_GAS = 200_000
+"""Ends a read that takes an invented word for the length of an array. On a fork, every
+item would cost a request.
+"""
 
 
 class UnsupportedToken(Exception):
@@ -57,6 +61,8 @@ def plan_balance_change(
             )
         return dealt.writes()
     supply += balance - previous
+    # Other balances are computed from the same slots as this one.
+    shared.update(original.slots_read_by(balance_of), dealt.slots_read_by(balance_of))
     dealt = dealt.with_result(TOTAL_SUPPLY_CALLDATA, supply, shared)
     if dealt is None or dealt.read(balance_of) != balance:
         raise UnsupportedToken(
@@ -94,10 +100,22 @@ def _slots_of_other_holders(
     A token's holders cannot be listed, so a stranger stands in for the unknown ones.
     """
     strangers_slots = state.slots_read_by(_balance_of(STRANGER))
-    # A token may skip its computation for an account that holds nothing.
-    own_slots = set(strangers_slots) - set(state.slots_read_by(_balance_of(holder)))
-    funded = state.with_words(dict.fromkeys(own_slots, 1))
-    slots = {*strangers_slots, *funded.slots_read_by(_balance_of(STRANGER))}
+    holders_slots = state.slots_read_by(_balance_of(holder))
+    slots = {*strangers_slots}
+    own_slots = slots.difference(holders_slots)
+    # A token may skip its computation for an account that holds nothing, so give the
+    # stranger something: one unit, or what the holder has if that takes more slots.
+    words = {1}
+    if len(holders_slots) > len(strangers_slots):
+        words |= {state.view.slot(*slot) for slot in {*holders_slots} - slots}
+
+    def read_if_funded(word: int) -> set[Slot]:
+        funded = state.with_words(dict.fromkeys(own_slots, word % 2**WORD_BITS))
+        return {*funded.slots_read_by(_balance_of(STRANGER), FUNDED_READ_GAS)}
+
+    for word in words:
+        # If the word is an index, the slot to which it leads is not shared.
+        slots |= read_if_funded(word) & read_if_funded(word + 1)
     for other in {*others, state.token} - {holder}:
         slots.update(state.slots_read_by(_balance_of(other)))
     return slots
@@ -132,8 +150,10 @@ class _TokenState:
         # The proxies of early Vyper releases pad the result.
         return int.from_bytes(result.output[: WORD_BITS // 8])
 
-    def slots_read_by(self, calldata: bytes) -> list[Slot]:
+    def slots_read_by(self, calldata: bytes, gas: int | None = None) -> list[Slot]:
         call = Call(ZERO_ADDRESS, self.token, calldata)
+        if gas is not None:
+            call = replace(call, gas=gas)
         _, touched = self.view.access_list(call, self.env, self.overrides())
         return [(address, slot) for address, slots in touched for slot in slots]
 

@@ -349,6 +349,49 @@ def test_deal_never_reaches_a_balance_by_changing_the_price_of_a_share(chain):
     assert token.balanceOf(alice) == 100
 
 
+def test_deal_leaves_the_price_alone_if_one_unit_is_worth_nothing(chain):
+    # This is the case if the low bits of a holder's slot hold a flag.
+    balance = f"if (units[who] < 2) return 0; {SHARES}"
+    token = chain.deploy_source(COMPUTING_TOKEN % ("supply", balance))
+    alice, bob, carol = map(chain.make_address, ("alice", "bob", "carol"))
+    token.mint(alice)
+    token.mint(bob)
+    for holder, amount in ((bob, 0), (bob, 150), (carol, 2)):
+        with pytest.raises(DevChainError, match="balances depend on it"):
+            chain.deal(token, holder, amount)
+    assert (token.balanceOf(alice), token.totalSupply()) == (100, 100)
+
+
+@pytest.mark.parametrize(
+    "balance",
+    [
+        "for (uint i; i < locks[who].length; i++) sum += locks[who][i];"
+        "sum += free[who]",
+        "if (numbers[who] > 0) sum = register[numbers[who] - 1]",
+    ],
+    ids=["locks", "register"],
+)
+def test_deal_works_if_a_balance_is_in_an_array(chain, balance):
+    token = chain.deploy_source(f"""
+        contract Token {{
+            mapping(address => uint) free;
+            mapping(address => uint[]) locks;
+            mapping(address => uint) numbers;
+            uint[] register = [1e18 + 5];
+            uint public totalSupply = 1e18 + 5;
+            constructor() {{
+                free[msg.sender] = 1e18;
+                locks[msg.sender].push(5);
+                numbers[msg.sender] = 1;
+            }}
+            function balanceOf(address who) external view returns (uint sum) {{
+                {balance};
+            }}
+        }}""")
+    chain.deal(token, chain.accounts[0], 50)
+    assert (token.balanceOf(chain.accounts[0]), token.totalSupply()) == (50, 50)
+
+
 def test_deal_verifies_the_balance_at_the_time_that_view_functions_see(chain):
     balance = "return units[who] * (1 + (block.timestamp - start) / 1 days)"
     with chain.isolated():
