@@ -91,7 +91,8 @@ def _merge_inherited_settings(file_tables: TomlTables, source: str) -> TomlTable
     _drop_conflicting_settings(parent, file_tables)
     named = [
         target
-        for targets in _values_in_tables(file_tables.get("fault"), "targets")
+        for key in ("targets", "skip_targets")
+        for targets in _values_in_tables(file_tables.get("fault"), key)
         if isinstance(targets, list)
         for target in targets
     ]

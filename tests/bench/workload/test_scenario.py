@@ -349,6 +349,8 @@ def test_former_target_is_inherited_if_a_fault_names_it(tmp_path, name, target) 
     fault = f'fault = [{{kind = "kill", targets = ["{target}"]}}]'
     shipped = extend(tmp_path, name, "").targets
     assert extend(tmp_path, name, fault).targets == (*shipped, target)
+    skip = f'fault = [{{kind = "kill", trial = "x", skip_targets = ["{target}"]}}]'
+    assert extend(tmp_path, name, skip).targets == (*shipped, target)
 
 
 def test_own_mix_replaces_an_inherited_one_of_its_name(tmp_path):
