@@ -16,8 +16,8 @@ CACHE_STALENESS_S = 2.0
 EDGE_STALENESS_S = 4.0
 NODE_LAG = "node lag"
 STALENESS_NOTE = (
-    "Staleness is how old a read may be without a failure; clients always see their "
-    "own writes. A node answers from its latest final block, with no limit on lag."
+    "Staleness is how old a read may be without a failure. A chain's node answers from "
+    "its latest final block, with no limit on lag."
 )
 
 
