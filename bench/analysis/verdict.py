@@ -211,7 +211,7 @@ def _threshold_findings(
         for trial in target.unrepeated_invalid_trials
         if trial.load_name in loads
         for criterion, holds in _threshold_outcomes(result, trial, threshold).items()
-        if holds is False
+        if not holds
     ]
 
 

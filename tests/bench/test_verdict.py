@@ -13,6 +13,7 @@ from chandlery.bench.analysis.published import read_run, save_results
 from chandlery.bench.analysis.run import SweepAudit, TargetResult, analyse_run
 from chandlery.bench.analysis.trial import analyse_trial
 from chandlery.bench.analysis.validity import ValidityCheck
+from chandlery.bench.analysis.verdict import judge_run
 from chandlery.bench.errors import BenchError
 from chandlery.bench.report.difference import fault_differences
 from chandlery.bench.report.failures import failure_summary_rows
@@ -174,6 +175,21 @@ def test_badges_exit_code_json_and_gate_agree(sound, case, monkeypatch):
     tones = re.findall(r'class="badge (\w+)"', (folder / "report.html").read_text())
     assert max(tones, key=["good", "note", "bad"].index) == worst_tone
     assert main(["gate", str(folder)]) == (5 if worst_tone == "note" else code)
+
+
+def test_refusal_cannot_hide_a_missed_threshold_of_an_invalid_trial(sound):
+    valid = with_trials(sound, pauses(0))
+    count = valid.targets[0].trials[0].operations["transfer"].count
+    quantile = 1 - 10 / count  # With one sample fewer, it would be unknown.
+    limit = '[[threshold]]\noperation = "transfer"\nlatency_ms = 100\n'
+    result = with_scenario(valid, f"{limit}quantile = {quantile}")
+
+    def exit_code(target):
+        return judge_run(with_invalid_trial(result, target, repetition=2)).exit_code
+
+    assert exit_code(pauses(0)) == 0
+    assert exit_code(lambda at_s: (0.2, "ok")) == 5
+    assert exit_code(lambda at_s: (0.2, "failed" if at_s == -5 else "ok")) == 5
 
 
 def test_any_failed_check_of_an_audited_trial_withholds_the_throughput(sound):
