@@ -40,13 +40,24 @@ TIME_PATTERN = re.compile(
 )
 SQL_LITERAL_PATTERN = re.compile(
     r"\b[eE]'(\\.|[^'])*'?|'[^']*'?|\$[A-Za-z_]*\$.*|\b(?<!\$)\d{4,}\b"
+    r"|/\*.*?\*/|--[^\n]*",  # An apostrophe in a comment starts no literal.
+    re.DOTALL,
 )
-POSTGRESQL_VALUE_PATTERN = re.compile(r"(?<=: )\".*|(?<=value )\".*")
+SQL_START_PATTERN = re.compile(r"\b(SELECT|INSERT INTO|UPDATE|DELETE FROM) ")
+ROW_PATTERN = re.compile(
+    r"(\)=|Failing row contains |\b(?:parameters|params|args)[\"']?(?::|=>?) ?)[(\[{].*"
+)
+"""A row or the parameters of a statement, as database drivers add them to an error."""
+POSTGRESQL_VALUE_PATTERN = re.compile(r"(?:(?<=: )|(?<=value )|(?<=near ))\".*")
+RELAYED_VALUE_PATTERN = re.compile(r"(?:(?<=[^\"]: )|(?<=value )|(?<=near ))\\?\".*")
+"""The same in an application's log, where `"name": "text"` is a field of JSON."""
 QUOTED_VALUE_PATTERN = re.compile(r"(?<!\w)'(?![A-Za-z_.]*')[^']*'")
 CREDENTIAL_PATTERN = re.compile(
-    r"(\b(?:bearer|basic|token) +(?=\S*[^a-z\s:,.])"
-    rf"|(?:{SECRET_NAME_PATTERN.pattern}|cookie|session)[\w-]*\\?[\"']?(?: *=|:) *)"
-    r"(?:(?:bearer|basic|token) +)?(?:\\?\"[^\"]*\"|'[^']*'|\S+)",
+    r"(\b(?:bearer +(?!token\b)|(?:basic|token) +(?=\S*[^a-z\s:,.]))"
+    rf"|(?:{SECRET_NAME_PATTERN.pattern}|cookie|session)[\w-]*"
+    r"(?:\\?[\"']?(?: *=>?|:)|[\"'],(?= b?[\"'])) *)"
+    r"\[?(?:(?:bearer|basic|token) +)?"
+    r"(?:\\?\"[^\"]*\"|b?'[^']*'|(?:\S+; +(?=\S+=))*\S+)",
     re.IGNORECASE,
 )
 EXCEPTION_NAME_PATTERN = re.compile(r"[\w.]+(Error|Exception): ")
@@ -112,8 +123,15 @@ def _application_errors(log: str) -> Iterator[str]:
         elif line[:1].strip() and following != TRACEBACK_START:
             line = TIME_PATTERN.sub("", line[:LINE_LENGTH_MAX]).strip()
             if is_in_traceback or ERROR_PATTERN.search(line):
-                yield POSTGRESQL_VALUE_PATTERN.sub(REDACTED, line)
+                yield _mask_database_values(line)
             is_in_traceback = False
+
+
+def _mask_database_values(line: str) -> str:
+    """Mask what an application repeats of a statement, or of the database's error."""
+    line = ROW_PATTERN.sub(rf"\1{REDACTED}", RELAYED_VALUE_PATTERN.sub(REDACTED, line))
+    start = match.start() if (match := SQL_START_PATTERN.search(line)) else len(line)
+    return line[:start] + SQL_LITERAL_PATTERN.sub("?", line[start:])
 
 
 def _postgresql_errors(log: str) -> list[str]:
@@ -121,8 +139,9 @@ def _postgresql_errors(log: str) -> list[str]:
     errors: list[str] = []
     index_by_process: dict[str, int] = {}
     for process, level, text in POSTGRESQL_ENTRY_PATTERN.findall(log):
-        text = " ".join(text[:LINE_LENGTH_MAX].split())
+        text = text[:LINE_LENGTH_MAX]
         if level != "STATEMENT":
+            text = " ".join(text.split())
             index_by_process[process] = len(errors)
             errors.append(POSTGRESQL_VALUE_PATTERN.sub(REDACTED, text))
         elif (index := index_by_process.pop(process, None)) is not None:

@@ -23,7 +23,12 @@ from chandlery.bench.analysis.answers import (
     is_wrong_answers_reason,
     wrong_answers_reason,
 )
-from chandlery.bench.analysis.orders import check_orders, check_writes
+from chandlery.bench.analysis.orders import (
+    INVARIANT_CHECK_PREFIX,
+    check_invariant,
+    check_orders,
+    check_writes,
+)
 from chandlery.bench.analysis.spof import (
     SPOF_FILE,
     BrowserImpact,
@@ -150,7 +155,7 @@ def run(arguments: argparse.Namespace) -> int:
         print(f"\nwritten to {(folder / SPOF_FILE).resolve()}")
     if arguments.into is not None:
         terminal.print_line(update_report(folder))
-    if any(is_wrong_answers_reason(m.failure_reason) for m in matrices) or any(
+    if any(_is_failed_check(m.failure_reason) for m in matrices) or any(
         result.has_lost_or_duplicated_orders
         for m in matrices
         for result in m.fault_results
@@ -165,6 +170,11 @@ def run(arguments: argparse.Namespace) -> int:
     if has_failed_audit or any(m.failure_reason is not None for m in matrices):
         return ExitCode.INVALID_MEASUREMENT
     return ExitCode.OK
+
+
+def _is_failed_check(reason: str | None) -> bool:
+    is_violation = reason is not None and reason.startswith(INVARIANT_CHECK_PREFIX)
+    return is_violation or is_wrong_answers_reason(reason)
 
 
 def _check_browser_support(specs: Sequence[TargetSpec]) -> None:
@@ -240,6 +250,8 @@ class ResultsSinceTargetStart:
     duplicated_order_references: set[str] = field(default_factory=set)
     browser_load_generator: "SimulatedBrowserUsers | None" = None
     operation_by_reference: dict[str, str] = field(default_factory=dict)
+    violated_invariant: str | None = None
+    """The first violation, which ends the test because it would outlast its cause."""
 
 
 async def run_fault_matrix(plan: SpofPlan, terminal: Terminal) -> SpofMatrix:
@@ -325,6 +337,9 @@ async def _start_target_and_run_faults(
             instance.fault_results.append(
                 dataclasses.replace(result, stage_folder_name=stage_name)
             )
+            if instance.violated_invariant is not None:
+                instance.violated_invariant += f" (found after {fault} {component})"
+                break
             if result.not_injected_reason is None and result.recovery_time_s is None:
                 break
     # Evaluate the faults only after the load has ended, because operations in progress
@@ -342,7 +357,7 @@ async def _start_target_and_run_faults(
         session.descriptor.durability,
         session.operation_names,
         tuple(tested),
-        wrong_answers_reason(session.records),
+        wrong_answers_reason(session.records) or instance.violated_invariant,
         baseline_p99s,
         page_baseline_s,
         profile_for_results(plan.workload),
@@ -495,6 +510,9 @@ async def find_new_order_anomalies(
             shown.operation_by_reference = {
                 w.reference: w.operation for w in audit.writes
             }
+        for check in map(check_invariant, audit.invariants):
+            if not check.passed and shown.violated_invariant is None:
+                shown.violated_invariant = f"{check.name} has {check.detail}"
         lost = {*verdict.lost, *verdict.altered} - shown.lost_order_references
         duplicated = set(verdict.duplicated) - shown.duplicated_order_references
         if not lost:

@@ -3,7 +3,7 @@
 A service with a database of its own would seem to survive the loss of the primary.
 """
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 
 from chandlery.bench.errors import BenchError
@@ -47,6 +47,11 @@ async def expect_database_use(
             "PostgreSQL committed nothing while the writes were tried, so the results "
             f"may say nothing about it; {ADVICE}"
         )
+
+
+def is_database_unused(findings: Iterable[str]) -> bool:
+    """Return whether `expect_database_use` has seen no use of the database."""
+    return any(finding.endswith(ADVICE) for finding in findings)
 
 
 async def _read_activity(dsn: str) -> tuple[int, int]:

@@ -55,10 +55,11 @@ async def _check(
 ) -> InvariantResult:
     subject = f"the invariant {name!r}"
     types, rows = await fetch_from_primary(dsn, query, subject)
-    if types == ["bool"]:
+    if types in ([], ["bool"]):
         raise BenchError(
-            f"{subject} selects a condition; select the rows that violate it instead, "
-            "as in SELECT id, balance FROM accounts WHERE balance < 0"
+            f"{subject} selects {'a condition' if types else 'nothing'}; select the "
+            "rows that violate it instead, as in SELECT id, balance FROM accounts "
+            "WHERE balance < 0"
         )
     examples = (redact(_describe(row)) for row in rows[:EXAMPLE_ROWS_MAX])
     return InvariantResult(

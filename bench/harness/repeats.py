@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass, field
 
 from chandlery.bench.clients.interface import RequestError
@@ -21,6 +20,8 @@ class RepeatedWrite:
     is_idempotent: bool
     ids: frozenset[str]
     """The ids in all of its responses. Each id stands for one record."""
+    errors: tuple[str, ...]
+    """The errors with which its repeats ended."""
 
 
 @dataclass(slots=True)
@@ -42,11 +43,16 @@ class WriteRepeater:
         if not self.count:
             return
         responses = [first_response]
+        errors = []
         for _ in range(self.count):
             write.unanswered += 1
             # Refusing a repeat is safe, if the audit finds no second record.
-            with suppress(RequestError, TimeoutError):
+            try:
                 async with asyncio.timeout(REPEAT_TIMEOUT_S):
                     responses.append(await send(1))
+            except RequestError as error:
+                errors.append(error.answer.error or "")
+            except TimeoutError:
+                errors.append("timeout")
         ids = frozenset(str(id_) for one in responses for id_ in find_ids(one))
-        self.repeated.append(RepeatedWrite(write, is_idempotent, ids))
+        self.repeated.append(RepeatedWrite(write, is_idempotent, ids, tuple(errors)))

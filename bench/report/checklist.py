@@ -168,6 +168,8 @@ def line_details(line: ChecklistLine) -> list[str]:
     details = [text for problem in result.problems for text in _evidence_lines(problem)]
     if result.has_failed or result.is_undecided:
         details += quote_errors(result.logged_errors, ERRORS_QUOTED_PER_LOG)
+    if result.not_tested and result.status is Status.WARNING:
+        details.append(f"Not tested: {result.not_tested}.")
     advice = (text for one in result.problems for text in _advice(result.step, one))
     return [*details, *dict.fromkeys(advice), *dict.fromkeys(result.notes)]
 

@@ -97,6 +97,8 @@ class ApplicationCheck:
             retry=ClientRetryPolicy(1, REQUEST_TIMEOUT_MS, backoff_ms=0),
         )
         self.results: list[StepResult] = []
+        self._reported_warnings: set[str] = set()
+        """The warnings about the current target that a step already has."""
 
     async def run(self) -> None:
         """Run every stage. Raises WorkloadError if the `prepare` command fails."""
@@ -115,6 +117,7 @@ class ApplicationCheck:
         first = StepResult(stage.steps[0], stage.web_servers)
         self._terminal.activity_prefix = f"{spec.name}: "
         launcher = Launcher(spec, folder)
+        self._reported_warnings.clear()
         try:
             await prepare_with_progress(launcher.prepare, self._terminal)
             self._terminal.show_status("starting")
@@ -127,7 +130,7 @@ class ApplicationCheck:
                 target, self._scenario, folder, self._terminal, self._workload
             )
             async with load.connect_to_target(), load.recording_samples(0.0):
-                session = CheckSession(load, self._reported_invariants())
+                session = CheckSession(load, self._invariants_broken_by_concurrency())
                 try:
                     await self._set_up_and_run_steps(stage, session, first)
                 finally:
@@ -135,10 +138,15 @@ class ApplicationCheck:
         finally:
             self._terminal("stopping")
             await launcher.stop()
-        first.problems += [
+        self._add_new_warnings(first, launcher.warnings)
+
+    def _add_new_warnings(self, result: StepResult, warnings: Sequence[str]) -> None:
+        result.problems += [
             Problem(ProblemKind.DEPLOYMENT, "", warning, is_warning=True)
-            for warning in launcher.warnings
+            for warning in warnings
+            if warning not in self._reported_warnings
         ]
+        self._reported_warnings.update(warnings)
 
     async def _set_up_and_run_steps(
         self, stage: Stage, session: CheckSession, first: StepResult
@@ -152,7 +160,8 @@ class ApplicationCheck:
             self._record_setup_error(stage, first, error, session.redact(str(error)))
             return
         if first.step is Step.ONE_SERVER:
-            first.notes += [f"Note: {notice}." for notice in setup.notices]
+            notices = [*setup.notices, *adapter.audit_rules.findings]
+            first.notes += [f"Note: {session.redact(notice)}." for notice in notices]
         await self._run_step(session, first)
         others = stage.steps[1:]
         # A lag ends with its step, but the other first steps change nothing.
@@ -173,6 +182,7 @@ class ApplicationCheck:
             raise
         except BenchError as error:
             result.not_tested, result.is_undecided = session.redact(str(error)), True
+        self._add_new_warnings(result, session.restart_warnings())
         result.operation_count = len(session.records)
         result.logged_errors = session.logged_errors() - logged_before
         self.results.append(result)
@@ -208,10 +218,12 @@ class ApplicationCheck:
             StepResult(step, stage.web_servers, not_tested=reason) for step in steps
         ]
 
-    def _reported_invariants(self) -> list[str]:
+    def _invariants_broken_by_concurrency(self) -> list[str]:
+        """Return the invariants that would break again under the load of any fault."""
         return [
             problem.subject
             for result in self.results
             for problem in result.problems
-            if problem.kind is ProblemKind.INVARIANT and not problem.is_warning
+            if result.step is Step.CONCURRENT_WRITES
+            and problem.kind is ProblemKind.INVARIANT
         ]

@@ -29,6 +29,7 @@ from chandlery.bench.results.folder import HISTORY_FILE
 from chandlery.bench.results.samples import AuditedWrite, OperationRecord
 from chandlery.bench.running.session import LoadSession
 from chandlery.bench.targets.application import read_log_end, topology_secrets
+from chandlery.bench.targets.service_warnings import restart_warnings
 from chandlery.common.service_variables import remove_secrets
 
 SUCCESSES_IN_A_ROW = 16
@@ -176,13 +177,25 @@ class CheckSession:
             Problem(ProblemKind(kind), name, _describe_anomalies(kind, writes))
             for (kind, name), writes in anomalies.items()
         ]
+        if audit.unidentified_count:
+            result.notes.append("Writes with unknown ids were not audited.")
         for invariant in audit.invariants:
             name = invariant.name
-            if invariant.violation_count and name not in self._broken_invariants:
+            if name in self._broken_invariants:
+                result.notes.append(
+                    f'After the invariant "{name}" had failed, it was not judged again.'
+                )
+            elif invariant.violation_count:
                 self._broken_invariants.add(name)
                 detail = self.redact(check_invariant(invariant).detail)
                 problems.append(Problem(ProblemKind.INVARIANT, name, detail))
         return problems
+
+    def restart_warnings(self) -> list[str]:
+        """Return a sentence each if the service or a worker has exited so far."""
+        load = self.load_session
+        folders = load.folder, load.running_target.folder / "logs"
+        return [warning for folder in folders for warning in restart_warnings(folder)]
 
     def logged_errors(self) -> Counter[LoggedError]:
         """Count the errors that the application and PostgreSQL have logged so far."""

@@ -15,12 +15,14 @@ from chandlery.bench.analysis.checklist import (
     ProblemKind,
     Step,
     StepResult,
+    classify_error,
     error_of,
 )
 from chandlery.bench.analysis.faults import DATABASE_BACK_EVENT
 from chandlery.bench.clients.control import wait_for_standbys
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.replay import paused_replay
+from chandlery.bench.harness.database import is_database_unused
 from chandlery.bench.harness.repeats import RepeatedWrite
 from chandlery.bench.results.descriptor import PRIMARY
 from chandlery.bench.running.check_session import CheckSession
@@ -89,6 +91,7 @@ async def _repeat_writes(
         result.not_tested = "the workload has no read_back, or no audited @write"
         return
     unchecked = []
+    unrepeated = []
     for name in writes:
         repeated = await _repeat_operation(session, name)
         problems = [
@@ -110,12 +113,25 @@ async def _repeat_writes(
         result.problems += [replace(problem, is_warning=True) for problem in errors]
         if not (repeated and (ids_max or _audit_shows_duplicates(session, name))):
             unchecked.append(name)
+        elif not (problems or _were_all_answered(repeated)):
+            unrepeated.append(name)
     if unchecked:
         reason = f"the audit cannot see duplicates of {', '.join(unchecked)}"
         if len(unchecked) == len(writes):
             result.not_tested = reason
         else:
             result.notes.append(f"However, {reason}.")
+    if unrepeated:
+        result.not_tested = (
+            f"the repeats of {', '.join(unrepeated)} timed out, or were told to try "
+            "again later"
+        )
+
+
+def _were_all_answered(repeated: Sequence[RepeatedWrite]) -> bool:
+    """Return whether every repeat has certainly reached the application's logic."""
+    errors = (error for write in repeated for error in write.errors)
+    return ErrorKind.BUSY not in map(classify_error, errors)
 
 
 async def _repeat_operation(session: CheckSession, name: str) -> list[RepeatedWrite]:
@@ -165,6 +181,12 @@ def _audit_shows_duplicates(session: CheckSession, name: str) -> bool:
     return name in session.workload.audited
 
 
+def _require_database_use(session: CheckSession, result: StepResult) -> None:
+    """Keep a step about PostgreSQL from passing if the data may be elsewhere."""
+    if is_database_unused(session.adapter.audit_rules.findings):
+        result.not_tested = "the operations do not seem to use PostgreSQL"
+
+
 async def _lag_standbys(
     session: CheckSession, result: StepResult, earlier: Sequence[StepResult]
 ) -> None:
@@ -172,6 +194,7 @@ async def _lag_standbys(
         result.not_tested = "the workload has no @write"
         return
     names = session.workload.operation_names
+    _require_database_use(session, result)
     async with paused_replay(session.load_session.running_target.folder):
         problems = await session.wait_until_working(names, EXCUSED_WITH_STANDBYS)
     result.problems += problems + await session.audit(result)
@@ -190,6 +213,7 @@ async def _lose_web_server(
 async def _fail_over(
     session: CheckSession, result: StepResult, earlier: Sequence[StepResult]
 ) -> None:
+    _require_database_use(session, result)
     load = session.load_session
     folder = load.running_target.folder
     is_replicated = await wait_for_standbys(folder, load.report_progress)

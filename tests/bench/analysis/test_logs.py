@@ -43,6 +43,16 @@ def test_postgresql_error_is_quoted_with_its_statement_but_no_values():
     }
 
 
+@pytest.mark.parametrize("comment", ["/* don't */", "-- don't\n\t"])
+def test_apostrophe_in_a_comment_does_not_reveal_the_literals(comment):
+    log = (
+        f"{PREFIX.format(1)}ERROR:  syntax error at or near \"'marked'\"\n"
+        f"{PREFIX.format(1)}STATEMENT:  {comment} UPDATE a SET b = 'marked\n\tmarked'\n"
+    )
+    [text] = quotes(POSTGRESQL, log)
+    assert text == "syntax error at or near ***, in: ? UPDATE a SET b = ?"
+
+
 def test_tracebacks_that_differ_in_numbers_count_as_one_error():
     assert quotes(APPLICATION, TRACEBACK.format(17) + TRACEBACK.format(180)) == {
         "psycopg.errors.DeadlockDetected: process 17 waits": 2
@@ -60,6 +70,17 @@ def test_tracebacks_that_differ_in_numbers_count_as_one_error():
         "java.sql.SQLException: broken session marked0123456789abcdef",
         "ValueError: broken for 'marked@example.com'",
         "ERROR broken with token marked-1",
+        "ERROR broken with Bearer marked",
+        "ERROR broken, Cookie: theme=dark; sid=marked; remember=marked",
+        "ERROR broken map[Authorization:[Bearer marked] Cookie:[a=b; sid=marked]]",
+        "ERROR broken [(b'cookie', b'a=b; sid=marked'), (b'x-api-key', b'marked')]",
+        'ERROR broken {"password"=>"a marked", "authorization":["Bearer marked"]}',
+        '{"level": "error", "message": "broken", "password": "a marked word"}',
+        "ERROR broken: INSERT INTO users VALUES ('alice', 'marked')",
+        "ERROR broken [parameters: ('alice', 'marked')]",
+        "ERROR broken DETAIL:  Key (email)=(marked@example.com) already exists.",
+        "ERROR broken DETAIL:  Failing row contains (1, marked).",
+        'DataError: broken syntax for type integer: "marked"',
     ],
 )
 def test_application_error_is_quoted_without_secrets(line):

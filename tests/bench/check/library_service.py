@@ -20,6 +20,7 @@ cards_in_memory = set()
 loans_in_memory = {}
 request_numbers = itertools.count(1)
 database = {}
+counter_lock = asyncio.Lock()
 background_tasks = []
 
 
@@ -43,6 +44,10 @@ async def borrow(request):
             loan = loans_in_memory.get(receipt)
         else:
             loan = await db.fetchval("SELECT id FROM loans WHERE receipt = $1", receipt)
+        if loan is not None and "rate-limit" in DEFECTS:
+            return web.json_response("not so fast", status=429)
+        if loan is not None and "count-repeats" in DEFECTS:
+            await count_loan(db)
         if loan is None:
             await count_loan(db)
             query = "INSERT INTO loans (receipt) VALUES ($1) RETURNING id"
@@ -65,8 +70,18 @@ async def reserve(request):
     return web.json_response({}, status=201)
 
 
+@routes.post("/visits")
+async def visit(request):
+    return web.Response(status=204)
+
+
 async def count_loan(db):
-    if "lost-update" in DEFECTS:
+    if "local-lock" in DEFECTS:
+        async with counter_lock:
+            lent = await database["single"].fetchval("SELECT lent FROM shelf")
+            await asyncio.sleep(0.01)
+            await database["single"].execute("UPDATE shelf SET lent = $1", lent + 1)
+    elif "lost-update" in DEFECTS:
         lent = await db.fetchval("SELECT lent FROM shelf")
         await asyncio.sleep(0.01)
         await db.execute("UPDATE shelf SET lent = $1", lent + 1)
@@ -97,6 +112,8 @@ async def make_app():
     database["primary"] = await asyncpg.create_pool(url, min_size=0, max_size=4)
     database["standby"] = await asyncpg.create_pool(replica_url, min_size=0, max_size=2)
     database["single"] = await asyncpg.connect(url)
+    if "crash" in DEFECTS:
+        database["single"].add_termination_listener(lambda _: os._exit(1))
     database["lock"] = asyncio.Lock()
     await database["primary"].execute(SCHEMA)
     app = web.Application()

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.bench.cli import configure_compare
+from chandlery.bench.cli import configure_compare, configure_spof
 from chandlery.bench.errors import BenchError
 from chandlery.bench.running import check
 
@@ -170,9 +170,59 @@ def test_write_that_is_acknowledged_early_is_lost_with_its_server(compare, monke
 
 
 @pytest.mark.long
+@pytest.mark.timeout(900)
+def test_invariant_that_a_repeat_broke_still_finds_a_lost_update(compare, monkeypatch):
+    monkeypatch.setattr(check, "STAGES", check.STAGES[:2])
+    compare("--scenario=check", defects="count-repeats local-lock")
+    assert {step for step, *_ in findings()} == {"concurrent_writes", "repeated_write"}
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_rate_limit_and_crash_show_in_their_own_lines(compare, monkeypatch):
+    monkeypatch.setattr(check, "STAGES", check.STAGES[::2])
+    compare("--scenario=check", defects="rate-limit crash")
+    assert checklist()["repeated_write"]["status"] == "not tested"
+    assert findings() == {("failover", "warning", "deployment", "")}
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_failover_does_not_pass_if_the_writes_avoid_postgresql(compare, monkeypatch):
+    monkeypatch.setattr(check, "STAGES", check.STAGES[::2])
+    workload = WORKLOAD.partition("    read_back")[0] + (
+        "    @write\n    async def browse(self, user):\n"
+        "        await user.post('/visits')"
+    )
+    _, output = compare("--scenario=check", workload=workload)
+    assert "PostgreSQL committed nothing" in output
+    for step in ("lagging_standby", "failover"):
+        assert checklist()[step]["status"] == "not tested"
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_spof_fails_on_an_invariant(compare, capsys):
+    workload = WORKLOAD.replace("DEFECTS", "").replace("lent <>", "lent =")
+    Path("workload.py").write_text(workload)
+    parser = ArgumentParser()
+    configure_spof(parser)
+    arguments = parser.parse_args(
+        ["single", "--workload=workload.py", "--fault=kill", "--hold=5"]
+    )
+    assert arguments.run(arguments) == 1
+    assert "all loans are counted" in " ".join(capsys.readouterr().out.split())
+
+
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("query", "reason"),
-    [("SELECT lent FROM nowhere", "nowhere"), ("SELECT 1 = 1", "selects a condition")],
+    [
+        ("SELECT lent FROM nowhere", "nowhere"),
+        ("SELECT 1 = 1", "selects a condition"),
+        ("-- to do", "selects nothing"),
+        ("DELETE FROM loans RETURNING id", "read-only"),
+    ],
 )
 def test_faulty_invariant_is_a_mistake_in_the_workload(compare, query, reason):
     workload = f"{WORKLOAD}\n    invariants = {{'mine': {query!r}}}"
