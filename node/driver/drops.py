@@ -130,6 +130,8 @@ class DropCoordinator:
         for notice in message.notices:
             if notice.tx_hash not in context.pool or not self._is_current(notice):
                 continue
+            if self._may_succeed_despite(notice):
+                continue
             # A restarted validator, perhaps with a higher budget, decides afresh.
             is_own = notice.validator == context.ports.signer.address
             if not is_own and self._notice_of(notice.validator, notice.tx_hash) is None:
@@ -182,6 +184,18 @@ class DropCoordinator:
         head = self._context.head
         age_s = head.header.timestamp - notice.timestamp
         return notice.validator in head.validators and age_s < NOTICE_LIFETIME_S
+
+    def _may_succeed_despite(self, notice: DropNotice) -> bool:
+        """Return whether this validator has yet to try the transaction with a higher
+        budget. Peers still serve the notices from before the budget was raised.
+        """
+        context = self._context
+        return (
+            notice.cause is DropCause.TOO_SLOW
+            and notice.budget_ms < context.time_budget_ms
+            and context.is_validator
+            and not self.has_given_up(notice.tx_hash)
+        )
 
     def _notice_of(self, validator: Address, tx_hash: Hash32) -> DropNotice | None:
         notices = self._notices_by_validator.get(validator)

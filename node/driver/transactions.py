@@ -157,6 +157,9 @@ class GossipRunner:
             self.rebroadcast_transactions(
                 context.pool.long_pending_tx_hashes(since_ms, base_fee, not is_relay)
             )
+            # A validator can neither include nor drop these on its own, so the others
+            # must hold them too.
+            self.rebroadcast_transactions(context.postponed_transactions)
 
     def rebroadcast_transactions(self, hashes: Iterable[Hash32]) -> None:
         """Send these pending transactions to all peers again, in case the peers have

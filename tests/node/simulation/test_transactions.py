@@ -13,6 +13,7 @@ from chandlery.node.gossip.drop_notices import DropCause, DropNotice
 from chandlery.node.gossip.messages import DropNotices
 from chandlery.node.networks.calibration import ExecutorCalibration
 from chandlery.node.primitives.keccak import keccak256
+from chandlery.node.simulation import host as simulated_host
 from chandlery.node.simulation.clients import PAYEE_ADDRESS, client_account_address
 from chandlery.node.simulation.machine.ledger import (
     TX_KIND_COMPUTE,
@@ -34,6 +35,8 @@ from tests.node.simulation.test_disputes import are_final, payment, until
 SEND_ONCE = Fault(1.0, 1.0, FaultKind.SEND_ONCE, ("A",))
 REAL_TIMERS = Fault(0.0, math.inf, FaultKind.CALIBRATED_TIMERS, (), 500)
 FOLLOWER = Fault(0.0, math.inf, FaultKind.ADD_HONEST_FOLLOWER, ("Y",))
+TIMED_EXECUTIONS = Fault(0.0, math.inf, FaultKind.CPU_QUOTA, ("A",), 1.0)
+"""Executions take virtual time only in a plan with a quota or a slow transaction."""
 BUDGET_MS = 8_000
 
 
@@ -174,6 +177,65 @@ def test_follower_learns_of_a_drop_whose_notices_it_missed():
     )
     assert not findings
     assert [drop.host for drop in history.drops if drop.at_ms > 40_000] == ["Y"]
+
+
+def test_transaction_that_reached_only_one_validator_is_dropped(monkeypatch):
+    monkeypatch.setattr(simulated_host, "TX_LIFETIMES_IN_POOL_MS", (10**9, 10**9))
+    links = [lasting(FaultKind.MISSING_LINK, "Y" + name) for name in "BCD"]
+
+    async def scenario(world):
+        await asyncio.sleep(2)
+        pools = {name: host.driver.pool for name, host in world.hosts.items()}
+        slow = compute(1, BUDGET_MS + 1)
+        with monkeypatch.context() as patch:
+            for name in "BCD":
+                full = replace(pools[name].limits, max_transactions_per_sender=0)
+                patch.setattr(pools[name], "limits", full)
+            await world.hosts["Y"].submit([slow])
+            await asyncio.sleep(70)
+        await until(lambda: all(keccak256(slow) not in p for p in pools.values()))
+
+    findings, _ = run(4, REAL_TIMERS, FOLLOWER, *links, scenario=scenario)
+    assert not findings
+
+
+def test_validator_with_a_higher_budget_also_drops_what_the_others_refuse(monkeypatch):
+    monkeypatch.setattr(simulated_host, "TX_LIFETIMES_IN_POOL_MS", (10**9, 10**9))
+
+    async def scenario(world):
+        await asyncio.sleep(2)
+        host = world.hosts["A"]
+        context = host.driver._context
+        context.settings = replace(context.settings, time_budget_ms=2 * BUDGET_MS)
+        slow = compute(1, 3 * BUDGET_MS)
+        await host.submit([slow])
+        await until(lambda: len(world.history.drops) == 4)
+
+    findings, _ = run(4, REAL_TIMERS, TIMED_EXECUTIONS, scenario=scenario)
+    assert not findings
+
+
+def test_notices_for_a_lower_budget_do_not_drop_a_resubmitted_transaction(monkeypatch):
+    """The follower is not restarted, and so still serves the old notices."""
+    monkeypatch.setattr(simulated_host, "TX_LIFETIMES_IN_POOL_MS", (10**9, 10**9))
+
+    async def scenario(world):
+        await asyncio.sleep(2)
+        slow = compute(1, 2 * BUDGET_MS)
+        await world.hosts["Y"].submit([slow])
+        await until(lambda: len(world.history.drops) == 5)
+        raised = replace(simulated_host.DRIVER_SETTINGS, time_budget_ms=3 * BUDGET_MS)
+        monkeypatch.setattr(simulated_host, "DRIVER_SETTINGS", raised)
+        for name in "ABCD":
+            world.hosts[name].crash(False, "reconfigured")
+            await world.hosts[name].start()
+            await asyncio.sleep(5)
+        await world.hosts["Y"].submit([slow])
+        await until(lambda: are_final(world, [slow]))
+        assert len(world.history.drops) == 5
+
+    findings, _ = run(4, REAL_TIMERS, FOLLOWER, TIMED_EXECUTIONS, scenario=scenario)
+    assert not findings
 
 
 @pytest.mark.parametrize("size", [1, 4])
