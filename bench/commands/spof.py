@@ -58,8 +58,12 @@ from chandlery.bench.faults.injector import KINDS, FaultUnavailable
 from chandlery.bench.progress import Terminal
 from chandlery.bench.report.spof_matrix import format_spof_matrix
 from chandlery.bench.results.descriptor import PRIMARY
-from chandlery.bench.results.folder import open_or_create_results_folder
-from chandlery.bench.results.samples import BrowserAction, OperationRecord
+from chandlery.bench.results.folder import HISTORY_FILE, open_or_create_results_folder
+from chandlery.bench.results.samples import (
+    BrowserAction,
+    OperationRecord,
+    iterate_records,
+)
 from chandlery.bench.running.session import (
     AUDITS_TO_CONFIRM_LOSS,
     PAUSE_BETWEEN_FAULTS_S,
@@ -98,8 +102,8 @@ DEFAULT_SITE_FAULTS = (MACHINE_LOSS_FAULT, "partition")
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Run the command. Return 0 on success, 1 if an order was lost or duplicated, and 5
-    if a target could not be measured.
+    """Run the command. Return 0 on success, 1 if a check failed, and 5 if a target
+    could not be measured.
     """
     terminal = Terminal()
     # Even a rare operation needs requests during every fault.
@@ -281,8 +285,11 @@ async def run_fault_matrix(plan: SpofPlan, terminal: Terminal) -> SpofMatrix:
                 break
     except (BenchError, OSError) as error:
         terminal.print_line(f"could not be measured: {error}")
+        # Wrong answers may have caused the error, and fail the test in any case.
+        history = plan.folder / STAGE_FOLDER_TEMPLATE.format(number) / HISTORY_FILE
+        reason = wrong_answers_reason(iterate_records(history)) or str(error)
         return dataclasses.replace(
-            matrix, fault_results=tuple(results), failure_reason=str(error)
+            matrix, fault_results=tuple(results), failure_reason=reason
         )
     return matrix
 

@@ -19,7 +19,12 @@ from chandlery.bench.commands.spof import (
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.cgroups import why_no_cgroups
 from chandlery.bench.progress import Terminal
-from chandlery.bench.results.samples import AuditSnapshot, OperationRecord, StoredOrder
+from chandlery.bench.results.samples import (
+    AuditSnapshot,
+    LineWriter,
+    OperationRecord,
+    StoredOrder,
+)
 from chandlery.bench.running.session import run_event_loop
 from tests.bench.made_run import attempted
 from tests.common.wording import mentions
@@ -85,6 +90,24 @@ def test_spof_analysis_of_an_unknown_component_lists_the_valid_components(
     assert isinstance(matrix, SpofMatrix)
     assert matrix.fault_results == ()
     assert mentions(matrix.failure_reason, "synthetic", "'nobody'", "['server']")
+
+
+def test_wrong_answers_are_reported_even_if_the_test_ends_with_an_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def never_healthy(*_: object) -> None:
+        (tmp_path / "stage-1").mkdir()
+        history = LineWriter(tmp_path / "stage-1/history.jsonl")
+        error = "workload.py:7: in home: AssertionError"
+        history.write_operation(attempted("home", 0, 1, "failed", error))
+        history.close()
+        raise BenchError("not every operation worked before the first fault")
+
+    monkeypatch.setattr(
+        "chandlery.bench.commands.spof._start_target_and_run_faults", never_healthy
+    )
+    matrix = run_event_loop(run_fault_matrix(SpofPlan("single", tmp_path), Terminal()))
+    assert mentions(matrix.failure_reason, "wrong answers", "workload.py:7")
 
 
 def acknowledged(reference: str) -> OperationRecord:
