@@ -1,4 +1,4 @@
-"""Renders the output of `compare`, `gate` and `spof` that docs/reports.md shows.
+"""Renders the output of `gate` and `spof` that docs/reports.md shows.
 
 `make republish` calls this module. The output comes from the data in docs/results, so
 it always has the current wording and agrees with the published figures.
@@ -13,7 +13,6 @@ from pathlib import Path
 from chandlery.bench.analysis.run import RunResult
 from chandlery.bench.analysis.spof import SPOF_FILE, load_spof_matrices
 from chandlery.bench.commands.runs import gate
-from chandlery.bench.report.page import summary_lines
 from chandlery.bench.report.spof_matrix import format_spof_matrix
 
 DOCS_DIR = Path(__file__).parents[1] / "docs"
@@ -31,7 +30,6 @@ def pages_with_output(standard: RunResult) -> dict[Path, str]:
     """Return the text that each page with generated terminal output should have."""
     [matrix] = load_spof_matrices(SPOF_EXAMPLE_PATH)
     lines_by_command = {
-        "compare": summary_lines(standard),
         "gate": _gate_lines(standard),
         "spof": format_spof_matrix(matrix),
     }
