@@ -380,7 +380,8 @@ def test_block_that_timed_out_succeeds_when_retried_without_a_time_limit(
 def test_slow_precompile_call_raises_execution_timeout(chain, tmp_path):
     """In Python, an alt_bn128 pairing or a large MODEXP blocks the interpreter."""
     pairing = code(32, 0, 10 * 192, 0, 0, 8, "GAS", "CALL")
-    sizes = code(32, 0, "MSTORE", 2**20, 32, "MSTORE", 32, 64, "MSTORE")
+    # A longer exponent would cost more gas than the call has, and so fail at once.
+    sizes = code(32, 0, "MSTORE", 2**18, 32, "MSTORE", 32, 64, "MSTORE")
     power = sizes + code(32, 0, 2**20, 0, 0, 5, "GAS", "CALL")
     for runtime in (pairing, power):
         at = chain.deploy(runtime)
