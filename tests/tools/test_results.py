@@ -200,7 +200,7 @@ def test_machine_that_is_too_small_is_refused_before_any_measurement(
     monkeypatch.setattr(results, "package_versions", lambda: {"chandlery-native": "1"})
     monkeypatch.delattr(results, "run_unfinished_measurements")
     monkeypatch.setattr(
-        "chandlery.bench.commands.machine_plan.largest_server_cores", lambda *_: 0.1
+        "chandlery.bench.commands.machine_plan.largest_server_cores", lambda *_: 0.05
     )
     assert results.main() == 2
-    assert "at most 0.1 fits this machine" in capsys.readouterr().err
+    assert "at most 0.05 fits this machine" in capsys.readouterr().err
