@@ -13,6 +13,7 @@ from chandlery.central_baseline.db.accounts import Account
 from chandlery.central_baseline.db.database import (
     Database,
     DatabaseOverloaded,
+    ProductLockedError,
     StaleReadError,
     UnusableIdempotencyKeyError,
 )
@@ -161,6 +162,34 @@ async def test_locked_product_delays_only_its_own_purchases(
         monkeypatch.setattr(locked_products, "LOCK_TIMEOUT_MS", 600_000)
         again = asyncio.create_task(service.place_order(buyer, locked, None))
     assert not (await again).is_idempotent_replay
+
+
+async def test_batch_sets_a_locked_product_aside_and_commits_the_rest_together(
+    shop: Client, database: Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """No cart takes part, so only the batch can discover the lock."""
+    monkeypatch.setattr(locked_products, "LOCK_TIMEOUT_MS", 0)
+    [buyer] = await buyers_of(shop, 1)
+    service = OrderService(database)
+    requests = [await request_for(shop, design) for design in DESIGNS]
+    purchases = [await purchase_of(database, buyer, each) for each in requests]
+    async with database.transaction() as operator:
+        await operator.execute(
+            "UPDATE skus SET stock = stock + 1 WHERE (shape, size, scent) = (1, 1, 3)"
+        )
+        refused, *placed = await service._insert_purchases(purchases)
+
+        assert isinstance(refused, ProductLockedError)
+        assert [each.order.design for each in placed] == DESIGNS[1:]
+        # The web server now knows of the lock, and keeps the product out of batches.
+        with pytest.raises(DatabaseOverloaded, match="has locked the product"):
+            await service._locked_products.wait_until_unlocked(DESIGNS[:1])
+        await service._locked_products.wait_until_unlocked(DESIGNS[1:])
+    transactions = await database.read(
+        "SELECT count(*) FROM orders WHERE account_id = $1 GROUP BY xmin::text",
+        buyer.id,
+    )
+    assert [row["count"] for row in transactions] == [len(placed)]
 
 
 CANCEL_SQL = """
