@@ -7,7 +7,13 @@ replication timeout, and the health checks of load balancers and name servers. E
 errors, such as a refused connection, are still detected immediately.
 
 A lease below 20 s is an experiment, because it needs a patch that lifts Patroni's
-minimum. The experiment changes only the lease and the replication timeout.
+minimum. The experiment shortens the lease, Patroni's `retry_timeout`, the replication
+timeout and the watchdog's timeout for a stalled disk. The health checks and the
+watchdog's timeout for a hung PostgreSQL keep their defaults.
+
+Patroni's requests to other nodes keep their fixed timeout of 2 s, so a partitioned
+primary may step down only after its short lease has expired. Without a standby, it
+cannot acknowledge an order meanwhile.
 """
 
 from dataclasses import dataclass

@@ -7,6 +7,7 @@ server opens more connections, which slows it down further.
 
 Each web server therefore fills its pools in the background, one connection at a time.
 It does so after its own start, and again after a database restart or a failover.
+The first burst after such an event is still slower than later ones.
 """
 
 import asyncio

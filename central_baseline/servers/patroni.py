@@ -10,6 +10,11 @@ The leader lease is stored either in etcd or in Patroni's built-in Raft, which n
 extra server but is deprecated upstream. The code calls a node's Patroni process its
 "agent".
 
+A failover takes longer than the lease, especially between regions. Patroni first waits
+2 s for the silent primary. Commits then wait dozens of round trips, while one standby
+is promoted and the other reconnects and fetches the current WAL segment twice. Finally,
+the clients' queued retries drain.
+
 Source: Patroni 4.1 documentation, "YAML configuration", "Replication modes", "REST API"
 (/cluster), "DCS Failsafe Mode".
 """

@@ -7,7 +7,8 @@ rejecting a request, the code makes sure that no earlier attempt at the same cha
 still succeed.
 
 Purchases that arrive during a commit are batched into the next commit (see
-`GroupCommit`).
+`GroupCommit`). A retried purchase shares its batch like a new one, and a queued
+purchase is dropped if its client has disconnected.
 """
 
 import asyncio
