@@ -2,7 +2,8 @@
 
 A customer must hold the address of a change that no acknowledged change strictly
 follows. All of a customer's changes come from one load generator, so their times are
-on one clock.
+on one clock. The address of a concurrent, retried or timed-out change is accepted too,
+because the target may have applied that change later. That of a refused one is not.
 """
 
 from collections import defaultdict

@@ -14,6 +14,11 @@ there are enough measurements for one. A worse measurement therefore cannot hide
 difference: whatever it adds to the margin, it also adds to the distance between the
 figures. A standard deviation lacks this property, and so does any multiple of the
 distance to the quartile.
+
+The assumed error is three standard errors of ASSUMED_DEVIATION, because a few
+measurements can agree by chance. Between two runs, DRIFT_BETWEEN_RUNS is allowed for in
+the same way. A lower bound is never shown to be the lower figure. "No recovery" is
+worse than any downtime that would have ended within its observation.
 """
 
 import math

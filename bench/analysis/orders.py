@@ -10,6 +10,10 @@
 
 The check compares two lists after the run and never queries the target. The terms
 follow the set checkers of Maelstrom and Jepsen.
+
+The audit covers the orders of the warm-up too, and checks preloaded orders for losses.
+A chain is read at the highest block that any node has reported, after the other nodes
+have had time to reach it.
 """
 
 from collections import defaultdict

@@ -6,6 +6,11 @@
 A session that crosses an edge of the counted period counts in proportion to its time
 inside. Otherwise a target that answers once a second would gain or lose a whole batch,
 depending on where the edges fall.
+
+A round in which nothing succeeds counts as zero. A round is only a lower bound if it
+reached `knee.sessions_per_s_max`, or if other work limited a host of a cluster. If no
+server used up its CPU allowance, the same applies when the load generator or the
+machine reached a limit.
 """
 
 from collections.abc import Collection, Iterable, Sequence

@@ -1,7 +1,12 @@
 """Reads a run's targets as steps of growth, and compares each with the one it extends.
 
-for step in scaling_steps(result, "mostly browsing"):
-    print(step.target.name, step.visits_per_day, step.gain)
+    for step in scaling_steps(result, "mostly browsing"):
+        print(step.target.name, step.visits_per_day, step.gain)
+
+A step extends the latest earlier step that has the same backend, and neither more nor
+larger servers. Its gain is the ratio of their peaks in sessions, because a short count
+may hold few orders. Visits per day are those of a day on the `holiday` curve whose
+busiest hour just reaches the peak, with no reserve.
 """
 
 from collections import Counter

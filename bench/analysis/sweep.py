@@ -9,6 +9,12 @@ and no standing queue built up. The highest sustained rate is the throughput wit
 SLO (the "knee"). A stored sweep without a peak may hold several probes of one rate, and
 is read by their majority.
 
+The throughput within the SLO is reported as a range. Its lower end counts only the
+orders that were completed during the highest sustained probe, and its upper end is the
+rate of the next probe. A missed probe is invalid if the load generator failed a
+validity check, or if the machine was saturated before any server had used up its
+allowance. The range has no upper end if the next probe was invalid, or was not run.
+
 Source: Nichols and Jacobson, "Controlling Queue Delay", 2012 (a standing queue shows in
 the minimum queue length, which bursts do not raise).
 """

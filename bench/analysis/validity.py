@@ -9,6 +9,10 @@ Its audit still counts, and so does a miss of the SLO that the generator cannot 
 
 Other programs on the machine add latency. Their effect appears as generator lag, and as
 CPU time that neither the target nor the generator used.
+
+That CPU time includes targets that wait for their next round, and time stolen by a
+hypervisor. In a container with a CPU limit, only the container's own programs are
+visible. With remote load generators, the figure can be too low.
 """
 
 from bisect import bisect_left

@@ -1,5 +1,8 @@
 """Obtains a cgroup in which this process may set CPU quotas, or says how to get one.
 
+With cgroup v2, that cgroup may lie outside the systemd unit that started the run. The
+unit's CPU limit is carried over, but its memory limit no longer applies.
+
 Source: org.freedesktop.systemd1(5); logind.conf(5); systemd's "Control Group APIs and
 Delegation".
 """

@@ -7,6 +7,10 @@ The shell for `heal` starts before `inject`, in its own session, and waits for i
 standard input to close. It therefore runs when the block ends for any reason, and also
 when the benchmark is killed.
 
+The fault counts from the moment that `inject` starts. A failed `heal` ends that
+target's trials. The output of both goes to the trial's LOG_FILE, with recognizable
+secrets hidden.
+
 Commands may contain secrets. They reach the shell through its environment, which other
 users cannot read, and a run stores none of them. A stored run can therefore only be
 resumed or reproduced with commands from a scenario file that the user names.

@@ -2,6 +2,11 @@
 
 Every table has a record 5, so an id alone does not show what a request deleted. Its URL
 must also lie in the collection in which the record was created.
+
+For a record from `POST /notes`, `POST /projects/1/notes` or `POST /notes/new`, the
+recognized requests are `DELETE /notes/ID`, `DELETE /notes/ID.json` and
+`POST /notes/ID/delete`. A deletion with an unknown outcome counts, and a refused one
+does not.
 """
 
 import hashlib

@@ -5,6 +5,14 @@ its transaction hash. A request may carry a key without storing it, as the reque
 opens a shopping cart does. A missing key therefore counts against a request only if the
 read-back has shown that requests of its kind store their keys.
 
+Ids show less than keys do. A database that loses its newest records may give their ids
+out again. That loss is found if two acknowledged writes got the same id, but not if the
+id went to a write that got no response (`hidden_losses_max`). A duplicate has an id
+that no client saw, and so may a write with an unknown outcome. Only the ids beyond the
+number of those writes count as duplicates, and only if nobody else adds records. Later
+loads on the same running target are not checked for such duplicates, because writes of
+the previous load may still be arriving.
+
 Nothing here talks to the target.
 """
 

@@ -3,6 +3,9 @@
 The two can look alike: a failover loses the newest records, and an emptied table the
 oldest. But only a complete list grows when a record is added, so a suspicious read-back
 is tested with further writes. The result is "lost" or "not audited", and never a pass.
+
+A read-back is suspicious if its list has a usual page size, or lacks only the oldest
+writes. Other incomplete lists are not recognized.
 """
 
 from collections import Counter

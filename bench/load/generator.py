@@ -12,6 +12,9 @@ ACTIVE_SESSIONS_MAX or GENERATOR_CPU_FRACTION_MAX, and reports how many it dropp
 task that wakes every few milliseconds measures stalls of the generator's event loop
 ("lag").
 
+The CPU limit applies only before the first fault. It exists because a generator that
+reads its responses late would make any target look slow.
+
 Event loops round timers to milliseconds and may fire early, which would distort
 latencies. On Linux, one timerfd armed for the earliest waiter wakes the loop instead.
 Other systems use asyncio's sleep, whose error is measured as lag.

@@ -3,6 +3,9 @@
 The command gets a temporary PostgreSQL server. Every target then loads a dump of that
 database, so that all start from the same data. The dump may contain secrets, so it is
 not stored with the run, and a resumed run prepares again.
+
+A variant with its own folder is prepared separately. One with its own command keeps
+the workload's `prepare` and `worker`.
 """
 
 import shlex
