@@ -44,8 +44,9 @@ compare: $(VENV)/$(if $(WHEELS),.installed,.made) ## benchmark the shop on both 
 install: .provided ## install into .venv
 	@printf '%s\n' '' 'chandlery is installed. Activate it in this shell:' '' \
 	  '    . $(BIN)/activate' '' 'Then try one of these:' '' \
-	  '    chandlery shop demo    # four validators and a candle shop to click through' \
-	  '    chandlery compare      # benchmark both backends under load and failures; 7 minutes'
+	  '    chandlery compare --scenario intro    # a first comparison of both backends; about a minute' \
+	  '    chandlery compare                     # the full comparison, with peak throughput; 7 minutes' \
+	  '    chandlery shop demo                   # four validators and a candle shop to click through'
 
 tools: $(VENV)/.tools ## install the Python packages for tests and checks
 
