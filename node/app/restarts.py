@@ -66,6 +66,10 @@ class ConsensusStatusForRecovery(Protocol):
 class LostSafetyLogRecovery:
     """Determines when a validator that lost its log of signed messages can safely sign
     again. `last_height_unsafe_to_sign` is called once a second.
+
+    The validator waits for BLOCKS_TO_WAIT_BEFORE_SIGNING blocks above the heights that
+    a quorum of other, directly connected validators reports. It does not count itself,
+    so it is one of the f faulty validators until then.
     """
 
     def __init__(self, own: Address) -> None:

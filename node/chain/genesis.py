@@ -62,7 +62,9 @@ certificate must fit into one peer-to-peer message.
 MAX_GENESIS_FILE_BYTES = 64 * 1024 * 1024
 STATE_ROOT_CACHE_FILE = ".genesis-root"
 """Holds the state root of a large genesis.json beside it, and then the SHA-256 hash of
-that root and that file. It is ignored unless the hash matches.
+that root and that file. It is ignored unless the hash matches. Each node checks the
+root when it builds its state at the first start. Snapshots omit this file, and a node
+without it computes the root at every start.
 """
 MIN_BYTES_TO_CACHE_STATE_ROOT = 1_000_000
 MAX_EXACT_FLOAT_INTEGER = 2**53

@@ -16,7 +16,10 @@ model). This implementation differs from it as follows:
    A PROPOSAL also restarts the timer. All timeouts double from block to block until
    they are twice the time that the last block took; otherwise every round would fail
    on an overloaded machine or a slow network. That time counts from the PROPOSAL of the
-   deciding round, even if this node has left that round.
+   deciding round, even if this node has left that round. Blocks therefore return to
+   round 0 under any constant one-way delay of up to a quarter of the cap. If only some
+   validators are delayed and the others form a quorum, that quorum keeps its pace and
+   may skip the turns of the delayed ones.
 4. A round cannot get a quorum if too many validators are already in later rounds. The
    f+1 rule does not always help, because a single validator may be far ahead. Such a
    round times out early if it has no PROPOSAL. On the timeout, the node jumps a bounded

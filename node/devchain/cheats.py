@@ -115,7 +115,11 @@ class MiningMethods:
         }
 
     async def mine(self, raw: Any) -> None:
-        """Mine blocks. Params: [count, seconds to add to the clock before each]."""
+        """Mine blocks. Params: [count, seconds to add to the clock before each].
+
+        More than 1,000 empty blocks are skipped instead of executed. Skipped blocks
+        have synthetic hashes, and filters and system contracts do not see them.
+        """
         blocks, interval_s = _parse_mine_params(raw)
 
         # A fixed timestamp interval already adds its seconds to each block.
@@ -151,7 +155,9 @@ class MiningMethods:
         return "0x0"
 
     async def mine_and_return_blocks(self, raw: Any) -> list[dict[str, Any]]:
-        """Mine like evm_mine, and return the blocks with their transactions."""
+        """Mine like evm_mine, and return the blocks with their transactions. Unlike in
+        anvil, the transactions have no `output`.
+        """
         first = self._chain.head.number + 1
         await self._mine_with_options(Params(raw, 1), MAX_BLOCKS_MINED_WITH_DETAILS)
         blocks = []
@@ -209,12 +215,18 @@ class MiningMethods:
         self._chain.automine &= self._is_hardhat_compat_mode
 
     async def snapshot(self, raw: Any) -> str:
-        """Save the chain's state, and return the snapshot's id."""
+        """Save the chain's state, and return the snapshot's id. A snapshot disappears
+        when its block is removed.
+        """
         Params(raw, 0)
         return hex(await self._snapshots.snapshot())
 
     async def revert(self, raw: Any) -> bool:
-        """Restore a snapshot, and return whether it existed. Params: [id]."""
+        """Restore a snapshot, and return whether it existed. Params: [id].
+
+        The coinbase, base fee, gas limit, time and pending transactions are restored
+        along with the state.
+        """
         was_reverted = await self._snapshots.revert(Params(raw, 1).quantity(0))
         return was_reverted
 
@@ -262,7 +274,11 @@ class MiningMethods:
         return self._chain.clock.set_timestamp_interval(None)
 
     async def rollback(self, raw: Any) -> None:
-        """Remove the latest blocks. Params: [depth], which defaults to 1."""
+        """Remove the latest blocks. Params: [depth], which defaults to 1.
+
+        As after a reorg, the time, gas limit and base fee continue from the newest
+        remaining block. Pending transactions that have become invalid are dropped.
+        """
         params = Params(raw, 1)
         depth = 1 if params.raw_value(0) is None else params.quantity(0)
         await self._snapshots.rollback(depth)
@@ -548,7 +564,8 @@ class CheatMethods:
 
     async def drop_transaction(self, raw: Any) -> str | None:
         """Drop a pending transaction, and return its hash, or null if it is not
-        pending. Params: [hash].
+        pending. Params: [hash]. A transaction that waits behind a missing nonce counts
+        as pending.
         """
         dropped = self._chain.remove_from_pool([Params(raw, 1).hash(0)])
         return hex_data(dropped[0]) if dropped else None
@@ -577,7 +594,11 @@ class CheatMethods:
     # -- state dumps and metadata
 
     async def dump_state(self, raw: Any) -> str:
-        """Return the accounts of the latest state, in anvil's dump format."""
+        """Return the accounts of the latest state, in anvil's dump format.
+
+        A dump holds at most 256 MB of JSON. On a fork, it contains only the state that
+        has changed since the forked block.
+        """
         Params(raw, 1)
         try:
             return hex_data(
@@ -589,6 +610,9 @@ class CheatMethods:
     async def load_state(self, raw: Any) -> bool:
         """Merge the accounts of a state dump into the latest state, and return true.
         The dump may come from chandlery or from anvil. Params: [dump].
+
+        If the dump is at most 10,000 blocks ahead, empty blocks are mined up to its
+        height. Its own blocks are never imported, and no nonce is lowered.
         """
         data = Params(raw, 1).hex_bytes(0)
         try:
@@ -679,6 +703,10 @@ class AnvilResetHandler:
     Pass `transactionHash` instead of `blockNumber` to fork at a transaction. If the URL
     is omitted, the current upstream node is used. If only a URL is given, its latest
     block is forked. If all three are omitted, the current fork's settings are reused.
+
+    Without `forking`, a forked chain returns to the forked block, but in Hardhat
+    compatibility mode it stops being a fork. A reset also restores the coinbase, base
+    fee, gas limit and time.
     """
 
     def __init__(

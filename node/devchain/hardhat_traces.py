@@ -1,7 +1,8 @@
 """Converts opcode traces from geth's format to that of Hardhat Network.
 
 Hardhat pads each word to 64 hex digits without a prefix, and gives the memory and the
-contract's accessed storage in every step.
+contract's accessed storage in every step. One difference remains: an instruction that
+fails has geth's `gasCost`.
 
 Source: `edrRpcDebugTraceToHardhat` in Hardhat 2, and the output of its node.
 """

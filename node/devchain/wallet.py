@@ -406,7 +406,11 @@ class WalletMethods:
         return self._sign_personal_message(params.address(1), params.hex_bytes(0))
 
     async def sign_typed_data(self, raw: Any) -> str:
-        """Sign EIP-712 typed data, which ethers and wallets send as a JSON string."""
+        """Sign EIP-712 typed data, which ethers and wallets send as a JSON string.
+
+        Numbers above 64 bits must be strings. The data may have 64 KiB of type
+        definitions, and a million characters in total.
+        """
         params = Params(raw, 2)
         key = self._private_key_for(params.address(0))
         try:

@@ -5,6 +5,12 @@ It is demoted, and the block is built without it. In a later turn it gets a bloc
 own and the whole time budget. The validator gives up on it only if it exceeds that too.
 
 The budget is CPU time, so that a busy, paused or throttled machine drops nothing.
+It never makes a block invalid. Gas cannot replace it, because some precompiles take a
+hundred times longer per gas than cheap opcodes.
+
+A running precompile cannot be interrupted, so py-evm does not start one that it expects
+to exceed the budget. The native executor judges a precompile only by its gas, so a
+single MODEXP call can run for several times the budget.
 """
 
 import logging

@@ -12,6 +12,10 @@ transaction have kept failing while its other blocks became final. Giving up doe
 drop the transaction; `drops` does that when enough validators agree.
 
 All of this affects only the content of new blocks, and never a vote.
+
+No proposer is penalized for the result of a transaction, because validators that banned
+each other would lose their quorum. If a quorum shares one result, the block becomes
+final, and the nodes with another result halt.
 """
 
 from dataclasses import dataclass, field

@@ -68,6 +68,13 @@ class ConsensusEngineInterface(Protocol):
 class ConsensusSafetyHalt(Exception):
     """The node must stop, because consensus is no longer safe. Either this node is
     faulty, or more validators violated the protocol than QBFT tolerates.
+
+    Up to f validators and any followers cannot cause this on an honest node:
+
+    - A committed block is invalid here. Every quorum includes an honest validator that
+      executed the same body (`node.chain.binding`).
+    - The body is missing when a COMMIT is due. Blocks of past rounds are not executed,
+      so they cannot evict it from the cache.
     """
 
     exit_code = 3

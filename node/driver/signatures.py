@@ -14,6 +14,10 @@ Peers forget these messages when they restart, so the chain is checked too. A st
 validator first downloads the blocks that the quorum reported. If it proposed or sealed
 a block above the newest height in its log, the log is outdated. An intact log never
 meets this condition, so a stopped node's directory can be moved freely.
+
+No peer can cause such a signing ban on a validator whose log is intact. Signatures
+cannot be forged, and each is logged before it is sent. A seal and a proposed block both
+require such a signature.
 """
 
 import asyncio

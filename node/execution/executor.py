@@ -19,6 +19,16 @@ The system calls of EIP-4788 and 2935 run before the transactions, and those of 
 and 7251 after them, if their contracts exist. There is no beacon chain, so the
 withdrawal and consolidation requests from the latter calls are dropped. The header's
 requests hash is always that of an empty list.
+
+A genesis may hold more ether than one balance can store, as that of `geth --dev` does.
+Both executors then apply these rules:
+
+- A transfer or SELFDESTRUCT that would raise a balance to 2^256 wei or more fails and
+  uses its gas, and the value stays where it was. The sender's prepaid gas counts as
+  part of its balance.
+- A tip that the proposer's balance cannot hold is burned, like the base fee.
+- A transaction is dropped if its gas limit times its maximum fee is 2^128 wei or more.
+- The base fee rises no further than 2^64 - 1 wei.
 """
 
 from collections.abc import Mapping, Sequence

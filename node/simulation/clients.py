@@ -4,6 +4,8 @@ A client talks only to honest hosts. It submits a transaction, polls for it, and
 timeout resends the same bytes to a random host. A transaction is acknowledged when a
 host reports its position in a final block. Each account has one transaction in flight
 at a time. A `SendOnceClient` never resends, so it cannot hide a lost transaction.
+
+No pool journal is simulated, so such a client gives up if its host crashes.
 """
 
 import asyncio

@@ -1,4 +1,9 @@
-"""What a test sees inside a contract: `storage`, `immutables` and `internal`."""
+"""What a test sees inside a contract: `storage`, `immutables` and `internal`.
+
+On an internal function's first use, a copy of the contract with an external wrapper for
+that function is compiled and cached. This copy replaces the contract's code for the
+length of each call, and keeps its address, storage and immutables.
+"""
 
 import ast
 import threading

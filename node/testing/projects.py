@@ -1,4 +1,11 @@
-"""Chooses the project in which each test looks for contracts."""
+"""Chooses the project in which each test looks for contracts.
+
+A test's project is the nearest project root at or above its file, or else pytest's root
+directory. A session or package fixture uses the project that contains all of its tests.
+
+If the project lacks a contract, or has only its interface, the enclosing projects are
+searched up to the repository's root, and last the project in which pytest was started.
+"""
 
 from pathlib import Path
 

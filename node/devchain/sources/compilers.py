@@ -1,7 +1,10 @@
 """Chooses compilers by the sources' version pragmas, and installs them on request.
 
-py-solc-x installs solc, and uv installs Vyper from the Python package index. Sources:
-"Version Pragma" in the documentation of Solidity and of Vyper.
+py-solc-x installs solc into ~/.solcx, and uv installs Vyper from the Python package
+index into chandlery's cache directory. Vyper reports source lines in constructors only
+from 0.4.0, and names its built-in checks only from 0.3.4.
+
+Sources: "Version Pragma" in the documentation of Solidity and of Vyper.
 """
 
 import contextlib

@@ -10,6 +10,10 @@ Parity's flat format, which the Ape framework and block explorers read. That for
 one entry ("row") per call, with its position in the call tree, and omits calls to
 precompiles.
 
+Traces have the same format and content as geth's with both executors, except that
+`limit` counts steps, every failed step has its `error`, and a failing precompile
+reports only `precompiled failed`.
+
 Sources: go-ethereum eth/tracers/native/{prestate,call_flat}.go; OpenEthereum's trace
 module, whose `trace_replay*` responses Blockscout reads.
 """
@@ -463,6 +467,11 @@ class TracingMethods:
     async def parity_trace_filter(self, raw: Any) -> list[dict[str, Any]]:
         """Return the call traces that match a filter. Params: [{fromBlock, toBlock,
         fromAddress, toAddress, mode, after, count}].
+
+        A trace must match `fromAddress` or `toAddress`, or both if `mode` is
+        `intersection`. A request may take ten seconds, and cover 10,000 non-empty
+        blocks and 50,000 traces. On a fork, the range starts after the forked block
+        unless `fromBlock` is given.
         """
         request = Params(raw, 1).object(0)
         is_wanted = _build_address_filter_for_traces(request)
