@@ -12,6 +12,7 @@ SECONDS ?= 12
 HOURS ?= 8
 BLOCKS ?= 0
 VISITS ?=
+PARTS ?=
 # System tests spend half of their time waiting, so three processes keep two cores busy.
 PROCESSES ?= 3
 # SLOWEST is the number of slowest tests that each run of pytest lists.
@@ -111,8 +112,8 @@ transcripts: $(VENV)/.tools .provided ## run the manual's console examples and s
 reference: $(VENV)/.tools ## regenerate the pages in docs/reference from the code
 	$(BIN)/python -m tools.reference
 
-results: programs .provided ## measure and publish all results; takes over two hours on an idle machine, and can be resumed
-	@$(BIN)/python -m tools.results
+results: programs .provided ## measure and publish all results, or only PARTS; takes over two hours on an idle machine, and can be resumed
+	@$(BIN)/python -m tools.results $(if $(PARTS),--parts $(PARTS))
 	@$(BIN)/python -m tools.report_picture
 
 republish: $(VENV)/.installed ## regenerate every published figure from the data in docs/results

@@ -75,10 +75,7 @@ REPOSITORY_ROOT = Path(__file__).parents[1]
 RESULTS_DIR = REPOSITORY_ROOT / "docs" / "results"
 COMPONENT_FIGURES_PATH = RESULTS_DIR / "components.json"
 CONTRACT_FIGURES_PATH = RESULTS_DIR / "contracts.json"
-PUBLISHED_SCENARIO_NAMES = ("standard", "scaling", "world")
-"""The published scenarios. The README has a table of `standard` and a chart of
-`scaling`.
-"""
+PUBLISHED_SCENARIO_NAMES = ("standard", "recovery", "scaling", "world")
 GENERATED_BLOCK_PATTERN = re.compile(
     r"(<!-- results:[^\n]*\n).*(<!-- end of results -->)", re.DOTALL
 )

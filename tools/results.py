@@ -1,10 +1,11 @@
 """Measures everything that the documentation publishes, and regenerates its pages.
 
     make results
+    make results PARTS="recovery scaling"
 
 The measurements are kept in `runs/results`. After an interruption, the same command
 continues where it stopped, and it never repeats a finished measurement. Nothing is
-published until all measurements are finished.
+published until all requested parts are finished. Each scenario runs as it ships.
 
 All measurements must come from one version of the code on one machine. The command
 therefore refuses to run with uncommitted code, and refuses to continue after the code,
@@ -42,6 +43,11 @@ WORK_DIR = REPOSITORY_ROOT / "runs" / "results"
 COMPONENT_FIGURE_GROUPS = ("executors", "devchain", "history")
 """The groups of figures that `tools.component_figures` measures."""
 CONTRACT_TESTS_STEP = "contracts"
+COMPONENTS_PART = "components"
+PARTS = (COMPONENTS_PART, *reversed(PUBLISHED_SCENARIO_NAMES))
+"""What can be measured and published on its own. The short parts come first, so that a
+broken installation is noticed early.
+"""
 PATHS_NOT_AFFECTING_RESULTS = (
     "*.md",
     "docs",
@@ -222,27 +228,16 @@ def measure_group_of_components(
         raise BenchError(f"measuring '{group}' failed with exit code {code}")
 
 
-def _cpu_allowance_options(name: str) -> tuple[str, ...]:
-    """Return the options that give a scenario's load sweep the CPU allowance of
-    `scaling`. All published peaks are then comparable.
+def check_cpu_allowance(parts: Sequence[str]) -> None:
+    """Raise BenchError unless this machine can enforce the CPU allowance of each
+    scenario that sets one.
     """
-    if load_scenario(find_scenario(name)).knee is None:
-        return ()
-    sweep = load_scenario(find_scenario("scaling")).knee
-    assert sweep is not None, "the scenario consists of a load sweep"
-    return ("--server-cores", str(sweep.server_cores))
-
-
-def check_cpu_allowance() -> None:
-    """Raise BenchError unless this machine can enforce the published CPU allowance."""
-    sweep = load_scenario(find_scenario("scaling")).knee
-    cores = sweep.server_cores if sweep else None
-    assert cores is not None, "the scenario sets the allowance"
-    for name in PUBLISHED_SCENARIO_NAMES:
-        scenario = load_scenario(find_scenario(name))
-        if scenario.knee is not None:
-            specs = parse_targets(scenario.targets)
-            validate_server_cores(cores, scenario, specs, is_cluster=False)
+    for name in parts:
+        if name in PUBLISHED_SCENARIO_NAMES:
+            scenario = load_scenario(find_scenario(name))
+            if scenario.knee and (cores := scenario.knee.server_cores):
+                specs = parse_targets(scenario.targets)
+                validate_server_cores(cores, scenario, specs, is_cluster=False)
 
 
 def measure_scenario(name: str, folder: Path, run: PythonModuleRunner) -> None:
@@ -254,14 +249,11 @@ def measure_scenario(name: str, folder: Path, run: PythonModuleRunner) -> None:
     latest = folder / "latest"
     for _ in range(MEASUREMENT_ATTEMPTS):
         args: tuple[object, ...] = ("--scenario", name, "--out", folder)
-        args += _cpu_allowance_options(name)
         if (latest / MANIFEST_FILE).is_file():
             args = ("--resume", latest.resolve())
-        # A crash and a failed check have the same exit code, but only a run that
-        # reaches its end writes a new report.
         (latest / "report.html").unlink(missing_ok=True)
         code = run("chandlery", "compare", *args)
-        if code == ExitCode.STORAGE_ERROR or not (latest / "report.html").is_file():
+        if code == ExitCode.STORAGE_ERROR or not _has_reached_its_end(latest):
             raise BenchError(f"the run of '{name}' broke off with exit code {code}")
         figures = read_json(latest / FIGURES_FILE)
         # An error that a target survived may still have cut its load sweep short.
@@ -274,19 +266,27 @@ def measure_scenario(name: str, folder: Path, run: PythonModuleRunner) -> None:
         raise BenchError(f"'{name}' could not measure {'; '.join(missing)}")
 
 
+def _has_reached_its_end(run_dir: Path) -> bool:
+    """Return whether a run has finished and written its report. The exit code cannot
+    tell, because a crash and a failed check have the same one.
+    """
+    has_report = (run_dir / "report.html").is_file()
+    return has_report and bool(read_json(run_dir / MANIFEST_FILE).get("is_finished"))
+
+
 def run_unfinished_measurements(
-    root: Path, work_dir: Path, run: PythonModuleRunner
+    root: Path, work_dir: Path, run: PythonModuleRunner, parts: Sequence[str] = PARTS
 ) -> dict[str, Any]:
-    """Make all unfinished measurements, and return the result of
-    `record_or_verify_provenance`. The short ones come first, so that a broken
-    installation is noticed early.
+    """Make the unfinished measurements of `parts`, and return the result of
+    `record_or_verify_provenance`.
     """
     provenance = record_or_verify_provenance(root, work_dir)
-    steps = (
-        CONTRACT_TESTS_STEP,
-        *COMPONENT_FIGURE_GROUPS,
-        *reversed(PUBLISHED_SCENARIO_NAMES),
-    )
+    component_steps = (CONTRACT_TESTS_STEP, *COMPONENT_FIGURE_GROUPS)
+    steps = [
+        step
+        for part in parts
+        for step in (component_steps if part == COMPONENTS_PART else [part])
+    ]
     for number, name in enumerate(steps, 1):
         folder = work_dir / name
         title = f"== {number}/{len(steps)} {name}"
@@ -317,9 +317,14 @@ def _time_left_text(steps: Sequence[str]) -> str:
     return f" (the unfinished benchmark runs take about {minutes} min in all)"
 
 
-def store_measurements(work_dir: Path, provenance: dict[str, Any]) -> None:
-    """Replace the data in docs/results with the finished measurements."""
-    for name in PUBLISHED_SCENARIO_NAMES:
+def store_measurements(
+    work_dir: Path, provenance: dict[str, Any], parts: Sequence[str]
+) -> None:
+    """Replace the data of `parts` in docs/results with the finished measurements."""
+    for name in parts:
+        if name == COMPONENTS_PART:
+            _store_component_figures(work_dir, provenance)
+            continue
         print(f"analysing {name}", flush=True)
         run_dir = work_dir / name / "latest"
         manifest = read_json(run_dir / MANIFEST_FILE)
@@ -327,6 +332,9 @@ def store_measurements(work_dir: Path, provenance: dict[str, Any]) -> None:
             run_dir / MANIFEST_FILE, {**manifest, "commit": provenance["commit"]}
         )
         republish.store_run(name, run_dir)
+
+
+def _store_component_figures(work_dir: Path, provenance: dict[str, Any]) -> None:
     figures = [
         f
         for name in COMPONENT_FIGURE_GROUPS
@@ -344,15 +352,21 @@ def store_measurements(work_dir: Path, provenance: dict[str, Any]) -> None:
 
 def main() -> int:
     """Measure and publish, and return the exit code."""
-    argparse.ArgumentParser(description=str(__doc__).splitlines()[0]).parse_args()
+    parser = argparse.ArgumentParser(description=str(__doc__).splitlines()[0])
+    parser.add_argument(
+        "--parts", nargs="+", choices=PARTS, default=PARTS, help="default: all"
+    )
+    parts = parser.parse_args().parts
     try:
         if "chandlery-native" not in package_versions():
             raise BenchError("the native executor is missing; run `make native`")
-        check_cpu_allowance()
+        check_cpu_allowance(parts)
         with locked_work_dir(WORK_DIR) as lock:
             run = PythonModuleRunner(lock)
-            provenance = run_unfinished_measurements(REPOSITORY_ROOT, WORK_DIR, run)
-            store_measurements(WORK_DIR, provenance)
+            provenance = run_unfinished_measurements(
+                REPOSITORY_ROOT, WORK_DIR, run, parts
+            )
+            store_measurements(WORK_DIR, provenance, parts)
             # Only a new process sees formatting code that was edited meanwhile.
             if run("tools.republish"):
                 raise BenchError("the data is stored, but `make republish` failed")
@@ -360,9 +374,9 @@ def main() -> int:
         print(f"results: {error}", file=sys.stderr)
         return int(error.exit_code)
     except KeyboardInterrupt:
-        print("results: interrupted; `make results` continues", file=sys.stderr)
+        print("results: interrupted; the same command continues", file=sys.stderr)
         return SIGNAL_EXIT_CODE_BASE + signal.SIGINT
-    print("All results are published. Review and commit README.md and docs.")
+    print("The results are published. Review and commit README.md and docs.")
     return 0
 
 

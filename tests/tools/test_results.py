@@ -30,6 +30,7 @@ STEPS = [
     "history",
     "world",
     "scaling",
+    "recovery",
     "standard",
 ]
 
@@ -63,7 +64,6 @@ class FakeRunner:
 
     def __init__(self, **outcomes: list[str]) -> None:
         self.calls: list[str] = []
-        self.options: dict[str, tuple] = {}
         self.outcomes = outcomes
 
     def __call__(self, module: str, *words) -> int:
@@ -73,10 +73,10 @@ class FakeRunner:
         is_new = words[1] == "--scenario"
         run = RunFolder.create(words[4], words[2]).path if is_new else words[2]
         name = run.parent.name
-        self.options[name] = words[5:]
         self.calls.append(name if is_new else f"resume {name}")
-        write_json(run / MANIFEST_FILE, {})
         outcome = (self.outcomes.get(name) or [""]).pop(0)
+        is_finished = outcome not in ("crash", "crash after early report", "interrupt")
+        write_json(run / MANIFEST_FILE, {"is_finished": is_finished})
         if outcome != "crash":
             missing = "no such program" if outcome == "missing" else None
             targets = [{"name": "single", "missing": missing}]
@@ -103,18 +103,20 @@ def test_interrupted_measurement_resumes_without_repeating_finished_runs(root, w
     (root / "README.md").write_text("not committed")
     assert run_unfinished_measurements(root, work, run)["commit"] == first
     run_unfinished_measurements(root, work, run)
-    assert run.calls == [*STEPS[:6], "resume scaling", "standard"]
+    assert run.calls == [*STEPS[:6], "resume scaling", *STEPS[6:]]
 
 
-def test_published_load_sweeps_have_the_same_cpu_allowance(root, work):
+def test_parts_are_measured_on_their_own_and_are_not_repeated_later(root, work):
     run = FakeRunner()
+    run_unfinished_measurements(root, work, run, ["recovery", "components"])
+    assert run.calls == ["recovery", *STEPS[:4]]
     run_unfinished_measurements(root, work, run)
-    allowance = ("--server-cores", "0.1")
-    assert run.options == {"standard": allowance, "scaling": allowance, "world": ()}
+    assert run.calls[5:] == ["world", "scaling", "standard"]
 
 
-def test_crashed_benchmark_run_is_resumed_on_the_next_invocation(root, work):
-    run = FakeRunner(world=["interrupt", "crash"])
+@pytest.mark.parametrize("crash", ["crash", "crash after early report"])
+def test_crashed_benchmark_run_is_resumed_on_the_next_invocation(root, work, crash):
+    run = FakeRunner(world=["interrupt", crash])
     with pytest.raises(KeyboardInterrupt):
         run_unfinished_measurements(root, work, run)
     with pytest.raises(BenchError, match="broke off"):
@@ -135,7 +137,7 @@ def test_incomplete_benchmark_run_is_resumed_at_most_once(root, work, outcome):
     run = FakeRunner(scaling=[outcome] * 3)
     run_unfinished_measurements(root, work, run)
     run_unfinished_measurements(root, work, run)
-    assert run.calls == [*STEPS[:6], "resume scaling", "standard"]
+    assert run.calls == [*STEPS[:6], "resume scaling", *STEPS[6:]]
 
 
 @pytest.mark.parametrize("name", ["node/main.py", "node/new.py"])
