@@ -216,6 +216,7 @@ def run(arguments: argparse.Namespace) -> int:
         workload=workload,
         server_cores=server_cores,
         load_fit=load_fit,
+        writes_early_report=True,
     )
     request = add_cluster_plan(request, terminal)
     folder = create_run_folder(request)
@@ -471,6 +472,7 @@ def reproduce(arguments: argparse.Namespace) -> int:
         ),
         server_cores=cpu_allowance_from_manifest(manifest).cores_per_server,
         load_fit=Manifest.from_json(manifest, str(path)).load_fit,
+        writes_early_report=True,
     )
     request = add_cluster_plan(request, terminal)
     folder = create_run_folder(request)
@@ -515,6 +517,8 @@ class RunRequest:
     """The CPU allowance of each server, if it overrides the scenario's."""
     load_fit: LoadFit | None = None
     """The limit on the scenario's rates. If it has no rate yet, the run chooses one."""
+    writes_early_report: bool = False
+    """Whether to write a report as soon as every target has a trial."""
 
 
 def create_run_folder(request: RunRequest) -> RunFolder:
@@ -533,7 +537,7 @@ def create_run_folder(request: RunRequest) -> RunFolder:
 async def measure_all_targets(
     request: RunRequest, terminal: Terminal, folder: RunFolder | None = None
 ) -> RunFolder:
-    """Measure every target and return the run's folder, without writing a report.
+    """Measure every target and return the run's folder, without the final report.
 
     A caller that needs the folder even after an interruption should create it with
     `create_run_folder` and pass it in.
@@ -586,6 +590,7 @@ async def measure_all_targets(
             request.background_install_pgid
         )
         campaign.workload = request.workload.loaded_file if request.workload else None
+        campaign.is_early_report_wanted = request.writes_early_report
         await _run_remaining_trials(campaign, workers, manifest, request.cluster_plan)
     return folder
 
@@ -619,6 +624,7 @@ async def resume(
     terminal.print_line("reading what was measured")
     campaign = Campaign(scenario, specs, folder, manifest, terminal)
     campaign.workload = workload.loaded_file if workload else None
+    campaign.is_early_report_wanted = True
     async with serve_live_page(folder.path, terminal):
         await _run_remaining_trials(campaign, settings, manifest, plan)
     return folder

@@ -20,10 +20,16 @@ class Badge(NamedTuple):
     tone: str
 
 
-def status_badges(result: RunResult) -> list[Badge]:
-    """Return the badges of a run."""
+RUNNING_BADGE = Badge("running", "run in progress", "note")
+
+
+def status_badges(result: RunResult, is_running: bool = False) -> list[Badge]:
+    """Return the badges of a run. Its validity is open as long as it `is_running`."""
     verdict = judge_run(result)
-    badges = [_measurement_badge(result, verdict), _audit_badge(result, verdict)]
+    badges = [
+        RUNNING_BADGE if is_running else _measurement_badge(result, verdict),
+        _audit_badge(result, verdict),
+    ]
     limits = {
         "SLO": verdict.holds(Criterion.SLO),
         "threshold": verdict.holds(*THRESHOLD_CRITERIA),

@@ -79,14 +79,14 @@ class Overview:
     """Why a setup or its load may not be what the reader expects."""
 
 
-def build_overview(result: RunResult) -> Overview:
+def build_overview(result: RunResult, is_running: bool = False) -> Overview:
     """Return the opening of a run's report."""
     targets = {target.name: target for target in result.targets}
     has_checks = not result.has_only_medians
     return Overview(
         title=report_title(result),
         size=_size_label(result),
-        badges=status_badges(result) if has_checks else [],
+        badges=status_badges(result, is_running) if has_checks else [],
         problems=describe_run_problems(result),
         setups=[
             PricedSetup(setup, _prices(result, targets[setup.name]))

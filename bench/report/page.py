@@ -173,16 +173,19 @@ def _key_figures_note(result: RunResult) -> str:
     )
 
 
-def html_report(result: RunResult) -> str:
-    """Return the report as one HTML page that works offline."""
-    overview = build_overview(result)
+def html_report(result: RunResult, progress_notice: str = "") -> str:
+    """Return the report as one HTML page that works offline. A `progress_notice` marks
+    it as the report of a run that is still going on.
+    """
+    overview = build_overview(result, is_running=bool(progress_notice))
     key_figures = _key_figures_section(result)
     chapters = [Chapter(key_figures.title, key_figures), *detail_chapters(result)]
     more_problems = overview.problems[UNFOLDED_PROBLEMS_MAX:]
     return render_template(
         "report/templates/page.html",
         overview=overview,
-        recommendation=_recommendation_attributes(result),
+        progress_notice=progress_notice,
+        recommendation={} if progress_notice else _recommendation_attributes(result),
         conditions=_run_conditions_text(result),
         problem_blocks=[
             BulletList(overview.problems[:UNFOLDED_PROBLEMS_MAX]),

@@ -12,6 +12,9 @@
     runs/ID/report.html              computed only from the files above
     runs/latest -> ID
 
+A first report.html is written while the run is still going on, so that file is no sign
+that the run has ended. figures.json is written only when the run ends or is stopped.
+
 A trial's folder has these files. An interrupted trial lacks trial.json; `--resume`
 keeps its folder and repeats the trial under the next number.
 

@@ -8,6 +8,8 @@ Such a trial runs under the sweep's CPU allowance.
 An INVALID trial is repeated as often as the scenario and the time budget allow, and its
 samples are kept. Targets run one at a time, so that they do not compete for the
 machine.
+
+Once every target has a trial, an early report is written before the next measurement.
 """
 
 import asyncio
@@ -24,6 +26,7 @@ from chandlery.bench.errors import BenchError, StorageError
 from chandlery.bench.harness.mistakes import format_error_summary
 from chandlery.bench.load.actors import WorkerLost
 from chandlery.bench.progress import Terminal
+from chandlery.bench.report.early import write_early_report
 from chandlery.bench.report.headline import trial_progress_line
 from chandlery.bench.results.allowance import (
     cpu_allowance_from_manifest,
@@ -84,6 +87,7 @@ from chandlery.bench.workload.scenario import (
     mix_of_load,
     session_rate_for_load,
 )
+from chandlery.common.redaction import format_redacted_error
 
 if TYPE_CHECKING:
     from chandlery.bench.cluster.launch import Cluster
@@ -121,7 +125,8 @@ class Campaign:
     If `worker_pool` is set, its worker processes generate the load. If `cluster` is
     set, the targets run on its hosts. `background_install` is a background
     installation, which is paused while a target is measured. `workload` is the user's
-    workload, if there is one.
+    workload, if there is one. `is_early_report_wanted` asks for one report while the
+    run is still going on.
     """
 
     def __init__(
@@ -136,6 +141,7 @@ class Campaign:
         self.worker_pool: WorkerPool | None = None
         self.cluster: Cluster | None = None
         self.workload: WorkloadFile | None = None
+        self.is_early_report_wanted = False
         self._run = RunProgress(scenario, specs, folder, manifest)
         self._terminal = terminal
         self._planned_trials = plan_run(self._run.scenario, specs, self._run.seed)
@@ -214,7 +220,28 @@ class Campaign:
         for number, trial in enumerate(self._planned_trials, 1):
             await self._repeat_trial_until_valid(trial, number)
             self._run.save_manifest()
+        if self._rounds.has_pending_rounds:
+            await self._write_early_report_if_due()
         await self._rounds.run_all()
+
+    async def _write_early_report_if_due(self) -> None:
+        """Write the early report if every target has a trial or has been abandoned.
+        Call this only before a measurement, which must not start until it returns.
+        """
+        targets = self._run.targets.values()
+        if not self.is_early_report_wanted or not all(
+            state.trials or state.is_abandoned for state in targets
+        ):
+            return
+        self.is_early_report_wanted = False
+        self._run.save_manifest()
+        self._terminal.activity_prefix = ""
+        try:
+            page = await asyncio.to_thread(write_early_report, self._run.folder)
+            line = f"early report: {page.resolve()}"
+        except Exception as error:  # No page is worth the remaining measurements.
+            line = f"no early report: {format_redacted_error(error)}"
+        self._terminal.print_line(f"{line} (the run continues)")
 
     def _report_missing_allowance(self) -> None:
         allowance = cpu_allowance_from_manifest(self._run.manifest)
@@ -242,6 +269,7 @@ class Campaign:
             and self._has_rate_for_trial(trial)
             and self._has_time_for_trial(trial)
         ):
+            await self._write_early_report_if_due()
             label = f"{number}/{len(self._planned_trials)} {trial.target}"
             if len(self._planned_trials) > len(self._run.targets):
                 label += f" {trial.load_level.name} {trial.repetition}"
@@ -305,10 +333,13 @@ class Campaign:
                 and not is_separate
                 and await self._rounds.can_follow_trial(target)
             ):
-                await self._rounds.run_first_round(target)
                 idle_cores = raw.typed_metadata.provisioning.get(CORES_USED_AT_IDLE_KEY)
                 if idle_cores is not None and self._may_keep_running(trial, idle_cores):
+                    # Its first round needs no new start, so the other trials go first.
                     self._rounds.keep_running(target, idle_cores, stack.pop_all())
+                else:
+                    await self._write_early_report_if_due()
+                    await self._rounds.run_first_round(target)
 
     def _trial_metadata(
         self, trial: PlannedTrial, target: StartedTarget, rate: float | None

@@ -98,6 +98,14 @@ class SweepRounds:
             if not self._run.targets[name].is_abandoned
         )
 
+    @property
+    def has_pending_rounds(self) -> bool:
+        """Whether `run_all` would measure anything."""
+        return any(
+            sweep.pending_rounds and not self._run.targets[name].is_abandoned
+            for name, sweep in self._open_sweeps.items()
+        )
+
     async def run_all(self) -> None:
         """Run the missing rounds. Each target's rounds are spread over the whole sweep,
         so that drift in the machine's speed affects all targets alike.

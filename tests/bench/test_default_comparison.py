@@ -37,6 +37,10 @@ class Comparison:
     folder: Path
     exit_code: int
     summary: str
+    early_page: str
+    """The page that the run announced while it was still going on."""
+    later_progress: str
+    """The progress lines after that announcement."""
 
     @property
     def figures(self) -> dict[str, Any]:
@@ -51,13 +55,33 @@ class Comparison:
 def comparison(tmp_path_factory: pytest.TempPathFactory) -> Comparison:
     home = tmp_path_factory.mktemp("compare")
     command = [*PYTHON_MODULE_COMMAND, "chandlery", "compare"]
-    with subprocess.Popen(command, cwd=home, stdout=subprocess.PIPE, text=True) as run:
+    early_page = later_progress = ""
+    with (
+        (home / "summary.txt").open("w") as output,
+        subprocess.Popen(
+            command, cwd=home, stdout=output, stderr=subprocess.PIPE, text=True
+        ) as run,
+    ):
         try:
-            summary, _ = run.communicate()
+            for line in run.stderr or ():
+                print(line, end="")
+                if early_page:
+                    later_progress += line
+                elif match := re.search(r"\] early report: (.*report\.html)", line):
+                    early_page = Path(match[1]).read_text()
+            run.wait()
         finally:
             run.terminate()  # After a timeout, the command must stop its targets.
+            run.communicate()
+    summary = (home / "summary.txt").read_text()
     print(summary)
-    return Comparison(home / "runs/latest", run.returncode, " ".join(summary.split()))
+    return Comparison(
+        home / "runs/latest",
+        run.returncode,
+        " ".join(summary.split()),
+        early_page,
+        later_progress,
+    )
 
 
 @pytest.fixture(params=FAILING_ROLE_BY_TARGET)
@@ -134,3 +158,11 @@ def test_report_and_summary_have_all_setups_findings_and_the_audit(comparison) -
         assert f"None of {acknowledged:,} " in text
     for word in (*FAILING_ROLE_BY_TARGET, "Throughput", "Failure", "report.html"):
         assert word in comparison.summary
+
+
+def test_early_report_has_all_setups_and_is_replaced_at_the_end(comparison) -> None:
+    setups = re.findall(r'data-setup="([^"]+)"', comparison.early_page)
+    assert set(setups) == set(FAILING_ROLE_BY_TARGET)
+    assert 'data-badge="running"' in comparison.early_page
+    assert "load sweep" in comparison.later_progress
+    assert 'data-badge="running"' not in comparison.page
