@@ -58,15 +58,20 @@ or None.
 """
 
 
-def make_primary_db_lookup(folder: Path) -> ComponentByRoleLookup | None:
+def make_primary_db_lookup(
+    folder: Path, is_down: Callable[[str], bool] = lambda _: False
+) -> ComponentByRoleLookup | None:
     """Return a function that finds the current primary database, or None if the target
-    has no database cluster.
+    has no database cluster. The function skips the nodes for which `is_down` is true.
     """
     if not (agents := _read_agents(folder)):
         return None
 
     async def locate(role: str) -> str | None:
-        return await _find_primary(agents) if role == "primary" else None
+        candidates = {name: url for name, url in agents.items() if not is_down(name)}
+        if role != "primary" or not candidates:
+            return None
+        return await _find_primary(candidates)
 
     return locate
 

@@ -236,7 +236,8 @@ class LiveCustomerStats:
 
         The result is "closed" (an outage continues), "recovered" (an outage has ended),
         "harmed" (no outage, but some customers gave up), "unharmed", or "" if the
-        effect is not yet known.
+        effect is not yet known. As in reports, an outage has ended only when every
+        operation works again.
         """
         outcomes = self._outcomes_since(broken_s)
         has_sold = self.has_completed_order_since(broken_s)
@@ -244,9 +245,9 @@ class LiveCustomerStats:
         longest_s = outage.longest_stall_s
         ongoing_s = outage.ongoing_stall_s
         if longest_s >= OUTAGE_THRESHOLD_S:
-            return (
-                "recovered" if has_sold and ongoing_s < OUTAGE_THRESHOLD_S else "closed"
-            )
+            is_selling = has_sold and ongoing_s < OUTAGE_THRESHOLD_S
+            has_recovered = is_selling and not self.failing_operations_since(broken_s)
+            return "recovered" if has_recovered else "closed"
         if not has_sold:
             return ""
         if not all(op.is_served for op in outcomes):

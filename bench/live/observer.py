@@ -59,6 +59,7 @@ DISPLAY_STATE_BY_PROCESS_STATE = {
     "paused": "frozen",
     "starting": "starting",
 }
+FAILED_COMPONENT_STATES = ("down", "frozen", "cut")
 ACTIONS_BY_COMPONENT_STATE = {
     "up": (MACHINE_LOSS_FAULT, "kill", "pause"),
     "behind": (MACHINE_LOSS_FAULT, "kill", "pause"),
@@ -128,7 +129,7 @@ class DeploymentObserver:
             descriptor["control"], SUPERVISOR_REQUEST_TIMEOUT_S
         )
         self._locate_role = make_primary_db_lookup(
-            data_directory_of_socket(self._supervisor_client.socket_path)
+            data_directory_of_socket(self._supervisor_client.socket_path), self._is_down
         )
         self._cgroups = None if cgroups is None else Cgroups(cgroups)
         self._fault_tools = FaultTools(cgroups=self._cgroups)
@@ -346,6 +347,13 @@ class DeploymentObserver:
         self._cpu_samples[component.name] = (sampled_at_s, last_cpu_s, cores)
         return round(cores, 3)
 
+    def _is_down(self, name: str) -> bool:
+        """Return whether a component is known not to answer this observer."""
+        return name in self._partition_fault_by_component or any(
+            c.name == name and c.state not in ("running", "starting")
+            for c in self.components
+        )
+
     async def _query_leader_status(self, running: Sequence[str]) -> LeaderStatus:
         if self._locate_role is not None:
             return LeaderStatus(await self._locate_role(PRIMARY))
@@ -353,7 +361,7 @@ class DeploymentObserver:
             return LeaderStatus()
         endpoints = self._deployment_descriptor["endpoints"]
         urls = {e["component"]: e["url"] for e in endpoints}
-        names = [name for name in running if name in urls]
+        names = [name for name in running if name in urls and not self._is_down(name)]
         latest_blocks = await asyncio.gather(
             *(self._newest_block(urls[n]) for n in names)
         )

@@ -31,7 +31,11 @@ from chandlery.bench.live.background_errors import (
     read_background_errors,
 )
 from chandlery.bench.live.customer_stats import LiveCustomerStats
-from chandlery.bench.live.observer import COMPONENT_ACTIONS, DeploymentObserver
+from chandlery.bench.live.observer import (
+    COMPONENT_ACTIONS,
+    FAILED_COMPONENT_STATES,
+    DeploymentObserver,
+)
 from chandlery.bench.progress import Terminal
 from chandlery.bench.results.descriptor import describe_target, topology_diagram
 from chandlery.bench.results.folder import (
@@ -52,7 +56,6 @@ from chandlery.common.install_info import PYTHON_MODULE_COMMAND
 
 CHART_WINDOW_S = 60
 STATUS_TEXT_WHEN_NOT_RUNNING = {"waiting": "Comes later.", "done": "Measured."}
-FAILED_COMPONENT_STATES = ("down", "frozen", "cut")
 PAGE_POLL_INTERVAL_S = 1.0  # An open page polls the server at least this often.
 SERVER_START_FAILED_MESSAGE = (
     "the live page did not start; the run continues without it"

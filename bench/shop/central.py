@@ -37,6 +37,7 @@ from chandlery.bench.clients.interface import (
     SetupResult,
 )
 from chandlery.bench.clients.nodes import NODE_STALL_TIMEOUT_S, CatchUpDeadline
+from chandlery.bench.clients.racing import first_success
 from chandlery.bench.clients.service import ServiceClient
 from chandlery.bench.errors import BenchError
 from chandlery.bench.harness.definition import read, write
@@ -571,24 +572,43 @@ class CentralAdapter(ServiceWorkloadAdapter):
             is_rejoining=self._is_database_rejoining,
         )
         escrow = await self._escrow_balance()
-        orders = [
-            self._parse_stored_order(order)
-            async for page in self._fetch_pages_of_orders(
-                self._last_preexisting_order_id
-            )
-            for order in page
-        ]
+        orders = await self._read_orders()
         stock, min_stock = _total_and_min_stock(await self._read_fresh_catalogue())
         if await self._escrow_balance() != escrow:
             raise BenchError("the shop still commits orders after the load has ended")
         snapshot = AuditSnapshot(
-            tuple(orders),
+            orders,
             total_funds_held=escrow - self._initial_escrow_balance,
             sold_item_count=self._initial_stock - stock,
             lowest_stock_level=min_stock,
             replica_states=replica_states,
         )
         return await add_addresses_to_audit(snapshot, self._read_addresses())
+
+    async def read_stored_orders(self) -> tuple[StoredOrder, ...]:
+        """Read the new orders through the first app server that reaches the primary.
+        Unlike `audit`, this does not compare the replicas, and so waits for no server
+        that is down. It also works while customers keep ordering.
+        """
+        urls = self._admin_config["urls"]
+
+        async def reach_primary(url: str) -> str:
+            first_order = f"{url}/admin/orders?after=0&limit=1"
+            _response_body_or_raise(
+                await self._http.request("GET", first_order, None, self._admin_headers)
+            )
+            return url
+
+        url = await first_success(map(reach_primary, urls))
+        urls.remove(url)
+        urls.insert(0, url)
+        return await self._read_orders()
+
+    async def _read_orders(self) -> tuple[StoredOrder, ...]:
+        pages = self._fetch_pages_of_orders(self._last_preexisting_order_id)
+        return tuple(
+            [self._parse_stored_order(order) async for page in pages for order in page]
+        )
 
     async def _read_addresses(self) -> tuple[StoredAddress, ...]:
         """Read the delivery addresses of this load's customers from the primary."""
@@ -685,11 +705,15 @@ class CentralAdapter(ServiceWorkloadAdapter):
             quantity=order["quantity"],
         )
 
+    @property
+    def _admin_headers(self) -> dict[str, str]:
+        return {"Authorization": f"Bearer {self._admin_config['token']}"}
+
     async def _admin_request(
         self, method: str, path: str, body: object = None
     ) -> JsonResponse:
         """Send an admin request to the first private address that responds."""
-        headers = {"Authorization": f"Bearer {self._admin_config['token']}"}
+        headers = self._admin_headers
         urls = list(self._admin_config["urls"])
         last_error = ""
         for url in urls:

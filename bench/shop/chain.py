@@ -16,7 +16,8 @@ from chandlery.bench.clients.interface import (
     ProgressCallback,
     SetupResult,
 )
-from chandlery.bench.clients.nodes import NodeClient
+from chandlery.bench.clients.nodes import NodeClient, wait_for_height
+from chandlery.bench.clients.racing import first_success
 from chandlery.bench.clients.state import largest_agreeing_node_group
 from chandlery.bench.clients.transactions import (
     GAS_LIMIT_MARGIN_FACTOR,
@@ -33,9 +34,10 @@ from chandlery.bench.clients.wallets import (
     Wallets,
 )
 from chandlery.bench.clients.watcher import BlockWatcher
+from chandlery.bench.errors import BenchError
 from chandlery.bench.harness.chain import ChainUser, ChainWorkload, ChainWorkloadAdapter
 from chandlery.bench.harness.definition import read, write
-from chandlery.bench.results.samples import AuditSnapshot, RequestOutcome
+from chandlery.bench.results.samples import AuditSnapshot, RequestOutcome, StoredOrder
 from chandlery.bench.shop import contract as audit
 from chandlery.bench.shop.contract import ShopContract, order_from_logs
 from chandlery.bench.shop.data import (
@@ -227,6 +229,32 @@ class ChainAdapter(ChainWorkloadAdapter):
         by_account = dict(zip(accounts, budgets, strict=True))
         await self.client.funding_accounts.top_up(by_account, self.fees, progress)
 
+    async def read_stored_orders(self) -> tuple[StoredOrder, ...]:
+        """Read the orders from the first node that has the newest known block. Unlike
+        `audit`, this does not compare the nodes, and so waits for none that is down.
+        """
+        nodes = self.client.direct_node_client
+        height = self.client.watcher.highest_seen_height
+
+        async def reach_height(node: int) -> int:
+            if problem := await wait_for_height(nodes, node, height):
+                raise BenchError(f"{self.client.components[node]} {problem}")
+            return node
+
+        node = await first_success(map(reach_height, range(len(nodes.urls))))
+        return await self._read_orders(nodes.restricted_to([node]), height)
+
+    async def _read_orders(
+        self, nodes: NodeClient, height: int
+    ) -> tuple[StoredOrder, ...]:
+        return await audit.read_orders(
+            nodes,
+            self._shop,
+            self._customer_by_account,
+            (self._first_audited_block, height),
+            self._initial_order_count,
+        )
+
     async def audit(self) -> AuditSnapshot:
         """Compare all nodes at one block height. Then read the orders, money, stock and
         addresses from the largest group of nodes that agree.
@@ -240,13 +268,7 @@ class ChainAdapter(ChainWorkloadAdapter):
             client.direct_node_client, self._shop, client.components, height
         )
         nodes = largest_agreeing_node_group(client.direct_node_client, node_states)
-        orders = await audit.read_orders(
-            nodes,
-            self._shop,
-            self._customer_by_account,
-            (self._first_audited_block, height),
-            self._initial_order_count,
-        )
+        orders = await self._read_orders(nodes, height)
         escrow_wei = await audit.read_escrow_balance(nodes, self._shop, height)
         min_stock = await audit.read_catalogue(nodes, self._shop, height)
         snapshot = AuditSnapshot(

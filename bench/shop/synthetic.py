@@ -128,6 +128,10 @@ class SyntheticAdapter(ServiceWorkloadAdapter):
         }
         return {}
 
+    async def read_stored_orders(self) -> tuple[StoredOrder, ...]:
+        """Return the orders of an audit, which has no replicas to wait for."""
+        return (await self.audit()).orders
+
     async def audit(self) -> AuditSnapshot:
         """Read every order back."""
         body = (await self._http.request("GET", "/audit")).body

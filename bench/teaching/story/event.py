@@ -10,7 +10,8 @@ The outcomes are:
     ""          not known yet
     unharmed    the shop kept selling, and nobody gave up
     harmed      the shop kept selling, but some customers gave up
-    closed      nobody can buy, or the orders have not been checked since the repair
+    closed      nobody can buy, another operation has not recovered from the outage, or
+                the orders have not been checked since the repair
     recovered   nobody could buy for a while; then the shop recovered without help
     repaired    the shop was down until the presenter repaired it; no order is missing
     lost        a confirmed order is missing

@@ -22,22 +22,26 @@ from contextlib import asynccontextmanager, suppress
 from importlib import import_module
 from itertools import islice
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol, runtime_checkable
 
-from chandlery.bench.analysis.orders import check_orders
+from chandlery.bench.analysis.orders import OrderVerdict, check_orders
 from chandlery.bench.clients.interface import ProgressCallback
 from chandlery.bench.errors import BenchError
 from chandlery.bench.live.background_errors import BackgroundErrors
 from chandlery.bench.live.customer_stats import LiveCustomerStats
 from chandlery.bench.live.observer import (
     COMPONENT_ACTIONS,
+    FAILED_COMPONENT_STATES,
     DeploymentObserver,
     component_label,
 )
 from chandlery.bench.results.descriptor import PRIMARY
 from chandlery.bench.results.document import format_count
-from chandlery.bench.results.samples import NS_PER_S, OperationRecord
+from chandlery.bench.results.samples import NS_PER_S, OperationRecord, StoredOrder
 from chandlery.bench.running.session import (
+    AUDIT_ATTEMPTS,
+    AUDIT_RETRY_PAUSE_S,
+    AUDITS_TO_CONFIRM_LOSS,
     SteadyLoadPlan,
     SteadyLoadSession,
     open_steady_load_session,
@@ -89,6 +93,39 @@ NEW_SHOP_MESSAGE = "This shop is new, so it started without orders."
 DOUBLE_SPEND_PREVENTED_OUTCOME = ("one-order", "Only one counts.")
 
 
+@runtime_checkable
+class OrderReader(Protocol):
+    """A shop's client. The story does not use its `audit`, which waits for every
+    replica to catch up, including those that the presenter has just killed.
+    """
+
+    async def read_stored_orders(self) -> tuple[StoredOrder, ...]:
+        """Read the orders from a server that is up. Raises BenchError or OSError."""
+
+
+async def check_stored_orders(
+    shop: OrderReader, records: Sequence[OperationRecord]
+) -> OrderVerdict:
+    """Compare the customers' records with the orders that a shop stores.
+
+    Failed reads are retried, because the shop may still be recovering. Missing orders
+    are looked for again, because a former primary serves old data until it steps down.
+    """
+    failures = losses = 0
+    while True:
+        try:
+            verdict = check_orders(records, await shop.read_stored_orders())
+        except (BenchError, OSError):
+            failures += 1
+            if failures == AUDIT_ATTEMPTS:
+                raise
+        else:
+            losses += bool(verdict.lost)
+            if not verdict.lost or losses == AUDITS_TO_CONFIRM_LOSS:
+                return verdict
+        await asyncio.sleep(AUDIT_RETRY_PAUSE_S)
+
+
 class RunningShop:
     """One running architecture with its simulated customers."""
 
@@ -124,8 +161,14 @@ class RunningShop:
         has_primary = any(
             p.name == primary and p.state == "running" for p in components
         )
-        for component in () if has_primary else components:
-            if component.role in STORAGE_ROLES and component.state != "running":
+        for component in components:
+            if component.role not in STORAGE_ROLES or component.state == "running":
+                continue
+            if has_primary:
+                # The copy tries each database in turn, and would wait for a silent one.
+                if component.state == "paused":
+                    await self._deployment_observer.apply_action(component.name, "kill")
+            else:
                 is_lost = self._deployment_observer.is_machine_lost(component.name)
                 is_paused = component.state == "paused" and not is_lost
                 await self._deployment_observer.apply_action(
@@ -255,7 +298,9 @@ class RunningShop:
         """Check that the shop still has all orders confirmed before `action`."""
         before_ns = action.began_at_s * NS_PER_S
         earlier_records = [r for r in self._session.records if r.final_ns <= before_ns]
-        verdict = check_orders(earlier_records, (await self._session.audit()).orders)
+        client = self._session.adapter
+        assert isinstance(client, OrderReader), "the story runs only the built-in shop"
+        verdict = await check_stored_orders(client, earlier_records)
         sentence = describe_order_audit(
             verdict.acknowledged_count, len(verdict.lost), action.short_name
         )
@@ -267,10 +312,11 @@ class RunningShop:
         from chandlery.bench.teaching.story.double_spend import attempt_double_spend
 
         try:
+            await self._validate_all_nodes_work()
             node_counts = await asyncio.to_thread(
                 attempt_double_spend, self._session.running_target, node
             )
-        except (ShopError, TimeoutError) as error:
+        except (BenchError, ShopError, TimeoutError) as error:
             action.order_audit_sentence = f"That could not be tried: {error}"
             action.freeze_outcome("other", "")
             return
@@ -280,6 +326,14 @@ class RunningShop:
         action.freeze_outcome(
             *(DOUBLE_SPEND_PREVENTED_OUTCOME if has_one_winner else ("other", ""))
         )
+
+    async def _validate_all_nodes_work(self) -> None:
+        """Raise BenchError if a node is down or cut off. A double spend would wait for
+        that node's verdict.
+        """
+        for part in (await self._deployment_observer.read_diagram_state())["parts"]:
+            if part.get("state") in FAILED_COMPONENT_STATES:
+                raise BenchError(f"{part['label']} has to be repaired first.")
 
     async def apply_action(self, part: str, action: str) -> int:
         """Apply the presenter's action to a component: break it, repair it, or attempt

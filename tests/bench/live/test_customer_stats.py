@@ -53,6 +53,21 @@ def test_outage_lasts_from_the_first_blocked_buyer_to_the_next_completed_order(
     }
 
 
+@pytest.mark.parametrize(
+    ("browsing", "impact"), [("ok", "recovered"), ("failed", "closed")]
+)
+def test_outage_ends_only_when_every_operation_works_again(
+    tmp_path: Path, browsing: str, impact: str
+) -> None:
+    orders = [bought(at, at + 0.1) for at in (*range(10), *range(16, 30))]
+    looks = [
+        attempted("browse", at, at + 0.2, "ok" if at < 10 else browsing)
+        for at in range(30)
+    ]
+    records = sorted([*orders, bought(10, 15), *looks], key=lambda one: one.final_ns)
+    assert written(tmp_path, *records).classify_fault_impact(9.5) == impact
+
+
 def test_minute_without_customers_is_not_an_outage(tmp_path: Path) -> None:
     shoppers = written(tmp_path, bought(1, 1.1), bought(60, 60.2))
     assert mentions(shoppers.describe_impact(0.5), "nobody", "noticed")

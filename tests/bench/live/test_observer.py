@@ -62,6 +62,29 @@ async def shown(observer: DeploymentObserver, name: str, wanted: str) -> dict[st
             await asyncio.sleep(0.05)
 
 
+async def test_observer_does_not_ask_a_frozen_database_whether_it_is_the_primary(
+    network: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    asked: list[list[str]] = []
+
+    async def find_primary(agents: dict[str, str]) -> None:
+        asked.append([*agents])
+
+    # The network's two processes stand in for database nodes.
+    agents = {"node1": "", "node2": ""}
+    control = "chandlery.bench.clients.control"
+    monkeypatch.setattr(f"{control}._read_agents", lambda _: agents)
+    monkeypatch.setattr(f"{control}._find_primary", find_primary)
+    monkeypatch.setattr("chandlery.bench.live.observer.LEADER_POLL_INTERVAL_S", -1)
+    async with DeploymentObserver(read_json(network / "descriptor.json")) as observer:
+        await observer.apply_action("node2", "pause")
+        await shown(observer, "node2", "frozen")
+        asked_while_frozen = asked[-1]
+        await observer.apply_action("node2", "resume")
+        await shown(observer, "node2", "up")
+    assert (asked_while_frozen, asked[-1]) == (["node1"], ["node1", "node2"])
+
+
 async def test_externally_killed_component_is_shown_as_down(network: Path) -> None:
     descriptor = read_json(network / "descriptor.json")
     async with DeploymentObserver(descriptor) as observer:

@@ -6,6 +6,9 @@ from chandlery.bench.targets.spec import parse_target, target_roles_by_component
 from chandlery.bench.teaching.lab.lesson_run import BYZANTINE_NODE
 from chandlery.bench.teaching.story.chapters import Chapter, load_tour_content
 from chandlery.bench.teaching.story.event import OUTCOMES_A_CHAPTER_MAY_EXPECT
+from chandlery.central_baseline.servers.patroni import LEADER_LEASE_S
+from chandlery.node.networks.calibration import MIN_ROUND_TIMEOUT_MS
+from tests.common.wording import figures_in
 
 BOOK = load_tour_content()
 CHAPTERS = BOOK.chapter
@@ -24,6 +27,14 @@ def test_tutorial_experiments_refer_only_to_existing_components_and_actions(
         assert trial.right < len(trial.guesses)
         assert trial.action in ACTIONS
         assert trial.expect in OUTCOMES_A_CHAPTER_MAY_EXPECT
+
+
+def test_finale_shows_each_shops_default_detection_timeout_in_its_title() -> None:
+    finale = CHAPTERS[-1]
+    assert not any(parse_target(name).detection_timeout_s for name in finale.targets)
+    timeouts_s = [figures_in(title) for title in finale.shops]
+    assert timeouts_s == [[LEADER_LEASE_S], [MIN_ROUND_TIMEOUT_MS / 1000]]
+    assert all("timeout" in trial.why for trial in finale.trial)
 
 
 def test_every_main_tutorial_chapter_but_the_last_introduces_the_next_one() -> None:

@@ -8,12 +8,15 @@ import gzip
 import json
 import re
 import time
+from itertools import chain, repeat
 from pathlib import Path
 from typing import Any
 
 import aiohttp
 import pytest
 
+from chandlery.bench.errors import BenchError
+from chandlery.bench.results.samples import StoredOrder
 from chandlery.bench.teaching.story.chapters import (
     Chapter,
     ChapterExperiment,
@@ -25,10 +28,12 @@ from chandlery.bench.teaching.story.recording import record_story
 from chandlery.bench.teaching.story.server import page_files, serve_story_page
 from chandlery.bench.teaching.story.shops import (
     NEW_SHOP_MESSAGE,
+    check_stored_orders,
     describe_double_spend,
     describe_order_audit,
 )
 from chandlery.bench.teaching.story.story import Story, running_story
+from tests.bench.made_run import record
 from tests.browser import Chromium, Guest, other_processes
 from tests.common.wording import figures_in, mentions
 
@@ -220,6 +225,85 @@ async def test_tutorial_copies_orders_to_the_next_chapter_even_from_a_killed_ser
     assert second["kept"].endswith("Copied.")
     [came] = figures_in(second["kept"])
     assert came >= sold
+
+
+@pytest.fixture
+def endless_waits_for_replicas(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make a wait for a server that is down last longer than any test."""
+    monkeypatch.setattr(
+        "chandlery.bench.clients.nodes.CatchUpDeadline.has_expired", False
+    )
+    for name in (
+        "clients.nodes.RESPONSE_TIMEOUT_S",
+        "shop.central.ADMIN_REQUEST_TIMEOUT_S",
+        "teaching.story.double_spend.FINALITY_TIMEOUT_S",
+    ):
+        monkeypatch.setattr(f"chandlery.bench.{name}", 10 * PATIENCE_S)
+
+
+async def audit_sentence_after(story: Story, part: str, action: str) -> str:
+    await story.apply_action(0, part, action)
+    state = await until(story, lambda state: state["shops"][0]["counted"])
+    return str(state["shops"][0]["counted"])
+
+
+@pytest.mark.usefixtures("endless_waits_for_replicas")
+async def test_story_does_not_wait_for_a_validator_that_is_down(tmp_path: Path) -> None:
+    book = TourContent((Chapter("chain", "", (), ("validators-4",)),), "", ())
+    async with running_story(book, tmp_path, lambda _: None) as story:
+        await until(story, sells)
+        for fault in ("pause", "kill"):
+            assert "still there" in await audit_sentence_after(story, "node1", fault)
+        refusal = await audit_sentence_after(story, "node2", "double")
+        assert mentions(refusal, "Node 1", "repaired")
+
+
+@pytest.mark.usefixtures("endless_waits_for_replicas")
+async def test_story_does_not_wait_for_a_standby_or_app_server_that_is_down(
+    tmp_path: Path,
+) -> None:
+    chapters = (Chapter(t, t, (), (t,)) for t in ("replicated", "single"))
+    book = TourContent(tuple(chapters), "", ())
+
+    def primary(state: dict[str, Any]) -> list[str]:
+        parts = state["shops"][0]["picture"]["parts"]
+        return [part["id"] for part in parts if part.get("leads")]
+
+    async with running_story(book, tmp_path, lambda _: None) as story:
+        state = await until(story, lambda state: sells(state) and primary(state))
+        standby = min({"db1", "db2"} - {*primary(state)})
+        for part in (standby, "app1"):
+            sentence = await audit_sentence_after(story, part, "machine-loss")
+            assert "still there" in sentence
+        await story.go_to_chapter(1)
+        state = await until(story, lambda state: state["at"] == 1 and sells(state))
+    assert "carried over" in state["kept"]
+
+
+class ShopWithScriptedReads:
+    def __init__(self, *reads: tuple[StoredOrder, ...] | BenchError) -> None:
+        self._reads = chain(reads, repeat(reads[-1]))
+
+    async def read_stored_orders(self) -> tuple[StoredOrder, ...]:
+        if isinstance(read := next(self._reads), BenchError):
+            raise read
+        return read
+
+
+async def test_order_counts_as_lost_only_if_repeated_reads_miss_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("chandlery.bench.teaching.story.shops.AUDIT_RETRY_PAUSE_S", 0)
+    order = record(1, 30.0, "ok")
+    assert order.order
+    assert order.reference
+    stored = StoredOrder(order.order, order.reference, order.customer, "paid", 1, 1)
+    error = BenchError("no primary")
+    recovering = ShopWithScriptedReads(error, (), (stored,))
+    assert not (await check_stored_orders(recovering, [order])).lost
+    assert (await check_stored_orders(ShopWithScriptedReads(()), [order])).lost
+    with pytest.raises(BenchError, match="no primary"):
+        await check_stored_orders(ShopWithScriptedReads(error), [order])
 
 
 async def test_optional_chapter_reuses_the_previous_chapters_shop(
