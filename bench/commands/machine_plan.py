@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 from chandlery.bench.capacity.allowance import (
-    DEFAULT_SERVER_CORES,
     machine_cores,
     plan_cpu_allowance,
 )
@@ -122,7 +121,7 @@ def allowance_notices(
     if allowance.limit_method and allowance.remedy:
         yield (
             "CPU quotas are unavailable, so throughput is not comparable with the "
-            f"published results, whose servers have {DEFAULT_SERVER_CORES:g} core."
+            "published results, whose servers have a fraction of a core."
         )
     if allowance.remedy:
         yield allowance.remedy
