@@ -39,6 +39,7 @@ from chandlery.bench.live.observer import (
 from chandlery.bench.progress import Terminal
 from chandlery.bench.results.descriptor import describe_target, topology_diagram
 from chandlery.bench.results.folder import (
+    MANIFEST_FILE,
     MANUAL_ACTIONS_FILE,
     SITES_FILE,
     SWEEP_PROBE_FOLDER_PREFIX,
@@ -352,10 +353,12 @@ class WatchedRun:
         self._find_targets()
         target_states = [target.live_page_state() for target in self._targets.values()]
         targets = await asyncio.gather(*target_states)
-        is_over = (self._run_folder.path / "report.html").exists()
+        # The page starts before the run writes its manifest.
+        manifest_path = self._run_folder.path / MANIFEST_FILE
+        manifest = read_json(manifest_path) if manifest_path.exists() else {}
         state = {
             "run": self._run_folder.path.name,
-            "is_over": is_over,
+            "is_over": manifest.get("is_finished", False),
             "targets": targets,
         }
         if (self._run_folder.path / ARRIVAL_RATE_FILE).exists():

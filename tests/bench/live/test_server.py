@@ -19,6 +19,7 @@ from chandlery.bench.live.background_errors import (
 from chandlery.bench.live.server import ArrivalRate, make_app
 from chandlery.bench.results.folder import (
     HISTORY_FILE,
+    MANIFEST_FILE,
     TRIAL_FILE,
     RunFolder,
     read_json,
@@ -70,6 +71,16 @@ async def test_dashboard_counts_orders_as_they_are_appended_to_the_history_file(
     writer.close()
     write_json(trial / TRIAL_FILE, {})
     assert (await state_of(client, "single"))["phase"] == "done"
+
+
+@pytest.mark.parametrize("is_finished", [False, True])
+async def test_dashboard_does_not_take_an_early_report_for_the_end_of_the_run(
+    client: TestClient[Any, Any], run: RunFolder, is_finished: bool
+) -> None:
+    manifest = read_json(run.path / MANIFEST_FILE)
+    write_json(run.path / MANIFEST_FILE, {**manifest, "is_finished": is_finished})
+    (run.path / "report.html").touch()
+    assert (await (await client.get("/state.json")).json())["is_over"] is is_finished
 
 
 async def test_dashboard_shows_a_target_as_running_during_its_load_sweep(
