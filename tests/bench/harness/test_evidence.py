@@ -55,8 +55,9 @@ class Table(Website):
             self.notes.append({"id": id_, "key": key, "delay": self.delay_in_reads})
         return web.json_response(id_, status=self.status)
 
-    async def start(self, column="id", discard=""):
+    async def start(self, column="id", discard="", body="user.key"):
         text = WORKLOAD.format(column=column) + (discard and DISCARD.format(discard))
+        text = text.replace('notes.json", user.key', f'notes.json", {body}')
         self.client = await self.set_up(text)
         self.records = []
 
@@ -164,7 +165,8 @@ async def test_target_that_stores_nothing_any_more_has_lost_its_writes(table, ke
 @pytest.mark.parametrize("column", ["id", "key"])
 async def test_accepted_write_is_awaited_and_is_lost_if_it_never_arrives(table, column):
     table.status, table.delay_in_reads = 202, 15
-    await table.start(column)
+    # The precheck would wait the whole write delay for a key that `/id` never returns.
+    await table.start(column, body="user.key" if column == "key" else "'text'")
     await table.run("note", "note")
     assert (await table.verdict()).passes
     table.client.workload.write_delay_s = 0.05

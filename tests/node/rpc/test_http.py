@@ -146,10 +146,15 @@ async def test_oversized_body_gets_a_readable_413_response(
     assert f"larger than {most} bytes" in str(answer["error"])
 
 
-async def test_incomplete_body_times_out_with_408(
-    client: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.fixture
+def short_body_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_module, "BODY_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(http_module, "LINGER_TIMEOUT_S", 0.01)
+
+
+async def test_incomplete_body_times_out_with_408(
+    short_body_timeouts: None, client: Client
+) -> None:
     client.writer.write(post(body(5))[:-5])
     assert (await client.answer())[0] == 408
     assert await client.reader.read() == b""
@@ -438,6 +443,7 @@ async def test_gzip_body_counts_toward_memory_limit_at_its_decompressed_size(
     assert served.server.admission_controller.request_memory_budget.held_bytes == 0
 
 
+@pytest.mark.slow
 async def test_server_survives_fuzzed_http_requests(port: int) -> None:
     """Valid and invalid requests are truncated, concatenated and corrupted."""
     random = Random(1)

@@ -202,11 +202,12 @@ def watching(*kinds: type) -> Iterator[Callable[[], bool]]:
     """
 
     def alive() -> list[object]:
+        # Without collections, every new object stays in the youngest generation.
         # Avoid `isinstance`, which raises on a dead weak proxy left by another test.
-        return [x for x in gc.get_objects() if issubclass(type(x), kinds)]
+        return [x for x in gc.get_objects(0) if issubclass(type(x), kinds)]
 
-    earlier = alive()
     gc.disable()
+    earlier = alive()
     try:
         yield lambda: len(alive()) > len(earlier)
     finally:
