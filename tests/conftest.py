@@ -29,7 +29,7 @@ from tests.session import (
     provide_server_programs,
     untried,
 )
-from tests.tiers import mark_system_tests
+from tests.tiers import assign_tiers
 
 if TYPE_CHECKING:
     from xdist.scheduler import LoadScopeScheduling
@@ -98,7 +98,7 @@ def group_of(nodeid: str) -> str:
 @pytest.hookimpl(tryfirst=True)  # `-m` must see the markers.
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Assign tiers, and start long tests first so that no worker is left with one."""
-    mark_system_tests(items)
+    assign_tiers(items)
 
     def rank(item: pytest.Item) -> int:
         starts = [item.nodeid.startswith(part) for part in LONG]

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.conftest import SHARING
-from tests.tiers import SYSTEM
+from tests.tiers import SLOW, SYSTEM
 
 pytestmark = pytest.mark.lint
 
@@ -408,7 +408,7 @@ def test_source_modules_have_no_import_cycles() -> None:
 
 
 def test_paths_in_the_test_groups_exist() -> None:
-    named = [ROOT / part for group in (*SHARING, SYSTEM) for part in group]
+    named = [ROOT / part for group in (*SHARING, SYSTEM, SLOW) for part in group]
     assert [path for path in named if not path.exists()] == []
 
 

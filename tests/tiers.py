@@ -25,6 +25,7 @@ SYSTEM = (
     *_below("tests/bench", "test_sustained.py test_trial.py"),
     *_below("tests/central_baseline", "cli/test_main.py cli/test_maintenance.py"),
     *_below("tests/central_baseline", "manifests/ servers/test_haproxy.py"),
+    *_below("tests/central_baseline", "test_conformance.py"),
     *_below("tests/central_baseline", "test_cache_saves.py test_cdn.py"),
     *_below("tests/central_baseline", "test_existing_database.py test_horizontal.py"),
     *_below("tests/central_baseline", "test_last_candles.py test_replicated.py"),
@@ -38,9 +39,39 @@ SYSTEM = (
 )
 """Files and folders whose tests start servers, networks, browsers or installers."""
 
+SYSTEM_FIXTURES = frozenset({"database_rung", "whole_rung"})
+"""Fixtures that start a topology. If only one tier uses them, CI starts each once."""
 
-def mark_system_tests(items: Iterable[pytest.Item]) -> None:
-    """Mark the tests in `SYSTEM`, except for the smoke tests among them."""
+SLOW = (
+    *_below("tests", "test_packaging.py common/test_emulated_network.py"),
+    *_below("tests/bench", "test_runs.py test_saturation.py test_verdict.py"),
+    *_below("tests/bench", "clients/test_central.py load/test_generator.py"),
+    *_below("tests/bench", "test_cli.py"),
+    *_below("tests/bench/report", "test_caveats.py test_findings.py test_headline.py"),
+    *_below("tests/bench/report", "test_page.py test_publish.py test_recovery.py"),
+    *_below("tests/bench/report", "test_workloads.py"),
+    *_below("tests/node/app", "test_node_files.py test_read_requests.py"),
+    *_below("tests/node/cli", "test_bad_input.py test_dev.py test_doctor.py"),
+    *_below("tests/node/driver", "test_faults.py test_list_recipient.py"),
+    *_below("tests/node/driver", "test_proposals.py"),
+    *_below("tests/node", "execution/test_differential.py rpc/test_live_node.py"),
+    *_below("tests/node/simulation", "test_constant_delay.py test_disputes.py"),
+    *_below("tests/node/simulation", "test_seeds.py test_transactions.py"),
+    *_below("tests/node/transport", "test_listener.py test_mesh.py"),
+    *_below("tests/shop_contract", "conformance/test_node.py test_deploy.py"),
+)
+"""Files whose tests take over three seconds together, and over 0.1 s on average. A
+directory's only test file stays quick, so that `make test` touches every package.
+"""
+
+
+def assign_tiers(items: Iterable[pytest.Item]) -> None:
+    """Mark the system tests and the slow tests. Smoke tests stay in the quick tier."""
     for item in items:
-        if item.nodeid.startswith(SYSTEM) and not item.get_closest_marker("smoke"):
+        if item.get_closest_marker("smoke"):
+            continue
+        fixtures = getattr(item, "fixturenames", ())
+        if item.nodeid.startswith(SYSTEM) or not SYSTEM_FIXTURES.isdisjoint(fixtures):
             item.add_marker(pytest.mark.system)
+        elif item.nodeid.startswith(SLOW):
+            item.add_marker(pytest.mark.slow)
