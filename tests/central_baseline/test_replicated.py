@@ -10,6 +10,7 @@ from typing import Any
 import asyncpg
 import pytest
 
+from chandlery.bench.faults.replay import paused_replay
 from chandlery.central_baseline.db.database import (
     STATEMENT_ERROR_TYPES,
     Database,
@@ -112,6 +113,25 @@ async def until_healthy(client: Client) -> None:
                 if named and told is not None and len(told.synchronous_standbys) == 2:
                     return
             await asyncio.sleep(0.2)
+
+
+async def test_paused_standbys_stay_behind_for_several_cycles_of_patroni(
+    client: Client,
+) -> None:
+    rung = client.rung
+    standbys = [node for node, is_standby in (await roles(rung)).items() if is_standby]
+    [customer, *_] = await client.provision()
+
+    async def order_counts() -> set[int]:
+        query = "SELECT count(*) FROM orders"
+        return {await ask_node(rung, node, query) for node in standbys}
+
+    async with paused_replay(rung.folder):
+        [before] = await order_counts()
+        await client.buy(customer)
+        await asyncio.sleep(3)  # A cycle takes a second.
+        assert await order_counts() == {before}
+    assert await order_counts() == {before + 1}
 
 
 async def test_admin_endpoint_reports_matching_order_digests_for_all_nodes(
