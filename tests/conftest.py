@@ -95,6 +95,16 @@ def group_of(nodeid: str) -> str:
     return nodeid.split("::", 1)[0]
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Pause the garbage collector, which would rescan the growing list of tests."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.enable()
+
+
 @pytest.hookimpl(tryfirst=True)  # `-m` must see the markers.
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Assign tiers, and start long tests first so that no worker is left with one."""

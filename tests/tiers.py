@@ -44,24 +44,33 @@ SYSTEM_FIXTURES = frozenset({"database_rung", "whole_rung"})
 
 SLOW = (
     *_below("tests", "test_packaging.py common/test_emulated_network.py"),
-    *_below("tests/bench", "test_runs.py test_saturation.py test_verdict.py"),
-    *_below("tests/bench", "clients/test_central.py load/test_generator.py"),
-    *_below("tests/bench", "test_cli.py"),
-    *_below("tests/bench/report", "test_caveats.py test_findings.py test_headline.py"),
-    *_below("tests/bench/report", "test_page.py test_publish.py test_recovery.py"),
+    *_below("tests/bench", "test_cli.py test_runs.py test_saturation.py"),
+    *_below("tests/bench", "test_verdict.py analysis/test_projection.py"),
+    *_below("tests/bench", "load/test_generator.py"),
+    *_below("tests/bench/clients", "test_central.py test_nodes.py"),
+    *_below("tests/bench/report", "test_caveats.py test_external.py test_findings.py"),
+    *_below("tests/bench/report", "test_headline.py test_page.py test_publish.py"),
+    *_below("tests/bench/report", "test_recovery.py test_regression.py"),
     *_below("tests/bench/report", "test_workloads.py"),
+    *_below("tests/node", "networks/test_user_files.py rpc/test_live_node.py"),
+    *_below("tests/node", "rpc/test_server.py"),
     *_below("tests/node/app", "test_node_files.py test_read_requests.py"),
     *_below("tests/node/cli", "test_bad_input.py test_dev.py test_doctor.py"),
-    *_below("tests/node/driver", "test_faults.py test_list_recipient.py"),
-    *_below("tests/node/driver", "test_proposals.py"),
-    *_below("tests/node", "execution/test_differential.py rpc/test_live_node.py"),
+    *_below("tests/node/cli", "test_recover.py"),
+    *_below("tests/node/devchain", "test_bulk_mining_blockhash.py test_fork_origin.py"),
+    *_below("tests/node/driver", "test_faults.py test_following.py"),
+    *_below("tests/node/driver", "test_list_recipient.py test_proposals.py"),
+    *_below("tests/node/execution", "test_archive.py test_differential.py"),
+    *_below("tests/node/execution", "test_hardforks.py"),
     *_below("tests/node/simulation", "test_constant_delay.py test_disputes.py"),
-    *_below("tests/node/simulation", "test_seeds.py test_transactions.py"),
-    *_below("tests/node/transport", "test_listener.py test_mesh.py"),
-    *_below("tests/shop_contract", "conformance/test_node.py test_deploy.py"),
+    *_below("tests/node/simulation", "test_faults.py test_seeds.py"),
+    *_below("tests/node/simulation", "test_transactions.py"),
+    *_below("tests/node/transport", "test_admission.py test_listener.py test_mesh.py"),
+    *_below("tests/shop_contract", "test_deploy.py conformance/test_matrix.py"),
+    *_below("tests/shop_contract", "conformance/test_node.py"),
 )
-"""Files whose tests take over three seconds together, and over 0.1 s on average. A
-directory's only test file stays quick, so that `make test` touches every package.
+"""Slow files, whose tests take over two seconds together and over 0.1 s on average.
+Leave some quick tests in every package.
 """
 
 
