@@ -234,9 +234,13 @@ def format_time_to_last_affected_client(outage: Outage) -> str | None:
 
 
 def describe_fault_conditions(experiments: Sequence[FaultExperiment]) -> str:
-    """Describe the load and the number of trials, such as "at 16 orders/s, 1 trial"."""
+    """Describe the load and the number of trials, such as "at 16 orders/s, 1 trial".
+
+    The load is that of the first fault, so that every place which leads with a fault
+    gives it the same figure.
+    """
     by_target = [group for e in experiments for group in e.outages_by_target.values()]
-    rates = [outage.buyers_per_s for group in by_target for outage in group]
+    rates = [outage.buyers_per_s for outage in all_outages(experiments[:1])]
     unit = workload_wording(by_target[0][0].trial.workload).rate_unit
     rate = format_number(median(rates), 2)
     return f"at {rate} {unit}, {describe_trial_count(by_target)}"
