@@ -621,8 +621,9 @@ class SweepSettings:
     mix: str = "default"
     """The name of the scenario's own mix of sessions, if it has `[[mix]]` tables."""
     keep_running: bool = False
-    """Whether a local target keeps running after the round of `after_trial`, which
-    saves its restarts. It is still stopped if its idle CPU would disturb other targets.
+    """Whether a local target keeps running between its trial and the rounds of its
+    sweep, which saves its restarts. Its first round then follows all the trials. It is
+    still stopped if its idle CPU would disturb other targets.
     """
     step_s: PositiveSeconds | None = None
     """A replacement for `measured_s` in the open-loop steps."""
