@@ -179,10 +179,11 @@ async def open_session(database: Database, account: Account) -> str:
     return token
 
 
+# Lookups use a subquery instead of a join. If the statistics predate the newest
+# accounts, the planner can choose a merge join, which reads every older account.
 _ACCOUNT_BY_SESSION_SQL = (
-    "SELECT a.id, a.name, a.roles FROM sessions s "
-    "JOIN accounts a ON a.id = s.account_id "
-    "WHERE s.token_hash = $1 AND s.expires_at > now()"
+    "SELECT id, name, roles FROM accounts WHERE id = ("
+    "SELECT account_id FROM sessions WHERE token_hash = $1 AND expires_at > now())"
 )
 WARM_UP_READS = ((_ACCOUNT_BY_SESSION_SQL, b""),)
 
@@ -479,7 +480,7 @@ _IS_OWNER_SQL = "SELECT 'owner' = ANY(roles) FROM accounts WHERE id = $1"
 # offer made by an account that no longer owns the shop.
 _OWNERSHIP_OFFER_SQL = """
 SELECT s.offered_by, s.offered_to FROM shop_state s
-JOIN accounts a ON a.id = s.offered_by AND 'owner' = ANY(a.roles)
+WHERE (SELECT 'owner' = ANY(roles) FROM accounts WHERE id = s.offered_by)
 """
 _REVOKE_OWNER_SQL = """
 UPDATE accounts SET roles = array_remove(roles, 'owner'),

@@ -75,8 +75,8 @@ _STATUS_HISTORY_SQL = (
     "GROUP BY status ORDER BY min(id)"
 )
 _DELIVERY_ADDRESS_SQL = (
-    "SELECT coalesce(o.delivery, a.delivery) AS delivery FROM orders o "
-    "JOIN accounts a ON a.id = o.account_id WHERE o.id = $1"
+    "SELECT coalesce(o.delivery, (SELECT delivery FROM accounts WHERE id = "
+    "o.account_id)) AS delivery FROM orders o WHERE o.id = $1"
 )
 _ORDERS_BY_IDEMPOTENCY_KEYS_SQL = (
     "SELECT * FROM settled_orders($1, $2::text[]::bytea[])"
