@@ -27,7 +27,10 @@ from pathlib import Path
 from typing import IO, Any
 
 from chandlery.bench.analysis.published import FIGURES_FILE
-from chandlery.bench.commands.machine_plan import validate_server_cores
+from chandlery.bench.commands.machine_plan import (
+    choose_run_cpu_allowance,
+    validate_server_cores,
+)
 from chandlery.bench.errors import BenchError, ExitCode
 from chandlery.bench.report.difference import manifest_differences
 from chandlery.bench.results.folder import MANIFEST_FILE, read_json, write_json
@@ -230,14 +233,21 @@ def measure_group_of_components(
 
 def check_cpu_allowance(parts: Sequence[str]) -> None:
     """Raise BenchError unless this machine can enforce the CPU allowance of each
-    scenario that sets one.
+    scenario that measures throughput.
     """
     for name in parts:
-        if name in PUBLISHED_SCENARIO_NAMES:
-            scenario = load_scenario(find_scenario(name))
-            if scenario.knee and (cores := scenario.knee.server_cores):
-                specs = parse_targets(scenario.targets)
-                validate_server_cores(cores, scenario, specs, is_cluster=False)
+        if name not in PUBLISHED_SCENARIO_NAMES:
+            continue
+        scenario = load_scenario(find_scenario(name))
+        if scenario.knee is None:
+            continue
+        specs = parse_targets(scenario.targets)
+        if cores := scenario.knee.server_cores:
+            validate_server_cores(cores, scenario, specs, is_cluster=False)
+        allowance = choose_run_cpu_allowance(scenario, specs, is_cluster=False)
+        if not allowance.limit_method:
+            message = f"{name}: {allowance.reason_not_limited}. {allowance.remedy}"
+            raise BenchError(message.strip())
 
 
 def measure_scenario(name: str, folder: Path, run: PythonModuleRunner) -> None:
@@ -251,7 +261,7 @@ def measure_scenario(name: str, folder: Path, run: PythonModuleRunner) -> None:
         args: tuple[object, ...] = ("--scenario", name, "--out", folder)
         if (latest / MANIFEST_FILE).is_file():
             args = ("--resume", latest.resolve())
-        (latest / "report.html").unlink(missing_ok=True)
+        (latest / FIGURES_FILE).unlink(missing_ok=True)
         code = run("chandlery", "compare", *args)
         if code == ExitCode.STORAGE_ERROR or not _has_reached_its_end(latest):
             raise BenchError(f"the run of '{name}' broke off with exit code {code}")
@@ -267,11 +277,11 @@ def measure_scenario(name: str, folder: Path, run: PythonModuleRunner) -> None:
 
 
 def _has_reached_its_end(run_dir: Path) -> bool:
-    """Return whether a run has finished and written its report. The exit code cannot
+    """Return whether a run has finished and written its figures. The exit code cannot
     tell, because a crash and a failed check have the same one.
     """
-    has_report = (run_dir / "report.html").is_file()
-    return has_report and bool(read_json(run_dir / MANIFEST_FILE).get("is_finished"))
+    has_figures = (run_dir / FIGURES_FILE).is_file()
+    return has_figures and bool(read_json(run_dir / MANIFEST_FILE).get("is_finished"))
 
 
 def run_unfinished_measurements(

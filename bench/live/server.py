@@ -24,6 +24,7 @@ from typing import Any, ClassVar
 import orjson
 from aiohttp import web
 
+from chandlery.bench.analysis.published import FIGURES_FILE
 from chandlery.bench.analysis.terms import workload_wording
 from chandlery.bench.errors import BenchError, read_errors_as_bench_errors
 from chandlery.bench.live.background_errors import (
@@ -39,7 +40,6 @@ from chandlery.bench.live.observer import (
 from chandlery.bench.progress import Terminal
 from chandlery.bench.results.descriptor import describe_target, topology_diagram
 from chandlery.bench.results.folder import (
-    MANIFEST_FILE,
     MANUAL_ACTIONS_FILE,
     SITES_FILE,
     SWEEP_PROBE_FOLDER_PREFIX,
@@ -353,12 +353,9 @@ class WatchedRun:
         self._find_targets()
         target_states = [target.live_page_state() for target in self._targets.values()]
         targets = await asyncio.gather(*target_states)
-        # The page starts before the run writes its manifest.
-        manifest_path = self._run_folder.path / MANIFEST_FILE
-        manifest = read_json(manifest_path) if manifest_path.exists() else {}
         state = {
             "run": self._run_folder.path.name,
-            "is_over": manifest.get("is_finished", False),
+            "is_over": (self._run_folder.path / FIGURES_FILE).exists(),
             "targets": targets,
         }
         if (self._run_folder.path / ARRIVAL_RATE_FILE).exists():

@@ -21,6 +21,7 @@ from contextlib import (
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from chandlery.bench.analysis.published import FIGURES_FILE
 from chandlery.bench.analysis.trial import TrialResult, analyse_trial
 from chandlery.bench.errors import BenchError, StorageError
 from chandlery.bench.harness.mistakes import format_error_summary
@@ -174,6 +175,8 @@ class Campaign:
         self._run.manifest["is_finished"] = False
         try:
             self._run.save_manifest()
+            # This file marks a run that has stopped, and resuming outdates it.
+            (self._run.folder.path / FIGURES_FILE).unlink(missing_ok=True)
             async with AsyncExitStack() as stack:
                 stack.enter_context(self._runner.exit_stack)
                 stack.push_async_callback(self._rounds.stop_waiting_targets)

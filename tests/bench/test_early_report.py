@@ -18,6 +18,7 @@ from chandlery.bench.running import campaign, rounds, target_runner
 from chandlery.bench.running.session import run_event_loop
 from chandlery.bench.running.trial import TrialPlan, run_trial
 from chandlery.bench.targets.launch import Launcher
+from chandlery.bench.targets.spec import parse_targets
 from tests.bench import made_run
 from tests.bench.test_campaign import ORDER_FIRST, tiny
 from tests.common.wording import mentions
@@ -114,6 +115,21 @@ def test_early_report_is_written_once_and_only_if_measurements_remain(
 ) -> None:
     run.measure(tmp_path, f"[trials]\ncount = {trials}\n", "synthetic")
     assert run.events == events
+
+
+@pytest.mark.slow
+def test_resumed_run_removes_its_outdated_figures(
+    run: ObservedRun, tmp_path: Path
+) -> None:
+    folder = run.measure(tmp_path, "", "synthetic")
+    write_report(folder.path, as_json=False)
+    result = analyse_run(folder)
+    specs = parse_targets(["synthetic"])
+    resumed = campaign.Campaign(
+        result.scenario, specs, folder, result.manifest, Terminal(run.output)
+    )
+    run_event_loop(resumed.run())
+    assert not (folder.path / "figures.json").exists()
 
 
 @pytest.mark.slow

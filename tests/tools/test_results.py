@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from chandlery.bench.errors import BenchError
+from chandlery.bench.results.allowance import CpuAllowance
 from chandlery.bench.results.folder import (
     MANIFEST_FILE,
     RunFolder,
@@ -75,9 +76,10 @@ class FakeRunner:
         name = run.parent.name
         self.calls.append(name if is_new else f"resume {name}")
         outcome = (self.outcomes.get(name) or [""]).pop(0)
-        is_finished = outcome not in ("crash", "crash after early report", "interrupt")
+        is_finished = outcome not in ("crash", "interrupt")
         write_json(run / MANIFEST_FILE, {"is_finished": is_finished})
-        if outcome != "crash":
+        (run / "report.html").touch()  # the early report
+        if not outcome.startswith("crash"):
             missing = "no such program" if outcome == "missing" else None
             targets = [{"name": "single", "missing": missing}]
             is_valid = outcome not in ("missing", "invalid")
@@ -85,7 +87,6 @@ class FakeRunner:
             write_json(run / "figures.json", figures)
             state = {"failures": ["timed out"] * (outcome == "error")}
             write_json(RunFolder(run).target_folder("single") / "target.json", state)
-            (run / "report.html").touch()
         if outcome == "interrupt":
             raise KeyboardInterrupt
         return {"crash": 1, "failed check": 1, "missing": 5, "invalid": 5}.get(
@@ -114,7 +115,7 @@ def test_parts_are_measured_on_their_own_and_are_not_repeated_later(root, work):
     assert run.calls[5:] == ["world", "scaling", "standard"]
 
 
-@pytest.mark.parametrize("crash", ["crash", "crash after early report"])
+@pytest.mark.parametrize("crash", ["crash", "crash in the analysis"])
 def test_crashed_benchmark_run_is_resumed_on_the_next_invocation(root, work, crash):
     run = FakeRunner(world=["interrupt", crash])
     with pytest.raises(KeyboardInterrupt):
@@ -206,3 +207,14 @@ def test_machine_that_is_too_small_is_refused_before_any_measurement(
     )
     assert results.main() == 2
     assert "at most 0.05 fits this machine" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("part", ["standard", "recovery"])
+def test_throughput_is_not_measured_without_a_cpu_limit(part, monkeypatch):
+    monkeypatch.setattr(
+        "chandlery.bench.commands.machine_plan.plan_cpu_allowance",
+        lambda *_: CpuAllowance(reason_not_limited="no cgroup"),
+    )
+    results.check_cpu_allowance(["components", "world"])
+    with pytest.raises(BenchError, match="no cgroup"):
+        results.check_cpu_allowance([part])

@@ -73,14 +73,16 @@ async def test_dashboard_counts_orders_as_they_are_appended_to_the_history_file(
     assert (await state_of(client, "single"))["phase"] == "done"
 
 
-@pytest.mark.parametrize("is_finished", [False, True])
-async def test_dashboard_does_not_take_an_early_report_for_the_end_of_the_run(
+@pytest.mark.parametrize("is_finished", [False, True], ids=["stopped", "finished"])
+async def test_dashboard_takes_the_figures_and_not_an_early_report_for_the_end(
     client: TestClient[Any, Any], run: RunFolder, is_finished: bool
 ) -> None:
     manifest = read_json(run.path / MANIFEST_FILE)
     write_json(run.path / MANIFEST_FILE, {**manifest, "is_finished": is_finished})
     (run.path / "report.html").touch()
-    assert (await (await client.get("/state.json")).json())["is_over"] is is_finished
+    assert not (await (await client.get("/state.json")).json())["is_over"]
+    (run.path / "figures.json").touch()
+    assert (await (await client.get("/state.json")).json())["is_over"]
 
 
 async def test_dashboard_shows_a_target_as_running_during_its_load_sweep(
