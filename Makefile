@@ -45,7 +45,7 @@ compare: $(VENV)/$(if $(WHEELS),.installed,.made) ## benchmark the shop on both 
 install: .provided ## install into .venv
 	@printf '%s\n' '' 'chandlery is installed. Activate it in this shell:' '' \
 	  '    . $(BIN)/activate' '' 'Then try one of these:' '' \
-	  '    chandlery compare --scenario intro    # a first comparison of both backends; about a minute' \
+	  '    chandlery compare --scenario intro    # a first comparison of both backends; under 2 minutes' \
 	  '    chandlery compare                     # the full comparison, with peak throughput; 7 minutes' \
 	  '    chandlery shop demo                   # four validators and a candle shop to click through'
 
@@ -112,7 +112,7 @@ transcripts: $(VENV)/.tools .provided ## run the manual's console examples and s
 reference: $(VENV)/.tools ## regenerate the pages in docs/reference from the code
 	$(BIN)/python -m tools.reference
 
-results: programs .provided ## measure and publish all results, or only PARTS; takes over two hours on an idle machine, and can be resumed
+results: programs .provided ## measure and publish all results, or only PARTS; takes nearly three hours on an idle machine, and can be resumed
 	@$(BIN)/python -m tools.results $(if $(PARTS),--parts $(PARTS))
 	@$(BIN)/python -m tools.report_picture
 
