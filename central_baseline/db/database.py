@@ -349,6 +349,12 @@ CONNECTION_ACQUIRE_TIMEOUT_S = (
     2.0  # A request waits at most this long for a free connection.
 )
 CONNECT_TIMEOUT_S = 2.0
+READ_ONLY_RETRY_INTERVAL_S = 0.5
+"""Minimum time between a pool's logins while it finds its primary read-only.
+
+Patroni announces a new primary before its promotion is complete. Every login starts a
+server process, so one login per request would take the CPU that the promotion needs.
+"""
 # Maximum seconds to wait for a statement. A commit can take this long when it is
 # waiting for a synchronous standby that is down.
 STATEMENT_TIMEOUT_S = 10.0
@@ -493,6 +499,8 @@ class Database:
         # Text of the last connection error, kept to avoid logging the same error
         # repeatedly.
         self._last_connect_error_text = ""
+        # This is None unless the server has been read-only since the last good login.
+        self._next_login_at_s: float | None = None
         self._read_timeout_s = patience_s
         self._pool = ConnectionPool(self._connect, connections)
         # Synchronous replication warnings from PostgreSQL, by connection. After such a
@@ -517,8 +525,8 @@ class Database:
 
     async def add_warm_connection(self, statements: Iterable[Sequence[Any]]) -> None:
         """Open one more connection, and run these statements on it before any request
-        gets it. Each is a tuple of SQL and values, and must change nothing. Raises one
-        of CONNECT_ERROR_TYPES.
+        gets it. Each is a tuple of SQL and values, and must change nothing. Raises
+        DatabaseUnavailable, or one of CONNECT_ERROR_TYPES.
         """
 
         async def warm_up(connection: asyncpg.Connection) -> None:
@@ -684,10 +692,9 @@ class Database:
         return warning
 
     async def _connect(self) -> asyncpg.Connection:
-        dsn = Dsn.parse(self._dsn).with_options(**self._dsn_options)
         cache_size = self._statement_cache_size
         try:
-            connection = await self._connector.connect(dsn, cache_size)
+            connection = await self._log_in(cache_size)
             has_pooler = await self._configure_connection(connection)
         except TimeoutError as error:
             raise ConnectionError("the connection attempt timed out") from error
@@ -699,6 +706,20 @@ class Database:
             self._statement_cache_size = 0
             return await self._connect()
         self._last_connect_error_text = ""
+        return connection
+
+    async def _log_in(self, cache_size: int) -> asyncpg.Connection:
+        if self._next_login_at_s is not None:
+            if time.monotonic() < self._next_login_at_s:
+                raise DatabaseUnavailable("the database does not accept writes yet")
+            self._next_login_at_s = time.monotonic() + READ_ONLY_RETRY_INTERVAL_S
+        dsn = Dsn.parse(self._dsn).with_options(**self._dsn_options)
+        try:
+            connection = await self._connector.connect(dsn, cache_size)
+        except asyncpg.TargetServerAttributeNotMatched:
+            self._next_login_at_s = time.monotonic() + READ_ONLY_RETRY_INTERVAL_S
+            raise
+        self._next_login_at_s = None
         return connection
 
     async def _configure_connection(self, connection: asyncpg.Connection) -> bool:

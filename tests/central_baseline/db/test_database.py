@@ -3,6 +3,7 @@
 import asyncio
 import socket
 from collections.abc import AsyncIterator
+from types import SimpleNamespace
 
 import asyncpg
 import pytest
@@ -144,6 +145,41 @@ async def test_read_only_server_is_not_accepted_as_primary(
     primary = Database(dsn, 1, "test", is_primary=True)
     assert (await primary.read("SELECT 1 AS one"))[0]["one"] == 1
     await primary.close()
+
+
+async def test_pool_rate_limits_its_logins_until_the_server_accepts_writes(
+    shop: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = SimpleNamespace(monotonic=lambda: now_s)
+    monkeypatch.setattr("chandlery.central_baseline.db.database.time", clock)
+    settings = {"default_transaction_read_only": "on"}
+    logins = []
+    connect = asyncpg.connect
+
+    async def count_login(**arguments):
+        logins.append(now_s)
+        return await connect(**{**arguments, "server_settings": settings})
+
+    async def successful_reads() -> int:
+        reads = [database.read("SELECT pg_sleep(0.01)") for _ in range(20)]
+        outcomes = await asyncio.gather(*reads, return_exceptions=True)
+        assert all(isinstance(o, list | DatabaseUnavailable) for o in outcomes)
+        return sum(isinstance(outcome, list) for outcome in outcomes)
+
+    monkeypatch.setattr(asyncpg, "connect", count_login)
+    dsn = superuser_dsn(shop.rung.layout, shop.rung.admin["dsn"])
+    database = Database(dsn, 4, "test", is_primary=True)
+    now_s = 100
+    assert await successful_reads() == 0
+    now_s = 101
+    assert await successful_reads() == 0
+    assert logins == [100] * 4 + [101]
+
+    settings.clear()
+    now_s = 102
+    assert await successful_reads() >= 1
+    assert await successful_reads() == 20
+    await database.close()
 
 
 def behind_silent_host(shop: Client, silent: socket.socket) -> Dsn:
