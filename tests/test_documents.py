@@ -33,6 +33,9 @@ TYPED = re.compile(
     r"|^```python\n(?P<program>.*?)^```$",
     re.MULTILINE | re.DOTALL,
 )
+FILE_TO_SAVE = re.compile(
+    r"as `([\w.]+)`:\n\n```\w+\n(.*?)^```$", re.MULTILINE | re.DOTALL
+)
 WITHIN_S = 120.0
 
 
@@ -138,13 +141,69 @@ def reader() -> Iterator[Reader]:
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("page", ["README.md", "docs/devchain.md"])
-def test_each_command_on_a_documentation_page_succeeds(
-    page: str, reader: Reader
-) -> None:
-    assert typed(page)
-    for text in typed(page):
+def test_each_command_of_the_dev_chain_guide_succeeds(reader: Reader) -> None:
+    assert typed("docs/devchain.md")
+    for text in typed("docs/devchain.md"):
         reader.types(text, promise_of(text))
+
+
+def follow_readme_example(reader: Reader, heading: str) -> list[str]:
+    """Save the files of one of the README's examples, and return its commands."""
+    readme = (ROOT / "README.md").read_text()
+    section = readme.split(f"### {heading}\n")[1].split("\n##")[0]
+    for name, content in FILE_TO_SAVE.findall(section):
+        (reader.folder / name).write_text(content)
+    commands = re.findall(r"(?m)^ {4}(\S.*)", FILE_TO_SAVE.sub("", section))
+    # The tests' own environment already has the packages.
+    return [command for command in commands if not command.startswith("pip install ")]
+
+
+@pytest.mark.timeout(600)
+def test_readme_network_makes_blocks_without_the_killed_validator(
+    reader: Reader,
+) -> None:
+    up, kill, status, down = follow_readme_example(reader, "Run a local network")
+
+    def height() -> int:
+        said = reader.types(status, Promise(""))
+        return int(re.findall(r"(?m)^head +(\d+)", said)[0])
+
+    try:
+        reader.types(up, Promise(r"node1 +running.*http://127\.0\.0\.1:8545"))
+        reader.types(kill, Promise("node2"))
+        before = height()
+        wait_until(lambda: height() > before + 1, "new blocks", WITHIN_S)
+        reader.types(down, Promise("stopped"))
+    finally:
+        if is_supervisor_running(reader.folder / "net"):
+            stop_background_network(reader.folder / "net")
+
+
+def test_readme_contract_test_passes(reader: Reader) -> None:
+    [command] = follow_readme_example(reader, "Test a contract")
+    reader.types(command, Promise("1 passed"))
+
+
+@pytest.mark.timeout(600)
+def test_readme_application_passes_the_check(tmp_path: Path) -> None:
+    """It needs no namespace, because it uses free ports."""
+    reader = Reader(tmp_path)
+    copy, check = follow_readme_example(reader, "Check your own application")
+    reader.types(copy, Promise("service.py"))
+    reader.types(check, Promise("^7 passed", within_s=500))
+
+
+@pytest.mark.timeout(600)
+def test_readme_quick_start_compares_both_backends(tmp_path: Path) -> None:
+    readme = (ROOT / "README.md").read_text()
+    [command] = re.findall(r"(?m)^ {4}\.venv/bin/(chandlery .*?) +#", readme)
+    Reader(tmp_path).types(command, Promise(r"report\.html", within_s=500))
+    figures = json.loads((tmp_path / "runs" / "latest" / "figures.json").read_text())
+    assert [target["name"] for target in figures["targets"]] == [
+        "single",
+        "validators-4",
+    ]
+    assert figures["complete"]
 
 
 def promise_of(text: str) -> Promise:

@@ -1,28 +1,42 @@
-"""Writes the findings with which the README opens, from the published `standard` run.
+"""Writes the README's findings from the published runs.
 
 A report only ranks its setups. The README also explains the results, and separates what
 follows from the architectures from what follows from settings. The explanations are
 fixed text, and tests/tools/test_readme_findings.py checks them against the data.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from chandlery.bench.analysis.failover import (
     FaultExperiment,
     Outage,
     group_fault_experiments,
 )
-from chandlery.bench.analysis.headline import main_latency, metric_figure
-from chandlery.bench.analysis.run import RunResult
+from chandlery.bench.analysis.headline import (
+    figure_of_peak,
+    main_latency,
+    metric_figure,
+)
+from chandlery.bench.analysis.peak import Peak
+from chandlery.bench.analysis.ranking import rank
+from chandlery.bench.analysis.run import RunResult, TargetResult, target_capacity
+from chandlery.bench.analysis.scaling import differ_clearly
 from chandlery.bench.errors import BenchError
 from chandlery.bench.report.bottleneck import peak_limit_phrase
 from chandlery.bench.report.failure_finding import PATRONI_LEASE_S_MIN
+from chandlery.bench.report.fault_cells import (
+    format_served_share,
+    was_slow_before_fault,
+)
+from chandlery.bench.report.page import machine_label
 from chandlery.bench.report.throughput import cpu_limited_servers, format_core_count
 from chandlery.bench.results.document import (
     BulletList,
     Paragraph,
     ReportBlock,
+    format_milliseconds,
     format_number,
+    format_percent,
     format_seconds,
     join_with_and,
 )
@@ -32,46 +46,37 @@ NAME_BY_TARGET = {
     "redundant": "replicated PostgreSQL",
     "validators-4": "the chain",
 }
-PEAK_SUBJECT_BY_TARGET = {
-    "validators-4": "The chain",
-    "redundant": "Replicated PostgreSQL",
-    "replicated-web-6": "With more web servers, PostgreSQL",
-}
 FAILOVER_TARGETS = ("redundant", "validators-4")
 REPLICATED_DATABASE_TARGETS = ("redundant", "replicated-web-6")
 FAILOVER_TRIAL_PREFIX = "node failure"
+ORDERING_MIX = "checkout rush"
+RETURNING_MIX = "returning customers"
+BROWSING_MIX = "mostly browsing"
+RunsByScenario = Mapping[str, RunResult]
 
 
-def findings_blocks(run: RunResult) -> list[ReportBlock]:
-    """Return the two lists of findings. Figures that the run lacks are left out."""
-    latency = [
-        "**The chain has the highest order latency**, because its validators vote on "
-        "every block.",
-        *_latency_sentences(run),
-    ]
-    scaling = [
-        "**Web servers divide the orders, but every validator executes them all.** "
-        "[More web servers help](#scaling) until the database is the limit. More "
-        "validators divide only the reads, so faster writes need larger validators."
-    ]
-    failures = [
+def findings_blocks(runs: RunsByScenario) -> list[ReportBlock]:
+    """Return the two lists of findings, and where they come from."""
+    standard = runs["standard"]
+    of_architectures = [
+        _latency_finding(standard),
+        _scaling_finding(runs["scaling"]),
+        _read_tier_finding(runs["scaling"]),
         "**Replication survives the loss of the primary database or of a validator.** "
         "No acknowledged order was lost. Only the chain is designed to tolerate a "
-        "dishonest operator."
+        "dishonest operator.",
     ]
-    throughput = [
-        "**Peak throughput depends on the number and size of the servers.**",
-        *_throughput_sentences(run),
-    ]
-    downtime = [
-        "**Downtime after such a loss depends on the detection timeout.**",
-        *_downtime_sentences(run),
+    of_settings = [
+        _throughput_finding(standard),
+        _downtime_finding(standard),
+        _busy_shop_finding(runs["recovery"]),
     ]
     return [
         Paragraph("These findings follow from the architectures:"),
-        BulletList([" ".join(item) for item in (latency, scaling, failures)]),
+        BulletList(of_architectures),
         Paragraph("These follow from settings:"),
-        BulletList([" ".join(item) for item in (throughput, downtime)]),
+        BulletList(of_settings),
+        Paragraph(_source_text(runs)),
     ]
 
 
@@ -91,36 +96,158 @@ def failover_experiments(run: RunResult) -> list[FaultExperiment]:
     ]
 
 
-def _latency_sentences(run: RunResult) -> list[str]:
+def target_named(run: RunResult, name: str) -> TargetResult:
+    """Return one of a run's targets. Raises BenchError if the run lacks it."""
+    for target in run.targets:
+        if target.name == name:
+            return target
+    raise _outdated(f"`{run.scenario.name}` has no target {name}")
+
+
+def peak_of(run: RunResult, name: str, mix: str | None = None) -> Peak:
+    """Return a target's peak under a mix. Raises BenchError if it has none."""
+    if (peak := target_named(run, name).peak(mix)) is None:
+        raise _outdated(f"{name} has no peak in `{run.scenario.name}`")
+    return peak
+
+
+def _outdated(reason: str) -> BenchError:
+    return BenchError(f"{reason}; rewrite the findings in tools/readme_findings.py")
+
+
+def _source_text(runs: RunsByScenario) -> str:
+    links = [f"[`{name}`](docs/results/{name}/README.md)" for name in runs]
+    machines = dict.fromkeys(machine_label(run.manifest) for run in runs.values())
+    return (
+        f"The reports of {join_with_and(links)} give the ranges, the charts and "
+        "further figures. They were [measured](docs/results/README.md) on "
+        f"{' and on '.join(machines)}. To repeat one, run `chandlery compare "
+        "--scenario NAME`."
+    )
+
+
+def _latency_finding(run: RunResult) -> str:
     if (main := main_latency(run)) is None:
-        return []
+        raise _outdated("no latency was measured")
     parts = [
         f"{rounded(figure.value)} ms on {NAME_BY_TARGET[target.name]}"
         for target in run.targets
         if target.name in NAME_BY_TARGET
         and (figure := metric_figure(run, target, *main))
     ]
-    if not parts:
-        return []
-    return [f"Under light load, the median order takes {join_with_and(parts)}."]
+    return (
+        "**The chain has the highest order latency**, because its validators vote on "
+        f"every block. Under light load, the median order takes {join_with_and(parts)}."
+    )
 
 
-def _throughput_sentences(run: RunResult) -> list[str]:
-    targets = {target.name: target for target in run.targets}
+def _gain_text(run: RunResult, mix: str, before: str, after: str) -> str:
+    """Return the effect of a step of growth, as the object of "gave"."""
+    base, peak = peak_of(run, before, mix), peak_of(run, after, mix)
+    if not differ_clearly(base, peak, run.scenario.trials.equivalence_ratio):
+        return "no clear gain"
+    gain = rounded(peak.sessions_per_s / base.sessions_per_s)
+    text = f"{gain} times the throughput"
+    return f"at least {text}" if peak.lower_bound_reason else text
+
+
+def _scaling_finding(run: RunResult) -> str:
+    web = _gain_text(run, ORDERING_MIX, "horizontal-web-2", "horizontal-web-4")
+    more = _gain_text(run, ORDERING_MIX, "validators-4", "validators-7")
+    larger = _gain_text(run, ORDERING_MIX, "validators-4", "validators-4-size-2")
+    return (
+        "**Web servers divide the orders, but every validator executes them all.** "
+        f"Four web servers instead of two gave {web}. Seven validators instead of four "
+        f"gave {more}, and validators of twice the size gave {larger}, as their fixed "
+        "costs weigh less."
+    )
+
+
+def _read_tier_finding(run: RunResult) -> str:
+    replicas = _gain_text(run, RETURNING_MIX, "horizontal-web-4", "replicated-web-4")
+    cache = _gain_text(run, RETURNING_MIX, "replicated-web-4", "cached-web-4")
+    cdn = _gain_text(run, BROWSING_MIX, "cached-web-4", "cdn-web-4")
+    return (
+        "**Replicas, a cache and a CDN serve only reads.** With returning customers, "
+        f"two replicas gave {replicas}. The cache gave {cache}, because each web "
+        "server already caches the catalogue. With visitors who "
+        f"mostly browse, the CDN gave {cdn}."
+    )
+
+
+def _throughput_finding(run: RunResult) -> str:
     cores = format_core_count(run.cpu_allowance.cores_per_server)
-    sentences = [f"Here each has {cores}, and visitors both browse and order."]
-    for name, subject in PEAK_SUBJECT_BY_TARGET.items():
-        if name in targets and (peak := targets[name].peak()):
-            server_count = len(cpu_limited_servers(targets[name]))
-            sentences.append(
-                f"{subject} reaches about {rounded(peak.orders_per_s)} orders/s on "
-                f"{server_count} servers ({peak_limit_phrase(peak)})."
-            )
-    return sentences
+    database, chain = (_peak_text(run, name) for name in FAILOVER_TARGETS)
+    peaks = {name: figure_of_peak(peak_of(run, name)) for name in FAILOVER_TARGETS}
+    best = rank(peaks, run.scenario.trials.equivalence_ratio)[0]
+    caution = "A peak ignores tail latency."
+    if best.is_undistinguished:
+        verdict = "tie" if best.is_tie else "do not differ significantly"
+        caution = f"These peaks {verdict}, but a peak ignores tail latency."
+    slo = run.scenario.slo_for_load_sweep
+    within_slo = [_rate_within_slo_text(run, name) for name in FAILOVER_TARGETS]
+    return (
+        "**Peak throughput depends on the number and size of the servers.** With "
+        f"{cores} each, replicated PostgreSQL reaches {database}, and the chain "
+        f"{chain}. {caution} "
+        f"With {format_percent(slo.order_quantile)} of the orders confirmed "
+        f"within {format_milliseconds(slo.order_latency_ms)}, PostgreSQL sustains "
+        f"{within_slo[0]} orders/s and the chain {within_slo[1]}."
+    )
 
 
-def _downtime_sentences(run: RunResult) -> list[str]:
-    sentences = []
+def _peak_text(run: RunResult, name: str) -> str:
+    peak = peak_of(run, name)
+    server_count = len(cpu_limited_servers(target_named(run, name)))
+    return (
+        f"about {rounded(peak.orders_per_s)} orders/s on {server_count} servers "
+        f"({peak_limit_phrase(peak)})"
+    )
+
+
+def _rate_within_slo_text(run: RunResult, name: str) -> str:
+    if (capacity := target_capacity(run, target_named(run, name))) is None:
+        raise _outdated(f"{name} sustained no rate within the SLO")
+    if capacity.unsustained_orders_per_s is None:
+        return f"at least {rounded(capacity.orders_per_s)}"
+    missed = rounded(capacity.unsustained_orders_per_s)
+    return f"{rounded(capacity.orders_per_s)} to {missed}"
+
+
+def _busy_shop_finding(run: RunResult) -> str:
+    experiment = group_fault_experiments(run)[0]
+    assert experiment.share_of_peak, "the highest load comes first"
+    database, chain = (_busy_outcome(experiment, name) for name in FAILOVER_TARGETS)
+    return (
+        "**A busy shop recovers more slowly**, because it must also work off a "
+        f"backlog. After a machine loss at {format_percent(experiment.share_of_peak)} "
+        f"of its peak, with equal detection timeouts, PostgreSQL {database}. The chain "
+        f"{chain}."
+    )
+
+
+def _busy_outcome(experiment: FaultExperiment, name: str) -> str:
+    worst = experiment.worst_figures(name)
+    if (
+        worst is None
+        or worst.served_share is None
+        or worst.time_to_normal_s is None
+        or not worst.outage.has_recovered
+    ):
+        raise _outdated(f"{name} was not seen to recover under load")
+    text = (
+        f"served {format_served_share(worst.served_share)} of the buyers, and every "
+        f"operation worked again after {worst.time_to_normal_s:.0f} s"
+    )
+    if was_slow_before_fault(worst.outage):
+        return f"{text}, but it missed the latency limit even before the fault"
+    if worst.outage.time_outside_slo_s is None:
+        return f"{text}, but it stayed slow"
+    return text
+
+
+def _downtime_finding(run: RunResult) -> str:
+    sentences = ["**Downtime after a machine loss depends on the detection timeout.**"]
     for experiment in failover_experiments(run):
         outages = [experiment.worst_outage(name) for name in FAILOVER_TARGETS]
         timeouts = [o.detection_timeout for o in outages if o and o.detection_timeout]
@@ -144,7 +271,7 @@ def _downtime_sentences(run: RunResult) -> list[str]:
                 "That is an experiment, because PostgreSQL's failover manager, "
                 f"Patroni, normally requires {PATRONI_LEASE_S_MIN} s."
             )
-    return sentences
+    return " ".join(sentences)
 
 
 def _longest_downtime_text(experiment: FaultExperiment, targets: Sequence[str]) -> str:
@@ -154,8 +281,5 @@ def _longest_downtime_text(experiment: FaultExperiment, targets: Sequence[str]) 
 
 def _downtime_s(outage: Outage) -> float:
     if outage.downtime_s is None or not outage.has_recovered:
-        raise BenchError(
-            f"{outage.target.name} was not seen to recover; rewrite the findings in "
-            "tools/readme_findings.py"
-        )
+        raise _outdated(f"{outage.target.name} was not seen to recover")
     return outage.downtime_s

@@ -141,7 +141,9 @@ def _slo_sentence(result: RunResult) -> str:
         checks = "every check" if has_wrong_answers else "the audit"
         return f"In this run, no target both met the SLO and passed {checks}."
     when = "In this run"
-    if group_fault_experiments(result):
+    if result.scenario.has_relative_load and result.equal_rate_load_names:
+        when = "At a fixed rate and without faults"
+    elif group_fault_experiments(result):
         when = "Before any fault"
     elif any(target.has_sweep for target in result.targets):
         when = "Outside the throughput measurement"

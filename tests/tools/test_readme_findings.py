@@ -6,11 +6,16 @@ If new measurements fail one of these tests, rewrite the finding. Do not measure
 import pytest
 
 from chandlery.bench.analysis.comparison import Outcome, compare
-from chandlery.bench.analysis.headline import headline_figures
+from chandlery.bench.analysis.failover import group_fault_experiments
+from chandlery.bench.analysis.headline import figure_of_peak, headline_figures
 from tools.readme_findings import (
+    BROWSING_MIX,
     FAILOVER_TARGETS,
+    ORDERING_MIX,
+    RETURNING_MIX,
     failover_experiments,
     findings_blocks,
+    peak_of,
     rounded,
 )
 from tools.republish import published_runs
@@ -43,12 +48,36 @@ def test_the_chain_has_the_highest_latency(runs):
 
 @pytest.mark.lint
 @pytest.mark.parametrize(
-    ("before", "after"),
-    [("horizontal-web-1", "horizontal-web-4"), ("validators-4", "validators-4-size-2")],
+    ("mix", "before", "after", "is_gain"),
+    [
+        (ORDERING_MIX, "horizontal-web-2", "horizontal-web-4", True),
+        (ORDERING_MIX, "validators-4", "validators-4-size-2", True),
+        (ORDERING_MIX, "validators-4", "validators-7", False),
+        (RETURNING_MIX, "horizontal-web-4", "replicated-web-4", True),
+        (RETURNING_MIX, "replicated-web-4", "cached-web-4", False),
+        (BROWSING_MIX, "cached-web-4", "cdn-web-4", True),
+    ],
 )
-def test_web_servers_scale_by_number_and_validators_by_size(runs, before, after):
-    peaks = figures(runs["scaling"], "peak")
-    assert compare(peaks[after], peaks[before]).outcome is Outcome.BETTER
+def test_each_step_of_growth_has_the_stated_effect(runs, mix, before, after, is_gain):
+    peaks = (peak_of(runs["scaling"], name, mix) for name in (after, before))
+    expected = Outcome.BETTER if is_gain else Outcome.NOT_DISTINGUISHED
+    assert compare(*map(figure_of_peak, peaks)).outcome is expected
+
+
+@pytest.mark.lint
+def test_larger_validators_gain_more_than_their_size(runs):
+    small = peak_of(runs["scaling"], "validators-4")
+    large = peak_of(runs["scaling"], "validators-4-size-2")
+    assert large.orders_per_s > 2 * small.orders_per_s
+
+
+@pytest.mark.lint
+@pytest.mark.parametrize("target", FAILOVER_TARGETS)
+def test_a_busy_shop_recovers_more_slowly(runs, target):
+    busy = group_fault_experiments(runs["recovery"])[0]
+    light = failover_experiments(runs["standard"])[0]
+    assert busy.kind == light.kind
+    assert busy.worst_figures(target).time_to_normal_s > max(light.downtimes_s(target))
 
 
 @pytest.mark.lint
@@ -65,7 +94,7 @@ def test_stated_downtime_covers_every_replicated_database(runs):
     experiment = failover_experiments(run)[0]
     names = {target.name for target in run.targets} - {"single", "validators-4"}
     worst_s = max(max(experiment.downtimes_s(name)) for name in names)
-    assert f"down for up to {rounded(worst_s)} s" in str(findings_blocks(run))
+    assert f"down for up to {rounded(worst_s)} s" in str(findings_blocks(runs))
 
 
 @pytest.mark.lint

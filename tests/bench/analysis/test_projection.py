@@ -15,7 +15,6 @@ from chandlery.bench.analysis.projection import (
 )
 from chandlery.bench.analysis.run import analyse_run
 from chandlery.bench.analysis.sweep import ServerLoad
-from chandlery.bench.errors import BenchError
 from chandlery.bench.report.caveats import main_caveats
 from chandlery.bench.report.figures import run_as_json
 from chandlery.bench.report.page import publish_report, summary_lines
@@ -43,7 +42,6 @@ from chandlery.bench.workload.scenario import (
 )
 from tests.bench.analysis.test_sweep import made_probe
 from tests.bench.made_run import make_series
-from tools import republish
 
 CORES = 0.2
 
@@ -254,35 +252,6 @@ def test_stored_sweep_without_a_peak_has_a_chart_but_no_projection(result):
     stored = dataclasses.replace(result, targets=[*map(swept, result.targets)])
     assert scaling_chart(stored).data_table.rows[0][2] == "50 to 60"
     assert not projected_targets(stored)
-
-
-def test_the_readme_shows_the_chart_of_a_stored_scaling_run(
-    result, tmp_path, monkeypatch
-):
-    publish_report(
-        dataclasses.replace(result, targets=result.targets[3:5]), tmp_path / "standard"
-    )
-    monkeypatch.setattr(republish, "RESULTS_DIR", tmp_path)
-    readme = republish.REPOSITORY_ROOT / "README.md"
-    assert (
-        "scaling.svg" not in republish.render_pages(republish.published_runs())[readme]
-    )
-    publish_report(result, tmp_path / "scaling")
-    pages = republish.render_pages(republish.published_runs())
-    assert "](docs/results/scaling/scaling.svg)" in pages[readme]
-    assert "[scaling](scaling/README.md)" in pages[tmp_path / "README.md"]
-
-
-def test_readme_refuses_a_table_and_chart_of_different_method_or_allowance(result):
-    allowance = as_json_dict(CpuAllowance(CPU_LIMITED_BY_QUOTA, 0.15, 0.6, ""))
-    manifest = result.manifest | {CPU_ALLOWANCE_KEY: allowance}
-    swept = [dataclasses.replace(t, peak_rounds=[]) for t in result.targets]
-    for scaling, cause in [
-        (dataclasses.replace(result, manifest=manifest), "0.15 core"),
-        (dataclasses.replace(result, targets=swept), "maximum sustained"),
-    ]:
-        with pytest.raises(BenchError, match=cause):
-            republish.render_pages({"standard": result, "scaling": scaling})
 
 
 def test_report_marks_projected_throughput_as_such_and_gives_prediction_errors(

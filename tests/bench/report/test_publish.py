@@ -21,11 +21,9 @@ from chandlery.bench.report.page import (
     publish_report,
 )
 from chandlery.bench.report.summary import MEDIANS_ONLY_NOTE
-from chandlery.bench.results.document import Section, as_markdown
 from chandlery.bench.results.folder import RunFolder, read_json
 from tests.bench.made_run import ORDERS_PER_S, make_run, make_series
 from tests.bench.test_cli import bench
-from tests.common.wording import figures_in
 from tools import republish
 
 ROOT = Path(__file__).parents[3]
@@ -59,15 +57,19 @@ def test_results_directory_contains_exactly_the_published_runs(runs) -> None:
 
 
 @pytest.mark.lint
-@pytest.mark.parametrize("page", ["README.md", "docs/performance.md"])
+@pytest.mark.parametrize(
+    ("page", "generated"),
+    [
+        ("README.md", republish.FINDINGS_BLOCK_PATTERN),
+        ("docs/performance.md", republish.GENERATED_BLOCK_PATTERN),
+    ],
+    ids=["readme", "performance"],
+)
 def test_docs_contain_no_measured_figures_outside_their_generated_section(
-    page: str,
+    page: str, generated: re.Pattern[str]
 ) -> None:
-    typed, blocks = republish.GENERATED_BLOCK_PATTERN.subn(
-        "", (ROOT / page).read_text()
-    )
+    typed, blocks = generated.subn("", (ROOT / page).read_text())
     assert blocks == 1
-    typed = republish.FINDINGS_BLOCK_PATTERN.sub("", typed)
     assert re.findall(r"\d (?:[µm]?s|orders/s|Mi?B|%|times)(?!\w)", typed) == []
 
 
@@ -79,15 +81,6 @@ def test_each_caveat_of_a_published_run_appears_once(runs) -> None:
         both = index + pages[run.folder / "README.md"]
         lines = map(escape_markdown, all_caveats(run))
         assert {both.count(f"\n- {line}") for line in lines} == {1}
-
-
-def test_the_readme_says_which_figures_were_not_measured(tmp_path: Path) -> None:
-    run = analyse_run(make_series(tmp_path, {"single": [10.0] * 6}))
-    table = republish.readme_result_blocks(run)[0]
-    _, throughput, p95, *failure, lost = table.rows[0]
-    assert p95.startswith("10 [")
-    assert {throughput, *failure} == {republish.NOT_MEASURED_TEXT}
-    assert lost.text == "0"
 
 
 def test_published_component_benchmarks_state_the_commit_they_measured(
@@ -150,15 +143,6 @@ def test_republishing_a_run_does_not_modify_its_results_file(tmp_path: Path) -> 
     assert (folder / RESULTS_FILE).read_bytes() == before
     assert f"chandlery {result.manifest['packages']['chandlery']}" in page
     assert "](failure.svg)" in page
-
-
-def test_the_readme_shows_the_same_figures_as_the_full_report(runs) -> None:
-    run = runs["standard"]
-    table = as_markdown([Section("", republish.readme_result_blocks(run)[:1])])
-    rows = re.findall(r"(?m)^\|[^|]*\(`(.+)`\) \|(.*)", table)
-    assert [name for name, _ in rows] == [target.name for target in run.targets]
-    quoted = figures_in(" ".join(cells for _, cells in rows))
-    assert set(quoted) <= set(figures_in(markdown_report(run)))
 
 
 @pytest.mark.parametrize("kind", ["one trial", "several"])
