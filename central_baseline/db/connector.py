@@ -36,7 +36,9 @@ class MultiHostConnector:
         self._failed_hosts: set[tuple[str | None, int]] = set()
 
     async def connect(self, dsn: Dsn, statement_cache: int = 0) -> asyncpg.Connection:
-        """Return a new connection, or raise the error of the last host."""
+        """Return a new connection, or raise the error of the last host. If any host
+        answered but had the wrong role, raise TargetServerAttributeNotMatched instead.
+        """
         arguments = {"timeout": self._connect_timeout_s, **dsn.asyncpg_arguments()}
         arguments["statement_cache_size"] = statement_cache
         default = os.environ.get("PGTARGETSESSIONATTRS")
@@ -51,11 +53,14 @@ class MultiHostConnector:
         self, host: list[str] | None, port: list[int], **arguments: Any
     ) -> asyncpg.Connection:
         servers = [(host[n] if host else None, number) for n, number in enumerate(port)]
-        *others, last = sorted(servers, key=lambda server: server in self._failed_hosts)
-        for server in others:
-            with suppress(*_HOST_UNUSABLE_ERRORS):
+        failure: Exception = ConnectionError("the URL names no host")
+        for server in sorted(servers, key=lambda server: server in self._failed_hosts):
+            try:
                 return await self._connect_to_host(server, arguments)
-        return await self._connect_to_host(last, arguments)
+            except _HOST_UNUSABLE_ERRORS as error:
+                if not isinstance(failure, asyncpg.TargetServerAttributeNotMatched):
+                    failure = error
+        raise failure
 
     async def _connect_to_host(
         self, server: tuple[str | None, int], arguments: dict[str, Any]

@@ -182,6 +182,24 @@ async def test_pool_rate_limits_its_logins_until_the_server_accepts_writes(
     await database.close()
 
 
+@pytest.mark.parametrize("is_standby_first", [True, False])
+async def test_read_only_host_is_reported_although_another_host_is_down(
+    shop: Client, is_standby_first: bool
+) -> None:
+    url = superuser_dsn(shop.rung.layout, shop.rung.admin["dsn"])
+    standby = "{}:{}".format(*Dsn.parse(url).host_port_pairs[0])
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        down = f"127.0.0.1:{closed.getsockname()[1]}"
+        hosts = f"{standby},{down}" if is_standby_first else f"{down},{standby}"
+        dsn = Dsn.parse(url.replace(standby, hosts)).with_options(
+            default_transaction_read_only="on", target_session_attrs="read-write"
+        )
+        with pytest.raises(asyncpg.TargetServerAttributeNotMatched):
+            async with admin_connection(dsn):
+                pass
+
+
 def behind_silent_host(shop: Client, silent: socket.socket) -> Dsn:
     """Return a DSN whose first host is silent, and whose second is the database."""
     hosts = f"@127.0.0.1:{silent.getsockname()[1]},"
