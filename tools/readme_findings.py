@@ -28,7 +28,6 @@ from chandlery.bench.report.fault_cells import (
     format_served_share,
     was_slow_before_fault,
 )
-from chandlery.bench.report.page import machine_label
 from chandlery.bench.report.throughput import cpu_limited_servers, format_core_count
 from chandlery.bench.results.document import (
     BulletList,
@@ -117,12 +116,10 @@ def _outdated(reason: str) -> BenchError:
 
 def _source_text(runs: RunsByScenario) -> str:
     links = [f"[`{name}`](docs/results/{name}/README.md)" for name in runs]
-    machines = dict.fromkeys(machine_label(run.manifest) for run in runs.values())
     return (
         f"The reports of {join_with_and(links)} give the ranges, the charts and "
-        "further figures. They were [measured](docs/results/README.md) on "
-        f"{' and on '.join(machines)}. To repeat one, run `chandlery compare "
-        "--scenario NAME`."
+        "further figures. Their [index](docs/results/README.md) names the hardware. To "
+        "repeat one, run `chandlery compare --scenario NAME`."
     )
 
 
@@ -157,7 +154,8 @@ def _scaling_finding(run: RunResult) -> str:
     larger = _gain_text(run, ORDERING_MIX, "validators-4", "validators-4-size-2")
     return (
         "**Web servers divide the orders, but every validator executes them all.** "
-        f"Four web servers instead of two gave {web}. Seven validators instead of four "
+        f"In a {ORDERING_MIX}, four web servers instead of two gave {web}. "
+        "Seven validators instead of four "
         f"gave {more}, and validators of twice the size gave {larger}, as their fixed "
         "costs weigh less."
     )
@@ -192,7 +190,8 @@ def _throughput_finding(run: RunResult) -> str:
         f"{chain}. {caution} "
         f"With {format_percent(slo.order_quantile)} of the orders confirmed "
         f"within {format_milliseconds(slo.order_latency_ms)}, PostgreSQL sustains "
-        f"{within_slo[0]} orders/s and the chain {within_slo[1]}."
+        f"{within_slo[0]} orders/s and the chain {within_slo[1]}. With more web "
+        f"servers, PostgreSQL peaks at {_peak_text(run, 'replicated-web-6')}."
     )
 
 
@@ -220,7 +219,7 @@ def _busy_shop_finding(run: RunResult) -> str:
     database, chain = (_busy_outcome(experiment, name) for name in FAILOVER_TARGETS)
     return (
         "**A busy shop recovers more slowly**, because it must also work off a "
-        f"backlog. After a machine loss at {format_percent(experiment.share_of_peak)} "
+        f"backlog. In one machine loss at {format_percent(experiment.share_of_peak)} "
         f"of its peak, with equal detection timeouts, PostgreSQL {database}. The chain "
         f"{chain}."
     )
@@ -239,11 +238,10 @@ def _busy_outcome(experiment: FaultExperiment, name: str) -> str:
         f"served {format_served_share(worst.served_share)} of the buyers, and every "
         f"operation worked again after {worst.time_to_normal_s:.0f} s"
     )
-    if was_slow_before_fault(worst.outage):
-        return f"{text}, but it missed the latency limit even before the fault"
-    if worst.outage.time_outside_slo_s is None:
-        return f"{text}, but it stayed slow"
-    return text
+    if worst.outage.time_outside_slo_s is not None:
+        return text
+    since = "before and after" if was_slow_before_fault(worst.outage) else "ever since"
+    return f"{text}, but it kept missing the latency limit {since} the fault"
 
 
 def _downtime_finding(run: RunResult) -> str:

@@ -151,6 +151,11 @@ def render_index_page(runs: RunsByScenario) -> str:
             "only if it was interrupted or [invalid](../methodology.md#valid-trials). "
             "[Component performance](../performance.md) has the other figures."
         ),
+        Paragraph(
+            "Failed machines return with their disks before the audit, even those of "
+            "a lost region. The counts of lost orders therefore do not cover the loss "
+            "of a disk."
+        ),
         Paragraph("The chart shows the findings of `standard`."),
         Paragraph(f"![{FINDINGS_TITLE}]({FINDINGS_SVG})"),
     ]

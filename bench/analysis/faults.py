@@ -30,6 +30,7 @@ from chandlery.bench.analysis.attribution import (
     overload_before_fault,
 )
 from chandlery.bench.analysis.downtime import (
+    Stall,
     downtime_periods,
     find_stalls,
     stall_threshold_s,
@@ -192,7 +193,8 @@ def _add_downtime_and_recovery(
             end_s,
             outage_end_s if fault_s < outage_end_s < end_s else -math.inf,
         )
-        disrupted_s = max(recovery.last_failure_s, outage_end_s) - fault_s
+        resumed_s = min(_orders_resumed_at_s(waits, stalls, fault_s), end_s)
+        disrupted_s = max(recovery.last_failure_s, outage_end_s, resumed_s) - fault_s
         completed.append(
             dataclasses.replace(
                 impact,
@@ -203,6 +205,21 @@ def _add_downtime_and_recovery(
             )
         )
     return completed
+
+
+def _orders_resumed_at_s(
+    waits: Iterable[RequestTiming], stalls: Iterable[Stall], fault_s: float
+) -> float:
+    """Return when the first order placed after a fault completed, or `fault_s` if
+    nothing stalled until then. Earlier orders do not show that the target works,
+    because their acknowledgement may merely be late.
+    """
+    completed_s = min(
+        (wait.end_s for wait in waits if wait.succeeded and wait.start_s >= fault_s),
+        default=math.inf,
+    )
+    has_stalled = any(s.start_s < completed_s and s.end_s > fault_s for s in stalls)
+    return completed_s if has_stalled else fault_s
 
 
 def _buyer_timings(

@@ -106,12 +106,14 @@ def _serious_caveats(result: RunResult) -> Iterator[str]:
     if caveat := measurement_precision_caveat(result):
         yield caveat
     experiments = group_fault_experiments(result)
-    for experiment in experiments[:1]:
+    for experiment in experiments:
         worst_outages = (
             experiment.worst_outage(name) for name in experiment.outages_by_target
         )
-        if len({o.detection for o in worst_outages if o and o.detection}) > 1:
+        timeouts = (outage.detection_timeout for outage in worst_outages if outage)
+        if len({timeout.seconds for timeout in timeouts if timeout}) > 1:
             yield "Downtime depends on the failure detection timeouts, which differ."
+            break
     if any(e.kind == "kill" and not _is_command_fault(e) for e in experiments):
         yield (
             "Killed processes refuse connections immediately. A lost machine is "

@@ -170,8 +170,8 @@ def short_lease_caveat(timeouts: Iterable[DetectionTimeout | None]) -> str:
     for timeout in filter(None, timeouts):
         if timeout.is_experimental:
             return (
-                f"For PostgreSQL, {format_seconds(timeout.seconds)} is an experiment "
-                f"below Patroni's minimum of {PATRONI_LEASE_S_MIN} s."
+                f"For PostgreSQL, a timeout of {format_seconds(timeout.seconds)} is an "
+                f"experiment below Patroni's minimum of {PATRONI_LEASE_S_MIN} s."
             )
     return ""
 

@@ -142,7 +142,7 @@ def _slo_sentence(result: RunResult) -> str:
         return f"In this run, no target both met the SLO and passed {checks}."
     when = "In this run"
     if result.scenario.has_relative_load and result.equal_rate_load_names:
-        when = "At a fixed rate and without faults"
+        when = "Without faults or CPU limits"
     elif group_fault_experiments(result):
         when = "Before any fault"
     elif any(target.has_sweep for target in result.targets):

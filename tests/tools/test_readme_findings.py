@@ -74,10 +74,12 @@ def test_larger_validators_gain_more_than_their_size(runs):
 @pytest.mark.lint
 @pytest.mark.parametrize("target", FAILOVER_TARGETS)
 def test_a_busy_shop_recovers_more_slowly(runs, target):
-    busy = group_fault_experiments(runs["recovery"])[0]
-    light = failover_experiments(runs["standard"])[0]
-    assert busy.kind == light.kind
-    assert busy.worst_figures(target).time_to_normal_s > max(light.downtimes_s(target))
+    seconds_by_load = {
+        experiment.share_of_peak: experiment.worst_figures(target).time_to_normal_s
+        for experiment in group_fault_experiments(runs["recovery"])
+        if experiment.kind == "machine-loss"
+    }
+    assert seconds_by_load[0.7] > seconds_by_load[0.5]
 
 
 @pytest.mark.lint

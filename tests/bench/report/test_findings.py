@@ -1,7 +1,9 @@
 """Tests of the sentences and bars that open a report, on runs with known figures."""
 
 import re
+import shutil
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
@@ -379,8 +381,11 @@ def test_external_targets_keep_their_names_and_nothing_is_guessed(result, monkey
         assert "TLS" not in text
 
 
-def test_opening_says_why_a_cdn_does_not_speed_up_reads():
-    finding = latency_finding(read_run(RunFolder.open(RESULTS_DIR / "world")))
+def test_opening_says_why_only_an_earlier_cdn_does_not_speed_up_reads(tmp_path):
+    current = latency_finding(read_run(RunFolder.open(RESULTS_DIR / "world")))
+    assert not mentions(current.note, "not prices")
+    shutil.unpack_archive(Path(__file__).with_name("released_results_v3.zip"), tmp_path)
+    finding = latency_finding(read_run(RunFolder.open(tmp_path / "world")))
     assert mentions(finding.note, "CDN", "not prices")
 
 

@@ -151,7 +151,19 @@ def gate(result, baseline=None, max_downtime_s=None):
 def test_slow_target_that_keeps_serving_is_not_down(simulate):
     outage = outage_of(simulate(slow))
     assert outage.served_share == 1
-    assert outage.downtime_s <= outage.time_to_normal_s <= 1
+    assert outage.downtime_s <= outage.time_to_normal_s == pytest.approx(1.01)
+
+
+@pytest.mark.parametrize("acknowledged_s", [2, 2.7])
+def test_late_acknowledgement_of_earlier_orders_is_no_return_to_normal(
+    simulate, acknowledged_s
+):
+    def target(operation, at_s):
+        if -0.2 <= at_s < 0:
+            return acknowledged_s - at_s, "ok"
+        return (4 - at_s, "ok") if 0 <= at_s < 4 else FAST
+
+    assert outage_of(simulate(target)).time_to_normal_s == pytest.approx(4, abs=0.1)
 
 
 def test_collapsed_target_is_never_normal_although_orders_complete(simulate):
