@@ -1,11 +1,18 @@
 """Decides whether a trial measured the target, rather than the benchmark itself.
 
-By default, the load generator's p99 scheduling delay ("lag") must be within max(5 ms,
-10 % of the reported p99 latency). It may use at most 80 % of a core, and drop at most
-0.1 % of the sessions. A chain's block observer must keep up, and at most 0.1 % of the
-operations may fail in a workload's own code. A trial that fails a check
-(`ValidityCheck`) is INVALID: it is published with the reason, but is not compared.
-Its audit still counts, and so does a miss of the SLO that the generator cannot explain.
+By default, a trial fails a check (`ValidityCheck`) in these cases:
+
+- The load generator's p99 delay in sending ("lag") exceeds both 5 ms and 10 % of the
+  smallest reported p99 latency, or 250 ms after a fault.
+- The generator uses more than 80 % of a CPU core.
+- The generator drops or fails to send more than 0.1 % of the scheduled requests.
+- On a chain, the p90 delay in reading receipts exceeds both half the SLO's latency
+  limit and a quarter of the p95 latency.
+- Over 0.1 % of the operations raise an exception in a workload's own code, or lack gas
+  or funds.
+
+Such a trial is INVALID: it is published with the reason, but is not compared. Its audit
+still counts, and so does a miss of the SLO that the generator cannot explain.
 
 Other programs on the machine add latency. Their effect appears as generator lag, and as
 CPU time that neither the target nor the generator used.

@@ -1,8 +1,9 @@
 """The Dask actor that inspects one host, and runs a target's components on it.
 
-The components run under the same supervisor as on a single machine. The supervisor is
-a child of the Dask worker. If the worker is killed, Linux sends the supervisor SIGTERM,
-and it stops its components. Their data is kept in the worker's `--local-directory`.
+The components run under the same supervisor as on a single machine, so a cluster needs
+no agent protocol of its own. The supervisor is a child of the Dask worker. If the
+worker is killed, Linux sends the supervisor SIGTERM, and it stops its components. Their
+data is kept in the worker's `--local-directory`.
 """
 
 import asyncio

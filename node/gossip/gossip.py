@@ -3,7 +3,8 @@
 The protocol is designed for a full mesh of validators:
 
 1. Push. Transactions from local clients are batched for a few milliseconds and sent to
-   all connected peers.
+   all connected peers. Larger batches would save messages, but an accepted transaction
+   would exist on only one machine for longer.
 2. No echo. A transaction from a peer is not relayed immediately, because that peer
    pushes it to everyone. It is forwarded at once only to nodes that have no connection
    to that peer (`relay_targets_by_origin`).

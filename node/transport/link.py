@@ -6,7 +6,7 @@
     while (frame := link.next_frame()) is not None: ...
 
 Received bytes are parsed only when `next_frame` is called, so a rate-limited peer costs
-no CPU time while it is paused.
+no CPU time while it is paused. aiohttp's WebSocket would parse them on arrival.
 
 Two kinds of input raise FrameError. The first is a fragmented message. Nodes never send
 fragments, and one-byte fragments would cost the receiver a hundred times the sender's

@@ -6,6 +6,7 @@ Several limits keep unauthenticated connections cheap:
 - Their number is bounded; at the limit, the oldest is closed.
 - Each must authenticate within HANDSHAKE_TIMEOUT_S and MAX_BYTES_BEFORE_AUTHENTICATION.
 - HTTP headers and bodies must be small, and nothing is decompressed.
+- The listener performs TLS handshakes itself, so that its rate limits apply first.
 - The WebSocket is created only after authentication.
 - A refused client has CLOSE_TIMEOUT_S to disconnect.
 - New connections are rate-limited, both in total and per source address

@@ -1,6 +1,8 @@
 """Per-sender transaction queues, and the rules for admission, ordering, eviction and
 replacement.
 
+As a rule, a full pool refuses new transactions instead of evicting accepted ones. Part
+of the pool is reserved, so that a few busy accounts cannot lock out everyone else.
 Refusals use geth's wording.
 """
 
