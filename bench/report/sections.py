@@ -345,8 +345,8 @@ def _build_all_metrics_section(result: RunResult) -> Section:
         for name, metric in result.metrics.items():
             if name == "cpu_ms_per_additional_order":
                 continue  # It is no marginal cost, so the report shows a curve instead.
-            if name == "idle_cores" and is_scaling_run(result):
-                continue  # Its brief trials sample the idle CPU for too short a time.
+            if name in ("idle_cores", "disk_kb_per_order") and is_scaling_run(result):
+                continue  # Both come in bursts, which its brief trials do not average.
             if any(
                 cells := [
                     metric_cell(t, load.name, name) for t in result.measured_targets

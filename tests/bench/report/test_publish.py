@@ -201,6 +201,13 @@ def test_results_of_format_3_keep_their_peaks_and_downtimes(tmp_path, name, figu
     assert figures in markdown_report(read_run(RunFolder.open(tmp_path / name)))
 
 
+@pytest.mark.lint
+def test_brief_trials_of_a_scaling_run_report_no_disk_writes(runs):
+    """One state checkpoint in a trial of three seconds doubles a chain's figure."""
+    assert "Disk writes" not in markdown_report(runs["scaling"])
+    assert "Disk writes" in markdown_report(runs["standard"])
+
+
 @pytest.mark.slow
 def test_report_command_rejects_a_published_results_folder(
     tmp_path: Path,
