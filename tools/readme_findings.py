@@ -62,8 +62,8 @@ def findings_blocks(runs: RunsByScenario) -> list[ReportBlock]:
         _scaling_finding(runs["scaling"]),
         _read_tier_finding(runs["scaling"]),
         "**Replication survives the loss of the primary database or of a validator.** "
-        "No acknowledged order was lost. Only the chain is designed to tolerate a "
-        "dishonest operator.",
+        "No acknowledged order was missing after the failed machine had returned with "
+        "its disk. Only the chain is designed to tolerate a dishonest operator.",
     ]
     of_settings = [
         _throughput_finding(standard),
@@ -152,12 +152,13 @@ def _scaling_finding(run: RunResult) -> str:
     web = _gain_text(run, ORDERING_MIX, "horizontal-web-2", "horizontal-web-4")
     more = _gain_text(run, ORDERING_MIX, "validators-4", "validators-7")
     larger = _gain_text(run, ORDERING_MIX, "validators-4", "validators-4-size-2")
+    more_for_reads = _gain_text(run, BROWSING_MIX, "validators-4", "validators-7")
     return (
         "**Web servers divide the orders, but every validator executes them all.** "
         f"In a {ORDERING_MIX}, four web servers instead of two gave {web}. "
-        "Seven validators instead of four "
-        f"gave {more}, and validators of twice the size gave {larger}, as their fixed "
-        "costs weigh less."
+        f"Validators of twice the size gave {larger}, as their fixed costs weigh less. "
+        f"Seven validators instead of four gave {more} in that rush, and "
+        f"{more_for_reads} with visitors who mostly browse."
     )
 
 

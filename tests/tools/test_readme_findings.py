@@ -53,6 +53,7 @@ def test_the_chain_has_the_highest_latency(runs):
         (ORDERING_MIX, "horizontal-web-2", "horizontal-web-4", True),
         (ORDERING_MIX, "validators-4", "validators-4-size-2", True),
         (ORDERING_MIX, "validators-4", "validators-7", False),
+        (BROWSING_MIX, "validators-4", "validators-7", True),
         (RETURNING_MIX, "horizontal-web-4", "replicated-web-4", True),
         (RETURNING_MIX, "replicated-web-4", "cached-web-4", False),
         (BROWSING_MIX, "cached-web-4", "cdn-web-4", True),
