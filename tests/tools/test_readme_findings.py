@@ -7,7 +7,8 @@ import pytest
 
 from chandlery.bench.analysis.comparison import Outcome, compare
 from chandlery.bench.analysis.failover import group_fault_experiments
-from chandlery.bench.analysis.headline import figure_of_peak, headline_figures
+from chandlery.bench.analysis.headline import headline_figures
+from chandlery.bench.analysis.scaling import session_rate_figure
 from tools.readme_findings import (
     BROWSING_MIX,
     FAILOVER_TARGETS,
@@ -62,7 +63,7 @@ def test_the_chain_has_the_highest_latency(runs):
 def test_each_step_of_growth_has_the_stated_effect(runs, mix, before, after, is_gain):
     peaks = (peak_of(runs["scaling"], name, mix) for name in (after, before))
     expected = Outcome.BETTER if is_gain else Outcome.NOT_DISTINGUISHED
-    assert compare(*map(figure_of_peak, peaks)).outcome is expected
+    assert compare(*map(session_rate_figure, peaks)).outcome is expected
 
 
 @pytest.mark.lint
