@@ -214,15 +214,40 @@ def _rate_within_slo_text(run: RunResult, name: str) -> str:
     return f"{rounded(capacity.orders_per_s)} to {missed}"
 
 
+def machine_losses_under_load(run: RunResult) -> list[FaultExperiment]:
+    """Return the machine losses at a share of the peak, the lowest load first."""
+    losses = [e for e in group_fault_experiments(run) if e.kind == "machine-loss"]
+    return sorted(losses, key=lambda experiment: experiment.share_of_peak or 0.0)
+
+
+def failed_or_late_share(experiment: FaultExperiment, name: str) -> float:
+    """Return the share of a target's buyers who got no order within the latency limit
+    after a fault. Raises BenchError if the target has no valid trial with buyers.
+    """
+    outage = experiment.worst_outage(name)
+    if outage is None or not outage.impact.buyer_count:
+        raise _outdated(f"{name} has no valid trial of `{experiment.load_name}`")
+    return outage.impact.failed_or_late_buyer_count / outage.impact.buyer_count
+
+
 def _busy_shop_finding(run: RunResult) -> str:
-    experiment = group_fault_experiments(run)[0]
-    assert experiment.share_of_peak, "the highest load comes first"
-    database, chain = (_busy_outcome(experiment, name) for name in FAILOVER_TARGETS)
+    lighter, *_, busier = machine_losses_under_load(run)
+    shares = [
+        " to ".join(
+            f"{100 * failed_or_late_share(experiment, name):.0f} %"
+            for experiment in (lighter, busier)
+        )
+        for name in FAILOVER_TARGETS
+    ]
+    lower, higher = (format_percent(e.share_of_peak) for e in (lighter, busier))
+    limit = format_milliseconds(run.scenario.objective.order_latency_ms)
+    database, chain = (_busy_outcome(busier, name) for name in FAILOVER_TARGETS)
     return (
-        "**A busy shop recovers more slowly**, because it must also work off a "
-        f"backlog. In one machine loss at {format_percent(experiment.share_of_peak)} "
-        f"of its peak, with equal detection timeouts, PostgreSQL {database}. The chain "
-        f"{chain}."
+        "**The busier the shop, the more buyers notice a machine loss.** With equal "
+        f"detection timeouts, raising the load from {lower} to {higher} of the peak "
+        f"raised the share of buyers who got no order within {limit} from {shares[0]} "
+        f"on PostgreSQL, and from {shares[1]} on the chain. Each load had one trial. "
+        f"At the higher load, PostgreSQL {database}. The chain {chain}."
     )
 
 
@@ -241,7 +266,7 @@ def _busy_outcome(experiment: FaultExperiment, name: str) -> str:
     )
     if worst.outage.time_outside_slo_s is not None:
         return text
-    since = "before and after" if was_slow_before_fault(worst.outage) else "ever since"
+    since = "before and after" if was_slow_before_fault(worst.outage) else "after"
     return f"{text}, but it kept missing the latency limit {since} the fault"
 
 

@@ -6,7 +6,6 @@ If new measurements fail one of these tests, rewrite the finding. Do not measure
 import pytest
 
 from chandlery.bench.analysis.comparison import Outcome, compare
-from chandlery.bench.analysis.failover import group_fault_experiments
 from chandlery.bench.analysis.headline import headline_figures
 from chandlery.bench.analysis.scaling import session_rate_figure
 from tools.readme_findings import (
@@ -14,8 +13,10 @@ from tools.readme_findings import (
     FAILOVER_TARGETS,
     ORDERING_MIX,
     RETURNING_MIX,
+    failed_or_late_share,
     failover_experiments,
     findings_blocks,
+    machine_losses_under_load,
     peak_of,
     rounded,
 )
@@ -75,13 +76,10 @@ def test_larger_validators_gain_more_than_their_size(runs):
 
 @pytest.mark.lint
 @pytest.mark.parametrize("target", FAILOVER_TARGETS)
-def test_a_busy_shop_recovers_more_slowly(runs, target):
-    seconds_by_load = {
-        experiment.share_of_peak: experiment.worst_figures(target).time_to_normal_s
-        for experiment in group_fault_experiments(runs["recovery"])
-        if experiment.kind == "machine-loss"
-    }
-    assert seconds_by_load[0.7] > seconds_by_load[0.5]
+def test_more_buyers_notice_a_machine_loss_in_a_busier_shop(runs, target):
+    lighter, busier = machine_losses_under_load(runs["recovery"])
+    assert (lighter.share_of_peak, busier.share_of_peak) == (0.5, 0.7)
+    assert failed_or_late_share(busier, target) > failed_or_late_share(lighter, target)
 
 
 @pytest.mark.lint
