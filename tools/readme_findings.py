@@ -152,13 +152,11 @@ def _scaling_finding(run: RunResult) -> str:
     web = _gain_text(run, ORDERING_MIX, "horizontal-web-2", "horizontal-web-4")
     more = _gain_text(run, ORDERING_MIX, "validators-4", "validators-7")
     larger = _gain_text(run, ORDERING_MIX, "validators-4", "validators-4-size-2")
-    more_for_reads = _gain_text(run, BROWSING_MIX, "validators-4", "validators-7")
     return (
         "**Web servers divide the orders, but every validator executes them all.** "
-        f"In a {ORDERING_MIX}, four web servers instead of two gave {web}. "
-        f"Validators of twice the size gave {larger}, as their fixed costs weigh less. "
-        f"Seven validators instead of four gave {more} in that rush, and "
-        f"{more_for_reads} with visitors who mostly browse."
+        f"In a {ORDERING_MIX}, four web servers instead of two gave {web}, and "
+        f"seven validators instead of four gave {more}. Validators of twice the size "
+        f"gave {larger}, because fixed costs take much of a small server's CPU."
     )
 
 
@@ -166,11 +164,15 @@ def _read_tier_finding(run: RunResult) -> str:
     replicas = _gain_text(run, RETURNING_MIX, "horizontal-web-4", "replicated-web-4")
     cache = _gain_text(run, RETURNING_MIX, "replicated-web-4", "cached-web-4")
     cdn = _gain_text(run, BROWSING_MIX, "cached-web-4", "cdn-web-4")
+    usage = peak_of(run, "replicated-web-4", RETURNING_MIX).median_round.tier_usage
+    if usage.standby_share is None:
+        raise _outdated("the replicas' share of the transactions was not measured")
     return (
         "**Replicas, a cache and a CDN serve only reads.** With returning customers, "
-        f"two replicas gave {replicas}. The cache gave {cache}, because each web "
-        "server already caches the catalogue. With visitors who "
-        f"mostly browse, the CDN gave {cdn}."
+        f"two replicas ran {100 * usage.standby_share:.0f} % of the database "
+        f"transactions, but gave {replicas}, because the web servers were the "
+        f"bottleneck. The cache gave {cache}, because each web server already caches "
+        f"the catalogue. With visitors who mostly browse, the CDN gave {cdn}."
     )
 
 

@@ -8,6 +8,7 @@ import pytest
 from chandlery.bench.analysis.comparison import Outcome, compare
 from chandlery.bench.analysis.headline import headline_figures
 from chandlery.bench.analysis.scaling import session_rate_figure
+from chandlery.bench.report.bottleneck import peak_limit_phrase
 from tools.readme_findings import (
     BROWSING_MIX,
     FAILOVER_TARGETS,
@@ -55,8 +56,7 @@ def test_the_chain_has_the_highest_latency(runs):
         (ORDERING_MIX, "horizontal-web-2", "horizontal-web-4", True),
         (ORDERING_MIX, "validators-4", "validators-4-size-2", True),
         (ORDERING_MIX, "validators-4", "validators-7", False),
-        (BROWSING_MIX, "validators-4", "validators-7", True),
-        (RETURNING_MIX, "horizontal-web-4", "replicated-web-4", True),
+        (RETURNING_MIX, "horizontal-web-4", "replicated-web-4", False),
         (RETURNING_MIX, "replicated-web-4", "cached-web-4", False),
         (BROWSING_MIX, "cached-web-4", "cdn-web-4", True),
     ],
@@ -65,6 +65,13 @@ def test_each_step_of_growth_has_the_stated_effect(runs, mix, before, after, is_
     peaks = (peak_of(runs["scaling"], name, mix) for name in (after, before))
     expected = Outcome.BETTER if is_gain else Outcome.NOT_DISTINGUISHED
     assert compare(*map(session_rate_figure, peaks)).outcome is expected
+
+
+@pytest.mark.lint
+@pytest.mark.parametrize("target", ["horizontal-web-4", "replicated-web-4"])
+def test_web_servers_are_the_bottleneck_with_and_without_replicas(runs, target):
+    peak = peak_of(runs["scaling"], target, RETURNING_MIX)
+    assert peak_limit_phrase(peak) == "limited by its web servers"
 
 
 @pytest.mark.lint
