@@ -24,10 +24,7 @@ from chandlery.bench.analysis.scaling import differ_clearly
 from chandlery.bench.errors import BenchError
 from chandlery.bench.report.bottleneck import peak_limit_phrase
 from chandlery.bench.report.failure_finding import PATRONI_LEASE_S_MIN
-from chandlery.bench.report.fault_cells import (
-    format_served_share,
-    was_slow_before_fault,
-)
+from chandlery.bench.report.fault_cells import format_served_share
 from chandlery.bench.report.throughput import cpu_limited_servers, format_core_count
 from chandlery.bench.results.document import (
     BulletList,
@@ -67,6 +64,7 @@ def findings_blocks(runs: RunsByScenario) -> list[ReportBlock]:
     ]
     of_settings = [
         _throughput_finding(standard),
+        _server_size_finding(runs["scaling"]),
         _downtime_finding(standard),
         _busy_shop_finding(runs["recovery"]),
     ]
@@ -151,12 +149,20 @@ def _gain_text(run: RunResult, mix: str, before: str, after: str) -> str:
 def _scaling_finding(run: RunResult) -> str:
     web = _gain_text(run, ORDERING_MIX, "horizontal-web-2", "horizontal-web-4")
     more = _gain_text(run, ORDERING_MIX, "validators-4", "validators-7")
-    larger = _gain_text(run, ORDERING_MIX, "validators-4", "validators-4-size-2")
     return (
         "**Web servers divide the orders, but every validator executes them all.** "
-        f"In a {ORDERING_MIX}, four web servers instead of two gave {web}, and "
-        f"seven validators instead of four gave {more}. Validators of twice the size "
-        f"gave {larger}, because fixed costs take much of a small server's CPU."
+        f"In a {ORDERING_MIX}, four web servers instead of two gave {web}, and the "
+        f"database became the bottleneck. Seven validators instead of four gave {more}."
+    )
+
+
+def _server_size_finding(run: RunResult) -> str:
+    larger = _gain_text(run, ORDERING_MIX, "validators-4", "validators-4-size-2")
+    cores = format_core_count(run.cpu_allowance.cores_per_server)
+    return (
+        "**Larger validators raise the chain's peak.** Doubling their CPU allowance of "
+        f"{cores} gave {larger}. Expect a smaller gain on full-size servers, because "
+        "fixed costs take much of so small an allowance."
     )
 
 
@@ -170,9 +176,9 @@ def _read_tier_finding(run: RunResult) -> str:
     return (
         "**Replicas, a cache and a CDN serve only reads.** With returning customers, "
         f"two replicas ran {100 * usage.standby_share:.0f} % of the database "
-        f"transactions, but gave {replicas}, because the web servers were the "
-        f"bottleneck. The cache gave {cache}, because each web server already caches "
-        f"the catalogue. With visitors who mostly browse, the CDN gave {cdn}."
+        "transactions. The web servers then limited the throughput, and the run "
+        f"showed {replicas}. The cache gave {cache}, because each web server already "
+        f"caches the catalogue. With visitors who mostly browse, the CDN gave {cdn}."
     )
 
 
@@ -194,7 +200,8 @@ def _throughput_finding(run: RunResult) -> str:
         f"With {format_percent(slo.order_quantile)} of the orders confirmed "
         f"within {format_milliseconds(slo.order_latency_ms)}, PostgreSQL sustains "
         f"{within_slo[0]} orders/s and the chain {within_slo[1]}. With more web "
-        f"servers, PostgreSQL peaks at {_peak_text(run, 'replicated-web-6')}."
+        f"servers, PostgreSQL peaks at {_peak_text(run, 'replicated-web-6')}, and "
+        f"sustains {_rate_within_slo_text(run, 'replicated-web-6')}."
     )
 
 
@@ -243,13 +250,16 @@ def _busy_shop_finding(run: RunResult) -> str:
     ]
     lower, higher = (format_percent(e.share_of_peak) for e in (lighter, busier))
     limit = format_milliseconds(run.scenario.objective.order_latency_ms)
+    observed = format_seconds(run.scenario.phases.after_fault_s)
     database, chain = (_busy_outcome(busier, name) for name in FAILOVER_TARGETS)
     return (
         "**The busier the shop, the more buyers notice a machine loss.** With equal "
-        f"detection timeouts, raising the load from {lower} to {higher} of the peak "
-        f"raised the share of buyers who got no order within {limit} from {shares[0]} "
-        f"on PostgreSQL, and from {shares[1]} on the chain. Each load had one trial. "
-        f"At the higher load, PostgreSQL {database}. The chain {chain}."
+        f"detection timeouts, the load was {lower} and {higher} of each setup's own "
+        f"peak, in one trial each. In the {observed} after the fault, the share of "
+        f"buyers who failed or waited over {limit} rose with the load from {shares[0]} "
+        f"on PostgreSQL, and from {shares[1]} on the chain. At the higher load, "
+        f"PostgreSQL {database}. The chain {chain}. However, only the chain still "
+        "missed the latency limit when the trial ended, and it did so at both loads."
     )
 
 
@@ -262,14 +272,10 @@ def _busy_outcome(experiment: FaultExperiment, name: str) -> str:
         or not worst.outage.has_recovered
     ):
         raise _outdated(f"{name} was not seen to recover under load")
-    text = (
+    return (
         f"served {format_served_share(worst.served_share)} of the buyers, and every "
         f"operation worked again after {worst.time_to_normal_s:.0f} s"
     )
-    if worst.outage.time_outside_slo_s is not None:
-        return text
-    since = "before and after" if was_slow_before_fault(worst.outage) else "after"
-    return f"{text}, but it kept missing the latency limit {since} the fault"
 
 
 def _downtime_finding(run: RunResult) -> str:
@@ -284,8 +290,8 @@ def _downtime_finding(run: RunResult) -> str:
         chain = _longest_downtime_text(experiment, ["validators-4"])
         if lease == timer:
             sentences.append(
-                f"With {lease} on both, PostgreSQL is down for up to {database} and "
-                f"the chain for {chain}."
+                f"With {lease} on both and a light load, PostgreSQL is down for up to "
+                f"{database} and the chain for {chain}."
             )
         else:
             sentences.append(
@@ -302,7 +308,7 @@ def _downtime_finding(run: RunResult) -> str:
 
 def _longest_downtime_text(experiment: FaultExperiment, targets: Sequence[str]) -> str:
     outages = filter(None, map(experiment.worst_outage, targets))
-    return f"{rounded(max(map(_downtime_s, outages)))} s"
+    return format_seconds(round(max(map(_downtime_s, outages)), 1))
 
 
 def _downtime_s(outage: Outage) -> float:

@@ -8,7 +8,8 @@ import pytest
 from chandlery.bench.analysis.comparison import Outcome, compare
 from chandlery.bench.analysis.headline import headline_figures
 from chandlery.bench.analysis.scaling import session_rate_figure
-from chandlery.bench.report.bottleneck import peak_limit_phrase
+from chandlery.bench.analysis.sweep import busiest_server
+from chandlery.bench.report.fault_cells import was_slow_before_fault
 from tools.readme_findings import (
     BROWSING_MIX,
     FAILOVER_TARGETS,
@@ -68,10 +69,17 @@ def test_each_step_of_growth_has_the_stated_effect(runs, mix, before, after, is_
 
 
 @pytest.mark.lint
-@pytest.mark.parametrize("target", ["horizontal-web-4", "replicated-web-4"])
-def test_web_servers_are_the_bottleneck_with_and_without_replicas(runs, target):
-    peak = peak_of(runs["scaling"], target, RETURNING_MIX)
-    assert peak_limit_phrase(peak) == "limited by its web servers"
+@pytest.mark.parametrize(
+    ("target", "mix", "role"),
+    [
+        ("horizontal-web-2", ORDERING_MIX, "web"),
+        ("horizontal-web-4", ORDERING_MIX, "database"),
+        ("replicated-web-4", RETURNING_MIX, "web"),
+    ],
+)
+def test_every_round_has_the_stated_bottleneck(runs, target, mix, role):
+    rounds = peak_of(runs["scaling"], target, mix).rounds
+    assert {busiest_server(one.server_loads).role for one in rounds} == {role}
 
 
 @pytest.mark.lint
@@ -90,6 +98,15 @@ def test_more_buyers_notice_a_machine_loss_in_a_busier_shop(runs, target):
 
 
 @pytest.mark.lint
+def test_only_the_chain_stays_slow_after_a_machine_loss(runs):
+    for experiment in machine_losses_under_load(runs["recovery"]):
+        database, chain = map(experiment.worst_outage, FAILOVER_TARGETS)
+        assert database.time_outside_slo_s is not None
+        assert chain.time_outside_slo_s is None
+        assert not was_slow_before_fault(chain)
+
+
+@pytest.mark.lint
 @pytest.mark.parametrize("target", FAILOVER_TARGETS)
 def test_replicated_backends_survive_a_machine_loss(runs, target):
     run = runs["standard"]
@@ -100,10 +117,10 @@ def test_replicated_backends_survive_a_machine_loss(runs, target):
 @pytest.mark.lint
 def test_stated_downtime_covers_every_replicated_database(runs):
     run = runs["standard"]
-    experiment = failover_experiments(run)[0]
     names = {target.name for target in run.targets} - {"single", "validators-4"}
-    worst_s = max(max(experiment.downtimes_s(name)) for name in names)
-    assert f"down for up to {rounded(worst_s)} s" in str(findings_blocks(runs))
+    for experiment in failover_experiments(run):
+        worst_s = max(s for name in names for s in experiment.downtimes_s(name))
+        assert f"down for up to {round(worst_s, 1):g} s" in str(findings_blocks(runs))
 
 
 @pytest.mark.lint
