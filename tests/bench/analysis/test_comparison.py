@@ -11,10 +11,8 @@ from chandlery.bench.analysis.headline import (
     Quantity,
     headline_figures,
 )
-from chandlery.bench.analysis.published import read_run
 from chandlery.bench.analysis.ranking import rank
-from chandlery.bench.results.folder import RunFolder
-from tools.republish import RESULTS_DIR
+from tests.bench.released_runs import released_run
 
 RUNS = 2000
 
@@ -146,7 +144,7 @@ def test_range_is_wider_than_rounds_that_agree_and_covers_those_that_do_not():
 
 
 def test_published_run_has_all_figures_and_different_timeouts_are_not_compared():
-    result = read_run(RunFolder.open(RESULTS_DIR / "standard"))
+    result = released_run("standard")
     figures = {t.name: headline_figures(result, t) for t in result.targets}
     for own in figures.values():
         assert {headline.quantity for headline in own.values()} == {*Quantity}

@@ -16,6 +16,7 @@ from chandlery.bench.report.page import html_report, summary_lines
 from chandlery.bench.report.sections import detail_chapters
 from chandlery.bench.results.document import Chart, CollapsedDetails
 from chandlery.bench.results.folder import RunFolder
+from tests.bench.released_runs import released_run
 
 pytestmark = pytest.mark.slow
 
@@ -62,7 +63,7 @@ def test_each_caveat_appears_once_on_the_page(scenario):
     [("recovery", "more than half"), ("world", "timeouts(, which)? differ")],
 )
 def test_caveats_do_not_repeat_why_a_finding_has_no_ranking(scenario, words):
-    assert len(re.findall(words, html_report(published(scenario)))) == 1
+    assert len(re.findall(words, html_report(released_run(scenario)))) == 1
 
 
 @pytest.mark.parametrize("scenario", ["standard", "world"])

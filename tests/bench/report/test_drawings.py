@@ -10,7 +10,6 @@ from xml.etree import ElementTree
 import pytest
 
 from chandlery.bench.analysis.findings import findings_of
-from chandlery.bench.analysis.published import read_run
 from chandlery.bench.analysis.run import analyse_run
 from chandlery.bench.analysis.setups import run_setup
 from chandlery.bench.report.bars import Bar, bar_canvas, bar_drawing
@@ -20,10 +19,9 @@ from chandlery.bench.report.drawing import Drawing
 from chandlery.bench.report.plot import Plot, linear_axis, logarithmic_axis
 from chandlery.bench.report.setups import describe_setups
 from chandlery.bench.results.descriptor import COMPONENTS_BY_TOPOLOGY, Component
-from chandlery.bench.results.folder import RunFolder
 from chandlery.bench.workload.chain_settings import ConsensusSettings
 from tests.bench.made_run import make_series
-from tools.republish import RESULTS_DIR
+from tests.bench.released_runs import released_run
 
 BLUE = BACKEND_COLOURS["centralized"]
 PRINT_LATENCY_CHART = """
@@ -175,7 +173,7 @@ def test_logarithmic_x_axis_spaces_powers_of_ten_equally():
 
 
 def test_sweep_of_one_rate_gets_no_chart():
-    result = read_run(RunFolder.open(RESULTS_DIR / "standard"))
+    result = released_run("standard")
     assert load_sweep_chart(findings_of(result).throughput) is not None
     targets = [replace(target, probes=target.probes[:1]) for target in result.targets]
     findings = findings_of(replace(result, targets=targets))

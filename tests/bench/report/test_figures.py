@@ -15,6 +15,7 @@ from chandlery.bench.results.folder import RunFolder
 from tests.bench.analysis import test_projection
 from tests.bench.analysis.test_disasters import disaster_run, fault_events
 from tests.bench.made_run import make_run
+from tests.bench.released_runs import RELEASED_SCENARIO_NAMES, released_run
 from tests.bench.report.test_external import BY_URL, CHAIN, external
 from tests.bench.report.test_workloads import TOKENS, UNAUDITED, stored_run
 from tools.reference.figures import load_descriptions
@@ -109,7 +110,8 @@ def test_reference_describes_exactly_the_keys_of_real_output(tmp_path, scaling_r
     seen = {("run", "report")}  # The command adds this key.
     disaster = disaster_run(tmp_path, "single", fault_events("disk-loss", "server1"))
     rare = [scaling_run, run_with_rare_keys(tmp_path), disaster]
-    for result in [*map(read_run, folders), *rare]:
+    released = map(released_run, RELEASED_SCENARIO_NAMES)
+    for result in [*map(read_run, folders), *released, *rare]:
         seen |= check_against_reference(figures_of(result))
     assert seen == {(name, key) for name, keys in OBJECTS.items() for key in keys}
 

@@ -32,6 +32,7 @@ from chandlery.bench.results.document import ReportTable, as_terminal_lines
 from chandlery.bench.results.folder import RunFolder
 from chandlery.bench.workload.scenario import LoadLevel, SessionMix, SweepSettings
 from tests.bench.made_run import make_run, make_series
+from tests.bench.released_runs import released_run
 from tests.bench.report.test_page import first_screen_of
 from tests.bench.report.test_recommendation import (
     FOR_GOOD_S,
@@ -41,7 +42,6 @@ from tests.bench.report.test_recommendation import (
     refuses,
 )
 from tests.common.wording import mentions
-from tools.republish import RESULTS_DIR
 
 SERVER = "Single PostgreSQL server"
 CHAIN = "4-validator blockchain"
@@ -178,7 +178,7 @@ def test_throughput_without_equal_allowances_is_stated_but_not_ranked(result):
 
 
 def test_report_says_that_the_cpu_limit_does_not_apply_to_latency():
-    result = read_run(RunFolder.open(RESULTS_DIR / "standard"))
+    result = released_run("standard")
     assert (
         "without faults or CPU limits"
         in latency_finding(findings_of(result).latency).note
@@ -187,7 +187,7 @@ def test_report_says_that_the_cpu_limit_does_not_apply_to_latency():
 
 
 def test_slo_is_not_claimed_for_the_peaks_of_a_scaling_run():
-    overview = build_overview(read_run(RunFolder.open(RESULTS_DIR / "scaling")))
+    overview = build_overview(released_run("scaling"))
     assert overview.conclusion.startswith("Outside the throughput measurement")
 
 
@@ -251,13 +251,11 @@ def test_setup_that_does_not_recover_comes_last(tmp_path):
 
 @pytest.fixture(scope="module")
 def standard():
-    return read_run(RunFolder.open(RESULTS_DIR / "standard"))
+    return released_run("standard")
 
 
 def test_different_timeouts_are_not_ranked_and_the_matching_run_is_named():
-    finding = failure_finding(
-        findings_of(read_run(RunFolder.open(RESULTS_DIR / "world"))).failures
-    )
+    finding = failure_finding(findings_of(released_run("world")).failures)
     assert not any(places(finding))
     assert mentions(finding.sentence, "validators-4 recovered")
     assert mentions(finding.sentence, "did not recover")
@@ -364,7 +362,7 @@ def test_equal_timeouts_are_not_quoted_if_the_timeouts_never_differed(result):
 
 def test_setup_that_lost_an_order_gets_no_credit_under_equal_timeouts(tmp_path):
     [lossy] = make(tmp_path, {"single": Shop(spoil=loses_an_order)}).targets
-    result = read_run(RunFolder.open(RESULTS_DIR / "standard"))
+    result = released_run("standard")
     *others, chain = result.targets
     chain = replace(chain, trials=[*chain.trials, *lossy.trials])
     finding = failure_finding(
@@ -376,13 +374,13 @@ def test_setup_that_lost_an_order_gets_no_credit_under_equal_timeouts(tmp_path):
 
 
 def test_cpu_limit_and_equal_timeouts_are_as_prominent_as_the_rankings():
-    result = read_run(RunFolder.open(RESULTS_DIR / "standard"))
+    result = released_run("standard")
     bold = " ".join(re.findall("<b>(.*?)</b>", html_report(result)))
     assert mentions(bold, "core per server", "with equal", "timeouts")
 
 
 def test_throughput_claims_no_common_cpu_limit_if_one_setup_has_larger_servers():
-    result = read_run(RunFolder.open(RESULTS_DIR / "standard"))
+    result = released_run("standard")
     first, *others = result.targets
     cores = 2 * result.cpu_allowance.cores_per_server
     larger = [ServerLoad("server", "server", cores, cores)]
@@ -475,9 +473,7 @@ def test_external_targets_keep_their_names_and_nothing_is_guessed(result, monkey
 
 
 def test_opening_says_why_only_an_earlier_cdn_does_not_speed_up_reads(tmp_path):
-    current = latency_finding(
-        findings_of(read_run(RunFolder.open(RESULTS_DIR / "world"))).latency
-    )
+    current = latency_finding(findings_of(released_run("world")).latency)
     assert not mentions(current.note, "not prices")
     shutil.unpack_archive(Path(__file__).with_name("released_results_v3.zip"), tmp_path)
     finding = latency_finding(
@@ -494,7 +490,7 @@ def test_escape_codes_reach_neither_a_terminal_table_nor_markdown():
 
 @pytest.mark.slow
 def test_missing_recovery_names_its_limit_if_another_setup_needed_longer():
-    result = read_run(RunFolder.open(RESULTS_DIR / "world"))
+    result = released_run("world")
     failures = findings_of(result).failures
     main = failures.faults[0]
     outcomes = [replace(one, outlasted_all_recoveries=False) for one in main.outcomes]

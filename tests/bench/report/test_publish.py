@@ -24,6 +24,7 @@ from chandlery.bench.report.page import (
 from chandlery.bench.report.summary import MEDIANS_ONLY_NOTE
 from chandlery.bench.results.folder import RunFolder, read_json
 from tests.bench.made_run import ORDERS_PER_S, make_run, make_series
+from tests.bench.released_runs import released_run
 from tests.bench.test_cli import bench
 from tools import republish
 
@@ -202,6 +203,14 @@ def test_results_of_format_3_keep_their_peaks_and_downtimes(tmp_path, name, figu
     shutil.unpack_archive(Path(__file__).with_name("released_results_v3.zip"), tmp_path)
     assert read_json(tmp_path / name / RESULTS_FILE)["schema"] == 3
     assert figures in markdown_report(read_run(RunFolder.open(tmp_path / name)))
+
+
+def test_results_of_format_5_keep_their_peaks_and_downtimes():
+    result = released_run("standard")
+    assert read_json(result.folder / RESULTS_FILE)["schema"] == 5
+    page = markdown_report(result)
+    assert "| 71.3 (63 to 83) | 148 (120 to 170) | 66.4 (57 to 75) |" in page
+    assert "| 22.5 s, 206 not served | n/a | 0.5 s |" in page
 
 
 @pytest.mark.lint

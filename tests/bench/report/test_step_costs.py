@@ -7,7 +7,6 @@ import pytest
 
 from chandlery.bench.analysis.findings import findings_of
 from chandlery.bench.analysis.peak import PeakRound
-from chandlery.bench.analysis.published import read_run
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.scaling import scaling_steps
 from chandlery.bench.analysis.setups import (
@@ -22,7 +21,6 @@ from chandlery.bench.analysis.tiers import TierUsage
 from chandlery.bench.errors import BenchError
 from chandlery.bench.report.setups import NODE_LAG, staleness_text
 from chandlery.bench.report.step_costs import explain_steps, step_costs_table
-from chandlery.bench.results.folder import RunFolder
 from chandlery.bench.targets.spec import (
     parse_target,
     server_sizes,
@@ -38,8 +36,8 @@ from chandlery.central_baseline.web.catalogue import (
     EDGE_CATALOGUE_TTL_S,
     EDGE_REFRESH_S_MAX,
 )
+from tests.bench.released_runs import released_run
 from tests.common.wording import mentions
-from tools.republish import RESULTS_DIR
 
 SCALING = load_scenario(find_scenario("scaling"))
 CORES = 0.15
@@ -59,7 +57,7 @@ def measured(name: str, rate: float, limit: str, **usage: float) -> TargetResult
 
 
 def run_of(*targets: TargetResult) -> RunResult:
-    stored = read_run(RunFolder.open(RESULTS_DIR / "scaling"))
+    stored = released_run("scaling")
     manifest = stored.manifest
     allowance = {**manifest["allowance"], "cores": CORES}
     return replace(
@@ -151,7 +149,7 @@ def test_stated_staleness_is_that_of_the_backend() -> None:
 
 
 def test_staleness_of_a_cdn_depends_on_whether_its_edges_cached_reads() -> None:
-    result = read_run(RunFolder.open(RESULTS_DIR / "world"))
+    result = released_run("world")
 
     def texts(edge_hit_ratio: float | None) -> list[str]:
         single, regions, cdn, chain = result.targets
