@@ -13,6 +13,7 @@ from chandlery.bench.analysis.failover import (
     Outage,
     group_fault_experiments,
 )
+from chandlery.bench.analysis.headline import headline_figures
 from chandlery.bench.analysis.peak import Peak
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.scaling import differ_clearly
@@ -54,7 +55,7 @@ RunsByScenario = Mapping[str, RunResult]
 def findings_blocks(runs: RunsByScenario) -> list[ReportBlock]:
     """Return the table, the findings, their limits, and where they come from."""
     findings = [
-        "**PostgreSQL has the lower latency**, because validators vote on every block.",
+        _performance_finding(runs["standard"]),
         "**Only the chain survives a dishonest operator**, and only if its clients "
         "verify the responses. Standbys copy a forged order.",
         _scaling_finding(runs["scaling"]),
@@ -117,8 +118,7 @@ def _limits_text(run: RunResult) -> str:
     cores = run.cpu_allowance.cores_per_server
     period_ms = CPU_QUOTA_PERIOD_US / 1000
     return (
-        "The peaks come from a separate run, so compare only within a row. "
-        f"In it, each server gets {format_core_count(cores)}, or "
+        f"For the peaks, each server gets {format_core_count(cores)}, or "
         f"{cores * period_ms:g} ms in every {period_ms:g} ms: short requests run at "
         "full speed, and longer ones wait. The chain's latency "
         "[grows](docs/methodology.md#limits-of-the-method) when its validators share "
@@ -127,36 +127,29 @@ def _limits_text(run: RunResult) -> str:
 
 
 def _overview_table(runs: RunsByScenario) -> ReportTable:
-    """Return a table whose rows each come from one run."""
-    run = runs["disasters"]
-    findings = analyse_disasters(run)
-    latency_by_name = {setup.name: setup.latency_ms for setup in findings.setups}
+    """Return each setup's cost in `standard` and its outcomes in `disasters`."""
+    run = runs["standard"]
+    targets = [target_named(run, name) for name in NAME_BY_TARGET]
     rows: list[ReportRow] = [
-        [
-            "Median order latency",
-            *(_figure_text(latency_by_name[name], "ms") for name in NAME_BY_TARGET),
-        ],
-        [
-            "Peak orders/s",
-            *(_peak_text(runs["standard"], name) for name in NAME_BY_TARGET),
-        ],
+        ["Median order latency", *(_latency_text(run, target) for target in targets)],
+        ["Peak orders/s", *map(_peak_text, targets)],
     ]
-    for disaster in findings.disasters:
+    for disaster in analyse_disasters(runs["disasters"]).disasters:
         effects = [disaster.effect_by_target.get(name) for name in NAME_BY_TARGET]
         rows.append([capitalized(disaster.name), *map(_outcome_text, effects)])
     header = ("", *NAME_BY_TARGET.values())
     return ReportTable(header, rows, is_sortable=False)
 
 
-def _figure_text(value: float | None, unit: str) -> str:
-    return NOT_MEASURED if value is None else f"{rounded(value)} {unit}"
+def _latency_text(run: RunResult, target: TargetResult) -> str:
+    latency = headline_figures(run, target).get("order_latency_ms_p50")
+    return f"{rounded(latency.figure.value)} ms" if latency else NOT_MEASURED
 
 
-def _peak_text(run: RunResult, name: str) -> str:
-    peaks = (target.peak() for target in run.targets if target.name == name)
-    if (peak := next(peaks, None)) is None:
+def _peak_text(target: TargetResult) -> str:
+    if (peak := target.peak()) is None:
         return NOT_MEASURED
-    server_count = len(cpu_limited_servers(target_named(run, name)))
+    server_count = len(cpu_limited_servers(target))
     return f"{rounded(peak.orders_per_s)} ({format_count(server_count, 'server')})"
 
 
@@ -175,24 +168,37 @@ def _outcome_text(effect: DisasterEffect | None) -> str:
     return "**stops**" if effect.has_stopped else "**fails**"
 
 
+def _performance_finding(run: RunResult) -> str:
+    peak = rounded(peak_of(run, "replicated-web-6").orders_per_s)
+    return (
+        "**PostgreSQL has the lower latency**, because validators vote on every block. "
+        f"With six web servers instead of two, it also has the higher peak: {peak} "
+        "orders/s."
+    )
+
+
 def _gain_text(run: RunResult, mix: str, before: str, after: str) -> str:
-    """Return the effect of a step of growth, as the object of "gave"."""
+    """Return the factor by which a step of growth changed the throughput."""
     base, peak = peak_of(run, before, mix), peak_of(run, after, mix)
+    text = f"{rounded(peak.sessions_per_s / base.sessions_per_s)} times"
     if not differ_clearly(base, peak, run.scenario.trials.equivalence_ratio):
-        return "no measurable gain"
-    gain = rounded(peak.sessions_per_s / base.sessions_per_s)
-    text = f"{gain} times the throughput"
+        return f"{text} (within the noise)"
     return f"at least {text}" if peak.lower_bound_reason else text
 
 
 def _scaling_finding(run: RunResult) -> str:
-    web = _gain_text(run, ORDERING_MIX, "horizontal-web-2", "horizontal-web-4")
-    more = _gain_text(run, ORDERING_MIX, "validators-4", "validators-7")
     cdn = _gain_text(run, BROWSING_MIX, "cached-web-4", "cdn-web-4")
+    web = _gain_text(run, ORDERING_MIX, "horizontal-web-2", "horizontal-web-4")
+    chain_browsing, chain_ordering = (
+        _gain_text(run, mix, "validators-4", "validators-7")
+        for mix in (BROWSING_MIX, ORDERING_MIX)
+    )
     return (
-        f"**PostgreSQL scales better.** Four web servers instead of two gave {web}. "
-        f"When most visitors only browsed, a CDN gave {cdn}. Seven validators instead "
-        f"of four gave {more}, because each executes every order."
+        "**PostgreSQL scales better for browsing.** A CDN raised its throughput "
+        f"{cdn}; seven validators instead of four raised the chain's {chain_browsing}. "
+        "When half of the visitors bought, four web servers instead of two gave "
+        f"{web}, and seven validators {chain_ordering}. Validators share the reads, "
+        "but each executes every order."
     )
 
 
@@ -220,10 +226,10 @@ def _busy_shop_finding(run: RunResult) -> str:
     )
     limit = format_milliseconds(run.scenario.objective.order_latency_ms)
     return (
-        "**A busy PostgreSQL copes better with a machine loss.** At "
-        f"{format_percent(busiest.share_of_peak)} of each peak, {database} of its "
-        f"buyers then failed or waited over {limit}, against {chain} on the chain (one "
-        "trial each)."
+        "**A busy PostgreSQL delays fewer buyers after a machine loss.** At "
+        f"{format_percent(busiest.share_of_peak)} of each peak, {database} failed or "
+        f"waited over {limit}, against {chain} on the chain, but only the chain served "
+        "them all (one trial each)."
     )
 
 

@@ -153,10 +153,6 @@ def render_index_page(runs: RunsByScenario) -> str:
             "only if it was interrupted or [invalid](../methodology.md#valid-trials). "
             "[Component performance](../performance.md) has the other figures."
         ),
-        Paragraph(
-            "Only `disasters` destroys data. In the other runs, failed machines return "
-            "with their disks before the audit."
-        ),
         Paragraph("The chart shows the findings of `standard`."),
         Paragraph(f"![{FINDINGS_TITLE}]({FINDINGS_SVG})"),
     ]

@@ -56,6 +56,7 @@ from chandlery.bench.report.scaling import (
     scaling_table_note,
 )
 from chandlery.bench.report.sections import detail_chapters, detail_sections
+from chandlery.bench.report.setups import describe_main_setups
 from chandlery.bench.report.step_costs import step_costs_lines
 from chandlery.bench.report.summary import (
     latency_and_cpu_ratio_sentence,
@@ -344,7 +345,7 @@ def summary_lines(result: RunResult | RunFindings) -> list[str]:
         as_terminal_lines(disasters[:1]),
         _wrapped(as_terminal_lines(disasters[1:])),
         *opening,
-        as_terminal_lines([_without_details(summary_table(findings))]),
+        as_terminal_lines([_without_details(_main_summary_table(findings))]),
         _wrapped([scaling_table_note(findings.run)]),
         step_costs_lines(findings.throughput),
         _wrapped(region_lines(findings.regions)),
@@ -352,6 +353,19 @@ def summary_lines(result: RunResult | RunFindings) -> list[str]:
         _wrapped([f"- {x}" for x in main_caveats(findings)[:TERMINAL_CAVEATS_MAX]]),
     ]
     return [line for lines in paragraphs if lines for line in ("", *lines)][1:]
+
+
+def _main_summary_table(findings: RunFindings) -> ReportTable:
+    """Return the key figures without the targets that get only the first load."""
+    table = summary_table(findings)
+    names = {target.name for target in findings.run.deployments}
+    extras = names - {setup.name for setup in describe_main_setups(findings.run)}
+    columns = [i for i, name in enumerate(table.header) if name not in extras]
+    rows = [
+        row if isinstance(row, GroupHeading) else [row[i] for i in columns]
+        for row in table.rows
+    ]
+    return replace(table, header=[table.header[i] for i in columns], rows=rows)
 
 
 def _without_details(table: ReportTable) -> ReportTable:

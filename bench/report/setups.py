@@ -102,6 +102,16 @@ def describe_setups(result: RunResult | RunSetup) -> list[Setup]:
     return setups
 
 
+def describe_main_setups(run: RunSetup) -> list[Setup]:
+    """Describe the targets that the scenario measures at more than its first load."""
+    names = [target.name for target in run.deployments]
+    return [
+        setup
+        for setup in describe_setups(run)
+        if not run.scenario.is_first_load_only(setup.name, names)
+    ]
+
+
 def staleness_text(target: Deployment) -> str:
     """Return the most that the main read may lag behind the latest write."""
     if (seconds := target.staleness_s) is None:

@@ -29,7 +29,7 @@ from chandlery.bench.analysis.throughput import (
 )
 from chandlery.bench.report.bars import Bar
 from chandlery.bench.report.cells import figure_row, rows_under_heading
-from chandlery.bench.report.setups import NOUN_BY_ROLE, Setup, describe_setups
+from chandlery.bench.report.setups import NOUN_BY_ROLE, Setup, describe_main_setups
 from chandlery.bench.report.standings import (
     Entry,
     Finding,
@@ -283,7 +283,7 @@ def throughput_finding(throughput: Throughput) -> Finding | None:
 def _standings(throughput: Throughput, mix: str) -> Standings:
     run = throughput.run
     return Standings(
-        [_entry(throughput, setup, mix) for setup in describe_setups(run)],
+        [_entry(throughput, setup, mix) for setup in describe_main_setups(run)],
         "peak throughput" if throughput.has_peaks else "sustained throughput",
         run.margin,
         throughput.ranking_obstacle,

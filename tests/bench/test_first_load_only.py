@@ -9,13 +9,13 @@ from chandlery.bench.analysis.advice import Disqualification, disqualification_o
 from chandlery.bench.analysis.published import read_run
 from chandlery.bench.commands.compare import _scenario_and_targets
 from chandlery.bench.errors import BenchError
-from chandlery.bench.report.page import html_report, markdown_report
+from chandlery.bench.report.overview import build_overview
+from chandlery.bench.report.page import html_report, markdown_report, summary_lines
 from chandlery.bench.results.folder import RunFolder
 from chandlery.bench.running.planning import plan_run
 from chandlery.bench.targets.spec import parse_targets
 from chandlery.bench.workload.reading import find_scenario, load_scenario
-from tools.readme_findings import findings_blocks
-from tools.republish import PUBLISHED_SCENARIO_NAMES, RESULTS_DIR
+from tools.republish import RESULTS_DIR
 
 STANDARD = load_scenario(find_scenario("standard"))
 PROVEN = "validators-4-proven"
@@ -61,31 +61,36 @@ def test_target_is_left_out_on_several_machines(option):
 
 @pytest.mark.slow
 def test_run_is_complete_without_the_skipped_measurements():
-    runs = {
-        name: read_run(RunFolder.open(RESULTS_DIR / name))
-        for name in PUBLISHED_SCENARIO_NAMES
-    }
-    targets = [target for target in runs["standard"].targets if target.name != PROVEN]
-    [chain] = [target for target in targets if target.name == "validators-4"]
-    proven = replace(
-        chain,
-        name=PROVEN,
-        trials=chain.valid_trials_at("mixed"),
-        probes=[],
-        peak_rounds=[],
-        sweep_audits=[],
-        max_sustained_sessions_per_s=None,
-    )
-    run = replace(runs["standard"], scenario=STANDARD, targets=[*targets, proven])
+    run = read_run(RunFolder.open(RESULTS_DIR / "standard"))
+    [proven] = [target for target in run.targets if target.name == PROVEN]
+    assert not proven.probes
+    assert not proven.peak_rounds
     assert run.is_fully_measured(proven)
     assert disqualification_of(run, proven) is None
-    assert run.is_complete == runs["standard"].is_complete
+    assert run.is_complete
     for text in (html_report(run), markdown_report(run)):
         assert PROVEN in text
         assert "sweep was not run" not in text
-    assert findings_blocks(runs | {"standard": run})
-    unlimited = replace(run, scenario=replace(STANDARD, first_load_only=()))
+    unlimited = replace(run, scenario=replace(run.scenario, first_load_only=()))
     assert not unlimited.is_fully_measured(proven)
     assert (
         disqualification_of(unlimited, proven) is Disqualification.INVALID_MEASUREMENT
     )
+
+
+@pytest.mark.slow
+def test_summaries_do_not_dwell_on_the_skipped_measurements():
+    run = read_run(RunFolder.open(RESULTS_DIR / "standard"))
+    unlimited = replace(run, scenario=replace(run.scenario, first_load_only=()))
+
+    def findings_with_proven(run):
+        findings = build_overview(run).findings
+        return [f.key for f in findings if PROVEN in {bar.target for bar in f.bars}]
+
+    def has_column(run):
+        return any(line.strip() == PROVEN for line in summary_lines(run))
+
+    assert findings_with_proven(run) == ["latency"]
+    assert len(findings_with_proven(unlimited)) == 3
+    assert not has_column(run)
+    assert has_column(unlimited)

@@ -12,7 +12,6 @@ from chandlery.bench.analysis.scaling import session_rate_figure
 from tools.readme_findings import (
     BROWSING_MIX,
     FAILOVER_TARGETS,
-    ORDERING_MIX,
     failed_or_late_share,
     failover_experiments,
     findings_blocks,
@@ -21,6 +20,8 @@ from tools.readme_findings import (
     rounded,
 )
 from tools.republish import REPOSITORY_ROOT, published_runs
+
+CHAINS = ("validators-4", "validators-4-proven")
 
 
 @pytest.fixture(scope="module")
@@ -43,33 +44,46 @@ def test_figures_are_rounded_to_their_accuracy(value, text):
 @pytest.mark.lint
 def test_the_chain_has_the_highest_latency(runs):
     latencies = figures(runs["standard"], "order_latency_ms_p50")
-    chain = latencies.pop("validators-4")
-    outcomes = {compare(chain, other).outcome for other in latencies.values()}
+    chains = [latencies.pop(name) for name in CHAINS]
+    outcomes = {
+        compare(chain, database).outcome
+        for chain in chains
+        for database in latencies.values()
+    }
     assert outcomes == {Outcome.WORSE}
 
 
 @pytest.mark.lint
-@pytest.mark.parametrize(
-    ("mix", "before", "after", "is_gain"),
-    [
-        (ORDERING_MIX, "horizontal-web-2", "horizontal-web-4", True),
-        (ORDERING_MIX, "validators-4", "validators-7", False),
-        (BROWSING_MIX, "cached-web-4", "cdn-web-4", True),
-    ],
-)
-def test_each_step_of_growth_has_the_stated_effect(runs, mix, before, after, is_gain):
-    peaks = (peak_of(runs["scaling"], name, mix) for name in (after, before))
-    expected = Outcome.BETTER if is_gain else Outcome.NOT_DISTINGUISHED
-    assert compare(*map(session_rate_figure, peaks)).outcome is expected
+def test_six_web_servers_have_a_higher_peak_than_the_chain(runs):
+    names = ("replicated-web-6", "validators-4")
+    peaks = (session_rate_figure(peak_of(runs["standard"], name)) for name in names)
+    assert compare(*peaks).outcome is Outcome.BETTER
+
+
+@pytest.mark.lint
+def test_a_cdn_speeds_up_browsing_more_than_further_validators_do(runs):
+    def peak(name):
+        return session_rate_figure(peak_of(runs["scaling"], name, BROWSING_MIX))
+
+    cdn = compare(peak("cdn-web-4"), peak("cached-web-4"))
+    chain = compare(peak("validators-7"), peak("validators-4"))
+    assert cdn.outcome is chain.outcome is Outcome.BETTER
+    assert cdn.ratio > chain.ratio
+    assert compare(peak("cdn-web-4"), peak("validators-7")).outcome is Outcome.BETTER
 
 
 @pytest.mark.lint
 def test_fewer_buyers_notice_a_machine_loss_on_a_busy_database(runs):
-    for experiment in machine_losses_under_load(runs["recovery"]):
-        database, chain = (
-            failed_or_late_share(experiment, name) for name in FAILOVER_TARGETS
-        )
-        assert database < chain
+    busiest = machine_losses_under_load(runs["recovery"])[-1]
+    database, chain = (failed_or_late_share(busiest, name) for name in FAILOVER_TARGETS)
+    assert database < chain
+
+
+@pytest.mark.lint
+def test_only_the_busy_chain_serves_all_buyers_after_a_machine_loss(runs):
+    busiest = machine_losses_under_load(runs["recovery"])[-1]
+    database, chain = (busiest.worst_outage(name) for name in FAILOVER_TARGETS)
+    assert database.served_share < chain.served_share == 1
 
 
 @pytest.mark.lint
@@ -96,7 +110,7 @@ def test_replicated_backends_survive_a_machine_loss(runs, target):
 @pytest.mark.lint
 def test_the_chain_fails_over_sooner_than_every_replicated_database(runs):
     run = runs["standard"]
-    names = {target.name for target in run.targets} - {"single", "validators-4"}
+    names = {target.name for target in run.targets} - {"single", *CHAINS}
     for experiment in failover_experiments(run):
         downtimes_s = [s for name in names for s in experiment.downtimes_s(name)]
         assert max(experiment.downtimes_s("validators-4")) < min(downtimes_s)

@@ -29,7 +29,7 @@ from chandlery.bench.report.failures.cells import (
     not_judged_remark,
     time_to_normal_cell,
 )
-from chandlery.bench.report.setups import Setup, describe_setups, setup_phrase
+from chandlery.bench.report.setups import Setup, describe_main_setups, setup_phrase
 from chandlery.bench.report.standings import (
     UNEQUAL_LOADS,
     Entry,
@@ -124,8 +124,8 @@ def _after(fault: FaultResults) -> str:
 def _with_setups(
     run: RunSetup, fault: FaultResults
 ) -> list[tuple[FaultOutcome, Setup]]:
-    setups = {setup.name: setup for setup in describe_setups(run)}
-    return [(outcome, setups[outcome.target]) for outcome in fault.outcomes]
+    setups = {setup.name: setup for setup in describe_main_setups(run)}
+    return [(one, setups[one.target]) for one in fault.outcomes if one.target in setups]
 
 
 def _entry_without_outage(outcome: FaultOutcome, setup: Setup) -> Entry:
