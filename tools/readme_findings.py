@@ -219,17 +219,21 @@ def failed_or_late_share(experiment: FaultExperiment, name: str) -> float:
 
 
 def _busy_shop_finding(run: RunResult) -> str:
-    busiest = machine_losses_under_load(run)[-1]
-    database, chain = (
-        f"{100 * failed_or_late_share(busiest, name):.0f} %"
-        for name in FAILOVER_TARGETS
-    )
+    def texts(loss: FaultExperiment) -> list[str]:
+        shares = (failed_or_late_share(loss, name) for name in FAILOVER_TARGETS)
+        percentages = (f"{100 * share:.0f} %" for share in shares)
+        return [format_percent(loss.share_of_peak), *percentages]
+
+    moderate, high = map(texts, machine_losses_under_load(run))
+    load, database, chain = moderate
+    high_load, busy_database, busy_chain = high
     limit = format_milliseconds(run.scenario.objective.order_latency_ms)
     return (
-        "**A busy PostgreSQL delays fewer buyers after a machine loss.** At "
-        f"{format_percent(busiest.share_of_peak)} of each peak, {database} failed or "
-        f"waited over {limit}, against {chain} on the chain, but only the chain served "
-        "them all (one trial each)."
+        "**The chain handles a machine loss better at moderate load, PostgreSQL at "
+        f"high load.** At {load} of each peak, {chain} of the chain's buyers and "
+        f"{database} of PostgreSQL's failed or waited over {limit}; at {high_load}, "
+        f"{busy_chain} and {busy_database} (one trial each). Only PostgreSQL failed "
+        "orders."
     )
 
 

@@ -12,6 +12,7 @@ from chandlery.bench.analysis.scaling import session_rate_figure
 from tools.readme_findings import (
     BROWSING_MIX,
     FAILOVER_TARGETS,
+    ORDERING_MIX,
     failed_or_late_share,
     failover_experiments,
     findings_blocks,
@@ -61,6 +62,20 @@ def test_six_web_servers_have_a_higher_peak_than_the_chain(runs):
 
 
 @pytest.mark.lint
+@pytest.mark.parametrize(
+    ("mix", "before", "after", "is_gain"),
+    [
+        (ORDERING_MIX, "horizontal-web-2", "horizontal-web-4", True),
+        (ORDERING_MIX, "validators-4", "validators-7", False),
+    ],
+)
+def test_each_step_of_growth_has_the_stated_effect(runs, mix, before, after, is_gain):
+    peaks = (peak_of(runs["scaling"], name, mix) for name in (after, before))
+    expected = Outcome.BETTER if is_gain else Outcome.NOT_DISTINGUISHED
+    assert compare(*map(session_rate_figure, peaks)).outcome is expected
+
+
+@pytest.mark.lint
 def test_a_cdn_speeds_up_browsing_more_than_further_validators_do(runs):
     def peak(name):
         return session_rate_figure(peak_of(runs["scaling"], name, BROWSING_MIX))
@@ -73,10 +88,12 @@ def test_a_cdn_speeds_up_browsing_more_than_further_validators_do(runs):
 
 
 @pytest.mark.lint
-def test_fewer_buyers_notice_a_machine_loss_on_a_busy_database(runs):
-    busiest = machine_losses_under_load(runs["recovery"])[-1]
-    database, chain = (failed_or_late_share(busiest, name) for name in FAILOVER_TARGETS)
-    assert database < chain
+def test_load_decides_where_fewer_buyers_notice_a_machine_loss(runs):
+    better = [
+        min(FAILOVER_TARGETS, key=lambda name: failed_or_late_share(loss, name))
+        for loss in machine_losses_under_load(runs["recovery"])
+    ]
+    assert better == ["validators-4", "redundant"]
 
 
 @pytest.mark.lint
