@@ -498,8 +498,6 @@ def describe_site_placements(
     from chandlery.bench.faults.devices import why_no_preload_library
     from chandlery.bench.workload.sites import assign_components_to_sites
 
-    if (reason := why_no_preload_library()) is not None:
-        raise BenchError(f"sites cannot be emulated here: {reason}")
     lines = []
     for spec in specs:
         if spec.is_remote:
@@ -510,6 +508,8 @@ def describe_site_placements(
             raise BenchError(f"{spec.name}: its one gateway cannot serve several sites")
         placement = assign_components_to_sites(sites, target_roles_by_component(spec))
         lines.append(f"{spec.name}: {placement.explanation}")
+    if (reason := why_no_preload_library()) is not None:
+        raise BenchError(f"sites cannot be emulated here: {reason}")
     return lines
 
 
