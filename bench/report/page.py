@@ -356,9 +356,13 @@ def summary_lines(result: RunResult | RunFindings) -> list[str]:
 
 
 def _main_summary_table(findings: RunFindings) -> ReportTable:
-    """Return the key figures without the targets that get only the first load."""
+    """Return the key figures. If the terminal has no room for all targets, leave out
+    those that get only the first load.
+    """
     table = summary_table(findings)
     names = {target.name for target in findings.run.deployments}
+    if len(names) <= SIDE_BY_SIDE_TARGETS_MAX:
+        return table
     extras = names - {setup.name for setup in describe_main_setups(findings.run)}
     columns = [i for i, name in enumerate(table.header) if name not in extras]
     rows = [

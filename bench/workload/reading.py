@@ -201,7 +201,8 @@ class TopLevelScenarioSettings:
     """Those of `targets` that are measured only at the first load, without faults or a
     load sweep. This does not apply if `--target` chooses other targets. They are left
     out with `--sites`, `--cluster`, `--workers` or `--workload`, and a file that
-    extends this one does not inherit them.
+    extends this one does not inherit them. With more than four targets, their figures
+    are in the report, but not in the terminal's table.
     """
     client: Annotated[str, OneOf(*HTTP_CLIENT_LIBRARIES)] = HTTP_CLIENT_LIBRARIES[0]
     """The HTTP library that the load generator uses."""
@@ -664,6 +665,8 @@ def _check_skipped_targets(scenario: Scenario) -> Iterator[str]:
         yield from _unknown_name_errors(mix.targets, scenario.targets, location)
     names = scenario.first_load_only
     yield from _unknown_name_errors(names, scenario.targets, ".first_load_only")
+    if names and not scenario.main_targets:
+        yield ".first_load_only: at least one of the targets must get every load"
     if names and get_load_levels(scenario)[0].is_relative:
         yield ".first_load_only: the first load needs a rate of its own, not a share"
 

@@ -15,6 +15,7 @@ from chandlery.bench.results.folder import RunFolder
 from chandlery.bench.running.planning import plan_run
 from chandlery.bench.targets.spec import parse_targets
 from chandlery.bench.workload.reading import find_scenario, load_scenario
+from tests.bench.released_runs import released_run
 from tools.republish import RESULTS_DIR
 
 STANDARD = load_scenario(find_scenario("standard"))
@@ -49,6 +50,13 @@ def test_file_that_extends_standard_keeps_its_targets(tmp_path):
     assert load_scenario(path).targets == targets
     path.write_text('extends = "standard"\nfirst_load_only = ["cdn"]')
     with pytest.raises(BenchError, match="first_load_only"):
+        load_scenario(path)
+
+
+def test_one_target_must_get_every_load(tmp_path):
+    path = tmp_path / "own.toml"
+    path.write_text('extends = "brief"\ntargets = ["cdn"]\nfirst_load_only = ["cdn"]')
+    with pytest.raises(BenchError, match="must get every load"):
         load_scenario(path)
 
 
@@ -94,3 +102,17 @@ def test_summaries_do_not_dwell_on_the_skipped_measurements():
     assert len(findings_with_proven(unlimited)) == 3
     assert not has_column(run)
     assert has_column(unlimited)
+
+
+@pytest.mark.slow
+def test_faults_under_load_are_reported_beside_a_target_that_skips_them():
+    run = released_run("recovery")
+    database, chain = run.targets
+    first_load = chain.valid_trials_at(run.load_level_names[0])
+    chain = replace(chain, trials=first_load, peak_rounds=[], sweep_audits=[])
+    scenario = replace(run.scenario, first_load_only=(chain.name,))
+    run = replace(run, scenario=scenario, targets=[database, chain])
+    terminal = summary_lines(run)
+    for text in (html_report(run), markdown_report(run), "\n".join(terminal)):
+        assert "Failure under load" in text
+    assert [database.name, chain.name] in [line.split() for line in terminal]

@@ -339,7 +339,8 @@ def _served_share_sentence(run: RunSetup, fault: FaultResults) -> str:
     buyers = run.wording.affected_plural
     entries = []
     # The worst comes first, because the sentence may have no room for the rest.
-    pairs = zip(fault.outcomes, standings.entries, strict=True)
+    outcomes = [outcome for outcome, _ in _with_setups(run, fault)]
+    pairs = zip(outcomes, standings.entries, strict=True)
     for outcome, entry in sorted(
         pairs, key=lambda p: (not p[1].remark, p[1].bar.value or 0)
     ):
