@@ -16,7 +16,6 @@ from chandlery.bench.analysis.failover import (
 from chandlery.bench.analysis.headline import headline_figures
 from chandlery.bench.analysis.peak import Peak
 from chandlery.bench.analysis.run import RunResult, TargetResult
-from chandlery.bench.analysis.scaling import differ_clearly
 from chandlery.bench.analysis.throughput import cpu_limited_servers
 from chandlery.bench.capacity.quota import CPU_QUOTA_PERIOD_US
 from chandlery.bench.errors import BenchError
@@ -47,7 +46,6 @@ NAME_BY_TARGET = {
 FAILOVER_TARGETS = ("redundant", "validators-4")
 REPLICATED_DATABASE_TARGETS = ("redundant", "replicated-web-6")
 FAILOVER_TRIAL_PREFIX = "node failure"
-ORDERING_MIX = "checkout rush"
 BROWSING_MIX = "mostly browsing"
 RunsByScenario = Mapping[str, RunResult]
 
@@ -118,7 +116,7 @@ def _limits_text(run: RunResult) -> str:
     cores = run.cpu_allowance.cores_per_server
     period_ms = CPU_QUOTA_PERIOD_US / 1000
     return (
-        f"For the peaks, each server gets {format_core_count(cores)}, or "
+        f"For the table's peaks, each server gets {format_core_count(cores)}, or "
         f"{cores * period_ms:g} ms in every {period_ms:g} ms: short requests run at "
         "full speed, and longer ones wait. The chain's latency "
         "[grows](docs/methodology.md#limits-of-the-method) when its validators share "
@@ -130,9 +128,10 @@ def _overview_table(runs: RunsByScenario) -> ReportTable:
     """Return each setup's cost in `standard` and its outcomes in `disasters`."""
     run = runs["standard"]
     targets = [target_named(run, name) for name in NAME_BY_TARGET]
+    latencies = (_latency_text(run, target) for target in targets)
     rows: list[ReportRow] = [
-        ["Median order latency", *(_latency_text(run, target) for target in targets)],
-        ["Peak orders/s", *map(_peak_text, targets)],
+        ["Median order latency, light load", *latencies],
+        ["Peak orders/s, mixed load", *map(_peak_text, targets)],
     ]
     for disaster in analyse_disasters(runs["disasters"]).disasters:
         effects = [disaster.effect_by_target.get(name) for name in NAME_BY_TARGET]
@@ -154,51 +153,46 @@ def _peak_text(target: TargetResult) -> str:
 
 
 def _outcome_text(effect: DisasterEffect | None) -> str:
-    """Name the worst harm that a disaster did."""
+    """Name the worst harm that a disaster did to the data, and any lasting outage."""
     if effect is None:
         return NOT_AVAILABLE
     if effect.not_measured_reason:
         return NOT_MEASURED
     if effect.is_survived:
         return "survives"
+    harms = []
     if effect.lost_count or effect.changed_count:
-        return "**loses orders**" if effect.lost_count else "**alters orders**"
-    if effect.false_answer_count:
-        return "**false answers**"
-    return "**stops**" if effect.has_stopped else "**fails**"
+        harms.append("loses orders" if effect.lost_count else "alters orders")
+    elif effect.false_answer_count:
+        harms.append("false answers")
+    if effect.has_stopped:
+        harms.append("stops")
+    return f"**{', '.join(harms) or 'fails'}**"
 
 
 def _performance_finding(run: RunResult) -> str:
-    peak = rounded(peak_of(run, "replicated-web-6").orders_per_s)
+    larger = _peak_text(target_named(run, "replicated-web-6"))
     return (
         "**PostgreSQL has the lower latency**, because validators vote on every block. "
-        f"With six web servers instead of two, it also has the higher peak: {peak} "
-        "orders/s."
+        "The two replicated peaks are too close to rank, but further web servers raise "
+        f"PostgreSQL's to {larger}."
     )
 
 
-def _gain_text(run: RunResult, mix: str, before: str, after: str) -> str:
-    """Return the factor by which a step of growth changed the throughput."""
-    base, peak = peak_of(run, before, mix), peak_of(run, after, mix)
+def _gain_text(run: RunResult, before: str, after: str) -> str:
+    """Return the factor by which a step of growth changed the browsing throughput."""
+    base, peak = (peak_of(run, name, BROWSING_MIX) for name in (before, after))
     text = f"{rounded(peak.sessions_per_s / base.sessions_per_s)} times"
-    if not differ_clearly(base, peak, run.scenario.trials.equivalence_ratio):
-        return f"{text} (within the noise)"
     return f"at least {text}" if peak.lower_bound_reason else text
 
 
 def _scaling_finding(run: RunResult) -> str:
-    cdn = _gain_text(run, BROWSING_MIX, "cached-web-4", "cdn-web-4")
-    web = _gain_text(run, ORDERING_MIX, "horizontal-web-2", "horizontal-web-4")
-    chain_browsing, chain_ordering = (
-        _gain_text(run, mix, "validators-4", "validators-7")
-        for mix in (BROWSING_MIX, ORDERING_MIX)
-    )
+    cdn = _gain_text(run, "cached-web-4", "cdn-web-4")
+    chain = _gain_text(run, "validators-4", "validators-7")
     return (
-        "**PostgreSQL scales better for browsing.** A CDN raised its throughput "
-        f"{cdn}; seven validators instead of four raised the chain's {chain_browsing}. "
-        "When half of the visitors bought, four web servers instead of two gave "
-        f"{web}, and seven validators {chain_ordering}. Validators share the reads, "
-        "but each executes every order."
+        "**With a CDN, PostgreSQL scales further for browsing.** The CDN raised its "
+        f"throughput {cdn}; seven validators instead of four raised the chain's "
+        f"{chain}."
     )
 
 
@@ -208,32 +202,42 @@ def machine_losses_under_load(run: RunResult) -> list[FaultExperiment]:
     return sorted(losses, key=lambda experiment: experiment.share_of_peak or 0.0)
 
 
-def failed_or_late_share(experiment: FaultExperiment, name: str) -> float:
-    """Return the share of a target's buyers who got no order within the latency limit
-    after a fault. Raises BenchError if the target has no valid trial with buyers.
+def outages_with_buyers(experiment: FaultExperiment) -> list[Outage]:
+    """Return the worst outage of PostgreSQL and of the chain. Raises BenchError if one
+    has no valid trial with buyers.
     """
-    outage = experiment.worst_outage(name)
-    if outage is None or not outage.impact.buyer_count:
-        raise _outdated(f"{name} has no valid trial of `{experiment.load_name}`")
-    return outage.impact.failed_or_late_buyer_count / outage.impact.buyer_count
+    outages = filter(None, map(experiment.worst_outage, FAILOVER_TARGETS))
+    found = [outage for outage in outages if outage.impact.buyer_count]
+    if len(found) < len(FAILOVER_TARGETS):
+        raise _outdated(f"a target has no valid trial of `{experiment.load_name}`")
+    return found
+
+
+def delayed_share(outage: Outage) -> float:
+    """Return the share of buyers who were served later than the latency limit."""
+    return outage.slow_buyer_count / outage.impact.buyer_count
+
+
+def _whole_percent(share: float) -> str:
+    return f"{100 * share:.0f} %"
 
 
 def _busy_shop_finding(run: RunResult) -> str:
-    def texts(loss: FaultExperiment) -> list[str]:
-        shares = (failed_or_late_share(loss, name) for name in FAILOVER_TARGETS)
-        percentages = (f"{100 * share:.0f} %" for share in shares)
-        return [format_percent(loss.share_of_peak), *percentages]
+    def delayed_texts(loss: FaultExperiment) -> list[str]:
+        return [_whole_percent(delayed_share(o)) for o in outages_with_buyers(loss)]
 
-    moderate, high = map(texts, machine_losses_under_load(run))
-    load, database, chain = moderate
-    high_load, busy_database, busy_chain = high
+    moderate, high = machine_losses_under_load(run)
+    database, chain = delayed_texts(high)
+    worst = outages_with_buyers(high)[0]
+    failed = _whole_percent(worst.failed_buyer_count / worst.impact.buyer_count)
     limit = format_milliseconds(run.scenario.objective.order_latency_ms)
     return (
-        "**The chain handles a machine loss better at moderate load, PostgreSQL at "
-        f"high load.** At {load} of each peak, {chain} of the chain's buyers and "
-        f"{database} of PostgreSQL's failed or waited over {limit}; at {high_load}, "
-        f"{busy_chain} and {busy_database} (one trial each). Only PostgreSQL failed "
-        "orders."
+        "**After a machine loss at high load, PostgreSQL delays fewer buyers, but only "
+        f"the chain serves them all.** At {format_percent(high.share_of_peak)} of each "
+        f"peak and with those equal timeouts, PostgreSQL failed {failed} and delayed "
+        f"{database} by over {limit}; the chain delayed {chain}. At "
+        f"{format_percent(moderate.share_of_peak)}, they delayed "
+        f"{join_with_and(delayed_texts(moderate))}, and failed none (one trial each)."
     )
 
 

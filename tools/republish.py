@@ -173,12 +173,17 @@ def render_index_page(runs: RunsByScenario) -> str:
 
 
 def _merged_trust_table(runs: RunsByScenario, columns: slice) -> ReportTable:
-    """Return some columns of the trust tables. Targets that agree share a row."""
+    """Return some columns of the trust tables. Targets that agree share a row, and each
+    gets its figures from the first run that has it.
+    """
     tables = [
         trust_table(run_setup(run), analyse_latency(run, run_setup(run)))
         for run in runs.values()
     ]
-    by_target = {str(row[0]): row for table in tables for row in table.rows}
+    by_target: dict[str, ReportRow] = {}
+    for table in tables:
+        for row in table.rows:
+            by_target.setdefault(str(row[0]), row)
     names_by_cells: dict[tuple[ReportCell | str, ...], list[str]] = {}
     for name, row in by_target.items():
         names_by_cells.setdefault(tuple(row[columns]), []).append(name)

@@ -12,11 +12,11 @@ from chandlery.bench.analysis.scaling import session_rate_figure
 from tools.readme_findings import (
     BROWSING_MIX,
     FAILOVER_TARGETS,
-    ORDERING_MIX,
-    failed_or_late_share,
+    delayed_share,
     failover_experiments,
     findings_blocks,
     machine_losses_under_load,
+    outages_with_buyers,
     peak_of,
     rounded,
 )
@@ -62,17 +62,10 @@ def test_six_web_servers_have_a_higher_peak_than_the_chain(runs):
 
 
 @pytest.mark.lint
-@pytest.mark.parametrize(
-    ("mix", "before", "after", "is_gain"),
-    [
-        (ORDERING_MIX, "horizontal-web-2", "horizontal-web-4", True),
-        (ORDERING_MIX, "validators-4", "validators-7", False),
-    ],
-)
-def test_each_step_of_growth_has_the_stated_effect(runs, mix, before, after, is_gain):
-    peaks = (peak_of(runs["scaling"], name, mix) for name in (after, before))
-    expected = Outcome.BETTER if is_gain else Outcome.NOT_DISTINGUISHED
-    assert compare(*map(session_rate_figure, peaks)).outcome is expected
+def test_peaks_of_the_replicated_setups_are_too_close_to_rank(runs):
+    peaks = (peak_of(runs["standard"], name) for name in FAILOVER_TARGETS)
+    comparison = compare(*map(session_rate_figure, peaks))
+    assert comparison.outcome is Outcome.NOT_DISTINGUISHED
 
 
 @pytest.mark.lint
@@ -88,19 +81,33 @@ def test_a_cdn_speeds_up_browsing_more_than_further_validators_do(runs):
 
 
 @pytest.mark.lint
-def test_load_decides_where_fewer_buyers_notice_a_machine_loss(runs):
-    better = [
-        min(FAILOVER_TARGETS, key=lambda name: failed_or_late_share(loss, name))
-        for loss in machine_losses_under_load(runs["recovery"])
-    ]
-    assert better == ["validators-4", "redundant"]
+def test_busy_postgresql_delays_fewer_buyers_after_a_machine_loss(runs):
+    busiest = machine_losses_under_load(runs["recovery"])[-1]
+    database, chain = map(delayed_share, outages_with_buyers(busiest))
+    assert chain > 2 * database  # Single trials need a wide margin.
 
 
 @pytest.mark.lint
-def test_only_the_busy_chain_serves_all_buyers_after_a_machine_loss(runs):
-    busiest = machine_losses_under_load(runs["recovery"])[-1]
-    database, chain = (busiest.worst_outage(name) for name in FAILOVER_TARGETS)
-    assert database.served_share < chain.served_share == 1
+def test_only_busy_postgresql_fails_buyers_after_a_machine_loss(runs):
+    have_failed = [
+        [outage.failed_buyer_count > 0 for outage in outages_with_buyers(loss)]
+        for loss in machine_losses_under_load(runs["recovery"])
+    ]
+    assert have_failed == [[False, False], [True, False]]
+
+
+@pytest.mark.lint
+def test_machine_losses_under_load_have_the_equal_timeouts_of_the_failover(runs):
+    def timeouts_s(experiment):
+        return {o.detection_timeout.seconds for o in outages_with_buyers(experiment)}
+
+    [equal] = [
+        timeouts
+        for timeouts in map(timeouts_s, failover_experiments(runs["standard"]))
+        if len(timeouts) == 1
+    ]
+    for loss in machine_losses_under_load(runs["recovery"]):
+        assert timeouts_s(loss) == equal
 
 
 @pytest.mark.lint

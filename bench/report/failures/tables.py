@@ -149,6 +149,7 @@ def _busy_fault_rows(run: RunSetup, fault: FaultResults) -> list[ReportRow]:
     return [
         GroupHeading(title),
         _row(served, fault, served_share_cell, lambda o: -(o.served_share or 0)),
+        _delayed_buyers_row(run, fault),
         _row(normal, fault, time_to_normal_cell, lambda o: o.time_to_normal_s or 0),
         *_failing_operations_rows(run, fault),
         [f"Offered {run.wording.rate_unit}", *map(_offered_rate_text, fault.outcomes)],
@@ -196,10 +197,9 @@ def _main_fault_rows(failures: FailureFindings, fault: FaultResults) -> list[Rep
     if any(outage.database_back_after_s is not None for outage in fault.outages):
         rows.append(_row("Database back after", fault, _database_back_cell))
     buyers = capitalized(run.wording.affected_plural)
-    slo = format_milliseconds(run.scenario.objective.order_latency_ms)
     rows += [
         _count_row(f"{buyers} not served", fault, lambda o: o.failed_buyer_count),
-        _count_row(f"{buyers} delayed over {slo}", fault, lambda o: o.slow_buyer_count),
+        _delayed_buyers_row(run, fault),
         *_lost_orders_rows(run, fault),
         _row("Component", fault, faulted_component_label),
     ]
@@ -221,6 +221,12 @@ def _main_fault_rows(failures: FailureFindings, fault: FaultResults) -> list[Rep
         label = f"Offered {run.wording.rate_unit}"
         rows.append(_row(label, fault, lambda o: format_number(o.offered_orders_per_s)))
     return [GroupHeading(title), *rows]
+
+
+def _delayed_buyers_row(run: RunSetup, fault: FaultResults) -> ReportRow:
+    slo = format_milliseconds(run.scenario.objective.order_latency_ms)
+    label = f"{capitalized(run.wording.affected_plural)} delayed over {slo}"
+    return _count_row(label, fault, lambda outage: outage.slow_buyer_count)
 
 
 def _count_row(
