@@ -54,8 +54,9 @@ class Answer(StrEnum):
 
 
 class Observation(Enum):
-    """Something that a step saw, and that supports a guess at a problem's cause."""
+    """Something that a step saw, and that helps to judge or explain a problem."""
 
+    REPEATS_WERE_APPLIED_ONCE = auto()
     STANDBY_WAS_READ = auto()
     LISTENERS_ARE_GONE = auto()
     """Connections ran LISTEN before the fault, and none did afterwards."""

@@ -117,7 +117,8 @@ def advice_for(line: ChecklistLine, problem: Problem) -> tuple[str, ...]:
             return ("Usual remedy: make all changes of a request in one transaction.",)
         if kind is ProblemKind.WRONG_ANSWER:
             return ("Usual remedy: answer 5xx while a request cannot be served.",)
-    if result.step is Step.LAGGING_STANDBY and not result.observations:
+    ran_on_two = result.operation_count and result.web_servers > 1
+    if result.step is Step.LAGGING_STANDBY and ran_on_two and not result.observations:
         return (
             "No read from a standby was seen, so the lag may not be the cause.",
             REMEDY_BY_STEP[Step.TWO_SERVERS],

@@ -6,7 +6,8 @@ cause. The health checks are patient, because a busy machine must not look like 
 failure.
 
 An operation that has failed must not hide the others, nor fail every later line for the
-same reason. Later steps therefore leave it out, or keep it on the first web server.
+same reason. Later steps therefore leave it out, or keep it and all writes on the first
+web server.
 """
 
 import asyncio
@@ -334,11 +335,12 @@ class ApplicationCheck:
             return (
                 f"{reason}; the other operations passed" if session.records else reason
             )
-        broken = sorted(self._broken_invariants(Step.ONE_SERVER))
-        if broken and result.step is not Step.ONE_SERVER:
-            reason = PREREQUISITE_BY_STEP[Step.ONE_SERVER]
-            names = join_with_and([f"'{name}'" for name in broken])
-            return f"{reason}; nothing failed apart from {names}"
+        for step in (Step.ONE_SERVER, Step.TWO_SERVERS):
+            broken = sorted(self._broken_invariants(step))
+            if broken and result.step is not step:
+                reason = PREREQUISITE_BY_STEP[step]
+                names = join_with_and([f"'{name}'" for name in broken])
+                return f"{reason}; nothing failed apart from {names}"
         if result.step in DATABASE_STEPS and result.web_servers == 1:
             reason = PREREQUISITE_BY_STEP[Step.TWO_SERVERS]
             return f"{reason}; nothing failed with one"

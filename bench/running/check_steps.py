@@ -12,9 +12,9 @@ from random import Random
 
 from chandlery.bench.analysis.checklist import (
     ErrorKind,
+    Observation,
     Problem,
     ProblemKind,
-    Step,
     StepResult,
     classify_error,
     error_of,
@@ -162,6 +162,8 @@ async def repeat_writes(
             f"the repeats of {', '.join(unrepeated)} timed out, or were told to try "
             "again later; raise the application's rate limit for the check"
         )
+    if not (result.problems or result.not_tested):
+        result.observations.add(Observation.REPEATS_WERE_APPLIED_ONCE)
 
 
 def _were_all_answered(repeated: Sequence[RepeatedWrite]) -> bool:
@@ -203,8 +205,7 @@ def _sends_key(
     if not all(one.is_idempotent for one in repeated):
         return False
     was_applied_once = any(
-        result.step is Step.REPEATED_WRITE
-        and not (result.problems or result.not_tested)
+        Observation.REPEATS_WERE_APPLIED_ONCE in result.observations
         for result in earlier
     )
     return (

@@ -31,6 +31,7 @@ cards_in_memory = set()
 loans_in_memory = {}
 notices_in_memory = {}
 request_numbers = itertools.count(1)
+loan_numbers = itertools.count(1)
 database = {}
 counter_lock = asyncio.Lock()
 background_tasks = []
@@ -53,6 +54,7 @@ async def borrow(request):
         if not is_known or ("local-cards" in DEFECTS and card not in cards_in_memory):
             return web.json_response(f"unknown card {card}", status=401)
         if "local-receipts" in DEFECTS:
+            receipt = receipt or request.headers["Idempotency-Key"]
             loan = loans_in_memory.get(receipt)
         else:
             loan = await db.fetchval("SELECT id FROM loans WHERE receipt = $1", receipt)
@@ -165,6 +167,8 @@ async def count_loan(db):
             lent = await database["single"].fetchval("SELECT lent FROM shelf")
             await asyncio.sleep(0.01)
             await database["single"].execute("UPDATE shelf SET lent = $1", lent + 1)
+    elif "local-count" in DEFECTS:
+        await db.execute("UPDATE shelf SET lent = $1", next(loan_numbers))
     elif "lost-update" in DEFECTS:
         lent = await db.fetchval("SELECT lent FROM shelf")
         await asyncio.sleep(0.01)

@@ -147,6 +147,36 @@ def test_no_line_passes_without_an_invariant_that_fails_on_one_server(
     assert "nothing failed apart from 'no loans'" in output
 
 
+@pytest.mark.long
+def test_no_later_line_passes_without_an_invariant_that_fails_on_two_servers(
+    compare, monkeypatch
+):
+    first, second, *_ = check.STAGES
+    stages = [
+        replace(first, steps=(Step.ONE_SERVER,)),
+        replace(second, steps=(Step.TWO_SERVERS, Step.CONCURRENT_WRITES)),
+    ]
+    monkeypatch.setattr(check, "STAGES", stages)
+    _, output = compare("--scenario=check", defects="local-count")
+    assert lines_with("failed") == {"two_web_servers"}
+    assert lines_with("passed") == {"one_server"}
+    assert "nothing failed apart from 'all loans are counted'" in output
+
+
+@pytest.mark.long
+def test_broken_invariant_does_not_excuse_a_duplicate_on_two_servers(
+    compare, monkeypatch
+):
+    stages = [
+        replace(stage, steps=(stage.steps[0], Step.REPEATED_WRITE))
+        for stage in check.STAGES[:2]
+    ]
+    monkeypatch.setattr(check, "STAGES", stages)
+    workload = f"{WITHOUT_KEY}\n    invariants = {{'no loans': 'SELECT id FROM loans'}}"
+    compare("--scenario=check", defects="local-receipts", workload=workload)
+    assert checklist()["repeated_write"]["status"] == "failed"
+
+
 @pytest.mark.system
 def test_occasional_error_fails_on_one_server_and_quotes_the_logs(compare, monkeypatch):
     run_only(monkeypatch)

@@ -153,8 +153,21 @@ def test_only_an_interrupted_request_is_blamed_on_the_shutdown(kind):
 
 @pytest.mark.parametrize("step", [Step.LAGGING_STANDBY, Step.SIMULTANEOUS_START])
 def test_failure_that_a_line_did_not_cause_gets_the_remedy_for_two_servers(step):
-    result = StepResult(step, 2, problems=[Problem(ProblemKind.ERROR, "home", "")])
+    result = StepResult(step, 2, 40, [Problem(ProblemKind.ERROR, "home", "")])
     assert "state that outlives a request" in details_of(result)
+
+
+@pytest.mark.parametrize(
+    ("kind", "web_servers", "operation_count"),
+    [(ProblemKind.SETUP, 2, 0), (ProblemKind.START, 2, 0), (ProblemKind.ERROR, 1, 40)],
+)
+def test_failure_with_standbys_is_blamed_on_two_servers_only_if_both_served(
+    kind, web_servers, operation_count
+):
+    problems = [Problem(kind, "home", "")]
+    result = StepResult(Step.LAGGING_STANDBY, web_servers, operation_count, problems)
+    assert "state that outlives a request" not in details_of(result)
+    assert "primary" in details_of(result)
 
 
 def test_excused_errors_of_every_target_are_shown_on_a_line_that_passes():
