@@ -311,8 +311,8 @@ class NodeChain(Chain):
             return None
         height, position = location
         block = await self._load_block(height)
-        if block is None and height < self._store.oldest:
-            return None
+        if block is None and self.locate_transaction(transaction_hash) is None:
+            return None  # It was pruned meanwhile. Pruning deletes index entries first.
         raw_txs = block.block.transactions[position : position + 1] if block else ()
         if block and raw_txs and keccak256(raw_txs[0]) == transaction_hash:
             return block, position

@@ -242,6 +242,32 @@ async def test_rebuilt_index_includes_blocks_retained_after_pruning(folder, hist
             assert receipt["blockNumber"] == hex(height)
 
 
+@pytest.mark.parametrize(
+    "damage", ["height = 6", "height = 500", "height = 9000", "position = 7"]
+)
+async def test_damaged_location_of_a_transaction_is_an_error(folder, history, damage):
+    await prune(folder, **PRUNING)
+    async with opened(folder, **PRUNING) as node:
+        pruned, kept = (transaction_of(history, height) for height in (20, HEIGHT))
+        assert await rpc(node, "eth_getTransactionReceipt", pruned) is None
+        with closing(sqlite3.connect(folder / "blocks" / "index.db")) as index, index:
+            change = f"UPDATE transactions SET {damage} WHERE height = {HEIGHT}"
+            assert index.execute(change).rowcount
+        with pytest.raises(StorageFailed, match="transaction index is damaged"):
+            await node.chain.block_containing(bytes.fromhex(kept[2:]))
+
+
+async def test_transaction_that_is_pruned_during_its_lookup_is_not_found(
+    folder, history, monkeypatch
+):
+    await prune(folder, **PRUNING)
+    async with opened(folder, **PRUNING) as node:
+        locations = iter([(20, 0), None])
+        monkeypatch.setattr(node.chain, "locate_transaction", lambda _: next(locations))
+        sent = bytes.fromhex(transaction_of(history, 20)[2:])
+        assert await node.chain.block_containing(sent) is None
+
+
 async def test_starting_a_pruned_node_without_state_fails_with_advice_to_restore(
     folder,
 ):
