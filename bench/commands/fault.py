@@ -131,9 +131,15 @@ async def _on_loop_disks(
                 storage.loop_disks[name] = disk
 
     async def move_back() -> None:
+        errors = []
         async with processes.stopped(control, list(storage.loop_disks)):
             for disk in storage.loop_disks.values():
-                await asyncio.to_thread(disk.move_back)
+                try:
+                    await asyncio.to_thread(disk.move_back)
+                except BenchError as error:
+                    errors.append(str(error))
+            if errors:
+                raise BenchError("\n".join(errors))
 
     try:
         print(f"restarting {', '.join(names)} on loop devices", file=sys.stderr)

@@ -412,9 +412,15 @@ async def _cut_power(fault: FaultInjection) -> None:
             for name in servers:
                 storage.cut_power(name)
             await _stop_processes(ProcessFaultKind.KILL, fault)
-        for name in servers:
-            evidence = await asyncio.to_thread(storage.restore_power, name)
-            fault.report.evidence.append(evidence)
+        # A disk that fails to restart must not leave the others without power.
+        async with AsyncExitStack() as restarts:
+            for name in reversed(servers):
+                restarts.push_async_callback(_restore_power, fault, name)
+
+
+async def _restore_power(fault: FaultInjection, name: str) -> None:
+    evidence = await asyncio.to_thread(_storage_of(fault).restore_power, name)
+    fault.report.evidence.append(evidence)
 
 
 def _resume_if_alive(process: psutil.Process) -> None:

@@ -126,13 +126,24 @@ class LoopDisk:
             return is_lost
 
     def move_back(self) -> None:
-        """Put the disk's content into an ordinary folder again, and remove the disk."""
+        """Put the disk's content into an ordinary folder again, and remove the disk.
+        After an error, the disk remains, and the message says how to reach its data.
+        """
         with self._lock:
             copy = self.folder.with_name(f".{self.folder.name}.copy")
-            self._run("cp", "-aT", self.folder, copy)
-            flush_tree(copy)
-            self._unmount()
-            rename_durably(copy, self.folder)
+            try:
+                if not self.folder.is_mount():
+                    raise BenchError(f"the disk of {self.folder} is not mounted")
+                self._run("cp", "-aT", self.folder, copy)
+                flush_tree(copy)
+                self._unmount()
+                rename_durably(copy, self.folder)
+            except (BenchError, OSError) as error:
+                raise BenchError(
+                    f"{error}; its data is in the file system image {self._image}. "
+                    "Once no program uses that, mount it with `mount -o loop`, and "
+                    f"copy its content to {self.folder}"
+                ) from error
             self._image.unlink()
 
     def close(self) -> None:

@@ -88,6 +88,25 @@ def test_power_cut_keeps_flushed_writes_and_drops_the_others(disk):
     assert contents == {"earlier": "from before", "log": "flushed;"}
 
 
+@needs_loop_disk
+def test_disk_that_is_not_released_keeps_its_data_and_says_where(disk, monkeypatch):
+    monkeypatch.setattr("chandlery.bench.faults.loop_disk.RELEASE_TIMEOUT_S", 0.2)
+    disk.mount()
+    script = 'cd "$0" && echo using && read _'
+    argv = ["unshare", "--mount", "sh", "-c", script, disk.folder]
+    with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as user:
+        assert user.stdout.readline() == b"using\n"
+        disk.cut_power()
+        with pytest.raises(BenchError, match="another program still uses the disk"):
+            disk.restore_power()
+        image = disk.folder.with_name("image")
+        with pytest.raises(BenchError, match=f"file system image {image}"):
+            disk.move_back()
+    wait_until_nothing_is_left(disk.folder)
+    subprocess.run(["mount", "-o", "loop", image, disk.folder], check=True)
+    assert (disk.folder / "earlier").read_text() == "from before"
+
+
 def test_power_is_cut_only_on_the_disks_own_device(disk, monkeypatch):
     calls = []
     fake_fcntl = SimpleNamespace(ioctl=lambda *arguments: calls.append(arguments))
