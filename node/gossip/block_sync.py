@@ -104,7 +104,7 @@ MAX_BUFFERED_BLOCKS = 512
 MAX_BUFFERED_BYTES = 32_000_000
 MAX_BACKOFF_MS = 8_000
 """The longest delay before a failed peer is asked again. A node with only one peer can
-stay behind for this long after its link has recovered.
+stay behind for this long, plus a request's timeout, after its link has recovered.
 """
 
 
