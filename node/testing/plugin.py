@@ -496,12 +496,13 @@ def hide_library_traceback_frames() -> Iterator[None]:
 
     These frames do not help to debug a test. `--full-trace` still shows them.
     """
-    namespaces = [
-        vars(module)
+    # A module that was also imported under a former name is listed twice.
+    modules = {
+        module
         for name, module in list(sys.modules.items())
         if name.startswith(MODULES_HIDDEN_FROM_TRACEBACKS)
-        and "__tracebackhide__" not in vars(module)
-    ]
+    }
+    namespaces = [vars(one) for one in modules if "__tracebackhide__" not in vars(one)]
     for namespace in namespaces:
         namespace["__tracebackhide__"] = True
     try:
