@@ -54,6 +54,18 @@ SUCCESSORS = {
 """Names whose spelling is now used for something else."""
 
 
+def resolve_if_built(name):
+    """Return None for what needs the native executor if that is missing. CI always
+    builds it.
+    """
+    try:
+        return resolve_name(name)
+    except ModuleNotFoundError as error:
+        if error.name == "chandlery_native" and "native" in name:
+            return None
+        raise
+
+
 def missing_from_star_import(path, names):
     imported = {}
     exec(f"from {path} import *", imported)
@@ -75,13 +87,8 @@ def test_symbols_of_earlier_releases_still_import_from_their_original_modules(
     for line in RELEASED:
         path, *names = line.split()
         if path.split(".")[0] == room:
-            try:
-                module = import_module(path)
-            except ModuleNotFoundError as error:
-                # These modules need Rust to build. CI always builds them.
-                if error.name == "chandlery_native" and "native" in path:
-                    continue
-                raise
+            if (module := resolve_if_built(f"{path}:")) is None:
+                continue
             missing += [f"{path}.{name}" for name in names if not hasattr(module, name)]
             for spelling in (path, to_installed_path(path)):
                 missing += missing_from_star_import(spelling, names)
@@ -161,7 +168,9 @@ def test_every_alias_of_a_renamed_class_member_resolves_to_an_existing_member():
     missing = []
     for old, new in map(str.split, ROWS):
         if "." in old.partition(":")[2]:
-            owner = resolve_name(to_installed_path(old.rpartition(".")[0]))
+            owner = resolve_if_built(to_installed_path(old.rpartition(".")[0]))
+            if owner is None:
+                continue
             name = new.rpartition(".")[2]
             # Instance attributes exist only in the source of the class.
             if not hasattr(owner, name) and not re.search(

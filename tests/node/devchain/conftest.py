@@ -18,7 +18,7 @@ def executor(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) ->
     """Select the executor for this run of the test."""
     kind: str = request.param
     if find_spec(MODULES[kind]) is None:
-        pytest.skip(f"the executor {kind} is not installed")
+        pytest.skip(f"the {kind} executor is not installed")
     monkeypatch.setattr(asking, "EXECUTOR", [kind])
     return kind
 

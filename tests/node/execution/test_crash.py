@@ -98,7 +98,7 @@ def written(tmp_path_factory: pytest.TempPathFactory) -> tuple[list[bytes], Addr
 def test_state_reopens_at_a_committed_block_after_sigkill(
     tmp_path, written, kind, kills
 ):
-    pytest.importorskip(MODULES[kind], reason=f"the executor {kind} is not installed")
+    pytest.importorskip(MODULES[kind], reason=f"the {kind} executor is not installed")
     blocks, at = written
     rng = random.Random(7)
     hits = 0

@@ -24,6 +24,7 @@ def test_automatic_executor_selection_prefers_native_and_falls_back_to_py_evm(
     monkeypatch,
 ):
     monkeypatch.setattr(select, "find_spec", without())
+    monkeypatch.setattr(select, "_is_native_executor_outdated", lambda: False)
     assert choose_executor("auto") == "native"
     monkeypatch.setattr(select, "find_spec", without("chandlery_native"))
     assert choose_executor("auto") == "pyevm"
