@@ -11,7 +11,9 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -22,6 +24,7 @@ from chandlery.common.ports import find_free_ports
 from chandlery.common.processes.supervisor import kill_leftover_processes
 from chandlery.node.compiled import loading
 from chandlery.node.networks.layout import update_node_toml
+from chandlery.node.storage.block_store import TransactionIndex
 from chandlery.node.storage.keystore import read_node_key_address
 from chandlery.node.storage.snapshot_file import read_manifest
 from tests.central_baseline.test_lost_data import place_order, running
@@ -119,6 +122,29 @@ def test_disk_restarts_once_another_namespace_has_released_it(disk):
     with subprocess.Popen(argv, stdout=subprocess.PIPE) as container:
         assert container.stdout.readline() == b"using\n"
         assert changed_by_power_cut(disk) == []
+
+
+def test_pruned_transactions_stay_out_of_the_index_after_a_power_cut(disk):
+    path, tx_hash = disk.folder / "index.db", bytes(32)
+    with closing(TransactionIndex(path)) as index:
+        header = SimpleNamespace(number=1, digest=bytes(32))
+        index.stage_block_transactions(header, (tx_hash,))
+        index.flush()
+    # The process ends without closing the index, because that would flush it.
+    code = f"""
+import os, pathlib
+from chandlery.node.storage.block_store import TransactionIndex
+index = TransactionIndex(pathlib.Path({str(path)!r}))
+assert index.locate_transaction({tx_hash}) == (1, 0)
+index.remove_pruned_transactions([{tx_hash}], 2)
+os._exit(0)
+"""
+    subprocess.run([sys.executable, "-c", code], check=True)
+    disk.cut_power()
+    assert disk.restore_power()
+    with closing(TransactionIndex(path)) as index:
+        assert not index.was_lost
+        assert index.locate_transaction(tx_hash) is None
 
 
 def test_files_of_offline_commands_survive_a_power_cut(disk, monkeypatch):

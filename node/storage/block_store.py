@@ -443,9 +443,16 @@ class TransactionIndex:
     ) -> None:
         """Remove the transactions of pruned blocks, which are below the height
         `oldest`, from the index. Raises StorageFailed.
+
+        The removal survives a power loss, because an entry that outlived its block
+        would count as damage.
         """
         removed: list[bytes] = []
-        with ExitStack() as commit, sqlite_transaction(self._writer, self._path):
+        with (
+            self._durable_commits(),
+            ExitStack() as commit,
+            sqlite_transaction(self._writer, self._path),
+        ):
             self.flushed_coverage._replace(first_height=oldest).save(self._writer)
             for start in range(0, len(hashes), MAX_SQL_PARAMETERS):
                 batch = hashes[start : start + MAX_SQL_PARAMETERS]
@@ -460,6 +467,15 @@ class TransactionIndex:
     def close(self) -> None:
         """Close the file."""
         self._exit_stack.close()
+
+    @contextmanager
+    def _durable_commits(self) -> Iterator[None]:
+        with translate_sqlite_errors(self._path):
+            self._writer.execute("PRAGMA synchronous = FULL")
+            try:
+                yield
+            finally:
+                self._writer.execute("PRAGMA synchronous = NORMAL")
 
     def _insert_transaction_locations(
         self, blocks: list[tuple[int, tuple[Hash32, ...]]]
