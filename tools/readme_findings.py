@@ -46,6 +46,7 @@ NAME_BY_TARGET = {
 FAILOVER_TARGETS = ("redundant", "validators-4")
 REPLICATED_DATABASE_TARGETS = ("redundant", "replicated-web-6")
 FAILOVER_TRIAL_PREFIX = "node failure"
+ORDERING_MIX = "orders only"
 BROWSING_MIX = "mostly browsing"
 RunsByScenario = Mapping[str, RunResult]
 
@@ -171,11 +172,15 @@ def _outcome_text(effect: DisasterEffect | None) -> str:
 
 
 def _performance_finding(run: RunResult) -> str:
-    larger = _peak_text(target_named(run, "replicated-web-6"))
+    larger = rounded(peak_of(run, "replicated-web-6").orders_per_s)
+    database, chain = (
+        rounded(peak_of(run, name, ORDERING_MIX).orders_per_s)
+        for name in FAILOVER_TARGETS
+    )
     return (
         "**PostgreSQL has the lower latency**, because validators vote on every block. "
-        "The two replicated peaks are too close to rank, but further web servers raise "
-        f"PostgreSQL's to {larger}."
+        "Its peak and the chain's are too close to rank, but it leads with six web "
+        f"servers ({larger} orders/s) or with orders only ({database} against {chain})."
     )
 
 
@@ -213,18 +218,13 @@ def outages_with_buyers(experiment: FaultExperiment) -> list[Outage]:
     return found
 
 
-def delayed_share(outage: Outage) -> float:
-    """Return the share of buyers who were served later than the latency limit."""
-    return outage.slow_buyer_count / outage.impact.buyer_count
-
-
 def _whole_percent(share: float) -> str:
     return f"{100 * share:.0f} %"
 
 
 def _busy_shop_finding(run: RunResult) -> str:
     def delayed_texts(loss: FaultExperiment) -> list[str]:
-        return [_whole_percent(delayed_share(o)) for o in outages_with_buyers(loss)]
+        return [_whole_percent(o.delayed_share or 0) for o in outages_with_buyers(loss)]
 
     moderate, high = machine_losses_under_load(run)
     database, chain = delayed_texts(high)
@@ -233,11 +233,11 @@ def _busy_shop_finding(run: RunResult) -> str:
     limit = format_milliseconds(run.scenario.objective.order_latency_ms)
     return (
         "**After a machine loss at high load, PostgreSQL delays fewer buyers, but only "
-        f"the chain serves them all.** At {format_percent(high.share_of_peak)} of each "
-        f"peak and with those equal timeouts, PostgreSQL failed {failed} and delayed "
+        f"the chain serves all.** At {format_percent(high.share_of_peak)} of each peak "
+        f"in `recovery`, with equal timeouts, PostgreSQL failed {failed} and delayed "
         f"{database} by over {limit}; the chain delayed {chain}. At "
         f"{format_percent(moderate.share_of_peak)}, they delayed "
-        f"{join_with_and(delayed_texts(moderate))}, and failed none (one trial each)."
+        f"{join_with_and(delayed_texts(moderate))} (one trial each)."
     )
 
 

@@ -217,6 +217,12 @@ class Outage:
         return self.impact.failed_or_late_buyer_count - self.failed_buyer_count
 
     @property
+    def delayed_share(self) -> float | None:
+        """The share of buyers who were served too late, or None without buyers."""
+        total = self.impact.buyer_count
+        return self.slow_buyer_count / total if total else None
+
+    @property
     def periods_outside_slo_s(self) -> Sequence[TimeInterval]:
         """The periods outside the SLO, in seconds since the injection. Results of
         earlier releases kept only the longest one.

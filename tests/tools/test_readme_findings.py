@@ -12,7 +12,7 @@ from chandlery.bench.analysis.scaling import session_rate_figure
 from tools.readme_findings import (
     BROWSING_MIX,
     FAILOVER_TARGETS,
-    delayed_share,
+    ORDERING_MIX,
     failover_experiments,
     findings_blocks,
     machine_losses_under_load,
@@ -62,10 +62,15 @@ def test_six_web_servers_have_a_higher_peak_than_the_chain(runs):
 
 
 @pytest.mark.lint
-def test_peaks_of_the_replicated_setups_are_too_close_to_rank(runs):
-    peaks = (peak_of(runs["standard"], name) for name in FAILOVER_TARGETS)
-    comparison = compare(*map(session_rate_figure, peaks))
-    assert comparison.outcome is Outcome.NOT_DISTINGUISHED
+@pytest.mark.parametrize(
+    ("mix", "outcome"),
+    [(None, Outcome.NOT_DISTINGUISHED), (ORDERING_MIX, Outcome.BETTER)],
+)
+def test_replicated_postgresql_leads_the_chain_only_with_orders_alone(
+    runs, mix, outcome
+):
+    peaks = (peak_of(runs["standard"], name, mix) for name in FAILOVER_TARGETS)
+    assert compare(*map(session_rate_figure, peaks)).outcome is outcome
 
 
 @pytest.mark.lint
@@ -83,7 +88,7 @@ def test_a_cdn_speeds_up_browsing_more_than_further_validators_do(runs):
 @pytest.mark.lint
 def test_busy_postgresql_delays_fewer_buyers_after_a_machine_loss(runs):
     busiest = machine_losses_under_load(runs["recovery"])[-1]
-    database, chain = map(delayed_share, outages_with_buyers(busiest))
+    database, chain = (o.delayed_share for o in outages_with_buyers(busiest))
     assert chain > 2 * database  # Single trials need a wide margin.
 
 
@@ -97,17 +102,10 @@ def test_only_busy_postgresql_fails_buyers_after_a_machine_loss(runs):
 
 
 @pytest.mark.lint
-def test_machine_losses_under_load_have_the_equal_timeouts_of_the_failover(runs):
-    def timeouts_s(experiment):
-        return {o.detection_timeout.seconds for o in outages_with_buyers(experiment)}
-
-    [equal] = [
-        timeouts
-        for timeouts in map(timeouts_s, failover_experiments(runs["standard"]))
-        if len(timeouts) == 1
-    ]
+def test_machine_losses_under_load_have_equal_timeouts(runs):
     for loss in machine_losses_under_load(runs["recovery"]):
-        assert timeouts_s(loss) == equal
+        database, chain = (o.detection_timeout for o in outages_with_buyers(loss))
+        assert database.seconds == chain.seconds
 
 
 @pytest.mark.lint

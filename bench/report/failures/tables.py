@@ -149,7 +149,7 @@ def _busy_fault_rows(run: RunSetup, fault: FaultResults) -> list[ReportRow]:
     return [
         GroupHeading(title),
         _row(served, fault, served_share_cell, lambda o: -(o.served_share or 0)),
-        _delayed_buyers_row(run, fault),
+        _row(_delayed_label(run), fault, _delayed_cell, lambda o: o.delayed_share or 0),
         _row(normal, fault, time_to_normal_cell, lambda o: o.time_to_normal_s or 0),
         *_failing_operations_rows(run, fault),
         [f"Offered {run.wording.rate_unit}", *map(_offered_rate_text, fault.outcomes)],
@@ -199,7 +199,7 @@ def _main_fault_rows(failures: FailureFindings, fault: FaultResults) -> list[Rep
     buyers = capitalized(run.wording.affected_plural)
     rows += [
         _count_row(f"{buyers} not served", fault, lambda o: o.failed_buyer_count),
-        _delayed_buyers_row(run, fault),
+        _count_row(_delayed_label(run), fault, lambda o: o.slow_buyer_count),
         *_lost_orders_rows(run, fault),
         _row("Component", fault, faulted_component_label),
     ]
@@ -223,10 +223,14 @@ def _main_fault_rows(failures: FailureFindings, fault: FaultResults) -> list[Rep
     return [GroupHeading(title), *rows]
 
 
-def _delayed_buyers_row(run: RunSetup, fault: FaultResults) -> ReportRow:
+def _delayed_label(run: RunSetup) -> str:
     slo = format_milliseconds(run.scenario.objective.order_latency_ms)
-    label = f"{capitalized(run.wording.affected_plural)} delayed over {slo}"
-    return _count_row(label, fault, lambda outage: outage.slow_buyer_count)
+    return f"{capitalized(run.wording.affected_plural)} delayed over {slo}"
+
+
+def _delayed_cell(outage: Outage) -> ReportCell | None:
+    share = outage.delayed_share
+    return None if share is None else percent_cell(share)
 
 
 def _count_row(
