@@ -141,8 +141,8 @@ class LoopDisk:
             except (BenchError, OSError) as error:
                 raise BenchError(
                     f"{error}; its data is in the file system image {self._image}. "
-                    "Once no program uses that, mount it with `mount -o loop`, and "
-                    f"copy its content to {self.folder}"
+                    f"Stop the servers, make sure that {self.folder} is unmounted, and "
+                    "copy the image's content there; `mount -o loop` opens the image"
                 ) from error
             self._image.unlink()
 
