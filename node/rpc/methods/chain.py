@@ -404,6 +404,8 @@ class ChainMethods:
           that was dropped because the validators disagree about its result.
         - `slow_transactions`: the `hash`, `height` and `budget_ms` of each transaction
           that exceeded its CPU time budget in the last ten minutes.
+        - `damage`: how many damaged items were `found`, were `repaired` and remain
+          `unrepaired`, the current `problems`, and the number of completed `scrubs`.
         - `settings`, `next_settings`: the settings that `chandlery changes` controls,
           and their scheduled change or null.
         - `continued`: the records of `chandlery genesis continue`.
