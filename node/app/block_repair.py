@@ -21,6 +21,7 @@ from itertools import count
 from typing import Any
 
 from chandlery.common.ethereum import rlp
+from chandlery.common.timing import TokenBucket
 from chandlery.node.chain.binding import validate_body
 from chandlery.node.chain.block import EMPTY_RLP_LIST, MAX_TRANSACTIONS_PER_BLOCK, Block
 from chandlery.node.driver.heads import FinalBlock
@@ -51,6 +52,10 @@ from chandlery.node.storage.checked_store import (
     CheckedBlockStore,
 )
 from chandlery.node.transport.limits import MAX_FRAME_BYTES
+from chandlery.node.transport.rate_limits import (
+    DATA_REQUEST_TOKEN_COST,
+    MAX_PEER_FRAMES_PER_S,
+)
 
 log = logging.getLogger("chandlery")
 
@@ -60,6 +65,10 @@ REQUEST_TIMEOUT_S = 3.0
 MAX_REQUEST_TIMEOUT_S = 24.0
 """A peer's timeout doubles up to this limit whenever it expires, because a large block,
 a slow link or a busy peer would otherwise fail every time.
+"""
+MAX_REQUESTS_PER_S = MAX_PEER_FRAMES_PER_S / DATA_REQUEST_TOKEN_COST / 4
+"""A peer bans a node that keeps exceeding its rate limit. Repairs use a quarter of that
+limit, and leave the rest to consensus and gossip.
 """
 MAX_COPY_BYTES = MAX_FRAME_BYTES - 1_000
 MAX_RECEIPTS_BYTES = 128 << 20
@@ -91,6 +100,7 @@ class BlockRepairer:
         self._run_on_disk_thread = run_on_disk_thread
         self._executor = executor
         self._request_ids = count(FIRST_REQUEST_ID)
+        self._rate_limiter = TokenBucket(MAX_REQUESTS_PER_S)
         self._awaited: tuple[Address, int, asyncio.Future[BlockCopy]] | None = None
         self._uploads: dict[Address, asyncio.Task[None]] = {}
         self._failure_counts: dict[Address, int] = {}
@@ -187,6 +197,7 @@ class BlockRepairer:
         return True
 
     async def _fetch_block(self, peer: PeerInfo, height: int) -> FinalBlock | None:
+        await asyncio.sleep(self._rate_limiter.take_with_overdraft(1))
         request_id = next(self._request_ids)
         answer: asyncio.Future[BlockCopy] = asyncio.get_running_loop().create_future()
         self._awaited = peer.address, request_id, answer
@@ -231,7 +242,12 @@ class BlockRepairer:
         header = block.header
         if header.number != height:
             raise ValueError("it is another block")
-        self._store.validate_finality(header, copy.certificate)
+        validators = self._store.validators_after(header)
+        if validators is None:
+            validators = decode_validator_set(copy.validators)
+            if validators.digest != header.extra_data:
+                raise ValueError("the validator set is not the one in its header")
+        self._store.validate_finality(header, copy.certificate, validators)
         validate_body(block, copy.block, root_of=ordered_trie_root)
         receipts: tuple[bytes, ...] = ()
         if block.transactions:
@@ -241,11 +257,6 @@ class BlockRepairer:
                 or self._compute_receipts(block)
             )
         validate_body(block, receipts=receipts, root_of=ordered_trie_root)
-        validators = self._store.validators_after(header)
-        if validators is None:
-            validators = decode_validator_set(copy.validators)
-            if validators.digest != header.extra_data:
-                raise ValueError("the validator set is not the one in its header")
         return FinalBlock(block, receipts, validators, (), copy.block, copy.certificate)
 
     def _compute_receipts(self, block: Block) -> tuple[bytes, ...]:

@@ -76,11 +76,11 @@ MAX_FLIPPED_BITS_IN_STORE_ID = 8
 """Two random ids of 128 bits never differ this little."""
 MAX_CERTIFICATE_BYTES_PER_READ = 128 * 65
 """Limits the signatures that one read for a peer verifies on the event loop."""
-HAS_ALL_PREIMAGES_SQL = """
-SELECT count(rowid) = (SELECT count(*) FROM preimages WHERE digest >= x'')
-FROM preimages NOT INDEXED
+HAS_ALL_ROWS_SQL = """
+SELECT count(rowid) = (SELECT count(*) FROM {table} WHERE digest >= x'')
+FROM {table} NOT INDEXED
 """
-"""Compares the table of preimages with its index, because either may lose a row."""
+"""Compares a table with its index of hashes, because either may lose a row."""
 INDEXED_HEIGHTS_SQL = "FROM blocks WHERE digest >= x'' AND +height BETWEEN ?1 AND ?2"
 """The heights in a range, as the index of block hashes lists them."""
 UNINDEXED_HEIGHTS_SQL = f"""
@@ -132,7 +132,7 @@ class CheckedBlockStore(SqliteBlockStore):
             self._check_all_blocks_indexed()
             self._block_hashes = HashBuckets(self._fetch_rows, "blocks", "digest")
             self._preimage_hashes = HashBuckets(self._fetch_rows, "preimages", "digest")
-            [(has_all_preimages,)] = self._fetch_rows(HAS_ALL_PREIMAGES_SQL)
+            has_all_preimages = self._has_all_rows("preimages")
             on_error.pop_all()
         if self._transaction_index.was_lost and self._head:
             self.transaction_index_error()
@@ -174,6 +174,9 @@ class CheckedBlockStore(SqliteBlockStore):
                 if not self.is_row_missing(height):
                     raise self._database_error("its index of block hashes is wrong")
                 self._record(BLOCK, f"block {height} is missing", height)
+
+    def _has_all_rows(self, table: str) -> bool:
+        return self._fetch_rows(HAS_ALL_ROWS_SQL.format(table=table)) == [(1,)]
 
     def append(self, final: FinalBlock) -> None:
         with self._block_hashes.writing([final.header.digest]):
@@ -460,6 +463,8 @@ class CheckedBlockStore(SqliteBlockStore):
     def check_other_tables(self) -> Iterator[None]:
         """Verify all that is not a final block, and yield after each bounded step."""
         self.evidence()
+        if not self._has_all_rows("evidence"):
+            raise self._database_error("its index of evidence is wrong")
         for digest in list(self._prepared_block_heights_by_hash):
             self.body(Hash32(digest))
             yield
@@ -501,9 +506,14 @@ class CheckedBlockStore(SqliteBlockStore):
                     return receipts
         return None
 
-    def validate_finality(self, header: Header, certificate: bytes) -> None:
+    def validate_finality(
+        self, header: Header, certificate: bytes, next_validators: ValidatorSet
+    ) -> None:
         """Raise ValueError unless the validators after the preceding stored block have
         certified this header. Raises StorageFileCorrupt if that block is damaged.
+
+        `next_validators` is the set that the header names. It stands in for a set that
+        the store has lost, if the preceding block names it too.
         """
         query = "SELECT max(height) FROM blocks WHERE height < ?"
         [(lower,)] = self._fetch_rows(query, header.number)
@@ -511,6 +521,8 @@ class CheckedBlockStore(SqliteBlockStore):
             lower = header.number - 1
         parent = self.header_at(lower or 0) or self.genesis.header
         validators = self.validators_after(parent)
+        if validators is None and next_validators.digest == parent.extra_data:
+            validators = next_validators
         if validators is None:
             raise self._block_error(parent.number, "its validator set is missing")
         if parent.number == header.number - 1 and parent.digest != header.parent_hash:
@@ -577,7 +589,7 @@ class CheckedBlockStore(SqliteBlockStore):
                 # Most blocks keep the validator set, which saves reading the parent.
                 self._validate_certificate(header, row[3], validators)
             except CertificateError:
-                self.validate_finality(header, row[3])
+                self.validate_finality(header, row[3], validators)
         except DECODING_ERRORS as error:
             raise self._block_error(height, error) from error
         return FinalBlock(block, receipts, validators, (), encoded, row[3])

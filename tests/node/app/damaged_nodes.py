@@ -11,12 +11,15 @@ import os
 import random
 import shutil
 import signal
+import sqlite3
 import subprocess
 import sys
+import tempfile
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
+from functools import wraps
 from pathlib import Path
 from threading import Lock
 from typing import Any
@@ -69,10 +72,13 @@ def flip_bit(path: Path, chance: random.Random) -> None:
 
 
 def zero_page(path: Path, chance: random.Random) -> None:
+    if page_starts := _used_pages(bytearray(path.read_bytes())):
+        zero_page_at(path, chance.choice(page_starts))
+
+
+def zero_page_at(path: Path, start: int) -> None:
     data = bytearray(path.read_bytes())
-    if page_starts := _used_pages(data):
-        start = chance.choice(page_starts)
-        data[start : start + PAGE_BYTES] = bytes(min(PAGE_BYTES, len(data) - start))
+    data[start : start + PAGE_BYTES] = bytes(min(PAGE_BYTES, len(data) - start))
     overwrite_as_a_disk_does(path, data)
 
 
@@ -98,6 +104,32 @@ def _used_pages(data: bytearray) -> list[int]:
 
 Damage = Callable[[Path, random.Random], None]
 DAMAGES: tuple[Damage, ...] = (flip_bit, zero_page, truncate, delete)
+
+
+def until_corrupt(damage: Damage) -> Damage:
+    """Repeat the damage of a database until SQLite's own check fails. A random page
+    may be unused, or have a newer copy in the write-ahead log.
+    """
+
+    @wraps(damage)
+    def repeated(path: Path, chance: random.Random) -> None:
+        assert _passes_integrity_check(path)
+        while _passes_integrity_check(path):
+            damage(path, chance)
+
+    return repeated
+
+
+def _passes_integrity_check(path: Path) -> bool:
+    with tempfile.TemporaryDirectory() as folder:
+        # Opening the original would move its write-ahead log into the database.
+        copy = shutil.copytree(path.parent, Path(folder) / "copy") / path.name
+        with closing(sqlite3.connect(copy)) as database:
+            try:
+                [(result,)] = database.execute("PRAGMA integrity_check(1)")
+            except sqlite3.DatabaseError:
+                return False
+    return result == "ok"
 
 
 class Forker:

@@ -25,6 +25,7 @@ from chandlery.node.cli.main import main
 from chandlery.node.execution.select import choose_executor
 from tests.node.app.damaged_nodes import (
     DAMAGES,
+    PAGE_BYTES,
     PEER,
     VICTIM,
     Damage,
@@ -35,7 +36,9 @@ from tests.node.app.damaged_nodes import (
     flip_bit,
     lose_sector,
     truncate,
+    until_corrupt,
     zero_page,
+    zero_page_at,
 )
 from tests.node.network.test_mixed_releases import check_out
 
@@ -97,12 +100,12 @@ def damage_and_restart(pair: Pair, name: str, damage: Damage) -> str:
 @pytest.mark.parametrize(
     ("executor", "is_pruned", "name", "damage"),
     [
-        (EXECUTORS[0], False, "blocks/blocks.db", truncate),
+        (EXECUTORS[0], False, "blocks/blocks.db", until_corrupt(truncate)),
         (EXECUTORS[0], False, "genesis.json", flip_bit),
         (EXECUTORS[0], False, "node.toml", flip_bit),
         (EXECUTORS[0], False, "blocks/index.db", delete),
         ("pyevm", True, "blocks/blocks.db", delete),
-        ("pyevm", True, "blocks/blocks.db", zero_page),
+        ("pyevm", True, "blocks/blocks.db", until_corrupt(zero_page)),
     ],
 )
 def test_sample_of_damaged_files_is_repaired(pairs, executor, is_pruned, name, damage):
@@ -117,6 +120,18 @@ def test_validator_with_a_damaged_safety_log_does_not_start(pair):
 @pytest.mark.timeout(3_600)
 def test_each_damage_of_each_file_is_repaired_or_explained(pairs):
     try_each_file(pairs, DAMAGES, list(product(EXECUTORS, (False, True))))
+
+
+@pytest.mark.long
+@pytest.mark.timeout(3_600)
+def test_each_zeroed_page_of_a_pruned_block_database_is_repaired_or_unused(pairs):
+    pair, name = pairs("pyevm", True), "blocks/blocks.db"
+    pair.reset()
+    outcomes = [
+        damage_and_restart(pair, name, lambda path, _, at=at: zero_page_at(path, at))
+        for at in range(0, (pair.victim / name).stat().st_size, PAGE_BYTES)
+    ]
+    assert outcomes.count("repairs") > len(outcomes) / 2
 
 
 @pytest.mark.long
@@ -183,6 +198,7 @@ def test_scrub_finds_and_repairs_every_part_of_a_block_unasked(pair):
     ("table", "column", "where", "repaired"),
     [
         ("blocks", "receipts", "height = 300", "block 300: from peer"),
+        ("validator_sets", "addresses", "true", r"block \d+: from peer"),
         ("preimages", "value", "true", "the data of pruned blocks"),
     ],
 )
@@ -194,7 +210,7 @@ def test_pruned_node_gets_from_a_pruned_peer_what_it_cannot_compute(
     corrupt(pair, column, where, table=table)
     with pair.running():
         pair.wait(pair.is_in_full_service, "full service")
-        assert f"repaired {repaired}" in pair.output()
+        assert re.search(f"repaired {repaired}", pair.output())
 
 
 def test_entries_that_the_indexes_lose_between_two_scrubs_are_not_missed(pair):

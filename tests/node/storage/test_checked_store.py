@@ -11,11 +11,19 @@ from pathlib import Path
 
 import pytest
 
+from chandlery.common.timing import TokenBucket
 from chandlery.node.app import block_repair
 from chandlery.node.app.block_repair import BlockRepairer
 from chandlery.node.app.scrub import NodeFiles, check_blocks
 from chandlery.node.chain.block import decode_receipt
 from chandlery.node.chain.genesis import load_genesis
+from chandlery.node.chain.validators import (
+    CommitCertificate,
+    MessageCode,
+    SigningDomain,
+    ValidatorSet,
+    commit_payload,
+)
 from chandlery.node.damage import DamageLog, DataDamaged
 from chandlery.node.driver.ports import PeerInfo, StorageFailed
 from chandlery.node.execution.select import open_executor
@@ -29,8 +37,20 @@ from chandlery.node.storage.store_rebuild import (
     copy_readable_rows,
     install_rebuilt_file,
 )
-from tests.node.app.damaged_nodes import PAGE_BYTES, flip_bit, truncate, zero_page
-from tests.node.app.history import LOGGER, History, write_history
+from chandlery.node.transport.frames import message_rate_limit_cost
+from chandlery.node.transport.rate_limits import (
+    FRAME_BUCKET_CAPACITY,
+    MAX_PEER_FRAMES_PER_S,
+)
+from tests.node.app.damaged_nodes import (
+    PAGE_BYTES,
+    flip_bit,
+    truncate,
+    zero_page,
+    zero_page_at,
+)
+from tests.node.app.history import CHANGE_HEIGHT, LOGGER, History, write_history
+from tests.node.execution.signing import key_of
 
 pytestmark = pytest.mark.slow
 
@@ -145,6 +165,19 @@ def test_every_read_of_a_damaged_file_is_true_or_an_error(
                 noticed += store.damage.status()["found"] > 0
         shutil.rmtree(folder)
     assert noticed > count / 2
+
+
+def test_each_zeroed_page_of_the_block_database_is_noticed(history, folder):
+    path = folder / "blocks.db"
+    run_sql(path, "VACUUM")  # Now every page is in use.
+    intact = path.read_bytes()
+    for start in range(0, len(intact), PAGE_BYTES):
+        path.write_bytes(intact)
+        zero_page_at(path, start)
+        with ExitStack() as stack, suppress(StorageFailed):
+            store, index = open_indexed(stack, history, folder)
+            list(check_blocks(store, index))
+            assert store.damage.status()["found"], f"page {start // PAGE_BYTES + 1}"
 
 
 @pytest.fixture
@@ -381,6 +414,71 @@ def test_false_copies_are_refused_and_the_next_peer_is_asked(history, folder):
         assert store.damage.damaged_heights(BLOCK) == [20]
         assert repair(store, peers(*false_copies, true)) == 1
         assert store.block_at(20).block == final.encoded_block
+
+
+@pytest.mark.parametrize("height", [CHANGE_HEIGHT, HEIGHT])
+def test_lost_validator_set_comes_with_the_copy_of_one_block(history, folder, height):
+    run_sql(folder / "blocks.db", "DELETE FROM validator_sets")
+    final = history.blocks[height]
+
+    def peer(validators) -> Peers:
+        joined = b"".join(validators.addresses)
+        copy = BlockCopy(0, final.encoded_block, final.certificate, b"", joined)
+        return Peers(8, lambda request: replace(copy, request_id=request.request_id))
+
+    with ExitStack() as stack:
+        store = open_store(stack, history, folder)
+        with pytest.raises(DataDamaged, match="validator set is missing"):
+            store.check_block(height)
+        assert repair(store, peer(history.blocks[1].validators)) == 0
+        assert store.damage.damaged_heights(BLOCK) == [height]
+        assert repair(store, peer(final.validators)) == 1
+    with ExitStack() as stack:
+        store = open_store(stack, history, folder)
+        assert all(map(store.check_block, history.blocks))
+
+
+def test_peer_cannot_replace_a_lost_validator_set_with_its_own(history, folder):
+    run_sql(folder / "blocks.db", "DELETE FROM validator_sets")
+    genesis, key = genesis_of(history.directory), key_of("mallory")
+    true = history.blocks[32].block
+    header = replace(true.header, extra_data=ValidatorSet((key.address,)).digest)
+    signed = SigningDomain(genesis.chain_id, genesis.digest).hash_to_sign(
+        MessageCode.COMMIT, commit_payload(32, 0, header.digest)
+    )
+    certificate = CommitCertificate(32, 0, header.digest, (key.sign(signed),))
+    block = replace(true, header=header)
+    forged = BlockCopy(0, block.encode(), certificate.encode(), b"", key.address)
+    with ExitStack() as stack:
+        store = open_store(stack, history, folder)
+        with pytest.raises(DataDamaged, match="validator set is missing"):
+            store.check_block(32)
+        peer = Peers(8, lambda request: replace(forged, request_id=request.request_id))
+        assert repair(store, peer) == 0
+        assert store.header_at(32) == true.header
+
+
+async def test_repair_of_many_blocks_stays_within_the_rate_limit_of_the_peer(
+    history, folder
+):
+    run_sql(folder / "blocks.db", "UPDATE blocks SET block = x'c0'")
+    limit = TokenBucket(MAX_PEER_FRAMES_PER_S, FRAME_BUCKET_CAPACITY)
+    costs = []
+
+    def answer(request: GetBlockCopy) -> BlockCopy:
+        costs.append(message_rate_limit_cost(request))
+        assert limit.try_take(costs[-1])
+        return BlockCopy(request.request_id)
+
+    network = Peers(8, answer)
+    with ExitStack() as stack:
+        store, index = open_indexed(stack, history, folder)
+        list(check_blocks(store, index))
+        repairer = BlockRepairer(store, network, inline, inline)
+        network.handlers = repairer.handlers()
+        for _ in range(4):
+            await repairer.repair_blocks()
+    assert sum(costs) > FRAME_BUCKET_CAPACITY
 
 
 async def test_peer_that_is_slower_than_the_first_timeout_supplies_a_block(
