@@ -12,6 +12,7 @@ import os
 from collections.abc import Collection
 from dataclasses import dataclass
 from pathlib import Path
+from time import monotonic
 
 import psutil
 
@@ -57,7 +58,11 @@ class MachineCpu:
 
     def read_used_cpu_s(self) -> float:
         """Return a counter of the CPU seconds that all programs have used of the
-        capacity. Time stolen by a hypervisor counts as used.
+        capacity. Time that a hypervisor steals from a program counts as used.
+
+        A thread's use is the elapsed time minus its idle time, which Linux measures.
+        Many kernels only sample the busy time at each timer tick, so they can miss or
+        double the work of a server that a CPU quota lets run at regular intervals.
         """
         if self.capacity_cores < len(self.cores):
             quota = find_inherited_quota()
@@ -66,14 +71,13 @@ class MachineCpu:
         threads = set(self.threads)
         used_s = 0.0
         times_of_online_threads = psutil.cpu_times(percpu=True)
+        now_s = monotonic()
         online = _read_cpu_list(CPU_TOPOLOGY_DIR / "online")
         numbers = online or range(len(times_of_online_threads))
         for number, times in zip(numbers, times_of_online_threads, strict=False):
-            if number in threads:
-                idle_s = times.idle + getattr(times, "iowait", 0.0)
-                # Linux already includes the time of virtual machines in user time.
-                guest_s = getattr(times, "guest", 0) + getattr(times, "guest_nice", 0)
-                used_s += sum(times) - idle_s - guest_s
+            # Sandboxes such as gVisor report only zeros, even for the idle time.
+            if number in threads and any(times):
+                used_s += now_s - times.idle - getattr(times, "iowait", 0.0)
         return used_s
 
 

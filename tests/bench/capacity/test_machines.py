@@ -1,6 +1,7 @@
 """Plans the default comparison on machines that are described by a sysfs tree."""
 
 import os
+from collections import namedtuple
 from dataclasses import dataclass, replace
 from types import SimpleNamespace
 
@@ -170,6 +171,32 @@ def test_all_targets_get_equal_servers_or_no_allowance(
         assert busy_cores.isdisjoint(core_of[thread] for thread in generator - used)
         assert len({core_of[thread] for thread in generator}) >= generators
         assert all(threads == usable for threads in pinned.values())
+
+
+CpuTimes = namedtuple("CpuTimes", "user system idle iowait")
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "used_s"),
+    [
+        pytest.param((5, 5, 50, 5), (5, 5, 58, 6), 1, id="no tick meets the work"),
+        pytest.param((5, 5, 50, 5), (7, 5, 58, 6), 1, id="too many ticks meet it"),
+        pytest.param((0, 0, 0, 0), (0, 0, 0, 0), 0, id="the kernel counts nothing"),
+    ],
+)
+def test_cpu_use_of_the_machine_does_not_depend_on_sampled_busy_time(
+    before, after, used_s, monkeypatch, tmp_path
+):
+    described = cpu.MachineCpu((((0,),),))
+    monkeypatch.setattr(cpu, "CPU_TOPOLOGY_DIR", tmp_path)
+
+    def read(at_s: float, times) -> float:
+        of_threads = [CpuTimes(*times), CpuTimes(at_s, 0, 1, 0)]
+        monkeypatch.setattr(cpu.psutil, "cpu_times", lambda percpu: of_threads)
+        monkeypatch.setattr(cpu, "monotonic", lambda: at_s)
+        return described.read_used_cpu_s()
+
+    assert read(110, after) - read(100, before) == used_s
 
 
 @pytest.mark.parametrize("servers", [1, 4, 7, 11])
