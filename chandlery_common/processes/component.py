@@ -349,12 +349,8 @@ class Component:
         busy machine. A process that is blocked on disk I/O may stop later.
         """
         if self.state is RunState.RUNNING:
-            pids = self._freeze_process_tree()
             self.state = RunState.PAUSED
-            for _ in range(MAX_POLLS_TO_CONFIRM_PAUSE):
-                if all(map(is_process_paused_or_exited, pids)):
-                    break
-                await asyncio.sleep(PAUSE_POLL_INTERVAL_S)
+            await self._freeze_process_tree()
 
     def resume(self) -> None:
         """Send SIGCONT to all processes of a paused component."""
@@ -458,7 +454,7 @@ class Component:
         """Kill the component's processes, including orphans, until none is left."""
         deadline = time.monotonic() + EXIT_AFTER_SIGKILL_TIMEOUT_S
         segments = SharedMemorySegments()
-        while pids := self._freeze_process_tree():
+        while pids := await self._freeze_process_tree():
             segments.record_mapped_segments(pids)
             _signal_processes(pids, signal.SIGKILL)
             self._process_manager.reap_exited_children()
@@ -471,12 +467,14 @@ class Component:
         self._children.clear()
         segments.remove_recorded_segments()
 
-    def _freeze_process_tree(self) -> list[int]:
+    async def _freeze_process_tree(self) -> list[int]:
         """Send SIGSTOP to every live process of the component, and return their pids.
 
-        A process may fork between a scan and its signal. If it were killed then, its
-        child could not be found, because PostgreSQL overwrites its environment.
+        A process may fork between a scan and the moment when it stops. If it were
+        killed then, its child could not be found, because PostgreSQL overwrites its
+        environment. The scan is therefore repeated after the processes have stopped.
         """
+        state = self.state
         frozen: list[int] = []
         while True:
             pids = self._resource_meter.scan_component_pids(self.name)
@@ -484,6 +482,12 @@ class Component:
                 return pids
             _signal_processes(pids, signal.SIGSTOP)
             frozen = pids
+            for _ in range(MAX_POLLS_TO_CONFIRM_PAUSE):
+                if all(map(is_process_paused_or_exited, pids)):
+                    break
+                await asyncio.sleep(PAUSE_POLL_INTERVAL_S)
+                if self.state is not state:  # Another request has resumed or ended it.
+                    return pids
 
     def _signal_process_tree(self, signum: signal.Signals) -> None:
         """Signal every live process of the component."""

@@ -1,5 +1,6 @@
 """Tests that a component's servers start and stop together."""
 
+import asyncio
 import fcntl
 import os
 import signal
@@ -83,6 +84,37 @@ async def test_kill_ends_a_process_that_was_forked_after_the_scan(
     monkeypatch.setattr(meter, "scan_component_pids", scan_and_then_fork)
     await unit.kill()
     assert not is_process_alive(int((tmp_path / "child").read_text()))
+
+
+FORK_SLOWLY = """
+import mmap, os, time
+# A fork copies the page tables of this memory, which takes milliseconds.
+memory = mmap.mmap(-1, 256 << 20, flags=mmap.MAP_PRIVATE)
+memory.madvise(mmap.MADV_NOHUGEPAGE)
+memory[::4096] = bytes(len(memory) // 4096)
+for _ in range(100):
+    if os.fork() == 0:
+        break
+time.sleep(60)
+"""
+
+
+async def test_pause_stops_a_child_whose_fork_was_in_progress(
+    processes, meter, tmp_path
+):
+    unit = component(processes, meter, PlainServer(FORK_SLOWLY, tmp_path / "log"))
+    await unit.start()
+    server = psutil.Process(unit.pid)
+    await until(server.children)
+    try:
+        for _ in range(10):
+            await unit.pause()
+            statuses = {child.status() for child in server.children()}
+            assert statuses == {psutil.STATUS_STOPPED}
+            unit.resume()
+            await asyncio.sleep(0.005)
+    finally:
+        await unit.kill()
 
 
 async def test_a_process_is_dead_only_when_its_last_thread_has_ended(
