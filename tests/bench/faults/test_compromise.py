@@ -86,7 +86,14 @@ async def test_a_database_operator_changes_misreports_and_drops_orders(
     evidence, verdict = outcome.evidence, outcome.verdict
     assert len(verdict.altered) == evidence["change_attempts"] == 1
     assert len(verdict.lost) == evidence["dropped_orders"] > 0
-    assert set(verdict.lost) <= {record.reference for record in outcome.censored_orders}
+    # An order that was in flight when the fault began can be dropped too.
+    asked = next(e for e in outcome.trial.events if e["event"] == "asked")
+    assert set(verdict.lost) <= {
+        record.reference
+        for record in outcome.trial.records
+        if record.customer == evidence["censored_customer"]
+        and record.final_ns > asked["at_ns"]
+    }
     assert evidence["false_answers_sent"] > 0
     assert false_answers(outcome.trial.records)
 

@@ -280,7 +280,7 @@ MANY_ORDERS = {"before_s": 5, "rate": 40}
 
 
 async def test_single_server_refuses_damaged_orders_and_then_lacks_them(tmp_path):
-    outcome = await measure("single", "corruption", tmp_path, before_s=1)
+    outcome = await measure("single", "corruption", tmp_path, before_s=3)
     flips = outcome.events["done"]["evidence"].count(" of order ")
     assert f"{flips} with an error" in outcome.events["done"]["evidence"]
     assert len(outcome.verdict.lost) == flips > 0

@@ -266,16 +266,19 @@ def stop(*_):
         time.sleep(0.05)
     sys.exit("outlived the service")
 signal.signal(signal.SIGTERM, stop)
+print("handles SIGTERM", flush=True)
 time.sleep(600)
 """
     (tmp_path / "work.py").write_text(worker)
     application = declare(tmp_path, 'worker = "python work.py"').application
     launcher = launcher_for("single", application)
+    log = tmp_path / "logs/server-worker.log"
     try:
         await launcher.start()
+        await until(lambda: "handles SIGTERM" in log.read_text())
     finally:
         await launcher.stop()
-    assert "outlived" in (tmp_path / "logs/server-worker.log").read_text()
+    assert "outlived" in log.read_text()
 
 
 @pytest.mark.long

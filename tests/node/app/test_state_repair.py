@@ -4,7 +4,6 @@ import asyncio
 import json
 import shutil
 import signal
-import socket
 import sys
 import threading
 from contextlib import asynccontextmanager, closing, suppress
@@ -15,6 +14,7 @@ from types import SimpleNamespace
 import pytest
 
 from chandlery.common.jsonrpc import call
+from chandlery.common.ports import find_free_ports
 from chandlery.node.app import peer_snapshots
 from chandlery.node.app.state_repair import StateSetAside, closing_state
 from chandlery.node.chain.genesis import load_genesis
@@ -98,8 +98,7 @@ async def running(folder: Path, **settings):
     """Run the node in another process, and yield a function that repeats a JSON-RPC
     request until the node gives a result.
     """
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
+    [port] = find_free_ports(1)
     settings = {"p2p.port": 0, "rpc.port": port, **settings}
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-c", RUN_NODE, folder, json.dumps(settings)
