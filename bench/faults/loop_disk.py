@@ -142,7 +142,8 @@ class LoopDisk:
                 raise BenchError(
                     f"{error}; its data is in the file system image {self._image}. "
                     f"Stop the servers, make sure that {self.folder} is unmounted, and "
-                    "copy the image's content there; `mount -o loop` opens the image"
+                    "replace its content with the image's; `mount -o loop` opens the "
+                    "image"
                 ) from error
             self._image.unlink()
 
