@@ -100,7 +100,9 @@ class BlockRepairer:
         self._run_on_disk_thread = run_on_disk_thread
         self._executor = executor
         self._request_ids = count(FIRST_REQUEST_ID)
-        self._rate_limiter = TokenBucket(MAX_REQUESTS_PER_S)
+        self._rate_limiters = defaultdict[Address, TokenBucket](
+            lambda: TokenBucket(MAX_REQUESTS_PER_S)
+        )
         self._awaited: tuple[Address, int, asyncio.Future[BlockCopy]] | None = None
         self._uploads: dict[Address, asyncio.Task[None]] = {}
         self._failure_counts: dict[Address, int] = {}
@@ -197,7 +199,7 @@ class BlockRepairer:
         return True
 
     async def _fetch_block(self, peer: PeerInfo, height: int) -> FinalBlock | None:
-        await asyncio.sleep(self._rate_limiter.take_with_overdraft(1))
+        await asyncio.sleep(self._rate_limiters[peer.address].take_with_overdraft(1))
         request_id = next(self._request_ids)
         answer: asyncio.Future[BlockCopy] = asyncio.get_running_loop().create_future()
         self._awaited = peer.address, request_id, answer

@@ -272,13 +272,13 @@ time.sleep(600)
     (tmp_path / "work.py").write_text(worker)
     application = declare(tmp_path, 'worker = "python work.py"').application
     launcher = launcher_for("single", application)
-    log = tmp_path / "logs/server-worker.log"
     try:
-        await launcher.start()
+        running = await launcher.start()
+        log = running.folder / "logs/server-worker.log"
         await until(lambda: "handles SIGTERM" in log.read_text())
     finally:
         await launcher.stop()
-    assert "outlived" in log.read_text()
+    assert "outlived" in (tmp_path / "logs/server-worker.log").read_text()
 
 
 @pytest.mark.long

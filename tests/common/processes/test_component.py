@@ -87,10 +87,11 @@ async def test_kill_ends_a_process_that_was_forked_after_the_scan(
 
 
 FORK_SLOWLY = """
-import mmap, os, time
+import contextlib, mmap, os, time
 # A fork copies the page tables of this memory, which takes milliseconds.
 memory = mmap.mmap(-1, 256 << 20, flags=mmap.MAP_PRIVATE)
-memory.madvise(mmap.MADV_NOHUGEPAGE)
+with contextlib.suppress(OSError):  # The kernel may have no huge pages.
+    memory.madvise(mmap.MADV_NOHUGEPAGE)
 memory[::4096] = bytes(len(memory) // 4096)
 for _ in range(100):
     if os.fork() == 0:

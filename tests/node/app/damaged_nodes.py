@@ -107,20 +107,20 @@ DAMAGES: tuple[Damage, ...] = (flip_bit, zero_page, truncate, delete)
 
 
 def until_corrupt(damage: Damage) -> Damage:
-    """Repeat the damage of a database until SQLite's own check fails. A random page
-    may be unused, or have a newer copy in the write-ahead log.
+    """Repeat the damage of a database until SQLite's own check finds it in the data. A
+    random page may be unused, or have a newer copy in the write-ahead log.
     """
 
     @wraps(damage)
     def repeated(path: Path, chance: random.Random) -> None:
-        assert _passes_integrity_check(path)
-        while _passes_integrity_check(path):
+        assert _has_intact_data(path)
+        while _has_intact_data(path):
             damage(path, chance)
 
     return repeated
 
 
-def _passes_integrity_check(path: Path) -> bool:
+def _has_intact_data(path: Path) -> bool:
     with tempfile.TemporaryDirectory() as folder:
         # Opening the original would move its write-ahead log into the database.
         copy = shutil.copytree(path.parent, Path(folder) / "copy") / path.name
@@ -129,7 +129,8 @@ def _passes_integrity_check(path: Path) -> bool:
                 [(result,)] = database.execute("PRAGMA integrity_check(1)")
             except sqlite3.DatabaseError:
                 return False
-    return result == "ok"
+    # The list of unused pages is not read until a write needs one of them.
+    return result == "ok" or "freelist" in result.lower()
 
 
 class Forker:
