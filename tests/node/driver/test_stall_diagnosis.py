@@ -93,6 +93,7 @@ def test_only_a_large_transaction_keeps_a_stalled_node_ready_and_only_for_a_whil
     runs(tmp_path, scenario, hubs.append)
 
 
+@pytest.mark.slow
 async def test_followers_without_a_validator_do_not_keep_each_other_ready(
     tmp_path: Path,
 ) -> None:
