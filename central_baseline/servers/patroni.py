@@ -144,8 +144,8 @@ class PatroniClusterConfig:
     database_sizing: DatabaseServerSizing
     # Without etcd hosts, the nodes use Patroni's built-in Raft.
     etcd_hosts: tuple[str, ...] = ()
-    # Password that encrypts Patroni's Raft traffic. It is empty if all nodes run on one
-    # machine.
+    # Password that encrypts Patroni's Raft traffic. If it is empty, the replication
+    # password is used.
     raft_password: str = field(default="", repr=False)
     allowed_client_cidr: str = (
         # Clients may connect from these addresses (in pg_hba.conf syntax).
@@ -461,11 +461,10 @@ def _dcs_config(
         "self_addr": local_node.raft_address,
         "partner_addrs": partners,
         "data_dir": str(local_node.state_dir / "raft"),
+        # Without `bind_addr`, the port would listen on all addresses.
+        "bind_addr": f"{local_node.bind_host}:{local_node.raft_port}",
+        "password": cluster.raft_password or cluster.secrets.replication,
     }
-    if local_node.listen_host:
-        raft["bind_addr"] = f"{local_node.listen_host}:{local_node.raft_port}"
-    if cluster.raft_password:
-        raft["password"] = cluster.raft_password
     return {"raft": raft}
 
 
