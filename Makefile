@@ -4,7 +4,7 @@
 PYTHON ?= $(eval PYTHON := $(shell python3 -I tools/choose_python.py || echo python3))$(PYTHON)
 VENV := .venv
 BIN := $(VENV)/bin
-ROOMS := chandlery_common node shop_contract central_baseline bench
+ROOMS := chandlery_common node contract_testing shop_contract central_baseline bench
 DIR ?= network
 SEED ?= 1
 MINUTES ?= 10

@@ -6,12 +6,3 @@ endpoints, and injects faults through the control socket of their process superv
 never imports the node or the centralized shop. Every reported result is computed from
 the raw samples in a run's folder.
 """
-
-from chandlery.released import disable_assert_rewriting
-
-disable_assert_rewriting()
-
-if __name__ == "bench":  # imported from a checkout under its former top-level name
-    from chandlery.common.former import redirect_former_package
-
-    redirect_former_package(__name__)

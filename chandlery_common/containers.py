@@ -41,8 +41,7 @@ def probe_command(
 
     The kind "http" expects status 200 for the path `subject`, "tcp" a connection, and
     "dns" a response to a query for the name `subject`. A check runs every few seconds
-    in every container, so it imports only `socket`. `-S` skips site-packages, whose
-    .pth file would import chandlery.
+    in every container, so it imports only `socket`. `-S` skips site-packages.
     """
     script = _PROBE_SCRIPT_BY_KIND[kind]
     return ["python", "-I", "-S", "-c", script, host, str(port), subject]

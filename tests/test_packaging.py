@@ -20,6 +20,7 @@ PACKAGES = (
     "bench",
     "central_baseline",
     "chandlery_common",
+    "contract_testing",
     "examples",
     "node",
     "shop_contract",
@@ -92,7 +93,6 @@ def shipped() -> set[str]:
     below = (name.split("/", 1) for name in files_of(*PACKAGES))
     own = [path.name for path in (ROOT / "src/chandlery").glob("*.py")]
     return {
-        "chandlery.pth",
         "chandlery/py.typed",  # Without it, type checkers refuse the package.
         *(f"chandlery/{name}" for name in own),
         *(f"chandlery/{packages[folder]}/{name}" for folder, name in below),

@@ -17,7 +17,7 @@ from tests.tiers import SLOW, SYSTEM
 pytestmark = pytest.mark.lint
 
 ROOT = Path(__file__).resolve().parent.parent
-PACKAGES = ("node", "shop_contract", "central_baseline", "bench", "chandlery_common")
+PACKAGES = ("node", "contract_testing", "shop_contract", "central_baseline", "bench", "chandlery_common")
 
 # A module may import from its own subpackage and from those with a lower layer number.
 NODE_ROOMS = {
@@ -29,22 +29,22 @@ NODE_ROOMS = {
     "execution": 2,
     "txpool": 2,
     "gossip": 2,
-    "former": 0,
     "config": 2,
     "metrics": 2,
     "driver": 3,
     "storage": 4,
     "transport": 4,
     "rpc": 4,
-    "app": 5,
-    "networks": 6,
-    "simulation": 6,
-    "devchain": 7,
-    "gateway": 8,
-    "testing": 8,
-    "cli": 9,
-    "__main__": 10,
+    "upstream": 4,
+    "repair": 5,
+    "app": 6,
+    "networks": 7,
+    "simulation": 7,
+    "gateway": 7,
+    "cli": 8,
+    "__main__": 9,
 }
+CONTRACT_TESTING_ROOMS = {"sources": 0, "devchain": 1, "testing": 2, "cli": 3}
 # The benchmark is a pipeline in which data flows from lower to higher layers.
 BENCH_ROOMS = {
     "errors": 0,
@@ -65,10 +65,10 @@ BENCH_ROOMS = {
     "targets": 7,
     "cluster": 8,
     "running": 9,
-    "commands": 10,
-    "teaching": 11,
-    "former": 11,
-    "__main__": 12,
+    "check": 10,
+    "commands": 11,
+    "teaching": 12,
+    "__main__": 13,
 }
 SHOP_ROOMS = {
     "rules": 0,
@@ -105,11 +105,11 @@ CENTRAL_ROOMS = {
     "operations": 7,
     "benchmark": 7,
     "cli": 8,
-    "former": 9,
     "__main__": 9,
 }
 ROOMS = {
     "node": NODE_ROOMS,
+    "contract_testing": CONTRACT_TESTING_ROOMS,
     "bench": BENCH_ROOMS,
     "shop_contract": SHOP_ROOMS,
     "central_baseline": CENTRAL_ROOMS,
@@ -124,15 +124,8 @@ SIBLINGS_ALLOWED = {
     "node": {COMMON},
     "shop_contract": {COMMON},
     "central_baseline": {COMMON, "shop_contract"},
-    "bench": {COMMON, "shop_contract"},
-}
-# A workload names and calls contracts as the pytest plugin does, with the same code.
-CONTRACT_TOOLS = {
-    "bench/workload/contracts.py": (
-        "node.devchain.sources.",
-        "node.testing",
-        "node.execution",
-    )
+    "contract_testing": {COMMON, "node"},
+    "bench": {COMMON, "shop_contract", "contract_testing"},
 }
 HTTP_CLIENT = "chandlery_common/http_connection.py"  # It parses only responses.
 KNOW_THE_SHOP = (
@@ -195,19 +188,9 @@ def imports_of(statements: list[ast.AST]) -> Iterator[str]:
 
 
 def within(module: str) -> str:
-    """Map `chandlery.node.chain` to `node.chain`, and the legacy import path
-    `node.chain` to `former node.chain`.
-    """
-    if module.partition(".")[0] in PACKAGES:
-        return f"former {module}"
+    """Map `chandlery.node.chain` to `node.chain`."""
     path = module.removeprefix("chandlery.")
     return re.sub(r"^common\b", COMMON, path) if path != module else module
-
-
-def nothing_is_imported_by_a_former_name(source: Source) -> Iterator[str]:
-    for module in source.imports:
-        if module.startswith("former "):
-            yield f"{module} is a name for others"
 
 
 def imports_point_one_way(source: Source) -> Iterator[str]:
@@ -236,8 +219,7 @@ def packages_know_only_the_siblings_they_may(source: Source) -> Iterator[str]:
     for module in source.imports:
         sibling = module.split(".")[0]
         known = {source.package, *SIBLINGS_ALLOWED[source.package]}
-        is_tool = module.startswith(CONTRACT_TOOLS.get(source.name, ()))
-        if sibling in PACKAGES and sibling not in known and not is_tool:
+        if sibling in PACKAGES and sibling not in known:
             yield f"{source.package} imports {module}"
 
 
@@ -316,7 +298,6 @@ def analysis_leaves_tables_and_formatting_to_the_report(
 
 
 RULES: tuple[Callable[[Source], Iterator[str]], ...] = (
-    nothing_is_imported_by_a_former_name,
     imports_point_one_way,
     only_the_driver_and_what_follows_reads_settings,
     packages_know_only_the_siblings_they_may,
@@ -423,7 +404,6 @@ def test_cycle_detector_finds_cycles_and_accepts_acyclic_graphs() -> None:
 @pytest.mark.parametrize(
     ("name", "text", "breach"),
     [
-        ("bench/a.py", "import bench.run", "former bench.run is a name for others"),
         (
             "node/chain/a.py",
             "import chandlery.node.storage.system",

@@ -22,7 +22,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, Any
 
-from chandlery.bench.analysis.moved import forward_moved_names
 from chandlery.bench.errors import (
     BenchError,
     BenchFieldReader,
@@ -358,19 +357,3 @@ def cost_as_json(result: CostResult, prices: Prices) -> dict[str, Any]:
         },
         "price": {"currency": prices.currency, **as_json_dict(price)},
     }
-
-
-forward_moved_names(
-    __name__,
-    "chandlery.bench.report.costs",
-    (
-        "CAPACITY_PROJECTION_HINT",
-        "COST_TABLE_HEADER",
-        "METHODOLOGY_NOTE",
-        "PRICE_SOURCE_NOTE",
-        "cost_report_blocks",
-        "format_costs",
-        "price_report_blocks",
-        "price_sentences",
-    ),
-)

@@ -30,7 +30,6 @@ from chandlery.bench.analysis.downtime import (
     stall_threshold_s,
     total_s,
 )
-from chandlery.bench.analysis.moved import forward_moved_names
 from chandlery.bench.analysis.outage import (
     ORDER_OPERATION,
     measure_outage,
@@ -468,18 +467,3 @@ def load_run_matrices(folder: Path) -> list[SpofMatrix]:
     """Return what `bench spof` stored in a run's folder, if anything."""
     path = folder / SPOF_FILE
     return load_spof_matrices(path) if path.is_file() else []
-
-
-forward_moved_names(
-    __name__,
-    "chandlery.bench.report.spof_matrix",
-    (
-        "BROWSER_IMPACT_COLUMNS",
-        "CELL_STYLE_BY_IMPACT",
-        "METHODOLOGY_NOTE",
-        "ORDER_OUTAGE_COLUMNS",
-        "VERDICT_NOTE",
-        "format_spof_matrix",
-        "spof_report_blocks",
-    ),
-)

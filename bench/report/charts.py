@@ -6,7 +6,6 @@ import math
 from collections.abc import Mapping, Sequence
 
 from chandlery.bench.analysis.latency import Curve, Latency
-from chandlery.bench.analysis.moved import forward_moved_names
 from chandlery.bench.analysis.peak import Peak
 from chandlery.bench.analysis.setups import RunSetup
 from chandlery.bench.analysis.terms import (
@@ -294,10 +293,3 @@ def _percentile_plot(
 
 def _count_nines_in_quantile(quantile: float) -> float:
     return -math.log10(1 - quantile)
-
-
-forward_moved_names(
-    __name__,
-    "chandlery.bench.report.failures.charts",
-    ("fault_chart", "timeline_chart"),
-)

@@ -13,7 +13,6 @@ from chandlery.bench.analysis.latency import (
 from chandlery.bench.analysis.latency import (
     target_kept_up_with_load as target_kept_up_with_load,
 )
-from chandlery.bench.analysis.moved import forward_moved_names
 from chandlery.bench.analysis.run import (
     RunResult,
 )
@@ -86,8 +85,3 @@ def headline_table(run: RunResult | RunFindings) -> ReportTable:
 
 # Earlier releases documented this name.
 FAULT_NAMES = FAULT_LABEL_BY_KIND
-
-
-forward_moved_names(
-    __name__, "chandlery.bench.running.trial_progress", ("trial_progress_line",)
-)

@@ -62,11 +62,6 @@ from chandlery.common.documents import UnreadableInputError
 from chandlery.common.endpoints import parse_endpoint_url
 from chandlery.common.processes.children import explain_why_shell_is_needed
 from chandlery.common.redaction import redact_url, redact_urls_in_text
-from chandlery.common.released_fields import (
-    ReleasedFields,
-    mirror_released_fields,
-    released_field,
-)
 
 if TYPE_CHECKING:
     from chandlery.bench.workload.sites import Site
@@ -113,9 +108,8 @@ _TARGET_NAME_SUFFIXES_HINT = (
 )
 
 
-@mirror_released_fields
 @dataclass(frozen=True, slots=True)
-class TargetSpec(ReleasedFields):
+class TargetSpec:
     """One benchmark target, as `--target` selects it.
 
     `text` is the argument as given, and `name` is the target's name in reports. `kind`
@@ -146,13 +140,6 @@ class TargetSpec(ReleasedFields):
     block_time_ms: int = 0
     application: UserApplication | None = field(default=None, repr=False)
     dbsize: int = 1
-
-    # Earlier releases used these names.
-    accounts: str = released_field("accounts_file")
-    declared: ExternalChain | None = released_field("external_chain_settings")
-    detection_s: int = released_field("detection_timeout_s")
-    validators: int = released_field("validator_count")
-    where: str = released_field("remote_location")
 
     @property
     def backend(self) -> str:

@@ -22,7 +22,7 @@ from chandlery.common.commands import CommandError, ExitCode
 from chandlery.common.endpoints import local_url
 from chandlery.common.jsonrpc import RpcResponseError, call
 from chandlery.node.app.chain_verifier import ChainVerifier, export_verified_blocks
-from chandlery.node.app.main import executor_settings, open_executor_state
+from chandlery.node.app.state_repair import executor_settings, open_executor_state
 from chandlery.node.chain.genesis import Genesis, load_genesis
 from chandlery.node.config import NodeConfig
 from chandlery.node.damage import DataDamaged

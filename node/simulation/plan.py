@@ -21,11 +21,6 @@ from enum import StrEnum
 from itertools import combinations
 from random import Random
 
-from chandlery.common.released_fields import (
-    ReleasedFields,
-    mirror_released_fields,
-    released_field,
-)
 from chandlery.node.simulation.machine.keys import FOLLOWER_HOST_NAMES, HOST_NAMES
 
 VALIDATOR_COUNT_CHOICES = (1, 4, 4, 4, 4, 5, 6, 7, 7, 10)
@@ -220,9 +215,8 @@ variants are listed several times, so that they are drawn more often.
 """
 
 
-@mirror_released_fields
 @dataclass(frozen=True, slots=True)
-class Fault(ReleasedFields):
+class Fault:
     """One fault; the meaning of `numeric_parameter` depends on the kind."""
 
     at_s: float
@@ -234,9 +228,6 @@ class Fault(ReleasedFields):
     """A consensus message type, such as "COMMIT". If set, the fault is postponed until
     one of `hosts` broadcasts such a message, or any host if `hosts` is empty.
     """
-
-    # Earlier releases used this name.
-    value: float = released_field("numeric_parameter")
 
     @property
     def is_permanent(self) -> bool:
@@ -255,9 +246,8 @@ class Fault(ReleasedFields):
         return f"{self.at_s:6.2f}-{until}  {self.kind}{host_list}{value}{trigger}"
 
 
-@mirror_released_fields
 @dataclass(frozen=True, slots=True)
-class SimulationPlan(ReleasedFields):
+class SimulationPlan:
     """The network and the faults of one simulation.
 
     `joining_validator` is the name of an extra node that becomes a validator during the
@@ -280,19 +270,6 @@ class SimulationPlan(ReleasedFields):
     faults: tuple[Fault, ...]
     faults_end_at_s: float = FAULTS_END_AT_S
     genesis_at_s: int = -10  # The genesis time, relative to the simulation's start.
-
-    # Earlier releases used these names.
-    clients: int = released_field("client_count")
-    founded_s: int = released_field("genesis_at_s")
-    heal_s: float = released_field("faults_end_at_s")
-    liars: tuple[tuple[str, tuple[Misbehaviour, ...]], ...] = released_field(
-        "misbehaviours_by_host"
-    )
-    pool_limit: int = released_field("max_pool_transactions")
-    rates: tuple[float, ...] = released_field("clock_rates")
-    size: int = released_field("validator_count")
-    spare: str = released_field("joining_validator")
-    twins: tuple[str, ...] = released_field("duplicated_validators")
 
     @property
     def validators(self) -> tuple[str, ...]:

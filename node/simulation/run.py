@@ -10,20 +10,14 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import TextIO
 
-from chandlery.common.released_fields import (
-    ReleasedFields,
-    mirror_released_fields,
-    released_field,
-)
 from chandlery.node.simulation.checkers.verdict import CheckerVerdict, run_checkers
 from chandlery.node.simulation.machine.virtual_time import Deadlock, VirtualLoop
 from chandlery.node.simulation.plan import SimulationPlan
 from chandlery.node.simulation.world import SimulatedCluster, TraceEntryCallback
 
 
-@mirror_released_fields
 @dataclass(frozen=True, slots=True)
-class SimulationResult(ReleasedFields):
+class SimulationResult:
     """The result of one simulation."""
 
     plan: SimulationPlan
@@ -39,15 +33,6 @@ class SimulationResult(ReleasedFields):
     recovery_duration_s: float
     """The time from the end of the faults until every healthy host had a new block."""
     disk_write_counts: dict[str, int]
-
-    # Earlier releases used these names.
-    acknowledged: int = released_field("acknowledged_transaction_count")
-    cpu_s: float = released_field("cpu_time_s")
-    digest: str = released_field("event_log_digest")
-    disk_writes: dict[str, int] = released_field("disk_write_counts")
-    lines: tuple[str, ...] = released_field("log_lines")
-    recovery_s: float = released_field("recovery_duration_s")
-    simulated_s: float = released_field("simulated_duration_s")
 
 
 def simulate(

@@ -34,7 +34,6 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from chandlery.released import disable_assert_rewriting
 
 if TYPE_CHECKING:
     from eth_account.signers.local import LocalAccount
@@ -302,8 +301,6 @@ def pytest_addoption(
     parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager
 ) -> None:
     """Add the command-line options and ini keys."""
-    # A program may have imported chandlery's packages before it started pytest.
-    disable_assert_rewriting()
     group = parser.getgroup("chandlery")
     group.addoption(
         "--chandlery-gas",
@@ -496,7 +493,6 @@ def hide_library_traceback_frames() -> Iterator[None]:
 
     These frames do not help to debug a test. `--full-trace` still shows them.
     """
-    # A module that was also imported under a former name is listed twice.
     modules = {
         module
         for name, module in list(sys.modules.items())
@@ -787,13 +783,3 @@ def _qbft_mark_arguments(request: pytest.FixtureRequest) -> dict[str, Any]:
     if mark is not None and mark.args:
         arguments.setdefault("validators", mark.args[0])
     return arguments
-
-
-def __getattr__(name: str) -> Any:
-    """Provide the inner names of earlier releases, which are looked up on demand."""
-    # pytest probes every plugin for such names.
-    if name.startswith(("_", "pytest")) and name != "__all__":
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from chandlery.common.former import resolve_former_name
-
-    return resolve_former_name(__name__, name)

@@ -13,11 +13,6 @@ from importlib.resources import files
 from typing import Any
 
 from chandlery.common.documents import did_you_mean_hint, parse_json
-from chandlery.common.released_fields import (
-    ReleasedFields,
-    mirror_released_fields,
-    released_field,
-)
 from chandlery.shop_contract.conformance.adapter import (
     OrderId,
     ShopAdapter,
@@ -52,9 +47,8 @@ STEP_FIELDS = {
 }
 
 
-@mirror_released_fields
 @dataclass(frozen=True)
-class ConformanceTestVector(ReleasedFields):
+class ConformanceTestVector:
     """A test vector: a sequence of operations with their expected results, to run on a
     freshly set-up shop.
     """
@@ -62,9 +56,6 @@ class ConformanceTestVector(ReleasedFields):
     name: str
     required_capabilities: frozenset[ShopCapability]
     steps: Sequence[Mapping[str, Any]]
-
-    # Earlier releases used this name.
-    needs: frozenset[ShopCapability] = released_field("required_capabilities")
 
     def __str__(self) -> str:
         return self.name

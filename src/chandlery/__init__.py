@@ -6,9 +6,11 @@ code. In a checkout, these packages are symbolic links to the top-level director
 `DevChain`, an in-process chain for tests (`chandlery.testing`), is imported on first
 use.
 
-Python imports this package at every start (through `chandlery.released`), before pytest
-could rewrite its assertions. This marker tells pytest not to try: PYTEST_DONT_REWRITE.
+This marker stops pytest from warning if the package is already imported when it starts:
+PYTEST_DONT_REWRITE.
 """
+
+import sys
 
 # This avoids importing `typing`, which would take longer than the rest of this module.
 TYPE_CHECKING = False
@@ -16,6 +18,12 @@ if TYPE_CHECKING:
     from chandlery.testing import DevChain
 
 __all__ = ["DevChain"]
+
+# pytest rewrites the assertions of every package that ships a plugin, even a disabled
+# one. That would slow down its start, and no public interface turns it off.
+for _hook in sys.meta_path:
+    getattr(_hook, "_must_rewrite", set()).discard("chandlery")
+    getattr(_hook, "_marked_for_rewrite_cache", {}).clear()
 
 
 def __getattr__(name: str) -> object:

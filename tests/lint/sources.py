@@ -10,7 +10,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 SOURCE_FOLDERS = (
     *("bench", "central_baseline", "chandlery_common", "docs", "examples"),
-    *("node", "shop_contract", "tests", "tools"),
+    *("contract_testing", "node", "shop_contract", "tests", "tools"),
 )
 FOREIGN_FOLDERS = {"node_modules", "target", "vendor"}
 """The names of folders that hold dependencies or build output."""

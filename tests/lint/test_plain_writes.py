@@ -52,7 +52,6 @@ LOGS_AND_LOCKS = {
 KERNEL_SETTINGS = {
     "bench/capacity/delegation.py": 3,
     "bench/capacity/quota.py": 6,
-    "bench/former.py": 1,
     "bench/targets/mount_namespace.py": 3,
     "chandlery_common/emulated_network.py": 1,
     "chandlery_common/processes/children.py": 2,

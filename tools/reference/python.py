@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from dataclasses import MISSING, fields
 from typing import Any, Self, cast
 
-from chandlery import extensions, qbft, testing, workload
+from chandlery import qbft, testing, workload
 from chandlery.bench.harness import definition
 from chandlery.node.cli import main
 from chandlery.node.devchain.clock import AUTO_CLOCK_MODE
@@ -27,7 +27,7 @@ from tools.reference.source import (
     read_docstring,
 )
 
-PUBLIC_MODULES = (testing, qbft, workload, extensions)
+PUBLIC_MODULES = (testing, qbft, workload)
 DOCUMENTED_CLASSES: tuple[type, ...] = (
     testing.DevChain,
     testing.Contract,
@@ -85,27 +85,12 @@ INTERNAL_MEMBER_NAMES = {
 }
 """Class members that the API reference omits, because only the pytest plugin uses them.
 """
-EXTENSION_POINTS_BY_MODULE = {
-    "chandlery.central_baseline.rungs": ("RUNGS",),
-    "chandlery.bench.targets.spec": ("CENTRAL_RUNGS", "TargetSpec"),
-    "chandlery.bench.results.descriptor": ("COMPONENTS_BY_TOPOLOGY",),
-    "chandlery.bench.targets.launch": ("up_command", "Launcher"),
-    "chandlery.bench.workload.fault_kinds": ("KIND_BY_NAME",),
-    "chandlery.bench.faults.effects": ("EFFECT_BY_KIND",),
-    "chandlery.bench.workload.scenario": ("FAULT_KINDS",),
-    "chandlery.bench.faults.injector": ("KINDS", "FaultInjector", "capabilities"),
-}
-"""The names that the API reference lists as extension points, by module. Developers use
-them to add a topology, a benchmark target or a kind of fault.
-"""
 DEVCHAIN_DEFAULTS = {"clock": AUTO_CLOCK_MODE}
 """The defaults in which `DevChain` differs from `DevSettings`."""
 INTRODUCTION = """\
 This page defines chandlery's public Python API. The [testing guide](../testing.md) has
 examples. Anything that neither page shows is internal. `DevChain` can also be
-imported from `chandlery` itself. `dataclasses.asdict` gives a renamed field under both
-its names, and `astuple` repeats it at the end. To construct an object from an edited
-dict, change both keys or remove one."""
+imported from `chandlery` itself."""
 
 
 def markdown_blocks() -> Iterator[str]:
@@ -128,21 +113,8 @@ def markdown_blocks() -> Iterator[str]:
     for class_ in DOCUMENTED_CLASSES:
         yield from _render_class_section(class_)
     yield from _workload_api_blocks()
-    yield "## Extension points"
+    yield "## Adding a command"
     yield docstring_after_summary(read_docstring(main))
-    yield "To add a topology, a kind of target or a fault, change these in a checkout."
-    rows = []
-    for path, names in EXTENSION_POINTS_BY_MODULE.items():
-        texts = docstrings_by_name(importlib.import_module(path))
-        rows += [
-            (
-                f"`{extensions.__name__}.{name}`",
-                f"`{path}`",
-                docstring_summary(texts[name]),
-            )
-            for name in names
-        ]
-    yield format_table(("Name", "Defined in", "Description"), rows)
 
 
 def _workload_api_blocks() -> Iterator[str]:

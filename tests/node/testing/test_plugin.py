@@ -300,18 +300,6 @@ def test_failure_report_shows_reverts_and_console_output(
     assert "failed transactions" not in third
 
 
-def test_failure_is_reported_if_the_suite_imports_a_former_module_name(suite):
-    suite.makepyfile(
-        """
-        import chandlery.node.testing.dev_chain
-
-        def test_that_fails(devchain):
-            assert devchain.request("eth_chainId") is None
-        """
-    )
-    suite.runpytest_inprocess("-q").assert_outcomes(failed=1)
-
-
 def test_validators_exit_when_pytest_is_killed(suite: pytest.Pytester) -> None:
     suite.makepyfile(
         """
