@@ -5,11 +5,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from chandlery.common import settings
-from chandlery.common.commands import CommandError
-from chandlery.common.commands import ExitCode as ExitCode
+from chandlery.common.commands import CommandError, ExitCode
 from chandlery.common.documents import UnreadableInputError
-from chandlery.common.settings import format_redacted_value as format_redacted_value
-from chandlery.common.settings import suggest_closest_name as suggest_closest_name
 
 
 class BenchError(CommandError):

@@ -20,16 +20,12 @@ from typing import Any
 
 from chandlery.central_baseline.composition.programs import provide_programs
 from chandlery.central_baseline.config import DeploymentSettings, DirectoryLayout
-from chandlery.central_baseline.errors import (
-    CentralError,
-    ProcessStartError,
-    UnsafeOperationError,
-)
+from chandlery.central_baseline.errors import CentralError, UnsafeOperationError
 from chandlery.central_baseline.servers.environment import using_own_database
 from chandlery.central_baseline.supervisor import DeploymentPlan, Supervisor
 from chandlery.common.documents import parse_json, write_json
 from chandlery.common.install_info import PYTHON_MODULE_COMMAND
-from chandlery.common.processes.children import ProcessManager
+from chandlery.common.processes.children import ProcessManager, ProcessStartError
 from chandlery.common.processes.control import send_blocking_request
 from chandlery.common.processes.descriptor import write_deployment_descriptor
 from chandlery.common.processes.launching import (

@@ -5,16 +5,7 @@ the same as for all `chandlery` commands: 1 for a failed check, 2 for a usage er
 for a command refused as unsafe, and 4 for a storage error.
 """
 
-from chandlery.common.processes.children import ProcessStartError, SupervisionError
-
-__all__ = [
-    "CentralError",
-    "ProcessStartError",
-    "StorageError",
-    "UnsafeOperationError",
-    "UsageError",
-]
-
+from chandlery.common.processes.children import SupervisionError
 
 CentralError = SupervisionError
 

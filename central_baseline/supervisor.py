@@ -16,12 +16,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol
 
-from chandlery.central_baseline.errors import (
-    CentralError,
-    ProcessStartError,
-    UsageError,
-)
-from chandlery.common.processes.children import ProcessManager
+from chandlery.central_baseline.errors import CentralError, UsageError
+from chandlery.common.processes.children import ProcessManager, ProcessStartError
 from chandlery.common.processes.component import Component, RunState
 from chandlery.common.processes.meter import ResourceMeter
 from chandlery.common.processes.supervisor import AlwaysRestart, ComponentSupervisor

@@ -75,7 +75,7 @@ LONG = (
     "tests/bench/test_campaign.py",
     "tests/node/compiled/",
     CENTRAL + "test_",
-    "tests/node/testing/",
+    "tests/contract_testing/testing/",
     "tests/clients/",
     "tests/bench/cluster/",
     "tests/test_installation.py",

@@ -257,7 +257,7 @@ def test_the_example_network_file_creates_a_network(tmp_path: Path) -> None:
 def test_testing_guide_example_passes_and_reports_gas_used(
     reader: Reader,
 ) -> None:
-    """All examples are run by tests/node/testing/test_plugin.py."""
+    """All examples are run by tests/contract_testing/testing/test_plugin.py."""
     reader.types(command_of("docs/testing.md", "def test_a_payment"), Promise("passed"))
     reader.types(
         command_of("docs/testing.md", "pytest --chandlery-gas"), Promise("gas used")

@@ -5,17 +5,10 @@ After changing the public API, run `python -m tests.test_public_api` to record i
 """
 
 import inspect
-import pickle
 import re
-import subprocess
-import sys
-from dataclasses import asdict, replace
 from enum import EnumType
 from pathlib import Path
 
-import pytest
-
-from chandlery.qbft import QbftSimulation
 from tools.reference import python as reference
 
 PINNED = Path(__file__).with_name("public_api.txt")

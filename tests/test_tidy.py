@@ -17,7 +17,14 @@ from tests.tiers import SLOW, SYSTEM
 pytestmark = pytest.mark.lint
 
 ROOT = Path(__file__).resolve().parent.parent
-PACKAGES = ("node", "contract_testing", "shop_contract", "central_baseline", "bench", "chandlery_common")
+PACKAGES = (
+    "node",
+    "contract_testing",
+    "shop_contract",
+    "central_baseline",
+    "bench",
+    "chandlery_common",
+)
 
 # A module may import from its own subpackage and from those with a lower layer number.
 NODE_ROOMS = {

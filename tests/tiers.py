@@ -32,7 +32,8 @@ SYSTEM = (
     *_below(
         "tests/central_baseline", "test_copying.py test_database.py test_single.py"
     ),
-    *_below("tests/node", "hostile/ network/ rpc/explorer/ testing/test_plugin.py"),
+    *_below("tests/node", "hostile/ network/ rpc/explorer/"),
+    "tests/contract_testing/testing/test_plugin.py",
     *_below("tests/node", "compiled/test_loading.py compiled/test_equivalence.py"),
     *_below("tests/node", "networks/test_manifests.py networks/test_repair.py"),
     *_below("tests/shop_contract", "storefront/ test_demo.py"),
@@ -57,7 +58,10 @@ SLOW = (
     *_below("tests/node/app", "test_node_files.py test_read_requests.py"),
     *_below("tests/node/cli", "test_bad_input.py test_dev.py test_doctor.py"),
     *_below("tests/node/cli", "test_recover.py"),
-    *_below("tests/node/devchain", "test_bulk_mining_blockhash.py test_fork_origin.py"),
+    *_below(
+        "tests/contract_testing/devchain",
+        "test_bulk_mining_blockhash.py test_fork_origin.py",
+    ),
     *_below("tests/node/driver", "test_faults.py test_following.py"),
     *_below("tests/node/driver", "test_list_recipient.py test_proposals.py"),
     *_below("tests/node/execution", "test_archive.py test_differential.py"),

@@ -11,7 +11,6 @@ from collections.abc import Sequence
 from contextlib import ExitStack, closing
 from pathlib import Path
 
-from chandlery.node.app.main import executor_settings
 from chandlery.node.chain.block import Block
 from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.chain.validators import (
@@ -26,6 +25,7 @@ from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.execution.executor import BlockEnv, BuildLimits
 from chandlery.node.execution.select import open_executor
 from chandlery.node.primitives.secp256k1 import PrivateKey
+from chandlery.node.repair.state import executor_settings
 from chandlery.node.storage.block_store import SqliteBlockStore
 
 

@@ -29,7 +29,7 @@ from statistics import median
 from typing import Any
 
 from chandlery.bench.clients.nodes import NodeClient
-from chandlery.bench.faults.injector import LinkRelays
+from chandlery.bench.faults.equipment import LinkRelays
 from chandlery.bench.targets.launch import route_peers_through_proxies
 from tools.client import open_node_client, rpc_result_or_none
 from tools.cluster import Cluster, network_init_arguments, run_chandlery

@@ -23,9 +23,9 @@ from pathlib import Path
 
 import psutil
 
-from chandlery.bench.analysis.statistics import nearest_rank_quantile_ms
+from chandlery.bench.analysis.comparing.statistics import nearest_rank_quantile_ms
 from chandlery.common.install_info import PYTHON_MODULE_COMMAND
-from chandlery.node.devchain.node import DevNode, DevSettings
+from chandlery.contract_testing.devchain.node import DevNode, DevSettings
 from tools.devchain_client import (
     RESPONSE_TIMEOUT_S,
     BlockingRpcClient,
@@ -99,7 +99,7 @@ def time_single_pytest_run() -> tuple[float, float]:
             "pytest",
             "-q",
             "-p",
-            "chandlery.node.testing.plugin",
+            "chandlery.contract_testing.testing.plugin",
         ]
         for _ in range(STARTUP_SAMPLE_COUNT):
             start_cpu_s, start_s = _child_processes_cpu_time_s(), time.perf_counter()

@@ -25,8 +25,8 @@ from random import Random
 
 import aiohttp
 
-from chandlery.bench.analysis.cost import usage_between
-from chandlery.bench.analysis.orders import run_correctness_checks
+from chandlery.bench.analysis.audit.orders import run_correctness_checks
+from chandlery.bench.analysis.costs.demand import usage_between
 from chandlery.bench.capacity.allowance import CpuLimiter, plan_cpu_allowance
 from chandlery.bench.clients.control import sample_resources
 from chandlery.bench.errors import BenchError

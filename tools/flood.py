@@ -32,7 +32,7 @@ from pathlib import Path
 
 import psutil
 
-from chandlery.bench.analysis.statistics import nearest_rank_quantile_ms
+from chandlery.bench.analysis.comparing.statistics import nearest_rank_quantile_ms
 from chandlery.bench.clients.nodes import NodeClient
 from chandlery.bench.clients.wallets import Account, Fees
 from chandlery.bench.load.generator import set_time_slice

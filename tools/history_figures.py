@@ -30,11 +30,8 @@ import psutil
 from chandlery.bench.clients.nodes import RpcRefusal
 from chandlery.common.jsonrpc import NoResponseError
 from chandlery.common.ports import find_free_ports
-from chandlery.node.chain.genesis import (
-    ConsensusConfig,
-    GenesisAccount,
-    make_genesis,
-)
+from chandlery.node.chain.genesis import ConsensusConfig, make_genesis
+from chandlery.node.chain.genesis_state import GenesisAccount
 from chandlery.node.config import load_config
 from chandlery.node.networks.founding import (
     create_node,

@@ -10,8 +10,8 @@ import re
 from contextlib import redirect_stdout
 from pathlib import Path
 
+from chandlery.bench.analysis.failures.spof import SPOF_FILE, load_spof_matrices
 from chandlery.bench.analysis.run import RunResult
-from chandlery.bench.analysis.spof import SPOF_FILE, load_spof_matrices
 from chandlery.bench.commands.runs import gate
 from chandlery.bench.report.spof_matrix import format_spof_matrix
 

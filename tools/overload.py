@@ -32,7 +32,7 @@ from pathlib import Path
 
 import psutil
 
-from chandlery.bench.analysis.sweep import (
+from chandlery.bench.analysis.throughput.sweep import (
     knee_sessions_per_s,
 )
 from chandlery.bench.analysis.trial import analyse_trial

@@ -7,16 +7,19 @@ them against the data.
 
 from collections.abc import Mapping, Sequence
 
-from chandlery.bench.analysis.disasters import DisasterEffect, analyse_disasters
-from chandlery.bench.analysis.failover import (
+from chandlery.bench.analysis.failures.disasters import (
+    DisasterEffect,
+    analyse_disasters,
+)
+from chandlery.bench.analysis.failures.failover import (
     FaultExperiment,
     Outage,
     group_fault_experiments,
 )
 from chandlery.bench.analysis.headline import headline_figures
-from chandlery.bench.analysis.peak import Peak
 from chandlery.bench.analysis.run import RunResult, TargetResult
-from chandlery.bench.analysis.throughput import cpu_limited_servers
+from chandlery.bench.analysis.throughput.findings import cpu_limited_servers
+from chandlery.bench.analysis.throughput.peak import Peak
 from chandlery.bench.capacity.quota import CPU_QUOTA_PERIOD_US
 from chandlery.bench.errors import BenchError
 from chandlery.bench.report.throughput import format_core_count

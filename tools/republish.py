@@ -13,7 +13,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from chandlery.bench.analysis.latency import analyse_latency
+from chandlery.bench.analysis.latency.findings import analyse_latency
 from chandlery.bench.analysis.method import find_rerun_of_trial
 from chandlery.bench.analysis.published import read_run
 from chandlery.bench.analysis.run import RunResult

@@ -26,18 +26,19 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import IO, Any
 
+from chandlery.bench.analysis.comparing.setting_changes import manifest_differences
 from chandlery.bench.analysis.published import FIGURES_FILE
 from chandlery.bench.commands.machine_plan import (
     choose_run_cpu_allowance,
     validate_server_cores,
 )
-from chandlery.bench.errors import BenchError, ExitCode
-from chandlery.bench.report.difference import manifest_differences
+from chandlery.bench.errors import BenchError
 from chandlery.bench.results.folder import MANIFEST_FILE, read_json, write_json
 from chandlery.bench.results.machine import collect_machine_info, package_versions
-from chandlery.bench.running.campaign import expected_run_minutes
+from chandlery.bench.running.time_estimate import expected_run_minutes
 from chandlery.bench.targets.spec import parse_targets
 from chandlery.bench.workload.reading import find_scenario, load_scenario
+from chandlery.common.commands import ExitCode
 from chandlery.common.disks import find_data_root
 from tools import republish
 from tools.republish import PUBLISHED_SCENARIO_NAMES, REPOSITORY_ROOT

@@ -3,12 +3,8 @@
 from dataclasses import replace
 
 from chandlery.common.ethereum import rlp
-from chandlery.node.chain.genesis import (
-    ConsensusConfig,
-    Genesis,
-    GenesisAccount,
-    make_genesis,
-)
+from chandlery.node.chain.genesis import ConsensusConfig, Genesis, make_genesis
+from chandlery.node.chain.genesis_state import GenesisAccount
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import Address

@@ -10,11 +10,11 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, StrEnum, auto
 
-from chandlery.bench.analysis.answers import FAILED_ASSERT_PATTERN
+from chandlery.bench.analysis.audit.answers import FAILED_ASSERT_PATTERN
 from chandlery.bench.analysis.logs import LoggedError
-from chandlery.bench.errors import ExitCode
 from chandlery.bench.results.exchanges import RequestRecord
 from chandlery.bench.results.samples import WORKLOAD_ERROR_PREFIX, OperationRecord
+from chandlery.common.commands import ExitCode
 
 BUSY_STATUSES = (408, 429, 502, 503, 504)
 STATUS_PATTERN = re.compile(r"http_(\d+)")

@@ -9,23 +9,29 @@ formats resolved, and is all that the topic's module in `bench.report` gets to s
 
 from dataclasses import dataclass
 
-from chandlery.bench.analysis.audit_findings import AuditFindings, analyse_audit
-from chandlery.bench.analysis.conditions import RunConditions, analyse_conditions
-from chandlery.bench.analysis.cost_findings import CostFindings, analyse_cost
-from chandlery.bench.analysis.disasters import DisasterFindings, analyse_disasters
-from chandlery.bench.analysis.failure_findings import FailureFindings, analyse_failures
-from chandlery.bench.analysis.latency import Latency, analyse_latency
-from chandlery.bench.analysis.measurements import Measurements, list_measurements
-from chandlery.bench.analysis.method import Method, analyse_method
-from chandlery.bench.analysis.recommendation import (
+from chandlery.bench.analysis.audit.findings import AuditFindings, analyse_audit
+from chandlery.bench.analysis.costs.findings import CostFindings, analyse_cost
+from chandlery.bench.analysis.failures.disasters import (
+    DisasterFindings,
+    analyse_disasters,
+)
+from chandlery.bench.analysis.failures.findings import FailureFindings, analyse_failures
+from chandlery.bench.analysis.judging.conditions import (
+    RunConditions,
+    analyse_conditions,
+)
+from chandlery.bench.analysis.judging.findings import VerdictFindings, analyse_verdict
+from chandlery.bench.analysis.judging.recommendation import (
     Recommendation,
     analyse_recommendation,
 )
-from chandlery.bench.analysis.region_latency import Regions, analyse_regions
+from chandlery.bench.analysis.latency.findings import Latency, analyse_latency
+from chandlery.bench.analysis.latency.region_latency import Regions, analyse_regions
+from chandlery.bench.analysis.measurements import Measurements, list_measurements
+from chandlery.bench.analysis.method import Method, analyse_method
 from chandlery.bench.analysis.run import RunResult
 from chandlery.bench.analysis.setups import RunSetup, run_setup
-from chandlery.bench.analysis.throughput import Throughput, analyse_throughput
-from chandlery.bench.analysis.verdict_findings import VerdictFindings, analyse_verdict
+from chandlery.bench.analysis.throughput.findings import Throughput, analyse_throughput
 
 
 @dataclass(frozen=True, slots=True)

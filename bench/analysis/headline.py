@@ -13,18 +13,18 @@ from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, replace
 from enum import StrEnum
 
-from chandlery.bench.analysis.comparison import Figure
-from chandlery.bench.analysis.downtime import OUTAGE_S_MIN
-from chandlery.bench.analysis.failover import (
+from chandlery.bench.analysis.comparing.comparison import Figure
+from chandlery.bench.analysis.failures.downtime import OUTAGE_S_MIN
+from chandlery.bench.analysis.failures.failover import (
     FaultExperiment,
     Outage,
     group_fault_experiments,
 )
-from chandlery.bench.analysis.hosts import cluster_ranking_obstacle
+from chandlery.bench.analysis.latency.objective import judged_load_names
 from chandlery.bench.analysis.metrics import Metric, figure_of_metric, metric_values
-from chandlery.bench.analysis.objective import judged_load_names
-from chandlery.bench.analysis.peak import Peak
 from chandlery.bench.analysis.run import RunResult, TargetResult, target_capacity
+from chandlery.bench.analysis.throughput.hosts import cluster_ranking_obstacle
+from chandlery.bench.analysis.throughput.peak import Peak
 from chandlery.bench.analysis.trial import TrialResult
 from chandlery.bench.workload.scenario import (
     Scenario,

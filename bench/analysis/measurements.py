@@ -8,12 +8,16 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from chandlery.bench.analysis.failover import Outage, WorstFigures, outages_in_trial
-from chandlery.bench.analysis.faults import FaultTimeline
-from chandlery.bench.analysis.resources import ComponentResourceUsage
+from chandlery.bench.analysis.comparing.statistics import LatencySummary
+from chandlery.bench.analysis.costs.resources import ComponentResourceUsage
+from chandlery.bench.analysis.failures.failover import (
+    Outage,
+    WorstFigures,
+    outages_in_trial,
+)
+from chandlery.bench.analysis.failures.faults import FaultTimeline
 from chandlery.bench.analysis.run import RunResult, TargetResult
-from chandlery.bench.analysis.statistics import LatencySummary
-from chandlery.bench.analysis.sweep import ProbeResult
+from chandlery.bench.analysis.throughput.sweep import ProbeResult
 from chandlery.bench.analysis.trial import OperationResult, TrialResult
 from chandlery.bench.results.json_keys import as_json_dict, get_by_json_key
 

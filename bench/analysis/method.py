@@ -4,11 +4,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from chandlery.bench.analysis.comparing.statistics import known_median
+from chandlery.bench.analysis.judging.validity import ValidityCheck
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.setups import RunSetup
-from chandlery.bench.analysis.statistics import known_median
 from chandlery.bench.analysis.trial import TrialResult
-from chandlery.bench.analysis.validity import ValidityCheck
 
 
 @dataclass(frozen=True, slots=True)

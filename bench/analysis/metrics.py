@@ -14,8 +14,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cache
 
-from chandlery.bench.analysis.comparison import ASSUMED_DEVIATION, Figure
-from chandlery.bench.analysis.statistics import (
+from chandlery.bench.analysis.comparing.comparison import ASSUMED_DEVIATION, Figure
+from chandlery.bench.analysis.comparing.statistics import (
     LatencyHistogram,
     LatencySummary,
     MedianInterval,

@@ -14,11 +14,20 @@ from typing import Any
 
 import orjson
 
-from chandlery.bench.analysis.cost import COST_FILE
-from chandlery.bench.analysis.objective import SloVerdict, SuccessAndLatencyStats
-from chandlery.bench.analysis.resources import (
+from chandlery.bench.analysis.comparing.statistics import (
+    QUANTILES,
+    LatencyHistogram,
+    summarize_latency,
+)
+from chandlery.bench.analysis.costs.demand import COST_FILE
+from chandlery.bench.analysis.costs.resources import (
     BaselineResourceUsage,
     ComponentResourceUsage,
+)
+from chandlery.bench.analysis.judging.validity import MachineLoad, ValidityCheck
+from chandlery.bench.analysis.latency.objective import (
+    SloVerdict,
+    SuccessAndLatencyStats,
 )
 from chandlery.bench.analysis.run import (
     RunResult,
@@ -26,17 +35,11 @@ from chandlery.bench.analysis.run import (
     analyse_run,
     read_manifest_and_scenario,
 )
-from chandlery.bench.analysis.statistics import (
-    QUANTILES,
-    LatencyHistogram,
-    summarize_latency,
-)
-from chandlery.bench.analysis.sweep import (
+from chandlery.bench.analysis.throughput.sweep import (
     ProbeResult,
     knee_sessions_per_s,
 )
 from chandlery.bench.analysis.trial import OperationResult, TrialResult
-from chandlery.bench.analysis.validity import MachineLoad, ValidityCheck
 from chandlery.bench.results.folder import (
     MANIFEST_FILE,
     RunFolder,

@@ -17,21 +17,22 @@ from pathlib import Path
 from statistics import median
 from typing import Annotated, Any
 
-from chandlery.bench.analysis.answers import (
+from chandlery.bench.analysis.audit.answers import (
     WRONG_ANSWER_CHECK_NAME,
     wrong_answer_checks,
 )
+from chandlery.bench.analysis.audit.orders import CheckResult, OrderVerdict
+from chandlery.bench.analysis.audit.promises import are_within_promise
 from chandlery.bench.analysis.metrics import Metric, workload_metrics
 from chandlery.bench.analysis.observations import LimitHitCount, merge_limit_hits
-from chandlery.bench.analysis.orders import CheckResult, OrderVerdict
-from chandlery.bench.analysis.peak import (
+from chandlery.bench.analysis.terms import workload_wording
+from chandlery.bench.analysis.throughput.peak import (
     Peak,
     PeakRound,
     count_peak_round,
     peak_of_rounds,
 )
-from chandlery.bench.analysis.promises import are_within_promise
-from chandlery.bench.analysis.sweep import (
+from chandlery.bench.analysis.throughput.sweep import (
     MaxSustainedThroughput,
     ProbeResult,
     capacity_from_probes,
@@ -41,12 +42,8 @@ from chandlery.bench.analysis.sweep import (
     max_sustained_rate,
     rates_with_majority_verdict,
 )
-from chandlery.bench.analysis.terms import (
-    WorkloadWording,
-    workload_wording,
-)
 from chandlery.bench.analysis.trial import TrialResult, analyse_trial, audit_trial
-from chandlery.bench.errors import ExitCode, read_errors_as_bench_errors
+from chandlery.bench.errors import read_errors_as_bench_errors
 from chandlery.bench.results.allowance import CpuAllowance
 from chandlery.bench.results.descriptor import TargetDescriptor, parse_descriptor
 from chandlery.bench.results.folder import (
@@ -77,6 +74,8 @@ from chandlery.bench.workload.scenario import (
     faults_for_target,
     get_load_levels,
 )
+from chandlery.bench.workload.wording import WorkloadWording
+from chandlery.common.commands import ExitCode
 from chandlery.common.documents import read_text
 
 BUSY_MACHINE_CPU_FRACTION = 0.5

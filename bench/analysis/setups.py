@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from chandlery.bench.analysis.advice import is_chain_target
+from chandlery.bench.analysis.judging.advice import is_chain_target
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.terms import workload_wording
 from chandlery.bench.results.allowance import CpuAllowance

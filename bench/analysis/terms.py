@@ -12,12 +12,11 @@ from dataclasses import replace
 from pathlib import Path
 
 from chandlery.bench.workload.profile import AUDIT_UNSUPPORTED_MESSAGE, WorkloadProfile
-from chandlery.bench.workload.shop import SHOP_WORDING as SHOP_WORDING
-from chandlery.bench.workload.wording import WorkloadWording as WorkloadWording
-from chandlery.bench.workload.wording import capitalized as capitalized
-from chandlery.bench.workload.wording import derive_wording
+from chandlery.bench.workload.shop import SHOP_WORDING
 from chandlery.bench.workload.wording import (
-    replace_control_characters as replace_control_characters,
+    WorkloadWording,
+    derive_wording,
+    replace_control_characters,
 )
 
 

@@ -11,49 +11,52 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Annotated, Any
 
-from chandlery.bench.analysis.answers import false_answer_checks, wrong_answer_checks
-from chandlery.bench.analysis.faults import FaultTimeline, fault_timelines
-from chandlery.bench.analysis.objective import (
-    FailureCount,
-    SloVerdict,
-    count_failures,
-    evaluate_slo,
-    has_failed_request,
+from chandlery.bench.analysis.audit.answers import (
+    false_answer_checks,
+    wrong_answer_checks,
 )
-from chandlery.bench.analysis.observations import (
-    BlockStatistics,
-    LimitHitCount,
-    limits_hit_in_trial,
-    summarize_blocks,
-)
-from chandlery.bench.analysis.orders import (
+from chandlery.bench.analysis.audit.orders import (
     CheckResult,
     OrderVerdict,
     run_correctness_checks,
 )
-from chandlery.bench.analysis.regions import SiteResult, site_results
-from chandlery.bench.analysis.resources import (
-    BaselineResourceUsage,
-    baseline_resource_usage,
-)
-from chandlery.bench.analysis.statistics import (
+from chandlery.bench.analysis.comparing.statistics import (
     LatencyHistogram,
     LatencySummary,
     summarize_latency,
 )
-from chandlery.bench.analysis.terms import (
-    any_counts_toward_throughput,
-    why_not_audited,
-    workload_wording,
+from chandlery.bench.analysis.costs.resources import (
+    BaselineResourceUsage,
+    baseline_resource_usage,
 )
-from chandlery.bench.analysis.tiers import edge_hit_ratio
-from chandlery.bench.analysis.validity import (
+from chandlery.bench.analysis.failures.faults import FaultTimeline, fault_timelines
+from chandlery.bench.analysis.judging.validity import (
     MachineLoad,
     ValidityCheck,
     measure_machine_load,
     observer_lag_checks,
     validity_checks,
 )
+from chandlery.bench.analysis.latency.objective import (
+    FailureCount,
+    SloVerdict,
+    count_failures,
+    evaluate_slo,
+    has_failed_request,
+)
+from chandlery.bench.analysis.latency.regions import SiteResult, site_results
+from chandlery.bench.analysis.observations import (
+    BlockStatistics,
+    LimitHitCount,
+    limits_hit_in_trial,
+    summarize_blocks,
+)
+from chandlery.bench.analysis.terms import (
+    any_counts_toward_throughput,
+    why_not_audited,
+    workload_wording,
+)
+from chandlery.bench.analysis.throughput.tiers import edge_hit_ratio
 from chandlery.bench.results.folder import HEAL_FAILED_EVENT
 from chandlery.bench.results.history import RawTrial, filter_records
 from chandlery.bench.results.json_keys import JsonKey
@@ -68,7 +71,6 @@ from chandlery.bench.workload.scenario import (
     Scenario,
 )
 from chandlery.bench.workload.shop import SHOP_WORDING, SHOP_WORKLOAD
-from chandlery.bench.workload.wording import SESSION_LABEL as SESSION_LABEL
 
 BUYER_SESSION_LABEL = SHOP_WORDING.session_label
 VERIFIED_READS_MODE = "proof"

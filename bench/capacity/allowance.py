@@ -20,10 +20,9 @@ from typing import Self
 
 from chandlery.bench.capacity.delegation import quota_remedy
 from chandlery.bench.capacity.placement import (
-    GENERATOR_CPU_FRACTION as GENERATOR_CPU_FRACTION,
+    largest_server_cores,
+    place_servers,
 )
-from chandlery.bench.capacity.placement import QUOTA_STEP_CORES as QUOTA_STEP_CORES
-from chandlery.bench.capacity.placement import largest_server_cores, place_servers
 from chandlery.bench.capacity.quota import (
     CpuQuotaCgroups,
     ensure_cpu_quota_available,

@@ -19,17 +19,10 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Self
 
-from chandlery.bench.capacity.delegation import CGROUP_PREFIX, acquire_cpu_controller
 from chandlery.bench.capacity.delegation import (
-    SYSTEMD_RUNTIME_DIR as SYSTEMD_RUNTIME_DIR,
+    CGROUP_PREFIX,
+    acquire_cpu_controller,
 )
-from chandlery.bench.capacity.delegation import (
-    SYSTEMD_SCOPE_POLL_INTERVAL_S as SYSTEMD_SCOPE_POLL_INTERVAL_S,
-)
-from chandlery.bench.capacity.delegation import (
-    SYSTEMD_SCOPE_TIMEOUT_S as SYSTEMD_SCOPE_TIMEOUT_S,
-)
-from chandlery.bench.machine.cgroups import PROC_DIR as PROC_DIR
 from chandlery.bench.machine.cgroups import (
     V1_PERIOD_FILE,
     V1_QUOTA_FILE,
@@ -37,7 +30,6 @@ from chandlery.bench.machine.cgroups import (
     QuotaUnavailable,
     find_hierarchy,
 )
-from chandlery.bench.machine.cleanup import CLEANUP_SCRIPT as CLEANUP_SCRIPT
 from chandlery.bench.machine.cleanup import temporary_cgroup
 
 CPU_QUOTA_PERIOD_US = 20_000

@@ -24,9 +24,7 @@ from chandlery.bench.machine.cpu import read_machine_cpu
 from chandlery.common.documents import UnreadableInputError, parse_json, read_json
 from chandlery.common.processes import children as errors
 from chandlery.common.processes import control
-from chandlery.common.processes.control import ComponentState, parse_component_state
-
-__all__ = ["ComponentState", "SupervisorClient", "SupervisorRequestError"]
+from chandlery.common.processes.control import parse_component_state
 
 
 class SupervisorRequestError(BenchError):

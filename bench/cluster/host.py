@@ -36,12 +36,14 @@ from chandlery.bench.targets.application import (
 from chandlery.bench.targets.launch import (
     READINESS_POLL_INTERVAL_S,
     TARGET_START_TIMEOUT_S,
-    ChildProcess,
-    TargetError,
-    find_chandlery_executable,
     make_temp_folder_for_sockets,
 )
 from chandlery.bench.targets.preparation import PreparationOutcome, run_preparation
+from chandlery.bench.targets.processes import (
+    ChildProcess,
+    TargetError,
+    find_chandlery_executable,
+)
 from chandlery.bench.targets.programs import provide_programs
 from chandlery.bench.workload.profile import UserApplication
 from chandlery.common.documents import write_json

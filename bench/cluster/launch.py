@@ -53,17 +53,16 @@ from chandlery.bench.targets.launch import (
     TARGET_START_TIMEOUT_S,
     TCP_CONNECT_TIMEOUT_S,
     RunningTarget,
-    TargetError,
     chain_network_cli_options,
     deploy_shop,
     descriptor_with_node_versions,
     make_temp_folder_for_sockets,
-    run_command,
     target_start_timeout_s,
     up_command,
     web_server_names,
 )
 from chandlery.bench.targets.preparation import PREPARING_MESSAGE, preparation_timeout_s
+from chandlery.bench.targets.processes import TargetError, run_command
 from chandlery.bench.targets.service_warnings import restart_warnings
 from chandlery.bench.targets.spec import TargetSpec, target_roles_by_component
 from chandlery.bench.workload.profile import UserApplication

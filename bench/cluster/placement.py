@@ -11,7 +11,6 @@ import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 
-from chandlery.bench.errors import format_redacted_value, suggest_closest_name
 from chandlery.bench.results.descriptor import (
     COMPONENT_ROLES,
     COMPONENTS_BY_TOPOLOGY,
@@ -22,6 +21,7 @@ from chandlery.bench.results.descriptor import (
 )
 from chandlery.bench.results.document import format_count, join_with_and
 from chandlery.bench.workload.scenario import LOAD_GENERATOR_ROLE, HostAssignment
+from chandlery.common.settings import format_redacted_value, suggest_closest_name
 
 PlacementHints = Mapping[str, Sequence[str]]
 """The components and roles that the scenario puts on each host, by host name."""

@@ -19,10 +19,10 @@ from urllib.parse import urlsplit
 
 import psutil
 
-from chandlery.bench.analysis.hosts import HOST_CPU_KEY
+from chandlery.bench.analysis.throughput.hosts import HOST_CPU_KEY
 from chandlery.bench.cluster import placement
 from chandlery.bench.cluster.host import HostAgent, HostReachability, check_routes
-from chandlery.bench.errors import BenchError, suggest_closest_name
+from chandlery.bench.errors import BenchError
 from chandlery.bench.load.actors import ActorGroup, connect_scheduler
 from chandlery.bench.load.workers import WorkerSettings, measure_clock_offset
 from chandlery.bench.progress import Terminal
@@ -33,7 +33,6 @@ from chandlery.bench.targets.application import (
     service_files,
 )
 from chandlery.bench.targets.launch import web_server_names
-from chandlery.bench.targets.programs import PROGRAM_BY_ROLE as PROGRAM_BY_ROLE
 from chandlery.bench.targets.programs import programs_of_target
 from chandlery.bench.targets.spec import (
     PROVEN_READS_OPTION,
@@ -50,6 +49,7 @@ from chandlery.bench.workload.settings import ScenarioErrorCollector
 from chandlery.common.disks import MEMORY_FILESYSTEMS
 from chandlery.common.processes.placement import MultiHostPlacement
 from chandlery.common.redaction import format_redacted_error
+from chandlery.common.settings import suggest_closest_name
 
 PREFLIGHT_CHECK_TIMEOUT_S = 120.0
 PROGRAM_INSTALL_TIMEOUT_S = 1800.0

@@ -6,6 +6,7 @@ import signal
 from pathlib import Path
 
 from chandlery.bench.analysis.checklist import judge_steps
+from chandlery.bench.check.run import STAGES, ApplicationCheck
 from chandlery.bench.commands.workload_options import (
     WorkloadOptions,
     apply_workload_to_targets,
@@ -22,7 +23,6 @@ from chandlery.bench.report.checklist import (
     word_checklist,
 )
 from chandlery.bench.results.folder import RunFolder, to_json_data, write_json
-from chandlery.bench.running.check import STAGES, ApplicationCheck
 from chandlery.bench.running.session import run_event_loop
 from chandlery.bench.targets.programs import check_platform
 from chandlery.bench.targets.spec import parse_target

@@ -17,7 +17,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from chandlery.bench.analysis.changes import figure_changes
+from chandlery.bench.analysis.comparing.changes import figure_changes
+from chandlery.bench.analysis.comparing.setting_changes import manifest_differences
 from chandlery.bench.capacity.delegation import logout_warning
 from chandlery.bench.cli import DEFAULT_SCENARIO
 from chandlery.bench.clients.transactions import read_funders
@@ -56,12 +57,9 @@ from chandlery.bench.commands.workload_options import (
 from chandlery.bench.errors import (
     BenchError,
     BenchFieldReader,
-    ExitCode,
     StorageError,
     check_range,
-    format_redacted_value,
     read_errors_as_bench_errors,
-    suggest_closest_name,
 )
 from chandlery.bench.faults.commands import (
     find_external_target_errors,
@@ -78,7 +76,6 @@ from chandlery.bench.load.workers import (
     worker_settings_for_resume,
 )
 from chandlery.bench.progress import Terminal
-from chandlery.bench.report.difference import manifest_differences
 from chandlery.bench.report.throughput import describe_cpu_allowance
 from chandlery.bench.results.allowance import (
     CPU_ALLOWANCE_KEY,
@@ -100,15 +97,13 @@ from chandlery.bench.results.folder import (
 from chandlery.bench.results.json_keys import as_json_dict
 from chandlery.bench.results.machine import collect_machine_info, package_versions
 from chandlery.bench.results.records import Manifest
-from chandlery.bench.running.campaign import (
-    BackgroundPackageInstall,
-    Campaign,
-    expected_run_minutes,
-    plan_fault_trials,
-    resume_hint,
-)
+from chandlery.bench.running.background_install import BackgroundPackageInstall
+from chandlery.bench.running.campaign import Campaign
 from chandlery.bench.running.fitting import falls_back_to_pyevm
+from chandlery.bench.running.planning import plan_fault_trials
+from chandlery.bench.running.resuming import resume_hint
 from chandlery.bench.running.session import run_event_loop
+from chandlery.bench.running.time_estimate import expected_run_minutes
 from chandlery.bench.targets.programs import check_platform
 from chandlery.bench.targets.remote import apply_accounts_file_to_targets
 from chandlery.bench.targets.service_record import record_service
@@ -144,11 +139,13 @@ from chandlery.bench.workload.scenario import (
 )
 from chandlery.bench.workload.settings import ScenarioErrorCollector
 from chandlery.bench.workload.shop import SHOP_WORKLOAD
+from chandlery.common.commands import ExitCode
 from chandlery.common.disks import find_data_root
 from chandlery.common.documents import read_text
 from chandlery.common.durable_files import write_durably
 from chandlery.common.install_info import rust_extension_install_hint
 from chandlery.common.redaction import REDACTED
+from chandlery.common.settings import format_redacted_value, suggest_closest_name
 
 SCENARIO_FILE = "scenario.toml"
 SECRETS_FILE = "secrets.json"

@@ -14,11 +14,11 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 
-from chandlery.bench.analysis.answers import (
+from chandlery.bench.analysis.audit.answers import (
     is_wrong_answers_reason,
     wrong_answers_reason,
 )
-from chandlery.bench.analysis.cost import (
+from chandlery.bench.analysis.costs.demand import (
     COST_FILE,
     CostResult,
     ResourceUsage,
@@ -33,7 +33,7 @@ from chandlery.bench.clients.control import sample_resources
 from chandlery.bench.clients.interface import ProgressCallback
 from chandlery.bench.commands.runs import update_report
 from chandlery.bench.commands.steady_workload import choose_steady_targets
-from chandlery.bench.errors import BenchError, ExitCode, check_range
+from chandlery.bench.errors import BenchError, check_range
 from chandlery.bench.faults.cgroups import (
     FsyncCounter,
     why_no_cgroups,
@@ -55,6 +55,7 @@ from chandlery.bench.running.session import (
     run_event_loop,
     steady_scenario,
 )
+from chandlery.common.commands import ExitCode
 
 LOAD_DURATION_S_MAX = 3600.0
 SESSIONS_PER_S_MAX = 100_000.0

@@ -10,29 +10,31 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from chandlery.bench.analysis.baseline import RunComparison, compare_runs
-from chandlery.bench.analysis.changes import (
+from chandlery.bench.analysis.comparing.baseline import RunComparison, compare_runs
+from chandlery.bench.analysis.comparing.changes import (
     FigureChange,
 )
 from chandlery.bench.analysis.findings import findings_of
 from chandlery.bench.analysis.measurements import worst_figures_as_json
 from chandlery.bench.analysis.published import is_published, read_run
 from chandlery.bench.analysis.run import RunResult, TargetResult, analyse_run
-from chandlery.bench.errors import BenchError, ExitCode, StorageError
+from chandlery.bench.errors import BenchError, StorageError
 from chandlery.bench.report.changes import change_as_json, change_table_lines
 from chandlery.bench.report.checklist import CHECKLIST_FILE
+from chandlery.bench.report.condition import gate_exit_code
 from chandlery.bench.report.difference import (
     fault_differences,
 )
 from chandlery.bench.report.figures import run_as_json
 from chandlery.bench.report.fitting import unequal_rate_advice
-from chandlery.bench.report.gate import evaluate_gate_conditions, gate_exit_code
+from chandlery.bench.report.gate import evaluate_gate_conditions
 from chandlery.bench.report.page import publish_report as publish_page
 from chandlery.bench.report.page import summary_lines, write_html_report
 from chandlery.bench.report.regression import describe_change, skipped_comparisons
 from chandlery.bench.results.folder import RunFolder, write_json
 from chandlery.bench.workload.variants import VARIANT_SEPARATOR, variant_name
 from chandlery.bench.workload.wording import replace_control_characters
+from chandlery.common.commands import ExitCode
 
 
 def report(arguments: argparse.Namespace) -> int:

@@ -19,17 +19,17 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from chandlery.bench.analysis.answers import (
+from chandlery.bench.analysis.audit.answers import (
     is_wrong_answers_reason,
     wrong_answers_reason,
 )
-from chandlery.bench.analysis.orders import (
+from chandlery.bench.analysis.audit.orders import (
     INVARIANT_CHECK_PREFIX,
     check_invariant,
     check_orders,
     check_writes,
 )
-from chandlery.bench.analysis.spof import (
+from chandlery.bench.analysis.failures.spof import (
     SPOF_FILE,
     BrowserImpact,
     FaultResult,
@@ -48,12 +48,7 @@ from chandlery.bench.analysis.terms import profile_for_results, why_not_audited
 from chandlery.bench.clients.control import wait_for_standbys
 from chandlery.bench.commands.runs import update_report
 from chandlery.bench.commands.steady_workload import choose_steady_targets
-from chandlery.bench.errors import (
-    BenchError,
-    ExitCode,
-    check_range,
-    suggest_closest_name,
-)
+from chandlery.bench.errors import BenchError, check_range
 from chandlery.bench.faults.injector import KINDS, FaultUnavailable
 from chandlery.bench.progress import Terminal
 from chandlery.bench.report.spof_matrix import format_spof_matrix
@@ -84,7 +79,9 @@ from chandlery.bench.targets.spec import (
 from chandlery.bench.workload.fault_kinds import KIND_BY_NAME, MACHINE_LOSS_FAULT
 from chandlery.bench.workload.profile import AUDIT_UNSUPPORTED_MESSAGE, WorkloadProfile
 from chandlery.bench.workload.shop import SHOP_WORKLOAD
+from chandlery.common.commands import ExitCode
 from chandlery.common.install_info import extras_install_hint
+from chandlery.common.settings import suggest_closest_name
 
 if TYPE_CHECKING:
     from chandlery.bench.running.browser import SimulatedBrowserUsers

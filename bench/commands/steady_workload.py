@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from chandlery.bench.analysis.answers import wrong_answers_reason
+from chandlery.bench.analysis.audit.answers import wrong_answers_reason
 from chandlery.bench.analysis.run import read_manifest_and_scenario
 from chandlery.bench.commands.workload_options import (
     ChosenWorkload,
@@ -16,7 +16,7 @@ from chandlery.bench.commands.workload_options import (
     load_stored_workload,
     targets_for_variants,
 )
-from chandlery.bench.errors import BenchError, ExitCode
+from chandlery.bench.errors import BenchError
 from chandlery.bench.harness.mistakes import WorkloadError
 from chandlery.bench.progress import Terminal
 from chandlery.bench.report.fitting import describe_load_fit
@@ -36,6 +36,7 @@ from chandlery.bench.targets.programs import check_platform
 from chandlery.bench.targets.spec import TargetSpec, parse_local_targets
 from chandlery.bench.workload.fitting import LoadFit, rate_within_capacity
 from chandlery.bench.workload.scenario import Scenario, SessionKind
+from chandlery.common.commands import ExitCode
 
 
 @dataclass(frozen=True, slots=True)

@@ -42,12 +42,8 @@ from typing import Any
 from chandlery.bench.errors import BenchError
 from chandlery.bench.machine.cgroups import find_mounted_hierarchy
 from chandlery.bench.machine.cleanup import (
-    CGROUP_REMOVAL_RETRY_DELAY_S as CGROUP_REMOVAL_RETRY_DELAY_S,
+    temporary_cgroup,
 )
-from chandlery.bench.machine.cleanup import (
-    CGROUP_REMOVAL_TIMEOUT_S as CGROUP_REMOVAL_TIMEOUT_S,
-)
-from chandlery.bench.machine.cleanup import temporary_cgroup
 from chandlery.common.processes.children import CGROUP_ENV_VAR
 
 SYS_BPF = {"x86_64": 321, "aarch64": 280}.get(platform.machine())

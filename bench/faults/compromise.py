@@ -9,10 +9,11 @@ The operator has that server's credentials and no others, and tries the same on 
 backends: to double the total of the newest acknowledged order, to report doubled totals
 for other orders, and to confirm one customer's orders without keeping them.
 
-A validator does this in `node.testing.dishonest`, and also signs conflicting messages.
-A database's operator uses SQL: one UPDATE, and a trigger that doubles or deletes each
-new order as it commits. When the fault ends, the trigger's doubled totals are put back,
-so that they count as false answers rather than as changed orders.
+A validator does this in `contract_testing.testing.dishonest`, and also signs
+conflicting messages. A database's operator uses SQL: one UPDATE, and a trigger that
+doubles or deletes each new order as it commits. When the fault ends, the trigger's
+doubled totals are put back, so that they count as false answers rather than as changed
+orders.
 """
 
 import asyncio
@@ -222,7 +223,7 @@ async def _corrupt_validators(
 async def _plan_for_validators(
     folder: Path, descriptor: TargetDescriptor, account: str
 ) -> dict[str, Any]:
-    """Return the fields of `node.testing.dishonest.Plan`."""
+    """Return the fields of `contract_testing.testing.dishonest.Plan`."""
     # These imports are deferred because the signing libraries load slowly.
     from chandlery.bench.shop import contract
     from chandlery.shop_contract.artifact import load_artifact

@@ -18,7 +18,7 @@ from random import Random
 
 import psutil
 
-from chandlery.bench.clients.control import ComponentState, SupervisorClient
+from chandlery.bench.clients.control import SupervisorClient
 from chandlery.bench.errors import BenchError, file_errors_as_bench_errors
 from chandlery.bench.faults.cgroups import Cgroups, PacketDirection
 from chandlery.bench.faults.compromise import Deeds, compromised
@@ -43,6 +43,7 @@ from chandlery.bench.workload.fault_kinds import (
     POWER_LOSS_FAULT,
     InjectionTool,
 )
+from chandlery.common.processes.control import ComponentState
 from chandlery.common.relay import LinkConditions
 
 INJECTED_LINK_DELAY_S = 0.1

@@ -20,7 +20,7 @@ from random import Random
 from typing import Annotated, Any
 
 from chandlery.bench.clients.control import SupervisorClient, SupervisorRequestError
-from chandlery.bench.errors import BenchError, ExitCode
+from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.cgroups import why_no_cgroups, why_no_fsync_counter
 from chandlery.bench.faults.devices import (
     why_no_preload_library,
@@ -28,9 +28,7 @@ from chandlery.bench.faults.devices import (
     why_no_tmpfs,
 )
 from chandlery.bench.faults.effects import FaultInjection, FaultReport
-from chandlery.bench.faults.equipment import FaultTools as FaultTools
-from chandlery.bench.faults.equipment import LinkRelays as LinkRelays
-from chandlery.bench.faults.equipment import SiteFaultTools as SiteFaultTools
+from chandlery.bench.faults.equipment import FaultTools
 from chandlery.bench.faults.loop_disk import why_no_loop_disk
 from chandlery.bench.faults.processes import (
     COMPONENT_STATE_POLL_INTERVAL_S,
@@ -45,6 +43,7 @@ from chandlery.bench.workload.fault_kinds import (
     FaultScope,
     InjectionTool,
 )
+from chandlery.common.commands import ExitCode
 
 KINDS = tuple(KIND_BY_NAME)
 """The kinds of faults that `chandlery bench spof` may inject."""

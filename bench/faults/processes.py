@@ -12,12 +12,9 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from enum import Flag, auto
 from pathlib import Path
 
-from chandlery.bench.clients.control import (
-    ComponentState,
-    SupervisorClient,
-    SupervisorRequestError,
-)
+from chandlery.bench.clients.control import SupervisorClient, SupervisorRequestError
 from chandlery.bench.errors import BenchError
+from chandlery.common.processes.control import ComponentState
 
 COMPONENT_STATE_POLL_INTERVAL_S = 0.1
 RESTART_TIMEOUT_S = 90.0

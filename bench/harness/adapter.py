@@ -43,12 +43,13 @@ from chandlery.bench.harness.keys import (
 from chandlery.bench.harness.matching import AuditRules, SentOperation, WriteMatcher
 from chandlery.bench.harness.mistakes import UserCode, WorkloadError
 from chandlery.bench.harness.paging import require_more_than_a_page
-from chandlery.bench.harness.precheck import READ_BACK_ATTEMPTS as READ_BACK_ATTEMPTS
-from chandlery.bench.harness.precheck import READ_BACK_PAUSE_S as READ_BACK_PAUSE_S
-from chandlery.bench.harness.precheck import Precheck
+from chandlery.bench.harness.precheck import (
+    READ_BACK_ATTEMPTS,
+    Precheck,
+)
 from chandlery.bench.harness.query import has_query
 from chandlery.bench.harness.state import pickle_workload_state, restore_workload_state
-from chandlery.bench.harness.user import User as User
+from chandlery.bench.harness.user import User
 from chandlery.bench.progress import Terminal
 from chandlery.bench.results.samples import (
     NS_PER_S,

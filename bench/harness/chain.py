@@ -51,23 +51,21 @@ from chandlery.bench.clients.wallets import (
 )
 from chandlery.bench.clients.watcher import FinalizedTransaction
 from chandlery.bench.errors import BenchError
-from chandlery.bench.harness.adapter import NO_USER_CODE, User, WorkloadAdapter
+from chandlery.bench.harness.adapter import NO_USER_CODE, WorkloadAdapter
 from chandlery.bench.harness.definition import Workload
 from chandlery.bench.harness.keys import find_key_suffixes
 from chandlery.bench.harness.matching import SentOperation
 from chandlery.bench.harness.mistakes import UserCode
 from chandlery.bench.harness.owner import (
-    GAS_LIMIT_FIXED_MARGIN as GAS_LIMIT_FIXED_MARGIN,
+    OwnerTransactions,
+    gas_limit_with_margin,
 )
-from chandlery.bench.harness.owner import (
-    GAS_LIMIT_MARGIN_FACTOR as GAS_LIMIT_MARGIN_FACTOR,
-)
-from chandlery.bench.harness.owner import OwnerTransactions, gas_limit_with_margin
 from chandlery.bench.harness.reverts import (
     ERROR_TEXT_LENGTH_MAX,
     explain_revert,
     refusal_error,
 )
+from chandlery.bench.harness.user import User
 from chandlery.bench.progress import Terminal
 from chandlery.bench.results.samples import AuditSnapshot, RequestOutcome, WriteRecord
 from chandlery.bench.workload.contracts import (

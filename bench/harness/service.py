@@ -38,12 +38,6 @@ from chandlery.bench.harness.database import expect_database_use
 from chandlery.bench.harness.definition import Workload
 from chandlery.bench.harness.deletions import name_deleted_by, record_name
 from chandlery.bench.harness.guesses import REFUSED_COOKIE_STATUSES, expects_refusal
-from chandlery.bench.harness.http import BODY_TEXT_LENGTH_MAX as BODY_TEXT_LENGTH_MAX
-from chandlery.bench.harness.http import (
-    EXPECTED_HEADERS_FORMAT as EXPECTED_HEADERS_FORMAT,
-)
-from chandlery.bench.harness.http import HEADER_NAME_PATTERN as HEADER_NAME_PATTERN
-from chandlery.bench.harness.http import HEADER_VALUE_PATTERN as HEADER_VALUE_PATTERN
 from chandlery.bench.harness.http import (
     REDIRECTS_AFTER_WRITE,
     REDIRECTS_MAX,
@@ -53,13 +47,10 @@ from chandlery.bench.harness.http import (
     RequestRules,
     Requests,
     StatusError,
+    are_valid_headers,
     describe_route,
     redirect_error,
 )
-from chandlery.bench.harness.http import RETRIED_STATUSES as RETRIED_STATUSES
-from chandlery.bench.harness.http import URL_SAFE_CHARACTERS as URL_SAFE_CHARACTERS
-from chandlery.bench.harness.http import Params as Params
-from chandlery.bench.harness.http import are_valid_headers as are_valid_headers
 from chandlery.bench.harness.ids import IdLocator, parse_ids
 from chandlery.bench.harness.invariants import check_invariants
 from chandlery.bench.harness.keys import (

@@ -24,20 +24,20 @@ from typing import Any
 
 import orjson
 
-from chandlery.bench.analysis.downtime import (
+from chandlery.bench.analysis.failures.downtime import (
     OUTAGE_S_MIN,
     downtime_periods,
     find_stalls,
     stall_threshold_s,
     total_s,
 )
-from chandlery.bench.analysis.outage import (
+from chandlery.bench.analysis.failures.outage import (
     OutageFigures,
     RequestTiming,
     buyer_request_timing,
     measure_outage,
 )
-from chandlery.bench.analysis.recovery import failure_shares, measure_recovery
+from chandlery.bench.analysis.failures.recovery import failure_shares, measure_recovery
 from chandlery.bench.analysis.terms import operation_label, workload_wording
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.folder import HISTORY_FILE, LIVE_STATE_FILE, read_json

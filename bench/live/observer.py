@@ -45,8 +45,6 @@ from chandlery.bench.results.descriptor import (
 from chandlery.bench.workload.fault_kinds import MACHINE_LOSS_FAULT, InjectionTool
 from chandlery.common.processes.control import ComponentState, data_directory_of_socket
 
-__all__ = ["DeploymentObserver", "component_label"]
-
 STATUS_QUERY_TIMEOUT_S = 1.0
 SUPERVISOR_REQUEST_TIMEOUT_S = 60.0
 ACTION_COMPLETION_WAIT_S = 0.3

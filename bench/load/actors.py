@@ -19,7 +19,8 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from importlib.metadata import version
 from typing import Any, TypeVar, cast
 
-from chandlery.bench.errors import BenchError, ExitCode
+from chandlery.bench.errors import BenchError
+from chandlery.common.commands import ExitCode
 from chandlery.common.install_info import extras_install_hint
 from chandlery.common.redaction import redact_urls_in_text
 

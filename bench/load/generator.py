@@ -48,7 +48,7 @@ from dataclasses import dataclass, field
 from itertools import count
 from typing import Any
 
-from chandlery.bench.analysis.statistics import nearest_rank_quantile_ms
+from chandlery.bench.analysis.comparing.statistics import nearest_rank_quantile_ms
 from chandlery.bench.clients.http import IS_SIMULATED_CLIENT, HttpClient
 from chandlery.bench.clients.interface import (
     AttemptResult,

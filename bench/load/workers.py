@@ -87,6 +87,7 @@ from chandlery.bench.load.generator import (
     new_event_loop,
 )
 from chandlery.bench.machine.cleanup import remove_folder_if_killed
+from chandlery.bench.machine.cpu import usable_cores
 from chandlery.bench.results.descriptor import TargetDescriptor
 from chandlery.bench.results.folder import (
     CLUSTER_WORKERS_LABEL,
@@ -94,7 +95,7 @@ from chandlery.bench.results.folder import (
     HISTORY_FILE,
     REMOTE_WORKERS_LABEL,
 )
-from chandlery.bench.results.machine import cpu_model, usable_cores
+from chandlery.bench.results.machine import cpu_model
 from chandlery.bench.results.samples import (
     NS_PER_MS,
     NS_PER_S,

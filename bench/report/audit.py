@@ -2,21 +2,15 @@
 
 from collections.abc import Iterator, Mapping, Sequence
 
-from chandlery.bench.analysis.audit_findings import AuditFindings
-from chandlery.bench.analysis.orders import (
+from chandlery.bench.analysis.audit.findings import AuditFindings
+from chandlery.bench.analysis.audit.orders import (
     ANOMALY_CATEGORIES,
     OrderVerdict,
     audit_wording,
 )
-from chandlery.bench.analysis.terms import (
-    SHOP_WORDING,
-    WorkloadWording,
-    replace_control_characters,
-    unaudited_write_names,
-    why_not_audited,
-)
+from chandlery.bench.analysis.terms import unaudited_write_names, why_not_audited
 from chandlery.bench.report.cells import error_count_cell
-from chandlery.bench.report.checklist import UNDECLARED_DELETION_NOTE
+from chandlery.bench.report.checklist_advice import UNDECLARED_DELETION_NOTE
 from chandlery.bench.results.document import (
     CollapsedDetails,
     Paragraph,
@@ -30,6 +24,8 @@ from chandlery.bench.results.document import (
     number_cell,
 )
 from chandlery.bench.results.samples import NS_PER_S, AuditedWrite
+from chandlery.bench.workload.shop import SHOP_WORDING
+from chandlery.bench.workload.wording import WorkloadWording, replace_control_characters
 
 ANOMALIES_LISTED_MAX = 200
 ANOMALY_PHRASES = {

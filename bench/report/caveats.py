@@ -4,25 +4,26 @@ the report, and the rest further down.
 
 from collections.abc import Iterator, Mapping
 
-from chandlery.bench.analysis.advice import (
+from chandlery.bench.analysis.audit.promises import (
     has_unknown_validators,
     validator_count,
 )
-from chandlery.bench.analysis.conditions import EXECUTOR_LABELS as EXECUTOR_LABELS
-from chandlery.bench.analysis.conditions import PY_EVM_LABEL as PY_EVM_LABEL
-from chandlery.bench.analysis.conditions import RunConditions
-from chandlery.bench.analysis.conditions import executor_names as executor_names
-from chandlery.bench.analysis.failure_findings import FailureFindings
+from chandlery.bench.analysis.comparing.statistics import (
+    CONFIDENCE_INTERVAL_TRIALS_MIN,
+)
+from chandlery.bench.analysis.failures.findings import FailureFindings
 from chandlery.bench.analysis.findings import RunFindings, findings_of
+from chandlery.bench.analysis.judging.conditions import (
+    EXECUTOR_LABELS,
+    PY_EVM_LABEL,
+    RunConditions,
+)
+from chandlery.bench.analysis.judging.validity import MachineLoad
 from chandlery.bench.analysis.run import (
     EXTERNAL_DATABASE_LABEL,
     RunResult,
 )
 from chandlery.bench.analysis.setups import RunSetup
-from chandlery.bench.analysis.statistics import (
-    CONFIDENCE_INTERVAL_TRIALS_MIN,
-)
-from chandlery.bench.analysis.validity import MachineLoad
 from chandlery.bench.report.audit import warnings_before_load
 from chandlery.bench.report.fitting import describe_load_fit, small_allowance_advice
 from chandlery.bench.report.hosts import cluster_caveats
@@ -30,12 +31,6 @@ from chandlery.bench.report.machine import (
     describe_cores,
     hybrid_cpu_caveats,
     storage_caveats,
-)
-from chandlery.bench.report.method import (
-    describe_generator_calibration as describe_generator_calibration,
-)
-from chandlery.bench.report.method import (
-    describe_generator_scheduling as describe_generator_scheduling,
 )
 from chandlery.bench.report.peak import disturbed_round_caveats
 from chandlery.bench.report.throughput import cpu_allowance_caveat

@@ -5,12 +5,10 @@ from collections.abc import Sequence
 from itertools import groupby
 from typing import Any
 
-from chandlery.bench.analysis.changes import FigureChange as FigureChange
-from chandlery.bench.analysis.changes import figure_changes as figure_changes
-from chandlery.bench.analysis.changes import is_same_run as is_same_run
-from chandlery.bench.analysis.changes import pair_targets as pair_targets
-from chandlery.bench.analysis.changes import unpaired_targets as unpaired_targets
-from chandlery.bench.analysis.comparison import Figure
+from chandlery.bench.analysis.comparing.changes import (
+    FigureChange,
+)
+from chandlery.bench.analysis.comparing.comparison import Figure
 from chandlery.bench.results.document import format_number
 from chandlery.bench.results.terminal_text import numeric_table_lines
 

@@ -5,20 +5,18 @@ for backends, and every line or bar carries its target's name.
 import math
 from collections.abc import Mapping, Sequence
 
-from chandlery.bench.analysis.latency import Curve, Latency
-from chandlery.bench.analysis.peak import Peak
+from chandlery.bench.analysis.latency.findings import Curve, Latency
 from chandlery.bench.analysis.setups import RunSetup
 from chandlery.bench.analysis.terms import (
     throughput_excludes_reads,
 )
-from chandlery.bench.analysis.throughput import (
+from chandlery.bench.analysis.throughput.findings import (
     SweepPoint,
     Throughput,
     latency_limits_ms,
 )
-from chandlery.bench.report.colours import FAULT_COLOUR as FAULT_COLOUR
-from chandlery.bench.report.colours import target_colours as target_colours
-from chandlery.bench.report.costs import cost_chart as cost_chart
+from chandlery.bench.analysis.throughput.peak import Peak
+from chandlery.bench.report.colours import FAULT_COLOUR, target_colours
 from chandlery.bench.report.drawing import Drawing
 from chandlery.bench.report.plot import (
     GREY,

@@ -20,18 +20,15 @@ from chandlery.bench.analysis.checklist import (
     Step,
 )
 from chandlery.bench.analysis.logs import log_source
-from chandlery.bench.errors import BenchError, ExitCode
+from chandlery.bench.errors import BenchError
 from chandlery.bench.report.checklist_advice import (
-    UNDECLARED_DELETION_NOTE as UNDECLARED_DELETION_NOTE,
-)
-from chandlery.bench.report.checklist_advice import advice_for
-from chandlery.bench.report.checklist_advice import (
-    two_server_advice as two_server_advice,
+    advice_for,
 )
 from chandlery.bench.report.logs import quote_errors
 from chandlery.bench.results.document import format_count, render_template
 from chandlery.bench.results.folder import convert_json_or_raise, read_json
 from chandlery.bench.results.terminal_text import wrap_line
+from chandlery.common.commands import ExitCode
 
 CHECKLIST_FILE = "checklist.json"
 CHECKLIST_FORMAT_VERSION = 2

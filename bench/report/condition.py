@@ -2,8 +2,8 @@
 
 from dataclasses import dataclass
 
-from chandlery.bench.analysis.verdict import most_severe_code
-from chandlery.bench.errors import ExitCode
+from chandlery.bench.analysis.judging.verdict import most_severe_code
+from chandlery.common.commands import ExitCode
 
 TOO_FEW_TRIALS_PHRASE = "cannot be decided with"
 

@@ -4,7 +4,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from pathlib import Path
 
-from chandlery.bench.analysis.cost import (
+from chandlery.bench.analysis.costs.demand import (
     DAILY_ORDER_VOLUMES,
     CostResult,
     OrderCost,
@@ -13,15 +13,10 @@ from chandlery.bench.analysis.cost import (
     compute_order_cost,
     load_run_costs,
 )
-from chandlery.bench.analysis.cost_findings import CostFindings
-from chandlery.bench.analysis.resources import ComponentResourceUsage
+from chandlery.bench.analysis.costs.findings import CostFindings
+from chandlery.bench.analysis.costs.resources import ComponentResourceUsage
 from chandlery.bench.analysis.setups import Deployment, RunSetup
-from chandlery.bench.analysis.terms import (
-    SHOP_WORDING,
-    WorkloadWording,
-    throughput_excludes_reads,
-    workload_wording,
-)
+from chandlery.bench.analysis.terms import throughput_excludes_reads, workload_wording
 from chandlery.bench.report.bars import Bar, bar_canvas
 from chandlery.bench.report.colours import target_colours
 from chandlery.bench.report.drawing import Drawing
@@ -47,7 +42,8 @@ from chandlery.bench.results.document import (
     join_with_and,
     number_cell,
 )
-from chandlery.bench.workload.shop import SHOP_WORKLOAD
+from chandlery.bench.workload.shop import SHOP_WORDING, SHOP_WORKLOAD
+from chandlery.bench.workload.wording import WorkloadWording
 
 AVAILABLE_CPU_CORES_KEY = "cores"
 """The key in `TargetDescriptor.software` of the cores that a target may use."""

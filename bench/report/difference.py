@@ -2,20 +2,14 @@
 
 from dataclasses import dataclass
 
-from chandlery.bench.analysis.baseline import RunComparison, compare_runs
-from chandlery.bench.analysis.failover import WorstFigures
-from chandlery.bench.analysis.metrics import Metric
-from chandlery.bench.analysis.run import RunResult
-from chandlery.bench.analysis.setting_changes import (
-    FLUCTUATING_MACHINE_PROPERTIES as FLUCTUATING_MACHINE_PROPERTIES,
-)
-from chandlery.bench.analysis.setting_changes import (
-    manifest_differences as manifest_differences,
-)
-from chandlery.bench.analysis.statistics import (
+from chandlery.bench.analysis.comparing.baseline import RunComparison, compare_runs
+from chandlery.bench.analysis.comparing.statistics import (
     ComparisonOutcome,
     MedianComparison,
 )
+from chandlery.bench.analysis.failures.failover import WorstFigures
+from chandlery.bench.analysis.metrics import Metric
+from chandlery.bench.analysis.run import RunResult
 from chandlery.bench.report.failures.cells import (
     downtime_cell,
     downtime_label,

@@ -2,7 +2,7 @@
 section with the evidence.
 """
 
-from chandlery.bench.analysis.disasters import (
+from chandlery.bench.analysis.failures.disasters import (
     DisasterEffect,
     DisasterFindings,
     SetupPrice,

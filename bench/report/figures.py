@@ -5,26 +5,25 @@
 
 from typing import Any
 
-from chandlery.bench.analysis.advice import (
+from chandlery.bench.analysis.audit.promises import (
     byzantine_faults_tolerated,
     has_unknown_validators,
 )
-from chandlery.bench.analysis.conditions import TargetConditions
-from chandlery.bench.analysis.disasters import DisasterFindings
+from chandlery.bench.analysis.failures.disasters import DisasterFindings
 from chandlery.bench.analysis.findings import RunFindings, findings_of
-from chandlery.bench.analysis.latency import MetricMedian
+from chandlery.bench.analysis.judging.conditions import TargetConditions
+from chandlery.bench.analysis.judging.findings import VerdictFindings
+from chandlery.bench.analysis.latency.findings import MetricMedian, TargetComparison
 from chandlery.bench.analysis.measurements import worst_figures_as_json
 from chandlery.bench.analysis.metrics import (
     RESOURCE_TOTAL_METRIC_NAMES,
 )
 from chandlery.bench.analysis.run import RunResult
 from chandlery.bench.analysis.setups import Deployment
-from chandlery.bench.analysis.sweep import MaxSustainedThroughput
-from chandlery.bench.analysis.throughput import latency_limits_ms
-from chandlery.bench.analysis.verdict_findings import VerdictFindings
+from chandlery.bench.analysis.throughput.findings import latency_limits_ms
+from chandlery.bench.analysis.throughput.sweep import MaxSustainedThroughput
 from chandlery.bench.report.peak import machine_speed_as_json, peak_as_json
 from chandlery.bench.report.projection import capacity_projection_as_json
-from chandlery.bench.report.ratios import TargetComparison
 from chandlery.bench.report.scaling import scaling_steps_as_json
 from chandlery.bench.report.summary import opening_summary
 from chandlery.bench.results.json_keys import as_json_dict, get_by_json_key

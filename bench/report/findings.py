@@ -13,8 +13,7 @@ from chandlery.bench.analysis.run import RunResult
 from chandlery.bench.report.failures.finding import failure_finding
 from chandlery.bench.report.latency import latency_finding
 from chandlery.bench.report.scaling import scaling_finding
-from chandlery.bench.report.setups import setup_phrase as setup_phrase
-from chandlery.bench.report.standings import Finding as Finding
+from chandlery.bench.report.standings import Finding
 from chandlery.bench.report.throughput import (
     throughput_finding,
 )

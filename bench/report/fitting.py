@@ -2,7 +2,7 @@
 
 import math
 
-from chandlery.bench.analysis.cost_findings import CostFindings
+from chandlery.bench.analysis.costs.findings import CostFindings
 from chandlery.bench.analysis.setups import RunSetup
 from chandlery.bench.results.document import format_milliseconds, format_number
 from chandlery.bench.workload.fitting import LoadFit, highest_rate

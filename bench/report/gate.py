@@ -5,21 +5,16 @@ those against a baseline. If the data cannot decide a condition, the exit code i
 the output states what is missing.
 """
 
-from chandlery.bench.analysis.baseline import compare_runs
+from chandlery.bench.analysis.comparing.baseline import compare_runs
+from chandlery.bench.analysis.judging.findings import analyse_verdict
 from chandlery.bench.analysis.run import RunResult
-from chandlery.bench.analysis.verdict_findings import analyse_verdict
-from chandlery.bench.errors import ExitCode
 from chandlery.bench.report.condition import (
-    TOO_FEW_TRIALS_PHRASE as TOO_FEW_TRIALS_PHRASE,
+    PassFailCondition,
 )
-from chandlery.bench.report.condition import PassFailCondition as PassFailCondition
-from chandlery.bench.report.condition import gate_exit_code as gate_exit_code
 from chandlery.bench.report.fitting import describe_load_fit
-from chandlery.bench.report.regression import (
-    METRIC_NAME_BY_ALIAS as METRIC_NAME_BY_ALIAS,
-)
 from chandlery.bench.report.regression import regression_conditions
 from chandlery.bench.report.verdict import describe_finding
+from chandlery.common.commands import ExitCode
 
 
 def evaluate_gate_conditions(

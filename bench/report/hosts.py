@@ -3,9 +3,9 @@
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from chandlery.bench.analysis.hosts import have_equal_hardware
 from chandlery.bench.analysis.method import Method
 from chandlery.bench.analysis.setups import RunSetup
+from chandlery.bench.analysis.throughput.hosts import have_equal_hardware
 from chandlery.bench.results.document import (
     BulletList,
     GroupHeading,

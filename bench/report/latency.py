@@ -1,7 +1,8 @@
 """Words a run's latency: the finding, the key figures and the tables of each load."""
 
+from chandlery.bench.analysis.comparing.statistics import QUANTILES
 from chandlery.bench.analysis.headline import median_latency_label
-from chandlery.bench.analysis.latency import Latency, LoadResults, TargetAtLoad
+from chandlery.bench.analysis.latency.findings import Latency, LoadResults, TargetAtLoad
 from chandlery.bench.analysis.metrics import (
     RESOURCE_TOTAL_METRIC_NAMES,
     Metric,
@@ -9,7 +10,6 @@ from chandlery.bench.analysis.metrics import (
 )
 from chandlery.bench.analysis.run import BUSY_MACHINE_CPU_FRACTION
 from chandlery.bench.analysis.setups import Deployment, RunSetup
-from chandlery.bench.analysis.statistics import QUANTILES
 from chandlery.bench.analysis.terms import any_counts_toward_throughput, operation_label
 from chandlery.bench.analysis.trial import OperationResult
 from chandlery.bench.report.cells import (

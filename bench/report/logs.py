@@ -2,7 +2,7 @@
 
 from collections import Counter
 
-from chandlery.bench.analysis.conditions import RunConditions
+from chandlery.bench.analysis.judging.conditions import RunConditions
 from chandlery.bench.analysis.logs import (
     APPLICATION,
     LoggedError,

@@ -3,7 +3,6 @@
 from collections.abc import Sequence
 
 from chandlery.bench.analysis.method import Method
-from chandlery.bench.analysis.method import find_rerun_of_trial as find_rerun_of_trial
 from chandlery.bench.analysis.setups import RunSetup
 from chandlery.bench.analysis.terms import (
     throughput_excludes_reads,

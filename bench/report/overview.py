@@ -6,22 +6,22 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from chandlery.bench.analysis.advice import (
+from chandlery.bench.analysis.audit.promises import (
     byzantine_faults_tolerated,
     has_unknown_validators,
     validator_count,
 )
 from chandlery.bench.analysis.findings import RunFindings, findings_of
-from chandlery.bench.analysis.latency import Latency
+from chandlery.bench.analysis.latency.findings import Latency
 from chandlery.bench.analysis.run import RunResult
 from chandlery.bench.analysis.setups import Deployment
-from chandlery.bench.analysis.terms import capitalized
 from chandlery.bench.report.audit import audit_summary
 from chandlery.bench.report.caveats import (
     warnings_on_setups,
 )
-from chandlery.bench.report.findings import Finding, finding_statements
+from chandlery.bench.report.findings import finding_statements
 from chandlery.bench.report.setups import Setup, describe_setups
+from chandlery.bench.report.standings import Finding
 from chandlery.bench.report.summary import (
     conclusion_sentence,
     with_target_name,
@@ -33,6 +33,7 @@ from chandlery.bench.results.document import (
     format_milliseconds,
     format_number,
 )
+from chandlery.bench.workload.wording import capitalized
 
 SMOKE_RUN_LABEL = "Smoke run: one trial per target"
 TRUST_LABEL = "You must trust"

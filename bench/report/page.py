@@ -16,9 +16,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from chandlery.bench.analysis.advice import Advice
-from chandlery.bench.analysis.cost import COST_FILE
+from chandlery.bench.analysis.costs.demand import COST_FILE
 from chandlery.bench.analysis.findings import RunFindings, findings_of
+from chandlery.bench.analysis.judging.advice import Advice
 from chandlery.bench.analysis.published import (
     FIGURES_FILE,
     RESULTS_FILE,
@@ -28,7 +28,7 @@ from chandlery.bench.analysis.published import (
 )
 from chandlery.bench.analysis.run import RunResult
 from chandlery.bench.analysis.setups import SIDE_BY_SIDE_TARGETS_MAX
-from chandlery.bench.analysis.throughput import Throughput
+from chandlery.bench.analysis.throughput.findings import Throughput
 from chandlery.bench.report.bars import bar_drawing
 from chandlery.bench.report.caveats import main_caveats
 from chandlery.bench.report.chapters import Chapter
@@ -46,9 +46,10 @@ from chandlery.bench.report.hosts import hardware_summary
 from chandlery.bench.report.logs import log_lines
 from chandlery.bench.report.machine import describe_cores
 from chandlery.bench.report.markdown import escape_markdown, transform_report_text
-from chandlery.bench.report.overview import SMOKE_RUN_LABEL as SMOKE_RUN_LABEL
-from chandlery.bench.report.overview import Overview, build_overview
-from chandlery.bench.report.overview import report_title as report_title
+from chandlery.bench.report.overview import (
+    Overview,
+    build_overview,
+)
 from chandlery.bench.report.regions import region_lines
 from chandlery.bench.report.scaling import (
     scaling_chart,
@@ -80,7 +81,6 @@ from chandlery.bench.results.folder import (
     from_json_data,
 )
 from chandlery.bench.results.records import MachineInfo
-from chandlery.bench.results.terminal_text import TERMINAL_WIDTH as TERMINAL_WIDTH
 from chandlery.bench.results.terminal_text import wrap_line
 from chandlery.common.durable_files import write_durably
 

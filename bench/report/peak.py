@@ -3,9 +3,9 @@
 from collections.abc import Iterator
 from typing import Any
 
-from chandlery.bench.analysis.peak import Peak, PeakRound
-from chandlery.bench.analysis.throughput import SweepStep, Throughput
-from chandlery.bench.analysis.validity import COMPETING_LOAD_CPU_SHARE_MIN
+from chandlery.bench.analysis.judging.validity import COMPETING_LOAD_CPU_SHARE_MIN
+from chandlery.bench.analysis.throughput.findings import SweepStep, Throughput
+from chandlery.bench.analysis.throughput.peak import Peak, PeakRound
 from chandlery.bench.report.cells import milliseconds_cell, percent_cell
 from chandlery.bench.report.charts import slo_operation_names
 from chandlery.bench.report.throughput import peak_limit_text

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from unicodedata import east_asian_width
 
-from chandlery.bench.analysis.terms import replace_control_characters
+from chandlery.bench.workload.wording import replace_control_characters
 
 GREY = "#888888"
 INK = "#1b1e23"

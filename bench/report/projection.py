@@ -2,13 +2,13 @@
 
 from typing import Any
 
-from chandlery.bench.analysis.projection import (
+from chandlery.bench.analysis.throughput.findings import Throughput
+from chandlery.bench.analysis.throughput.projection import (
     PROJECTED_DAILY_VISITS,
     PROJECTION_ERROR_MAX,
     CapacityProjection,
     architecture_name,
 )
-from chandlery.bench.analysis.throughput import Throughput
 from chandlery.bench.report.throughput import format_core_count
 from chandlery.bench.results.document import (
     GroupHeading,

@@ -2,15 +2,14 @@
 
 from collections.abc import Iterator
 
-from chandlery.bench.analysis.findings import RunFindings, findings_of
-from chandlery.bench.analysis.latency import Latency
-from chandlery.bench.analysis.latency import TargetComparison as TargetComparison
-from chandlery.bench.analysis.metrics import Metric
-from chandlery.bench.analysis.run import RunResult
-from chandlery.bench.analysis.statistics import (
+from chandlery.bench.analysis.comparing.statistics import (
     ComparisonOutcome,
     MedianInterval,
 )
+from chandlery.bench.analysis.findings import RunFindings, findings_of
+from chandlery.bench.analysis.latency.findings import Latency, TargetComparison
+from chandlery.bench.analysis.metrics import Metric
+from chandlery.bench.analysis.run import RunResult
 from chandlery.bench.results.document import (
     NOT_AVAILABLE,
     ReportCell,

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from importlib.resources import files
 from typing import TYPE_CHECKING, Any
 
-from chandlery.bench.analysis.region_latency import RegionLatency, Regions
+from chandlery.bench.analysis.latency.region_latency import RegionLatency, Regions
 from chandlery.bench.analysis.setups import Deployment, RunSetup
 from chandlery.bench.analysis.terms import (
     throughput_excludes_reads,

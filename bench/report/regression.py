@@ -1,25 +1,21 @@
 """Words the conditions that `chandlery bench gate --against` adds."""
 
-from chandlery.bench.analysis.baseline import Gap, RunComparison
-from chandlery.bench.analysis.changes import (
-    METRIC_NAME_BY_ALIAS as METRIC_NAME_BY_ALIAS,
-)
-from chandlery.bench.analysis.changes import (
+from chandlery.bench.analysis.comparing.baseline import Gap, RunComparison
+from chandlery.bench.analysis.comparing.changes import (
     Doubt,
     FigureChange,
+    requires_equivalence,
 )
-from chandlery.bench.analysis.changes import (
-    requires_equivalence as requires_equivalence,
-)
-from chandlery.bench.analysis.comparison import Outcome
+from chandlery.bench.analysis.comparing.comparison import Outcome
 from chandlery.bench.analysis.headline import Quantity
 from chandlery.bench.analysis.setups import RunSetup
-from chandlery.bench.errors import BenchError, ExitCode
+from chandlery.bench.errors import BenchError
 from chandlery.bench.report.changes import format_figure
 from chandlery.bench.report.condition import TOO_FEW_TRIALS_PHRASE, PassFailCondition
 from chandlery.bench.report.difference import metric_label, ratio_text
 from chandlery.bench.report.fitting import unequal_rate_advice
 from chandlery.bench.results.document import format_count, format_number
+from chandlery.common.commands import ExitCode
 
 HOLDS_BY_OUTCOME = {
     Outcome.BETTER: True,

@@ -6,27 +6,18 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
-from chandlery.bench.analysis.projection import WORKLOADS_WITH_DAILY_CURVE
-from chandlery.bench.analysis.scaling import (
+from chandlery.bench.analysis.setups import RunSetup
+from chandlery.bench.analysis.throughput.findings import Throughput
+from chandlery.bench.analysis.throughput.projection import WORKLOADS_WITH_DAILY_CURVE
+from chandlery.bench.analysis.throughput.scaling import (
     BUSIEST_HOUR_TO_MEAN_RATIO,
     ScalingStep,
 )
-from chandlery.bench.analysis.setups import (
-    SIDE_BY_SIDE_TARGETS_MAX as SIDE_BY_SIDE_TARGETS_MAX,
-)
-from chandlery.bench.analysis.setups import RunSetup
-from chandlery.bench.analysis.throughput import Throughput
 from chandlery.bench.report.bars import Bar, bar_canvas
 from chandlery.bench.report.charts import SCALING_SVG
 from chandlery.bench.report.colours import BACKEND_COLOURS, backend_of, target_colours
 from chandlery.bench.report.drawing import Drawing
 from chandlery.bench.report.plot import SVG_WIDTH_PX, Plot, linear_axis
-from chandlery.bench.report.projection import (
-    capacity_projection_as_json as capacity_projection_as_json,
-)
-from chandlery.bench.report.projection import (
-    capacity_projection_section as capacity_projection_section,
-)
 from chandlery.bench.report.setups import setup_names
 from chandlery.bench.report.standings import Finding
 from chandlery.bench.report.throughput import (

@@ -12,12 +12,6 @@ from chandlery.bench.report.caveats import (
 )
 from chandlery.bench.report.chapters import Chapter
 from chandlery.bench.report.costs import (
-    AVAILABLE_CPU_CORES_KEY as AVAILABLE_CPU_CORES_KEY,
-)
-from chandlery.bench.report.costs import (
-    DEFAULT_CORE_COUNT_LABELS as DEFAULT_CORE_COUNT_LABELS,
-)
-from chandlery.bench.report.costs import (
     cost_section,
 )
 from chandlery.bench.report.disasters import disaster_section

@@ -4,8 +4,8 @@ from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 
-from chandlery.bench.analysis.answers import is_wrong_answers_reason
-from chandlery.bench.analysis.spof import (
+from chandlery.bench.analysis.audit.answers import is_wrong_answers_reason
+from chandlery.bench.analysis.failures.spof import (
     SLO_MS,
     FaultResult,
     OperationImpact,
@@ -13,12 +13,7 @@ from chandlery.bench.analysis.spof import (
     SpofMatrix,
     load_run_matrices,
 )
-from chandlery.bench.analysis.terms import (
-    SHOP_WORDING,
-    WorkloadWording,
-    operation_label,
-    workload_wording,
-)
+from chandlery.bench.analysis.terms import operation_label, workload_wording
 from chandlery.bench.report.cells import error_count_cell
 from chandlery.bench.report.failures.cells import format_downtime
 from chandlery.bench.results.document import (
@@ -37,7 +32,8 @@ from chandlery.bench.results.document import (
 )
 from chandlery.bench.results.samples import BROWSER_ACTION_KINDS
 from chandlery.bench.workload.profile import WorkloadProfile
-from chandlery.bench.workload.shop import SHOP_WORKLOAD
+from chandlery.bench.workload.shop import SHOP_WORDING, SHOP_WORKLOAD
+from chandlery.bench.workload.wording import WorkloadWording
 
 CELL_STYLE_BY_IMPACT = {
     OperationImpact.WORKS: "good",

@@ -3,12 +3,12 @@
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
-from chandlery.bench.analysis.comparison import Figure
-from chandlery.bench.analysis.ranking import RankGroup, rank
-from chandlery.bench.analysis.terms import capitalized
+from chandlery.bench.analysis.comparing.comparison import Figure
+from chandlery.bench.analysis.comparing.ranking import RankGroup, rank
 from chandlery.bench.report.bars import Bar
 from chandlery.bench.report.setups import Setup, setup_phrase
 from chandlery.bench.results.document import join_with_and
+from chandlery.bench.workload.wording import capitalized
 
 SENTENCE_WORDS_MAX = 25
 UNEQUAL_LOADS = "the setups had different loads"

@@ -2,9 +2,9 @@
 
 from collections.abc import Iterator
 
-from chandlery.bench.analysis.scaling import ScalingStep
-from chandlery.bench.analysis.throughput import Throughput
-from chandlery.bench.analysis.tiers import TierUsage
+from chandlery.bench.analysis.throughput.findings import Throughput
+from chandlery.bench.analysis.throughput.scaling import ScalingStep
+from chandlery.bench.analysis.throughput.tiers import TierUsage
 from chandlery.bench.report.scaling import table_of_steps
 from chandlery.bench.report.setups import STALENESS_NOTE, staleness_text
 from chandlery.bench.report.throughput import peak_limit_phrase

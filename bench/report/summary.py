@@ -6,34 +6,25 @@ ratio between two deployments is quoted only with its confidence interval, and o
 the two figures are distinguished.
 """
 
-from chandlery.bench.analysis.advice import (
+from chandlery.bench.analysis.findings import RunFindings, findings_of
+from chandlery.bench.analysis.judging.advice import (
     Advice,
     AdviceKind,
     RankingResult,
 )
-from chandlery.bench.analysis.findings import RunFindings, findings_of
-from chandlery.bench.analysis.objective import judged_load_names
-from chandlery.bench.analysis.recommendation import Recommendation
-from chandlery.bench.analysis.recommendation import is_smoke_run as is_smoke_run
-from chandlery.bench.analysis.recommendation import (
-    recommend_targets as recommend_targets,
+from chandlery.bench.analysis.judging.recommendation import (
+    Recommendation,
 )
+from chandlery.bench.analysis.latency.objective import judged_load_names
 from chandlery.bench.analysis.run import RunResult
 from chandlery.bench.analysis.setups import RunSetup
-from chandlery.bench.report.audit import ANOMALY_PHRASES as ANOMALY_PHRASES
-from chandlery.bench.report.audit import audit_summary as audit_summary
+from chandlery.bench.report.audit import audit_summary
 from chandlery.bench.report.failures.finding import failure_finding
-from chandlery.bench.report.ratios import (
-    PHRASE_TEMPLATE_BY_METRIC as PHRASE_TEMPLATE_BY_METRIC,
-)
 from chandlery.bench.report.ratios import ratio_sentence
 from chandlery.bench.report.scaling import scaling_finding
 from chandlery.bench.report.setups import Setup, describe_setups, setup_phrase
 from chandlery.bench.report.throughput import throughput_finding
 from chandlery.bench.report.trust import price_of_verifying
-from chandlery.bench.report.verdict import (
-    describe_run_problems as describe_run_problems,
-)
 from chandlery.bench.results.document import (
     format_milliseconds,
     format_percent,

@@ -18,7 +18,6 @@ from contextlib import contextmanager, suppress
 from typing import Any
 from xml.etree import ElementTree
 
-from chandlery.bench.analysis.terms import replace_control_characters
 from chandlery.bench.report.plot import (
     FONT_SIZE_PX,
     GREY,
@@ -33,6 +32,7 @@ from chandlery.bench.report.plot import (
     text_width_px,
     wrap_text,
 )
+from chandlery.bench.workload.wording import replace_control_characters
 
 
 @contextmanager

@@ -8,24 +8,21 @@ from decimal import ROUND_CEILING, ROUND_FLOOR, Context
 from itertools import chain, groupby
 
 from chandlery.bench.analysis.headline import figure_of_peak
-from chandlery.bench.analysis.peak import Peak
-from chandlery.bench.analysis.sweep import (
-    SATURATED_CPU_FRACTION,
-    SHARED_CPU_LIMIT,
-    MaxSustainedThroughput,
-    ServerLoad,
-)
 from chandlery.bench.analysis.terms import (
     workload_wording,
 )
-from chandlery.bench.analysis.throughput import (
+from chandlery.bench.analysis.throughput.findings import (
     TargetThroughput,
     Throughput,
     TopRate,
     latency_limits_ms,
 )
-from chandlery.bench.analysis.throughput import (
-    cpu_limited_servers as cpu_limited_servers,
+from chandlery.bench.analysis.throughput.peak import Peak
+from chandlery.bench.analysis.throughput.sweep import (
+    SATURATED_CPU_FRACTION,
+    SHARED_CPU_LIMIT,
+    MaxSustainedThroughput,
+    ServerLoad,
 )
 from chandlery.bench.report.bars import Bar
 from chandlery.bench.report.cells import figure_row, rows_under_heading

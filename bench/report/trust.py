@@ -13,12 +13,12 @@ Byzantine validator: a single one can replace a block that was already acknowled
 from collections import Counter
 from dataclasses import dataclass, replace
 
-from chandlery.bench.analysis.advice import (
+from chandlery.bench.analysis.audit.promises import (
     byzantine_faults_tolerated,
     has_bft_consensus,
     validator_count,
 )
-from chandlery.bench.analysis.latency import Latency
+from chandlery.bench.analysis.latency.findings import Latency
 from chandlery.bench.analysis.setups import RunSetup
 from chandlery.bench.analysis.terms import workload_wording
 from chandlery.bench.results.descriptor import TargetDescriptor

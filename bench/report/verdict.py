@@ -4,24 +4,23 @@ import math
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from chandlery.bench.analysis.objective import SuccessAndLatencyStats
-from chandlery.bench.analysis.setups import RunSetup
-from chandlery.bench.analysis.statistics import samples_needed_for_quantile
-from chandlery.bench.analysis.terms import unaudited_write_names, why_not_audited
-from chandlery.bench.analysis.verdict import (
-    THRESHOLD_CRITERIA,
-    Criterion,
-    Finding,
-    RunVerdict,
-)
-from chandlery.bench.analysis.verdict_findings import (
+from chandlery.bench.analysis.comparing.statistics import samples_needed_for_quantile
+from chandlery.bench.analysis.judging.findings import (
     DowntimeEvidence,
     TargetEvidence,
     TrialEvidence,
     VerdictFindings,
 )
-from chandlery.bench.errors import ExitCode
-from chandlery.bench.report.checklist import two_server_advice
+from chandlery.bench.analysis.judging.verdict import (
+    THRESHOLD_CRITERIA,
+    Criterion,
+    Finding,
+    RunVerdict,
+)
+from chandlery.bench.analysis.latency.objective import SuccessAndLatencyStats
+from chandlery.bench.analysis.setups import RunSetup
+from chandlery.bench.analysis.terms import unaudited_write_names, why_not_audited
+from chandlery.bench.report.checklist_advice import two_server_advice
 from chandlery.bench.report.failures.cells import not_judged_remark
 from chandlery.bench.report.machine import memory_filesystems
 from chandlery.bench.results.document import (
@@ -35,6 +34,7 @@ from chandlery.bench.results.document import (
 from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.scenario import OperationThreshold
 from chandlery.bench.workload.wording import replace_control_characters
+from chandlery.common.commands import ExitCode
 
 
 class Badge(NamedTuple):

@@ -17,7 +17,6 @@ from urllib.parse import urlsplit
 from chandlery.bench.errors import (
     BenchError,
     BenchFieldReader,
-    format_redacted_value,
     read_errors_as_bench_errors,
 )
 from chandlery.bench.workload.chain_settings import (
@@ -26,7 +25,7 @@ from chandlery.bench.workload.chain_settings import (
 )
 from chandlery.common.documents import read_json
 from chandlery.common.redaction import redact_url
-from chandlery.common.settings import NumberRange
+from chandlery.common.settings import NumberRange, format_redacted_value
 
 if TYPE_CHECKING:
     from chandlery.bench.workload.sites import Site

@@ -54,14 +54,10 @@ from typing import Any, TypeVar, Union, get_args, get_origin
 
 import orjson
 
-from chandlery.bench.errors import (
-    BenchError,
-    ExitCode,
-    StorageError,
-    read_errors_as_bench_errors,
-)
+from chandlery.bench.errors import BenchError, StorageError, read_errors_as_bench_errors
 from chandlery.bench.results.json_keys import as_json_dict, field_names_by_json_key
 from chandlery.common import documents
+from chandlery.common.commands import ExitCode
 from chandlery.common.durable_files import (
     PRIVATE_MODE,
     flush_tree,

@@ -12,7 +12,6 @@ from typing import Any
 import psutil
 
 from chandlery.bench.machine.cpu import read_machine_cpu
-from chandlery.bench.machine.cpu import usable_cores as usable_cores
 from chandlery.common.disks import filesystem_of
 
 # Machine information for the run's manifest. It covers only what affects the results,

@@ -10,8 +10,9 @@ from typing import IO, Annotated, Any, cast
 
 import orjson
 
-from chandlery.bench.errors import BenchError, ExitCode, StorageError
+from chandlery.bench.errors import BenchError, StorageError
 from chandlery.bench.results.json_keys import JsonKey, as_json_dict
+from chandlery.common.commands import ExitCode
 from chandlery.common.durable_files import open_durably
 
 NS_PER_S = 1_000_000_000

@@ -29,7 +29,7 @@ from selenium.webdriver import Chrome, ChromeOptions
 from selenium.webdriver.chrome.service import Service
 from urllib3.exceptions import HTTPError
 
-from chandlery.bench.analysis.spof import count_duplicated_and_lost_orders
+from chandlery.bench.analysis.failures.spof import count_duplicated_and_lost_orders
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.json_keys import as_json_dict
 from chandlery.bench.results.samples import (

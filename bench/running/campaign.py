@@ -41,42 +41,24 @@ from chandlery.bench.results.folder import (
 from chandlery.bench.results.history import RawTrial, read_trial
 from chandlery.bench.results.records import parse_detection_timeouts
 from chandlery.bench.running.background_install import (
-    PACKAGE_INSTALL_POLL_INTERVAL_S,
-    PACKAGE_INSTALL_TIMEOUT_S,
     BackgroundPackageInstall,
 )
 from chandlery.bench.running.planning import (
-    SEED_GAP_BETWEEN_LOAD_LEVELS,
     PlannedTrial,
-    TrialKey,
-    plan_fault_trials,
     plan_run,
-    plan_trials,
-    reorder_for_early_comparison,
 )
 from chandlery.bench.running.preload import preload_orders
 from chandlery.bench.running.resuming import (
     PEAKS_KEY,
     RunProgress,
     TargetProgress,
-    read_target_progress,
     resume_hint,
     save_target_progress,
 )
-from chandlery.bench.running.rounds import WAITING_TARGETS_CORES_MAX, SweepRounds
-from chandlery.bench.running.sweep import (
-    SWEEP_SEED_OFFSET,
-    seed_for_sweep_probe,
-)
+from chandlery.bench.running.rounds import SweepRounds
 from chandlery.bench.running.target_runner import (
-    TARGET_FAILURES_MAX,
     StartedTarget,
     TargetRunner,
-)
-from chandlery.bench.running.time_estimate import (
-    EXPECTED_TRIAL_OVERHEAD_S,
-    RunTimeEstimator,
-    expected_run_minutes,
 )
 from chandlery.bench.running.trial_progress import trial_progress_line
 from chandlery.bench.running.workload_setup import WorkloadSetup
@@ -94,30 +76,6 @@ if TYPE_CHECKING:
     from chandlery.bench.cluster.launch import Cluster
     from chandlery.bench.harness.loading import WorkloadFile
     from chandlery.bench.load.workers import WorkerPool
-
-__all__ = [
-    "EXPECTED_TRIAL_OVERHEAD_S",
-    "PACKAGE_INSTALL_POLL_INTERVAL_S",
-    "PACKAGE_INSTALL_TIMEOUT_S",
-    "SEED_GAP_BETWEEN_LOAD_LEVELS",
-    "SWEEP_SEED_OFFSET",
-    "TARGET_FAILURES_MAX",
-    "WAITING_TARGETS_CORES_MAX",
-    "BackgroundPackageInstall",
-    "Campaign",
-    "PlannedTrial",
-    "RunTimeEstimator",
-    "TargetProgress",
-    "TrialKey",
-    "expected_run_minutes",
-    "plan_fault_trials",
-    "plan_trials",
-    "read_target_progress",
-    "reorder_for_early_comparison",
-    "resume_hint",
-    "save_target_progress",
-    "seed_for_sweep_probe",
-]
 
 
 class Campaign:

@@ -10,7 +10,10 @@ from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from chandlery.bench.analysis.faults import DATABASE_BACK_EVENT, DATABASE_DOWN_EVENT
+from chandlery.bench.analysis.failures.faults import (
+    DATABASE_BACK_EVENT,
+    DATABASE_DOWN_EVENT,
+)
 from chandlery.bench.results.folder import read_json
 from chandlery.common.ports import LOOPBACK_HOST
 

@@ -18,11 +18,9 @@ from chandlery.bench.load.closed_loop import ClosedLoopGenerator
 from chandlery.bench.results.document import format_count
 from chandlery.bench.results.folder import GENERATOR_LAG_FILE, HISTORY_FILE
 from chandlery.bench.results.machine import package_versions
+from chandlery.bench.results.records import Observation
 from chandlery.bench.results.samples import iterate_records
-from chandlery.bench.running.saturation import (
-    ClientController,
-    Observation,
-)
+from chandlery.bench.running.saturation import ClientController
 from chandlery.bench.running.session import LoadSession
 from chandlery.bench.targets.launch import RunningTarget
 from chandlery.bench.targets.spec import TargetSpec

@@ -9,8 +9,6 @@ from pathlib import Path
 
 from chandlery.bench.clients.interface import Operation, ProgressCallback, TargetAdapter
 from chandlery.bench.clients.retries import jittered_retry_after_s
-from chandlery.bench.clients.superuser import DATABASE_NAME as DATABASE_NAME
-from chandlery.bench.clients.superuser import SUPERUSER as SUPERUSER
 from chandlery.bench.clients.superuser import (
     DatabaseFailed,
     database_addresses,

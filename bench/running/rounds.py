@@ -18,8 +18,8 @@ from chandlery.bench.analysis.run import (
     SWEEP_FINISHED_KEY,
     TargetResult,
 )
-from chandlery.bench.analysis.sweep import knee_sessions_per_s
-from chandlery.bench.analysis.throughput import target_throughput
+from chandlery.bench.analysis.throughput.findings import target_throughput
+from chandlery.bench.analysis.throughput.sweep import knee_sessions_per_s
 from chandlery.bench.clients.control import wait_for_standbys
 from chandlery.bench.errors import BenchError
 from chandlery.bench.progress import Terminal

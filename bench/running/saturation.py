@@ -17,7 +17,7 @@ from statistics import median
 from chandlery.bench.clients.interface import ProgressCallback
 from chandlery.bench.load.closed_loop import ClientStatus
 from chandlery.bench.results.document import format_count
-from chandlery.bench.results.records import Observation as Observation
+from chandlery.bench.results.records import Observation
 from chandlery.bench.workload.scenario import CLIENTS_MAX, Scenario, SweepSettings
 
 POLL_INTERVAL_S = 0.05

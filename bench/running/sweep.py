@@ -18,8 +18,8 @@ from dataclasses import replace
 from statistics import median
 from typing import Any
 
-from chandlery.bench.analysis.peak import RATE_LIMIT_REASON, peak_of_rounds
 from chandlery.bench.analysis.run import read_sweep_loads
+from chandlery.bench.analysis.throughput.peak import RATE_LIMIT_REASON, peak_of_rounds
 from chandlery.bench.clients.interface import ProgressCallback
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.document import format_count, format_number

@@ -22,7 +22,10 @@ from pathlib import Path
 from time import monotonic
 from typing import Any
 
-from chandlery.bench.analysis.peak import CLIENT_LIMIT_REASON, RATE_LIMIT_REASON
+from chandlery.bench.analysis.throughput.peak import (
+    CLIENT_LIMIT_REASON,
+    RATE_LIMIT_REASON,
+)
 from chandlery.bench.capacity.allowance import CpuLimiter
 from chandlery.bench.clients.control import (
     SupervisorClient,

@@ -1,7 +1,7 @@
 """Summarizes a trial for the progress output, before the run has any findings."""
 
+from chandlery.bench.analysis.audit.orders import audit_wording
 from chandlery.bench.analysis.metrics import workload_metrics
-from chandlery.bench.analysis.orders import audit_wording
 from chandlery.bench.analysis.terms import workload_wording
 from chandlery.bench.analysis.trial import TrialResult
 from chandlery.bench.results.document import format_milliseconds, format_number

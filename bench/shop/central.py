@@ -58,11 +58,13 @@ from chandlery.bench.shop.data import (
     CandleDesign,
     add_addresses_to_audit,
     check_same_catalogue,
-    fake_encrypted_address,
     make_setup_result,
 )
 from chandlery.bench.workload.schedule import Session
-from chandlery.bench.workload.shop import address_written_by_step
+from chandlery.bench.workload.shop import (
+    address_written_by_step,
+    fake_encrypted_address,
+)
 from chandlery.common.dns import QUERY_TIMEOUT_S, resolve_ipv4_addresses
 from chandlery.common.documents import UnreadableInputError, read_json
 from chandlery.common.ethereum.keccak import keccak256

@@ -53,13 +53,12 @@ from chandlery.bench.shop.data import (
     CandleDesign,
     add_addresses_to_audit,
     check_same_catalogue,
-    fake_encrypted_address,
     make_setup_result,
 )
 from chandlery.bench.shop.funds import PLACE_ORDER_GAS, customer_budgets_wei
 from chandlery.bench.workload.chain_settings import DeclaredNodeLimits
 from chandlery.bench.workload.schedule import Session
-from chandlery.bench.workload.shop import SHOP_WORKLOAD
+from chandlery.bench.workload.shop import SHOP_WORKLOAD, fake_encrypted_address
 
 STOREFRONT_PATH = "/shop/"
 

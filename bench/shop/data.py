@@ -6,12 +6,6 @@ from dataclasses import asdict, dataclass, replace
 from chandlery.bench.clients.interface import SetupResult
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.samples import AuditSnapshot, StoredAddress
-from chandlery.bench.workload.shop import (
-    ENCRYPTED_ADDRESS_BYTES as ENCRYPTED_ADDRESS_BYTES,
-)
-from chandlery.bench.workload.shop import (
-    fake_encrypted_address as fake_encrypted_address,
-)
 
 
 @dataclass(frozen=True, slots=True)

@@ -49,7 +49,8 @@ from chandlery.bench.targets.funds_record import (
     FundsRecordFile,
     abandoned_funds_records,
 )
-from chandlery.bench.targets.launch import ACCOUNTS_FILE, TargetError
+from chandlery.bench.targets.launch import ACCOUNTS_FILE
+from chandlery.bench.targets.processes import TargetError
 from chandlery.bench.workload.chain_settings import DeclaredNodeLimits
 from chandlery.bench.workload.scenario import Scenario
 from chandlery.common.documents import write_json

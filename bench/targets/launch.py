@@ -82,29 +82,11 @@ from chandlery.bench.targets.preparation import (
     run_preparation,
 )
 from chandlery.bench.targets.processes import (
-    LOG_TAIL_CHARS_MAX as LOG_TAIL_CHARS_MAX,
-)
-from chandlery.bench.targets.processes import (
-    LOG_TAIL_LINES_MAX as LOG_TAIL_LINES_MAX,
-)
-from chandlery.bench.targets.processes import (
-    PR_SET_PDEATHSIG as PR_SET_PDEATHSIG,
-)
-from chandlery.bench.targets.processes import (
-    SIGTERM_GRACE_PERIOD_S as SIGTERM_GRACE_PERIOD_S,
-)
-from chandlery.bench.targets.processes import (
-    ChildProcess as ChildProcess,
-)
-from chandlery.bench.targets.processes import ServiceStartError
-from chandlery.bench.targets.processes import (
-    TargetError as TargetError,
-)
-from chandlery.bench.targets.processes import (
-    find_chandlery_executable as find_chandlery_executable,
-)
-from chandlery.bench.targets.processes import (
-    run_command as run_command,
+    ChildProcess,
+    ServiceStartError,
+    TargetError,
+    find_chandlery_executable,
+    run_command,
 )
 from chandlery.bench.targets.programs import programs_of_target, provide_programs
 from chandlery.bench.targets.service_disks import ServiceDisks
@@ -125,7 +107,6 @@ from chandlery.bench.workload.fault_kinds import (
     fault_kinds_injectable_only_by,
 )
 from chandlery.bench.workload.scenario import Scenario
-from chandlery.common.disks import TEMP_ROOT_PATH_BYTES_MAX as TEMP_ROOT_PATH_BYTES_MAX
 from chandlery.common.disks import find_data_root
 from chandlery.common.documents import read_json
 from chandlery.common.durable_files import write_durably

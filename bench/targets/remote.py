@@ -42,10 +42,10 @@ from chandlery.bench.targets.launch import (
     SHOP_DEPLOYMENT_FILE,
     Launcher,
     RunningTarget,
-    TargetError,
     deploy_shop,
     descriptor_with_node_versions,
 )
+from chandlery.bench.targets.processes import TargetError
 from chandlery.bench.targets.service import RemoteService
 from chandlery.bench.targets.spec import TargetSpec
 from chandlery.bench.workload.chain_settings import (

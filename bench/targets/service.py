@@ -5,11 +5,8 @@ from shutil import rmtree
 from tempfile import mkdtemp
 
 from chandlery.bench.results.descriptor import Endpoint, TargetDescriptor
-from chandlery.bench.targets.launch import (
-    RunningTarget,
-    TargetError,
-    accepts_connection,
-)
+from chandlery.bench.targets.launch import RunningTarget, accepts_connection
+from chandlery.bench.targets.processes import TargetError
 from chandlery.bench.targets.spec import TargetSpec, explain_incompatible_targets
 from chandlery.common.redaction import redact_url
 

@@ -33,11 +33,7 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 from chandlery.bench.clients.control import make_primary_db_lookup
-from chandlery.bench.errors import (
-    BenchError,
-    format_redacted_value,
-    suggest_closest_name,
-)
+from chandlery.bench.errors import BenchError
 from chandlery.bench.results.descriptor import (
     COMPONENTS_BY_TOPOLOGY,
     FOLLOWER,
@@ -62,6 +58,7 @@ from chandlery.common.documents import UnreadableInputError
 from chandlery.common.endpoints import parse_endpoint_url
 from chandlery.common.processes.children import explain_why_shell_is_needed
 from chandlery.common.redaction import redact_url, redact_urls_in_text
+from chandlery.common.settings import format_redacted_value, suggest_closest_name
 
 if TYPE_CHECKING:
     from chandlery.bench.workload.sites import Site

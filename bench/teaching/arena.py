@@ -15,7 +15,7 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 
 from chandlery.bench.cli import DEFAULT_ARENA_TARGETS
-from chandlery.bench.errors import BenchError, ExitCode
+from chandlery.bench.errors import BenchError
 from chandlery.bench.live.background_errors import BackgroundErrors
 from chandlery.bench.live.server import ArrivalRate, serve_live_page
 from chandlery.bench.progress import Terminal
@@ -32,6 +32,7 @@ from chandlery.bench.running.session import (
 )
 from chandlery.bench.targets.programs import check_platform
 from chandlery.bench.targets.spec import describe_site_placements, parse_targets
+from chandlery.common.commands import ExitCode
 
 ARENA_DURATION_MINUTES_MAX = 600
 LIVE_PAGE_SYNC_INTERVAL_S = 0.5

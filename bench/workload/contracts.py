@@ -16,23 +16,23 @@ from typing import Any
 
 from chandlery.bench.errors import BenchError, read_errors_as_bench_errors
 from chandlery.common.documents import did_you_mean_hint, parse_json, read_json
+from chandlery.common.ethereum import reverts
 from chandlery.common.ethereum.keccak import keccak256
-from chandlery.node.devchain.sources.interfaces import (
+from chandlery.contract_testing.sources.folders import project_root
+from chandlery.contract_testing.sources.interfaces import (
     AbiDecoder,
     AbiEntry,
     escape_control_characters,
     format_scalar_value,
 )
-from chandlery.node.devchain.sources.project import (
+from chandlery.contract_testing.sources.project import (
     ContractNotFound,
     SmartContractProject,
-    project_root,
 )
-from chandlery.node.devchain.sources.source_map import CompiledContract, SourcesError
-from chandlery.node.execution import calls as evm
-from chandlery.node.testing import abi as codec
-from chandlery.node.testing.calls import bind_arguments
-from chandlery.node.testing.events import decode_declared_event
+from chandlery.contract_testing.sources.source_map import CompiledContract, SourcesError
+from chandlery.contract_testing.testing import abi as codec
+from chandlery.contract_testing.testing.calls import bind_arguments
+from chandlery.contract_testing.testing.events import decode_declared_event
 
 Abi = list[Mapping[str, Any]]
 AbiWordEncoder = Callable[[Any], bytes | None]
@@ -360,8 +360,8 @@ def decode_event(
 
 def revert_reason(data: bytes, abi: Sequence[Any]) -> str:
     """Return the message, panic or custom error in revert data, or else ""."""
-    if reason := evm.revert_reason(data):
+    if reason := reverts.revert_reason(data):
         return escape_control_characters(reason)
-    if not data or data.startswith(evm.ERROR_STRING_SELECTOR):
+    if not data or data.startswith(reverts.ERROR_STRING_SELECTOR):
         return ""
     return AbiDecoder(abi).error(data) or f"unknown error {format_scalar_value(data)}"

@@ -8,9 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeAlias
 from chandlery.bench.errors import (
     BenchError,
     BenchFieldReader,
-    format_redacted_value,
     read_errors_as_bench_errors,
-    suggest_closest_name,
 )
 from chandlery.bench.workload.adapting import adapt_scenario_to_workload
 from chandlery.bench.workload.profile import WorkloadProfile
@@ -63,7 +61,12 @@ from chandlery.bench.workload.settings import (
 )
 from chandlery.bench.workload.shop import SHOP_WORKLOAD
 from chandlery.common.documents import parse_toml, read_text
-from chandlery.common.settings import NumberRange, OneOf
+from chandlery.common.settings import (
+    NumberRange,
+    OneOf,
+    format_redacted_value,
+    suggest_closest_name,
+)
 
 if TYPE_CHECKING:
     from chandlery.bench.workload.sites import Site

@@ -27,9 +27,6 @@ from chandlery.bench.workload.fault_kinds import (
     fault_kinds_injectable_only_by,
 )
 from chandlery.bench.workload.profile import WorkloadProfile
-from chandlery.bench.workload.settings import (
-    SHIPPED_SCENARIOS_DIR as SHIPPED_SCENARIOS_DIR,
-)
 from chandlery.bench.workload.shop import SHOP_WORKLOAD
 from chandlery.bench.workload.variants import base_target_name
 from chandlery.common.settings import FieldCheck, NumberRange, OneOf

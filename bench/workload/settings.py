@@ -21,11 +21,10 @@ from typing import Any, Self, TypeAlias
 from chandlery.bench.errors import (
     BenchError,
     BenchFieldReader,
-    format_redacted_value,
     read_errors_as_bench_errors,
-    suggest_closest_name,
 )
 from chandlery.common.documents import did_you_mean_hint, parse_toml
+from chandlery.common.settings import format_redacted_value, suggest_closest_name
 
 TomlTables: TypeAlias = dict[str, Any]
 SHIPPED_SCENARIOS_DIR = Path(__file__).parent / "scenarios"

@@ -18,13 +18,9 @@ from importlib.resources import files
 from itertools import cycle, islice
 from typing import Any
 
-from chandlery.bench.errors import (
-    BenchError,
-    BenchFieldReader,
-    format_redacted_value,
-    suggest_closest_name,
-)
+from chandlery.bench.errors import BenchError, BenchFieldReader
 from chandlery.common.documents import parse_toml
+from chandlery.common.settings import format_redacted_value, suggest_closest_name
 
 CITIES_FILE = "cities.toml"
 SITES_MAX = 12

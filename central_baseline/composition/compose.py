@@ -44,7 +44,7 @@ from chandlery.central_baseline.config import (
 )
 from chandlery.central_baseline.db.database import STATEMENT_ERROR_TYPES
 from chandlery.central_baseline.delivery_keys import KEY_FILE
-from chandlery.central_baseline.errors import ProcessStartError, UnsafeOperationError
+from chandlery.central_baseline.errors import UnsafeOperationError
 from chandlery.central_baseline.rungs import (
     Topology,
     check_can_use_existing_database,
@@ -58,6 +58,7 @@ from chandlery.central_baseline.supervisor import (
     PublicEndpoint,
     ServerScaler,
 )
+from chandlery.common.processes.children import ProcessStartError
 from chandlery.common.processes.component import Component
 from chandlery.common.processes.placement import load_multi_host_placement
 from chandlery.common.redaction import format_redacted_error

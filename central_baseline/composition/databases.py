@@ -42,7 +42,7 @@ from chandlery.central_baseline.dsn import (
     Dsn,
     InvalidDsn,
 )
-from chandlery.central_baseline.errors import ProcessStartError, UsageError
+from chandlery.central_baseline.errors import UsageError
 from chandlery.central_baseline.rungs import Topology
 from chandlery.central_baseline.servers.haproxy import DatabaseProxy
 from chandlery.central_baseline.servers.lost_data import may_start_empty
@@ -62,6 +62,7 @@ from chandlery.central_baseline.servers.postgres import (
     set_up_application_database,
 )
 from chandlery.common.ports import LOOPBACK_HOST, find_free_ports
+from chandlery.common.processes.children import ProcessStartError
 from chandlery.common.processes.component import Component, ServerProcess
 from chandlery.common.redaction import format_redacted_error
 

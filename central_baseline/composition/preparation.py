@@ -22,7 +22,6 @@ from chandlery.central_baseline.config import (
     DirectoryLayout,
     split_custom_app_command,
 )
-from chandlery.central_baseline.errors import ProcessStartError
 from chandlery.central_baseline.servers.binaries import (
     POSTGRES,
     find_companion_tool,
@@ -30,7 +29,12 @@ from chandlery.central_baseline.servers.binaries import (
 )
 from chandlery.central_baseline.servers.postgres import CUSTOM_APP_DATABASE_NAME
 from chandlery.common.log_files import LogTail
-from chandlery.common.processes.children import Command, ProcessManager, describe_exit
+from chandlery.common.processes.children import (
+    Command,
+    ProcessManager,
+    ProcessStartError,
+    describe_exit,
+)
 from chandlery.common.processes.component import LOG_TAIL_CHARS
 
 PREPARED_COMMENT = "prepared by chandlery"

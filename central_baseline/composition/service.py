@@ -32,15 +32,6 @@ from chandlery.central_baseline.composition.service_commands import (
     build_custom_app_environment,
     build_service_command,
 )
-from chandlery.central_baseline.composition.service_commands import (
-    ENV_ASSIGNMENT_PATTERN as ENV_ASSIGNMENT_PATTERN,
-)
-from chandlery.central_baseline.composition.service_commands import (
-    PLACEHOLDER_PATTERN as PLACEHOLDER_PATTERN,
-)
-from chandlery.central_baseline.composition.service_commands import (
-    expand_custom_app_command as expand_custom_app_command,
-)
 from chandlery.central_baseline.composition.web_tier import WebTier
 from chandlery.central_baseline.composition.worker import WORKER_NAME, WorkerProcess
 from chandlery.central_baseline.config import (
@@ -48,11 +39,10 @@ from chandlery.central_baseline.config import (
     split_custom_app_command,
 )
 from chandlery.central_baseline.db.database import STATEMENT_ERROR_TYPES
-from chandlery.central_baseline.errors import ProcessStartError
 from chandlery.central_baseline.servers.haproxy import DatabaseProxy
 from chandlery.common.log_files import SERVICE_EXIT_MESSAGE
 from chandlery.common.ports import LOOPBACK_HOST, WILDCARD_HOSTS
-from chandlery.common.processes.children import ChildProcess, Command
+from chandlery.common.processes.children import ChildProcess, Command, ProcessStartError
 from chandlery.common.processes.component import CommandRunner, Component, ServerProcess
 from chandlery.common.processes.supervisor import log_to_stderr
 from chandlery.common.redaction import format_redacted_error

@@ -11,9 +11,8 @@ import time
 from dataclasses import replace
 
 from chandlery.central_baseline.composition import restart_loop
-from chandlery.central_baseline.errors import ProcessStartError
 from chandlery.common.log_files import WORKER_EXIT_MESSAGE, LogTail
-from chandlery.common.processes.children import Command
+from chandlery.common.processes.children import Command, ProcessStartError
 from chandlery.common.processes.component import (
     LOG_TAIL_CHARS,
     CommandRunner,

@@ -31,7 +31,8 @@ from chandlery.central_baseline.db.database import (
 )
 from chandlery.central_baseline.db.migrations import is_shop_installed, migrate
 from chandlery.central_baseline.dsn import DatabaseAndRoleNames, Dsn
-from chandlery.central_baseline.errors import ProcessStartError, UnsafeOperationError
+from chandlery.central_baseline.errors import UnsafeOperationError
+from chandlery.common.processes.children import ProcessStartError
 from chandlery.common.redaction import format_redacted_error
 
 MIN_POSTGRES_VERSION = 14

@@ -54,9 +54,6 @@ from chandlery.central_baseline.manifests.image import (
     dockerfile,
     image_tag,
 )
-from chandlery.central_baseline.manifests.image import (
-    DOCKERFILE_LINE_TO_INSTALL_ETCD as DOCKERFILE_LINE_TO_INSTALL_ETCD,
-)
 from chandlery.central_baseline.manifests.lease_store import with_lease_store
 from chandlery.central_baseline.manifests.target import (
     admin_ports,

@@ -12,7 +12,6 @@ import sys
 from pathlib import Path
 
 from chandlery.central_baseline.config import DirectoryLayout, read_json_object
-from chandlery.central_baseline.errors import ProcessStartError
 from chandlery.central_baseline.servers.binaries import postgres_data_folders
 from chandlery.central_baseline.servers.environment import (
     ETCD_LOGIN_VARIABLES,
@@ -32,6 +31,7 @@ from chandlery.central_baseline.servers.unfinished import (
     read_system_id,
 )
 from chandlery.common.install_info import PYTHON_MODULE_COMMAND
+from chandlery.common.processes.children import ProcessStartError
 from chandlery.common.redaction import redact_urls_in_text
 from chandlery.common.user_files import set_aside
 

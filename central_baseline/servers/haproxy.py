@@ -34,11 +34,10 @@ from pathlib import Path
 from shlex import quote
 
 from chandlery.central_baseline.addresses import EDGE_HEALTH_PATH, fetch_http_status
-from chandlery.central_baseline.errors import ProcessStartError
 from chandlery.central_baseline.servers.binaries import HAPROXY, ThirdPartyServer
 from chandlery.central_baseline.servers.patroni import DatabaseNodeConfig
 from chandlery.common.ports import LOOPBACK_HOST, SERVER_HEADER
-from chandlery.common.processes.children import Command
+from chandlery.common.processes.children import Command, ProcessStartError
 
 APP_SERVER_BACKEND_NAME = "app"
 READ_BACKEND_NAME = "reads"

@@ -37,7 +37,6 @@ import aiohttp
 
 from chandlery.central_baseline.addresses import fetch_http_status
 from chandlery.central_baseline.config import DeploymentSecrets, DirectoryLayout
-from chandlery.central_baseline.errors import ProcessStartError
 from chandlery.central_baseline.rungs import DatabaseServerSizing
 from chandlery.central_baseline.servers.binaries import (
     POSTGRES,
@@ -61,7 +60,7 @@ from chandlery.central_baseline.servers.postgres import (
 from chandlery.common.documents import UnreadableInputError, parse_json
 from chandlery.common.install_info import PYTHON_MODULE_COMMAND
 from chandlery.common.log_files import LogTail
-from chandlery.common.processes.children import Command
+from chandlery.common.processes.children import Command, ProcessStartError
 from chandlery.common.processes.component import CommandRunner
 
 LOG = logging.getLogger(__name__)

@@ -19,7 +19,6 @@ from chandlery.central_baseline.config import DatabasePasswords, DirectoryLayout
 from chandlery.central_baseline.db.database import STATEMENT_ERROR_TYPES
 from chandlery.central_baseline.db.installation import SCRAM_ITERATIONS, scram_verifier
 from chandlery.central_baseline.db.migrations import migrate
-from chandlery.central_baseline.errors import ProcessStartError
 from chandlery.central_baseline.rungs import DatabaseServerSizing
 from chandlery.central_baseline.servers.binaries import (
     POSTGRES,
@@ -32,7 +31,7 @@ from chandlery.central_baseline.servers.lost_data import (
     refuse_if_all_data_is_lost,
 )
 from chandlery.common.durable_files import rename_durably
-from chandlery.common.processes.children import Command
+from chandlery.common.processes.children import Command, ProcessStartError
 from chandlery.common.processes.component import CommandRunner
 
 SUPERUSER = "chandlery"

@@ -13,9 +13,6 @@ from typing import Any, TypeVar
 
 from chandlery.common.interpreter import is_optimized
 from chandlery.node.app.monitors import DiskSpaceMonitor
-from chandlery.node.app.pending import (
-    MAX_PENDING_BLOCK_BYTES as MAX_PENDING_BLOCK_BYTES,
-)
 from chandlery.node.app.pending import PendingBlockBuilder
 from chandlery.node.app.status import Role, status_json
 from chandlery.node.chain.block import Block, Header, HeaderRules

@@ -34,25 +34,13 @@ from chandlery.node.app.diagnosis import (
     local_clock_offset_s,
     min_network_latency_ms,
 )
-from chandlery.node.app.journals import (
-    POOL_JOURNAL_FILE,
-    KnownNodesFile,
-    TxPoolJournalFile,
-)
 from chandlery.node.app.logs import ConsensusEventLog, configure_logging
-from chandlery.node.app.lost_blocks import (
-    is_refilling,
-    prepare_refill_or_refuse,
-    refuse_requests_for_chain_data,
-    wait_until_refilled,
-)
 from chandlery.node.app.maintenance import BlockHistoryMaintenance
 from chandlery.node.app.monitors import (
     DiskSpaceMonitor,
     PersistentFaultMonitor,
     StallMonitor,
 )
-from chandlery.node.app.peer_snapshots import SnapshotServer, restore_snapshot_from_peer
 from chandlery.node.app.reachability import (
     make_public_endpoint_finder,
     wait_for_listen_addresses,
@@ -67,11 +55,6 @@ from chandlery.node.app.restarts import (
     wait_until_public_port_bindable,
     wait_until_safe_to_sign,
 )
-from chandlery.node.app.scrub import NodeFiles, Scrub, check_stored_data
-from chandlery.node.app.state_repair import StateSetAside, closing_state, stop_on_damage
-from chandlery.node.app.state_repair import executor_settings as executor_settings
-from chandlery.node.app.state_repair import open_executor_state as open_executor_state
-from chandlery.node.app.store_repair import repair_stopped_node, repair_while_running
 from chandlery.node.chain.genesis import Genesis
 from chandlery.node.chain.validators import Secp256k1Verifier, SigningDomain
 from chandlery.node.config import (
@@ -94,6 +77,25 @@ from chandlery.node.metrics import CountersByFamily, NodeCollector
 from chandlery.node.primitives.keccak import parse_address
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import Address
+from chandlery.node.repair.lost_blocks import (
+    is_refilling,
+    prepare_refill_or_refuse,
+    refuse_requests_for_chain_data,
+    wait_until_refilled,
+)
+from chandlery.node.repair.peer_snapshots import (
+    SnapshotServer,
+    restore_snapshot_from_peer,
+)
+from chandlery.node.repair.scrub import NodeFiles, Scrub, check_stored_data
+from chandlery.node.repair.state import (
+    StateSetAside,
+    closing_state,
+    executor_settings,
+    open_executor_state,
+    stop_on_damage,
+)
+from chandlery.node.repair.stores import repair_stopped_node, repair_while_running
 from chandlery.node.rpc.cache import ResponseCache
 from chandlery.node.rpc.scheduler import RequestScheduler
 from chandlery.node.rpc.service import RpcService
@@ -106,6 +108,11 @@ from chandlery.node.storage.directory import (
     chown_to_directory_owner,
     has_lost_safety_log_marker,
     write_halt_marker,
+)
+from chandlery.node.storage.journals import (
+    POOL_JOURNAL_FILE,
+    KnownNodesFile,
+    TxPoolJournalFile,
 )
 from chandlery.node.storage.keystore import load_node_key
 from chandlery.node.storage.log_index import LogIndex

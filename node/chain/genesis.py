@@ -35,9 +35,11 @@ from chandlery.node.chain.contracts import (
     read_validators,
     validator_contract_code,
 )
-from chandlery.node.chain.genesis_state import GenesisAccount as GenesisAccount
-from chandlery.node.chain.genesis_state import ProgressCallback
-from chandlery.node.chain.genesis_state import compute_state_root as compute_state_root
+from chandlery.node.chain.genesis_state import (
+    GenesisAccount,
+    ProgressCallback,
+    compute_state_root,
+)
 from chandlery.node.chain.hardforks import (
     HARDFORKS_FOR_NEW_NETWORKS,
     EvmRules,

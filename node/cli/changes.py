@@ -28,6 +28,7 @@ from chandlery.node.app.diagnosis import (
 )
 from chandlery.node.app.status_types import (
     NodeStatusJson,
+    validate_node_status,
 )
 from chandlery.node.chain.changes import (
     CREATE2_DEPLOYER,
@@ -42,7 +43,6 @@ from chandlery.node.cli.arguments import (
     flag_name,
     get_node_url_or_directory,
 )
-from chandlery.node.cli.status import validate_node_status
 from chandlery.node.cli.validators import add_vote_sender_arguments
 from chandlery.node.networks.voting import (
     encode_call_data,

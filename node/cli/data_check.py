@@ -9,12 +9,12 @@ from collections.abc import Callable
 
 from chandlery.common.commands import CommandError
 from chandlery.common.jsonrpc import NoResponseError, call
-from chandlery.node.app.scrub import check_stopped_node
 from chandlery.node.chain.genesis import GenesisError
 from chandlery.node.config import ConfigError, load_config
 from chandlery.node.driver.ports import StorageFailed
 from chandlery.node.execution.executor import ExecutorFailed
 from chandlery.node.networks.layout import LocalNode
+from chandlery.node.repair.scrub import check_stopped_node
 from chandlery.node.storage.directory import DirectoryInUse
 
 POLL_INTERVAL_S = 0.2

@@ -159,9 +159,12 @@ def _set_up_node_directory(
     genesis: "Genesis",
 ) -> None:
     """Create whatever the node's directory lacks."""
-    from chandlery.node.app.restore import has_stored_blocks, verify_and_stage_snapshot
     from chandlery.node.cli.snapshots import progress_printer
     from chandlery.node.networks.founding import install_genesis
+    from chandlery.node.repair.restore import (
+        has_stored_blocks,
+        verify_and_stage_snapshot,
+    )
     from chandlery.node.storage.directory import may_have_unlogged_signatures
     from chandlery.node.storage.keystore import KEY_FILE
 

@@ -127,8 +127,8 @@ def _replace_safety_log(
     """
     from dataclasses import replace
 
-    from chandlery.node.app.lost_blocks import end_refilling, replace_lost_store
     from chandlery.node.chain.genesis import load_genesis
+    from chandlery.node.repair.lost_blocks import end_refilling, replace_lost_store
     from chandlery.node.storage import log_recovery
     from chandlery.node.storage.block_store import SqliteBlockStore
     from chandlery.node.storage.directory import StateDirectory, has_lost_block_store

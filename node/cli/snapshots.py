@@ -63,11 +63,11 @@ def configure_snapshot(parser: argparse.ArgumentParser) -> None:
 def run_snapshot(arguments: argparse.Namespace) -> int:
     """Write the snapshot, and print its block range and size."""
     from chandlery.common.node_urls import resolve_node_rpc_url
-    from chandlery.node.app.snapshot import take_snapshot
     from chandlery.node.config import load_config
     from chandlery.node.damage import DataDamaged
     from chandlery.node.execution.chunks import ChunkInvalid
     from chandlery.node.networks.node_files import pack_node_files, unpack_node_files
+    from chandlery.node.repair.snapshot import take_snapshot
 
     path: Path = arguments.file
     if arguments.blocks is not None and arguments.blocks < 1:
@@ -220,9 +220,9 @@ def run_restore(arguments: argparse.Namespace) -> int:
 
 def _restore_snapshot(arguments: argparse.Namespace) -> dict[str, Any]:
     """Print the changes that the snapshot brings, make them, and return a summary."""
-    from chandlery.node.app.lost_blocks import end_refilling
-    from chandlery.node.app.restore import verify_and_stage_snapshot
     from chandlery.node.networks.node_files import plan_file_restore, unpack_node_files
+    from chandlery.node.repair.lost_blocks import end_refilling
+    from chandlery.node.repair.restore import verify_and_stage_snapshot
     from chandlery.node.storage.directory import (
         StateDirectory,
         check_directory_not_in_use,

@@ -27,12 +27,11 @@ from chandlery.node.app.diagnosis import (
     min_network_latency_ms,
     unoptimized_python_notices,
 )
-from chandlery.node.app.status_types import STATUS_FIELD_TYPES as STATUS_FIELD_TYPES
 from chandlery.node.app.status_types import (
     NodeStatusJson,
     ValidatorStatus,
+    validate_node_status,
 )
-from chandlery.node.app.status_types import validate_node_status as validate_node_status
 from chandlery.node.cli.arguments import (
     add_node_argument,
     get_node_url_or_directory,

@@ -22,7 +22,6 @@ from chandlery.node.chain.block import Header
 from chandlery.node.consensus.codec import MAX_PROPOSAL_TRANSACTIONS
 from chandlery.node.driver.context import DriverContext
 from chandlery.node.driver.disputes import DisputeTracker
-from chandlery.node.driver.drops import SlowTransaction as SlowTransaction
 from chandlery.node.execution.executor import (
     BUILD_TIMEOUT_MESSAGE,
     BlockEnv,

@@ -19,7 +19,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
-from chandlery.node.chain.genesis import GenesisAccount
+from chandlery.node.chain.genesis_state import GenesisAccount
 from chandlery.node.chain.hardforks import UNLIMITED_GAS, EvmRules
 from chandlery.node.chain.transaction import Transaction, decode_transaction
 from chandlery.node.execution.executor import AccountOverride, Executor

@@ -18,7 +18,8 @@ import chandlery_native
 
 from chandlery.common.install_info import rust_extension_install_hint
 from chandlery.node.chain.block import Header
-from chandlery.node.chain.genesis import Genesis, GenesisAccount
+from chandlery.node.chain.genesis import Genesis
+from chandlery.node.chain.genesis_state import GenesisAccount
 from chandlery.node.chain.hardforks import Hardfork
 from chandlery.node.chain.transaction import TxSummary
 from chandlery.node.execution.calls import BaseStateView

@@ -26,7 +26,8 @@ from lru import LRU
 from chandlery.common.ethereum.rlp import RlpError
 from chandlery.node.chain.block import MAX_BASE_FEE_WEI, Block, Header
 from chandlery.node.chain.contracts import VALIDATOR_CONTRACT_ADDRESS
-from chandlery.node.chain.genesis import Genesis, GenesisAccount
+from chandlery.node.chain.genesis import Genesis
+from chandlery.node.chain.genesis_state import GenesisAccount
 from chandlery.node.chain.hardforks import EvmRules, Hardfork
 from chandlery.node.chain.transaction import TxSummary
 from chandlery.node.execution.dev import (

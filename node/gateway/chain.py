@@ -38,7 +38,6 @@ from chandlery.node.chain.validators import (
     validator_set_hash,
     validators_after_chain_restart,
 )
-from chandlery.node.devchain.fork_client import RpcFailure, RpcRequest
 from chandlery.node.execution.dev import RemoteChainError
 from chandlery.node.execution.select import ordered_trie_root
 from chandlery.node.gateway.nodes import (
@@ -53,6 +52,7 @@ from chandlery.node.gateway.nodes import (
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.trie import EMPTY_TRIE_ROOT
 from chandlery.node.primitives.types import Address, Hash32
+from chandlery.node.upstream.client import RpcFailure, RpcRequest
 
 KeyT = TypeVar("KeyT")
 ValueT = TypeVar("ValueT")

@@ -13,7 +13,7 @@ from typing import Any
 import aiohttp
 import orjson
 
-from chandlery.node.devchain.fork_client import NodeUnreachable, UpstreamRpcClient
+from chandlery.node.upstream.client import NodeUnreachable, UpstreamRpcClient
 
 MAX_QUEUED_NOTIFICATIONS = 16
 """Older notifications are dropped, because their blocks can be fetched."""

@@ -40,7 +40,6 @@ from chandlery.node.chain.genesis import ConsensusConfig, Genesis
 from chandlery.node.chain.hardforks import ForkActivation, Hardfork
 from chandlery.node.chain.transaction import TxSummary
 from chandlery.node.config import RpcConfig
-from chandlery.node.devchain.fork_client import RpcFailure, RpcRequest
 from chandlery.node.driver.heads import BlockAndReceipts, FinalBlock
 from chandlery.node.execution.dev import ForkedExecutor, RemoteChainError
 from chandlery.node.execution.executor import (
@@ -52,18 +51,16 @@ from chandlery.node.execution.executor import (
     UnknownState,
 )
 from chandlery.node.execution.select import choose_executor, open_forked_executor
-from chandlery.node.gateway.chain import WORKER_THREAD_COUNT as WORKER_THREAD_COUNT
 from chandlery.node.gateway.chain import VerifiedChain
 from chandlery.node.gateway.follower import NEW_BLOCK_POLL_INTERVAL_S, BlockFollower
 from chandlery.node.gateway.nodes import HistoryPruned, NodeResults, UpstreamNodes, log
-from chandlery.node.gateway.state import ACCOUNT_READ_METHODS as ACCOUNT_READ_METHODS
-from chandlery.node.gateway.state import AccessListCache, VerifiedState
-from chandlery.node.gateway.state import VerifyingStateFetcher as VerifyingStateFetcher
-from chandlery.node.gateway.state import verify_account as verify_account
-from chandlery.node.gateway.trie_store import EMPTY_CODE_HASH as EMPTY_CODE_HASH
+from chandlery.node.gateway.state import (
+    AccessListCache,
+    VerifiedState,
+)
 from chandlery.node.gateway.trie_store import TrieStore
 from chandlery.node.primitives.keccak import keccak256
-from chandlery.node.primitives.types import ZERO_HASH, Address, Hash32
+from chandlery.node.primitives.types import ZERO_HASH, Address, Hash32, hex_data
 from chandlery.node.rpc.cache import (
     MAX_CALL_BYTES_TO_EXECUTE_INLINE,
     CacheKey,
@@ -77,12 +74,12 @@ from chandlery.node.rpc.chain import (
 )
 from chandlery.node.rpc.dispatch import RpcMethodHandler
 from chandlery.node.rpc.errors import PRUNED_HISTORY_ERROR_CODE, RpcError, server_error
-from chandlery.node.rpc.formats import hex_data
 from chandlery.node.rpc.methods.state import MAX_INLINE_CALL_GAS, parse_simple_call
 from chandlery.node.rpc.params import BlockId
 from chandlery.node.rpc.service import RpcService
 from chandlery.node.txpool.pool import TxPool
 from chandlery.node.txpool.queues import DroppedTransaction, DropReason, PoolLimits
+from chandlery.node.upstream.client import RpcFailure, RpcRequest
 
 ResultT = TypeVar("ResultT")
 

@@ -25,15 +25,15 @@ from typing import Any, TypeVar
 
 from chandlery.common.ethereum.rlp import RlpError
 from chandlery.node.chain.proofs import ProofInvalid, UntrustedChainRestart
-from chandlery.node.devchain.fork_client import (
+from chandlery.node.execution.dev import RemoteChainError
+from chandlery.node.gateway.channel import ChannelRpcClient
+from chandlery.node.rpc.errors import PRUNED_HISTORY_ERROR_CODE
+from chandlery.node.upstream.client import (
     BlockNotYetAvailable,
     RpcFailure,
     RpcRequest,
 )
-from chandlery.node.devchain.fork_settings import ForkSettings
-from chandlery.node.execution.dev import RemoteChainError
-from chandlery.node.gateway.channel import ChannelRpcClient
-from chandlery.node.rpc.errors import PRUNED_HISTORY_ERROR_CODE
+from chandlery.node.upstream.settings import ForkSettings
 
 ResultT = TypeVar("ResultT")
 RpcBatchSender = Callable[[Sequence[RpcRequest]], list[Any]]

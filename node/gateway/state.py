@@ -1,10 +1,10 @@
 """Runs reads and calls on the verified state after a block.
 
 An executor starts without state. It reports the values that a call lacked, and the call
-is repeated once they are verified (see `node.devchain.fork`). Each repetition may cost
-a round trip, so the values are prefetched by the call's access list. For a new call, a
-node is asked for that list, which is only a hint. For a repeated call, the gateway
-computes the list and remembers it.
+is repeated once they are verified (see `node.upstream.state`). Each
+repetition may cost a round trip, so the values are prefetched by the call's access
+list. For a new call, a node is asked for that list, which is only a hint. For a
+repeated call, the gateway computes the list and remembers it.
 """
 
 import asyncio
@@ -17,12 +17,6 @@ from chandlery.node.chain.block import Header
 from chandlery.node.chain.genesis import ConsensusConfig
 from chandlery.node.chain.hardforks import Hardfork
 from chandlery.node.chain.proofs import ProofInvalid
-from chandlery.node.devchain.fork import (
-    LazyForkExecutor,
-    access_list_request,
-    parse_access_lists,
-)
-from chandlery.node.devchain.fork_client import RpcRequest
 from chandlery.node.execution.dev import (
     FetchedRemoteState,
     ForkedExecutor,
@@ -53,6 +47,12 @@ from chandlery.node.gateway.trie_store import (
 from chandlery.node.primitives import trie
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import ZERO_HASH, Address, Hash32
+from chandlery.node.upstream.client import RpcRequest
+from chandlery.node.upstream.state import (
+    LazyForkExecutor,
+    access_list_request,
+    parse_access_lists,
+)
 
 if TYPE_CHECKING:
     from chandlery.node.execution.calls import BaseStateView

@@ -24,12 +24,12 @@ from typing import Any, Generic, NamedTuple, TypeVar
 from chandlery.common.ethereum import rlp
 from chandlery.node.chain.block import Header
 from chandlery.node.chain.proofs import ProofInvalid
-from chandlery.node.devchain.fork_client import RpcRequest
 from chandlery.node.gateway.chain import parse_hex_data
 from chandlery.node.gateway.nodes import UpstreamNode, UpstreamNodes
 from chandlery.node.primitives import trie
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address, Hash32
+from chandlery.node.upstream.client import RpcRequest
 
 ValueT = TypeVar("ValueT")
 KeyT = TypeVar("KeyT", bound=Hashable)

@@ -35,9 +35,9 @@ from chandlery.node.chain.contracts import (
 from chandlery.node.chain.genesis import (
     MAX_GENESIS_FILE_BYTES,
     ConsensusConfig,
-    GenesisAccount,
     parse_alloc,
 )
+from chandlery.node.chain.genesis_state import GenesisAccount
 from chandlery.node.primitives.types import Address, hex_data
 
 GZIP_MAGIC = b"\x1f\x8b"

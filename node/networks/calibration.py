@@ -15,7 +15,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from chandlery.node.chain.block import derive_prev_randao
-from chandlery.node.chain.genesis import ConsensusConfig, GenesisAccount, make_genesis
+from chandlery.node.chain.genesis import ConsensusConfig, make_genesis
+from chandlery.node.chain.genesis_state import GenesisAccount
 from chandlery.node.execution.executor import BlockEnv, Call
 from chandlery.node.execution.select import choose_executor, open_executor
 from chandlery.node.primitives.types import Address

@@ -32,17 +32,21 @@ from chandlery.common.endpoints import format_host_port, local_url
 from chandlery.common.ports import describe_bind_error, find_free_ports, is_port_in_use
 from chandlery.common.processes.control import CONTROL_SOCKET_FILE
 from chandlery.common.processes.descriptor import write_deployment_descriptor
-from chandlery.common.user_files import add_to_gitignore, rewrite_file
+from chandlery.common.user_files import (
+    add_to_gitignore,
+    rewrite_file,
+    write_private_file,
+)
 from chandlery.node.chain.genesis import (
     MAX_GENESIS_FILE_BYTES,
     NEW_NETWORK_CONSENSUS_CONFIG,
     ConsensusConfig,
     Genesis,
-    GenesisAccount,
     load_genesis,
     make_genesis,
     save_genesis,
 )
+from chandlery.node.chain.genesis_state import GenesisAccount
 from chandlery.node.chain.validators import max_faulty, quorum
 from chandlery.node.config import (
     CONFIG_SECTION_CLASSES,
@@ -60,7 +64,6 @@ from chandlery.node.storage.keystore import (
     KeyFileError,
     create_node_key,
     read_node_key_address,
-    write_private_file,
 )
 from chandlery.node.transport.certificates import create_certificate
 from chandlery.node.transport.settings import PeerAllowlist

@@ -11,9 +11,9 @@ from chandlery.node.chain.genesis import (
     MAX_GENESIS_FILE_BYTES,
     ConsensusConfig,
     Genesis,
-    GenesisAccount,
     load_genesis,
 )
+from chandlery.node.chain.genesis_state import GenesisAccount
 from chandlery.node.chain.hardforks import ForkActivation
 from chandlery.node.config import SettingsWithSources, build_config, load_config
 from chandlery.node.networks.layout import (

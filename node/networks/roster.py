@@ -231,8 +231,8 @@ def _node_may_lack_old_blocks(source: LocalNode) -> bool:
 
 
 def _copy_state_via_snapshot(source: LocalNode, node_dir: Path) -> None:
-    from chandlery.node.app.restore import verify_and_stage_snapshot
-    from chandlery.node.app.snapshot import take_snapshot
+    from chandlery.node.repair.restore import verify_and_stage_snapshot
+    from chandlery.node.repair.snapshot import take_snapshot
 
     file = node_dir.parent / "snapshot"
     executor = load_config(node_dir, environment={}).executor

@@ -16,7 +16,7 @@ from typing import Annotated, Any, NamedTuple
 
 from chandlery.common.documents import read_toml
 from chandlery.common.settings import NumberRange, OneOf
-from chandlery.node.chain.genesis import GenesisAccount
+from chandlery.node.chain.genesis_state import GenesisAccount
 from chandlery.node.chain.hardforks import HARDFORKS_FOR_NEW_NETWORKS
 from chandlery.node.config import (
     ConfigError,

@@ -63,7 +63,7 @@ from chandlery.node.networks.layout import (
 )
 from chandlery.node.networks.link_faults import LinkFaultInjector, LinkFaults
 
-DISHONEST_NODE_MODULE = "chandlery.node.testing.dishonest"
+DISHONEST_NODE_MODULE = "chandlery.contract_testing.testing.dishonest"
 """The test program that a `restart` request with `dishonest` runs instead of the node,
 until the next `restart`.
 """

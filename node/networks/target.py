@@ -26,7 +26,6 @@ from chandlery.node.networks.layout import (
     describe_durability,
     read_network,
 )
-from chandlery.node.networks.manifests import MANIFEST_SUFFIXES as MANIFEST_SUFFIXES
 from chandlery.node.networks.manifests import (
     is_network_directory,
     manifest_file_name,

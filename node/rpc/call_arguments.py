@@ -19,8 +19,9 @@ from typing import Any, NamedTuple, TypeVar
 import orjson
 
 from chandlery.common.ethereum import rlp
+from chandlery.common.ethereum.reverts import revert_reason
 from chandlery.node.chain.transaction import Authorization
-from chandlery.node.execution.calls import CALL_TIMEOUT_MESSAGE_PREFIX, revert_reason
+from chandlery.node.execution.calls import CALL_TIMEOUT_MESSAGE_PREFIX
 from chandlery.node.execution.executor import (
     CALL_TIME_LIMIT_MS,
     AccountOverride,
@@ -31,7 +32,7 @@ from chandlery.node.execution.executor import (
     TracerConfig,
 )
 from chandlery.node.primitives.keccak import to_checksum_address
-from chandlery.node.primitives.types import ZERO_ADDRESS, Address, Hash32
+from chandlery.node.primitives.types import ZERO_ADDRESS, Address, Hash32, hex_data
 from chandlery.node.rpc.chain import Chain
 from chandlery.node.rpc.errors import (
     EXECUTION_REVERTED,
@@ -39,7 +40,6 @@ from chandlery.node.rpc.errors import (
     invalid_params,
     server_error,
 )
-from chandlery.node.rpc.formats import hex_data
 from chandlery.node.rpc.params import (
     MAX_FEE_WEI,
     MAX_UINT64,

@@ -17,8 +17,7 @@ from chandlery.node.chain.transaction import (
     decode_transaction,
 )
 from chandlery.node.primitives.keccak import keccak256
-from chandlery.node.primitives.types import Address, Hash32
-from chandlery.node.primitives.types import hex_data as hex_data
+from chandlery.node.primitives.types import Address, Hash32, hex_data
 from chandlery.node.rpc.chain import Chain, PooledTransaction
 
 

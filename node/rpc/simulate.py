@@ -42,7 +42,7 @@ from chandlery.node.execution.executor import (
 )
 from chandlery.node.primitives.keccak import keccak256, to_checksum_address
 from chandlery.node.primitives.trie import ordered_trie_root
-from chandlery.node.primitives.types import ZERO_HASH, Address, Hash32
+from chandlery.node.primitives.types import ZERO_HASH, Address, Hash32, hex_data
 from chandlery.node.rpc.call_arguments import (
     apply_blob_fields_to_call,
     apply_block_overrides,
@@ -63,7 +63,6 @@ from chandlery.node.rpc.errors import (
 from chandlery.node.rpc.formats import (
     PositionInBlock,
     block_json,
-    hex_data,
     log_json,
     transaction_json,
 )

@@ -15,14 +15,13 @@ from aiohttp import WSMsgType, web
 
 from chandlery.common.connections import clear_exception_tracebacks
 from chandlery.node.driver.heads import BlockAndReceipts
-from chandlery.node.primitives.types import Hash32
+from chandlery.node.primitives.types import Hash32, hex_data
 from chandlery.node.rpc.chain import Chain
 from chandlery.node.rpc.criteria import LogFilter, parse_log_filter
 from chandlery.node.rpc.dispatch import HandlersByMethod
 from chandlery.node.rpc.errors import LIMIT_EXCEEDED, METHOD_NOT_FOUND, RpcError
 from chandlery.node.rpc.formats import (
     header_json,
-    hex_data,
     pending_tx_notification_json,
     random_id,
 )

@@ -13,10 +13,11 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from chandlery.node.app.restarts import resume_signing
-from chandlery.node.app.restore import ChainVerifier, StagedSnapshot
 from chandlery.node.chain.genesis import Genesis
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.primitives.types import Address
+from chandlery.node.repair.chain_verifier import ChainVerifier
+from chandlery.node.repair.restore import StagedSnapshot
 from chandlery.node.simulation.machine.disk import Disk, SimulatedBlockStore
 from chandlery.node.simulation.machine.keys import SimulatedVerifier, host_name
 from chandlery.node.storage.block_store import STORE_ID_BYTES, SqliteBlockStore

@@ -10,7 +10,7 @@ form. `check_block` also compares the receipts with their root. A height between
 unknown hash was never stored.
 
 A failed check is entered in the `DamageLog` and raises StorageFileCorrupt. Its message
-goes to clients, so it names no path. `node.app.block_repair` acts on the log's entries.
+goes to clients, so it names no path. `node.repair.blocks` acts on the log's entries.
 """
 
 import zlib

@@ -58,10 +58,8 @@ from chandlery.node.storage.data_folders import (
 )
 from chandlery.node.storage.keystore import UNUSED_KEY_MARKER_FILE, is_key_unused
 from chandlery.node.storage.log_recovery import (
-    PRE_RESTORE_SAFETY_LOG_FILE as PRE_RESTORE_SAFETY_LOG_FILE,
-)
-from chandlery.node.storage.log_recovery import SAFETY_LOG_FILE as SAFETY_LOG_FILE
-from chandlery.node.storage.log_recovery import (
+    PRE_RESTORE_SAFETY_LOG_FILE,
+    SAFETY_LOG_FILE,
     build_contents_of_new_safety_log,
     install_safety_log,
     read_merged_safety_state,

@@ -15,8 +15,7 @@ from chandlery.common.durable_files import write_durably
 from chandlery.common.keystore import encrypt, read_private_key
 from chandlery.common.passwords import PASSWORD_ENV_VAR as PASSWORD_VARIABLE
 from chandlery.common.passwords import password_from_environment, password_from_file
-from chandlery.common.user_files import back_up_file
-from chandlery.common.user_files import write_private_file as write_private_file
+from chandlery.common.user_files import back_up_file, write_private_file
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import Address, address_from_bytes
 

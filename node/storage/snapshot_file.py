@@ -9,7 +9,7 @@ one after the last block. Format 2 added the preimages, and the node's files in 
 manifest.
 
 The length and the checksum detect only accidental damage. To detect forgery,
-`node.app.restore` verifies the whole content against the genesis file.
+`node.repair.restore` verifies the whole content against the genesis file.
 """
 
 import hashlib

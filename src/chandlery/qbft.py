@@ -9,11 +9,18 @@
 The pytest plugin provides both as fixtures (see docs/testing.md).
 """
 
+from chandlery.contract_testing.testing.network import (
+    NetworkFailed,
+    QbftNetwork,
+    Validator,
+)
+from chandlery.contract_testing.testing.network_contracts import DEADLINE_S
+from chandlery.contract_testing.testing.simulated import (
+    QbftSimulation,
+    SimulationFailed,
+)
 from chandlery.node.simulation.plan import FAULTS_END_AT_S, Misbehaviour
 from chandlery.node.simulation.run import SimulationResult
-from chandlery.node.testing.network import NetworkFailed, QbftNetwork, Validator
-from chandlery.node.testing.network_contracts import DEADLINE_S
-from chandlery.node.testing.simulated import QbftSimulation, SimulationFailed
 
 __all__ = [
     "DEADLINE_S",

@@ -29,18 +29,37 @@
 The pytest plugin provides fixtures for it (see docs/testing.md).
 """
 
-from chandlery.node.devchain.fork_settings import ForkSettings, InvalidForkSettings
-from chandlery.node.devchain.history import CheckpointRestoreError
-from chandlery.node.devchain.node import DevSettings
-from chandlery.node.devchain.sources.source_map import SourcesError
+from chandlery.contract_testing.devchain.history import CheckpointRestoreError
+from chandlery.contract_testing.devchain.node import DevSettings
+from chandlery.contract_testing.sources.source_map import SourcesError
+from chandlery.contract_testing.testing.abi import (
+    Account,
+    Address,
+    Amount,
+    ArgumentError,
+    Struct,
+)
+from chandlery.contract_testing.testing.chain import (
+    DevChain,
+    HardforkWarning,
+    InProcessChain,
+)
+from chandlery.contract_testing.testing.contracts import Contract, Function, Receipt
+from chandlery.contract_testing.testing.events import Event, Events
+from chandlery.contract_testing.testing.isolated import Isolated
+from chandlery.contract_testing.testing.reverts import (
+    CaughtRevert,
+    DevChainError,
+    Reason,
+    Reverted,
+)
+from chandlery.contract_testing.testing.storage import (
+    StorageArray,
+    StorageMapping,
+    StorageStruct,
+)
 from chandlery.node.execution.dev import RemoteChainError
-from chandlery.node.testing.abi import Account, Address, Amount, ArgumentError, Struct
-from chandlery.node.testing.chain import DevChain, HardforkWarning, InProcessChain
-from chandlery.node.testing.contracts import Contract, Function, Receipt
-from chandlery.node.testing.events import Event, Events
-from chandlery.node.testing.isolated import Isolated
-from chandlery.node.testing.reverts import CaughtRevert, DevChainError, Reason, Reverted
-from chandlery.node.testing.storage import StorageArray, StorageMapping, StorageStruct
+from chandlery.node.upstream.settings import ForkSettings, InvalidForkSettings
 
 __all__ = [
     "Account",

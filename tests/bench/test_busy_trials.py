@@ -8,10 +8,14 @@ from pathlib import Path
 import pytest
 
 from chandlery.bench.analysis.run import analyse_run
-from chandlery.bench.capacity.quota import ensure_cpu_quota_available, find_hierarchy
+from chandlery.bench.capacity.quota import ensure_cpu_quota_available
 from chandlery.bench.commands.compare import RunRequest, measure_all_targets, resume
 from chandlery.bench.load.generator import LoadGenerator
-from chandlery.bench.machine.cgroups import V1_QUOTA_FILE, QuotaUnavailable
+from chandlery.bench.machine.cgroups import (
+    V1_QUOTA_FILE,
+    QuotaUnavailable,
+    find_hierarchy,
+)
 from chandlery.bench.progress import Terminal
 from chandlery.bench.results.folder import RunFolder
 from chandlery.bench.running import target_runner

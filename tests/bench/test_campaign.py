@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from chandlery.bench.analysis import validity
+from chandlery.bench.analysis.judging import validity
 from chandlery.bench.analysis.run import RunResult, analyse_run
 from chandlery.bench.commands.compare import RunRequest, measure_all_targets, resume
 from chandlery.bench.errors import BenchError
@@ -26,16 +26,15 @@ from chandlery.bench.results.folder import (
     read_json,
     write_json,
 )
-from chandlery.bench.running.campaign import (
-    BackgroundPackageInstall,
-    RunTimeEstimator,
-    expected_run_minutes,
+from chandlery.bench.running.background_install import BackgroundPackageInstall
+from chandlery.bench.running.planning import (
     plan_fault_trials,
     plan_trials,
     reorder_for_early_comparison,
-    seed_for_sweep_probe,
 )
 from chandlery.bench.running.session import run_event_loop
+from chandlery.bench.running.sweep import seed_for_sweep_probe
+from chandlery.bench.running.time_estimate import RunTimeEstimator, expected_run_minutes
 from chandlery.bench.running.trial import run_trial
 from chandlery.bench.targets.spec import parse_targets
 from chandlery.bench.workload.reading import (

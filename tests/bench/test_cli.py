@@ -19,7 +19,7 @@ from chandlery.bench.__main__ import main
 from chandlery.bench.cli import configure_compare
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.folder import read_json, write_json
-from chandlery.bench.targets.launch import find_chandlery_executable
+from chandlery.bench.targets.processes import find_chandlery_executable
 from tests.bench.made_run import QUICK, make_run
 from tests.bench.test_campaign import tiny
 from tests.common.wording import mentions

@@ -27,7 +27,7 @@ from chandlery.bench.workload.reading import (
     load_scenario,
     parse_scenario,
 )
-from chandlery.bench.workload.scenario import SHIPPED_SCENARIOS_DIR
+from chandlery.bench.workload.settings import SHIPPED_SCENARIOS_DIR
 from tests.bench.made_run import QUICK
 
 TEXTS = ("chain=https://me:hunter2@node.example/v3/hunter2", "single")

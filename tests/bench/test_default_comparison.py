@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
+from chandlery.bench.analysis.judging.verdict import Criterion, judge_run
 from chandlery.bench.analysis.run import analyse_run
-from chandlery.bench.analysis.verdict import Criterion, judge_run
 from chandlery.bench.results.folder import RunFolder
 from chandlery.bench.results.history import read_trial
 from chandlery.bench.workload.reading import find_scenario, load_scenario

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from chandlery.bench.analysis.judging.verdict import Criterion, judge_run
 from chandlery.bench.analysis.run import SweepAudit, analyse_run
-from chandlery.bench.analysis.verdict import Criterion, judge_run
 from chandlery.bench.commands.compare import RunRequest, measure_all_targets
 from chandlery.bench.commands.runs import write_report
 from chandlery.bench.progress import Terminal

@@ -5,7 +5,10 @@ from dataclasses import replace
 
 import pytest
 
-from chandlery.bench.analysis.advice import Disqualification, disqualification_of
+from chandlery.bench.analysis.judging.advice import (
+    Disqualification,
+    disqualification_of,
+)
 from chandlery.bench.analysis.published import read_run
 from chandlery.bench.commands.compare import _scenario_and_targets
 from chandlery.bench.errors import BenchError

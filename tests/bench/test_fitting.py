@@ -6,24 +6,34 @@ from dataclasses import replace
 
 import pytest
 
-from chandlery.bench.analysis.baseline import compare_runs
-from chandlery.bench.analysis.cost import COST_FILE, CostResult, load_prices, save_costs
-from chandlery.bench.analysis.failover import group_fault_experiments
+from chandlery.bench.analysis.comparing.baseline import compare_runs
+from chandlery.bench.analysis.costs.demand import (
+    COST_FILE,
+    CostResult,
+    load_prices,
+    save_costs,
+)
+from chandlery.bench.analysis.failures.failover import group_fault_experiments
+from chandlery.bench.analysis.failures.spof import (
+    SPOF_FILE,
+    SpofMatrix,
+    save_spof_matrices,
+)
 from chandlery.bench.analysis.findings import findings_of
 from chandlery.bench.analysis.run import analyse_run
-from chandlery.bench.analysis.spof import SPOF_FILE, SpofMatrix, save_spof_matrices
 from chandlery.bench.cli import configure_cost
 from chandlery.bench.commands import compare, steady_workload
 from chandlery.bench.commands.workload_options import (
     WorkloadOptions,
     load_chosen_workload,
 )
-from chandlery.bench.errors import BenchError, ExitCode
+from chandlery.bench.errors import BenchError
 from chandlery.bench.progress import Terminal
+from chandlery.bench.report.condition import gate_exit_code
 from chandlery.bench.report.costs import cost_section
 from chandlery.bench.report.failures.finding import database_recovery_sentence
 from chandlery.bench.report.fitting import describe_load_fit, small_allowance_advice
-from chandlery.bench.report.gate import evaluate_gate_conditions, gate_exit_code
+from chandlery.bench.report.gate import evaluate_gate_conditions
 from chandlery.bench.report.page import summary_lines
 from chandlery.bench.report.regression import regression_conditions
 from chandlery.bench.report.spof_matrix import spof_blocks
@@ -50,6 +60,7 @@ from chandlery.bench.workload.fitting import (
 )
 from chandlery.bench.workload.reading import find_scenario, load_scenario
 from chandlery.bench.workload.schedule import expected_session_count
+from chandlery.common.commands import ExitCode
 from chandlery.common.install_info import rust_extension_install_hint
 from tests.bench.harness.files import saved
 from tests.bench.made_run import attempted

@@ -10,21 +10,23 @@ from types import SimpleNamespace
 import pytest
 
 from chandlery.bench.analysis.findings import findings_of
-from chandlery.bench.analysis.peak import Peak, PeakRound
 from chandlery.bench.analysis.published import read_run, save_results
 from chandlery.bench.analysis.run import analyse_run
+from chandlery.bench.analysis.throughput.peak import Peak, PeakRound
 from chandlery.bench.commands.compare import RunRequest, measure_all_targets
 from chandlery.bench.errors import BenchError
 from chandlery.bench.load.workers import WorkerSettings
 from chandlery.bench.progress import Terminal
 from chandlery.bench.report.charts import client_ladder_chart
+from chandlery.bench.report.condition import gate_exit_code
 from chandlery.bench.report.figures import run_as_json
-from chandlery.bench.report.gate import evaluate_gate_conditions, gate_exit_code
+from chandlery.bench.report.gate import evaluate_gate_conditions
 from chandlery.bench.report.page import html_report, summary_lines
 from chandlery.bench.report.throughput import peak_text
 from chandlery.bench.results.folder import MANIFEST_FILE, RunFolder, read_json
 from chandlery.bench.results.history import read_trial
-from chandlery.bench.running.campaign import BackgroundPackageInstall, Campaign
+from chandlery.bench.running.background_install import BackgroundPackageInstall
+from chandlery.bench.running.campaign import Campaign
 from chandlery.bench.running.session import run_event_loop
 from chandlery.bench.running.sweep import TargetSweep
 from chandlery.bench.running.target_runner import TargetRunner

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.bench.analysis.downtime import OUTAGE_S_MIN
-from chandlery.bench.analysis.failover import Outage, outages_in_trial
+from chandlery.bench.analysis.failures.downtime import OUTAGE_S_MIN
+from chandlery.bench.analysis.failures.failover import Outage, outages_in_trial
 from chandlery.bench.analysis.run import TargetResult
 from chandlery.bench.running.session import run_event_loop
 from chandlery.bench.targets.synthetic_target import SyntheticSettings

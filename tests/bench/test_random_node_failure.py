@@ -15,7 +15,7 @@ from statistics import median
 
 import pytest
 
-from chandlery.bench.analysis.spof import count_duplicated_and_lost_orders
+from chandlery.bench.analysis.failures.spof import count_duplicated_and_lost_orders
 from chandlery.bench.commands.spof import DEFAULT_FAULTS
 from chandlery.bench.running.browser import (
     BrowserUser,

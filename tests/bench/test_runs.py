@@ -7,23 +7,26 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.bench.analysis.cost import COST_FILE, CostResult, load_prices, save_costs
-from chandlery.bench.analysis.metrics import METRICS_BY_NAME
-from chandlery.bench.analysis.run import RunResult, analyse_run
-from chandlery.bench.analysis.spof import SpofMatrix
-from chandlery.bench.analysis.statistics import (
+from chandlery.bench.analysis.comparing.setting_changes import manifest_differences
+from chandlery.bench.analysis.comparing.statistics import (
     ComparisonOutcome,
     MedianComparison,
     MedianInterval,
 )
-from chandlery.bench.errors import ExitCode
-from chandlery.bench.report.difference import (
-    MetricDifference,
-    manifest_differences,
-    metric_differences,
+from chandlery.bench.analysis.costs.demand import (
+    COST_FILE,
+    CostResult,
+    load_prices,
+    save_costs,
 )
-from chandlery.bench.report.gate import evaluate_gate_conditions, gate_exit_code
+from chandlery.bench.analysis.failures.spof import SpofMatrix
+from chandlery.bench.analysis.metrics import METRICS_BY_NAME
+from chandlery.bench.analysis.run import RunResult, analyse_run
+from chandlery.bench.report.condition import gate_exit_code
+from chandlery.bench.report.difference import MetricDifference, metric_differences
+from chandlery.bench.report.gate import evaluate_gate_conditions
 from chandlery.bench.results.folder import RunFolder, read_json, write_json
+from chandlery.common.commands import ExitCode
 from tests.bench.analysis.test_cost import demand
 from tests.bench.made_run import make_run, make_series
 from tests.bench.report.test_workloads import main

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from chandlery.bench.analysis.failover import outages_in_trial
+from chandlery.bench.analysis.failures.failover import outages_in_trial
+from chandlery.bench.analysis.failures.spof import SLO_MS, FaultResult
 from chandlery.bench.analysis.run import TargetResult
-from chandlery.bench.analysis.spof import SLO_MS, FaultResult
 from chandlery.bench.analysis.trial import analyse_trial
 from chandlery.bench.clients.control import SupervisorClient
 from chandlery.bench.commands.spof import add_operation_verdicts

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.bench.analysis.comparison import Figure, compare_medians
+from chandlery.bench.analysis.comparing.comparison import Figure, compare_medians
+from chandlery.bench.analysis.comparing.statistics import ComparisonOutcome
 from chandlery.bench.analysis.metrics import METRICS_BY_NAME, metric_values
-from chandlery.bench.analysis.statistics import ComparisonOutcome
 from chandlery.bench.analysis.trial import TrialResult, analyse_trial
 from chandlery.bench.results.history import read_trial
 from chandlery.bench.running.session import run_event_loop

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from chandlery.bench.analysis.peak import (
+from chandlery.bench.analysis.throughput.peak import (
     CLIENT_LIMIT_REASON,
     GATEWAY_LIMIT_REASON,
     RATE_LIMIT_REASON,
@@ -19,11 +19,10 @@ from chandlery.bench.analysis.peak import (
 from chandlery.bench.clients.interface import AttemptResult
 from chandlery.bench.load.closed_loop import ClosedLoopGenerator
 from chandlery.bench.results.history import RawTrial
-from chandlery.bench.results.records import ClosedLoopMetadata
+from chandlery.bench.results.records import ClosedLoopMetadata, Observation
 from chandlery.bench.results.samples import RequestOutcome
 from chandlery.bench.running.saturation import (
     ClientController,
-    Observation,
     OutOfSessions,
     choose_clients,
 )
@@ -261,7 +260,7 @@ def test_concurrency_limit_is_blamed_only_if_no_server_was_saturated(
     monkeypatch, utilization, reason
 ):
     monkeypatch.setattr(
-        "chandlery.bench.analysis.peak.server_and_machine_cpu_use",
+        "chandlery.bench.analysis.throughput.peak.server_and_machine_cpu_use",
         lambda *_: ([SimpleNamespace(utilization=utilization)], 0.5),
     )
     loop = ClosedLoopMetadata("default", 1, 600, None, (0, 1), CLIENT_LIMIT_REASON)
@@ -277,7 +276,7 @@ def test_gateway_is_named_as_the_limit_only_if_it_alone_was_saturated(
     monkeypatch, gateway_cores, utilization, reason
 ):
     monkeypatch.setattr(
-        "chandlery.bench.analysis.peak.server_and_machine_cpu_use",
+        "chandlery.bench.analysis.throughput.peak.server_and_machine_cpu_use",
         lambda *_: ([SimpleNamespace(utilization=utilization)], 0.5),
     )
     loop = ClosedLoopMetadata("default", 1, 600, None, (2, 6), "")

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.bench.analysis.orders import run_correctness_checks
+from chandlery.bench.analysis.audit.orders import run_correctness_checks
 from chandlery.bench.clients.failover import (
     FAILED_CHECKS_TO_MARK_DOWN,
     HEALTH_CHECK_TIMEOUT_S,

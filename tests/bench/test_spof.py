@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.bench.analysis.spof import OperationImpact, SpofMatrix
+from chandlery.bench.analysis.failures.spof import OperationImpact, SpofMatrix
 from chandlery.bench.cli import configure_spof
 from chandlery.bench.commands.spof import (
     ResultsSinceTargetStart,

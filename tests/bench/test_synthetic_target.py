@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from chandlery.bench.analysis.objective import generator_stalls
+from chandlery.bench.analysis.latency.objective import generator_stalls
 from chandlery.bench.analysis.trial import TrialResult, analyse_trial
 from chandlery.bench.results.descriptor import TargetDescriptor
 from chandlery.bench.results.history import RawTrial, read_trial

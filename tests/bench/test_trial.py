@@ -8,7 +8,7 @@ from typing import Any, cast
 
 import pytest
 
-from chandlery.bench.analysis.orders import check_orders
+from chandlery.bench.analysis.audit.orders import check_orders
 from chandlery.bench.clients.interface import AttemptResult, Operation
 from chandlery.bench.faults.cgroups import why_no_cgroups
 from chandlery.bench.faults.devices import why_no_preload_library

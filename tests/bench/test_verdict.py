@@ -7,20 +7,21 @@ from dataclasses import replace
 
 import pytest
 
-from chandlery.bench.analysis.baseline import compare_runs
-from chandlery.bench.analysis.failover import group_fault_experiments
+from chandlery.bench.analysis.audit.orders import CheckResult
+from chandlery.bench.analysis.comparing.baseline import compare_runs
+from chandlery.bench.analysis.failures.failover import group_fault_experiments
 from chandlery.bench.analysis.findings import findings_of
-from chandlery.bench.analysis.orders import CheckResult
+from chandlery.bench.analysis.judging.validity import ValidityCheck
+from chandlery.bench.analysis.judging.verdict import judge_run
 from chandlery.bench.analysis.published import read_run, save_results
 from chandlery.bench.analysis.run import SweepAudit, TargetResult, analyse_run
 from chandlery.bench.analysis.trial import analyse_trial
-from chandlery.bench.analysis.validity import ValidityCheck
-from chandlery.bench.analysis.verdict import judge_run
 from chandlery.bench.errors import BenchError
+from chandlery.bench.report.condition import gate_exit_code
 from chandlery.bench.report.difference import fault_differences
 from chandlery.bench.report.failures.tables import failure_summary_rows
 from chandlery.bench.report.figures import run_as_json
-from chandlery.bench.report.gate import evaluate_gate_conditions, gate_exit_code
+from chandlery.bench.report.gate import evaluate_gate_conditions
 from chandlery.bench.report.overview import build_overview
 from chandlery.bench.results.folder import RunFolder, read_json, write_json
 from chandlery.bench.results.history import read_trial

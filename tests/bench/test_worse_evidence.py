@@ -6,17 +6,18 @@ from random import Random
 
 import pytest
 
-from chandlery.bench.analysis.comparison import Figure, Outcome, compare
+from chandlery.bench.analysis.comparing.comparison import Figure, Outcome, compare
+from chandlery.bench.analysis.judging.validity import ValidityCheck
+from chandlery.bench.analysis.judging.verdict import judge_run
 from chandlery.bench.analysis.run import analyse_run
 from chandlery.bench.analysis.trial import analyse_trial
-from chandlery.bench.analysis.validity import ValidityCheck
-from chandlery.bench.analysis.verdict import judge_run
-from chandlery.bench.errors import ExitCode
-from chandlery.bench.report.gate import evaluate_gate_conditions, gate_exit_code
+from chandlery.bench.report.condition import gate_exit_code
+from chandlery.bench.report.gate import evaluate_gate_conditions
 from chandlery.bench.results.folder import RunFolder
 from chandlery.bench.results.history import read_trial
 from chandlery.bench.results.samples import NS_PER_S, AuditSnapshot, RequestAttempt
 from chandlery.bench.workload.reading import find_scenario, load_scenario
+from chandlery.common.commands import ExitCode
 from tests.bench.made_run import attempted, make_run
 from tests.bench.report.test_regression import RunGenerator
 from tests.bench.report.test_workloads import TOKENS, stored_run

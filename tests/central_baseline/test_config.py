@@ -7,11 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.central_baseline.addresses import choose_free_port
+from chandlery.central_baseline.addresses import check_dsn, choose_free_port
 from chandlery.central_baseline.config import (
     DeploymentSettings,
     DirectoryLayout,
-    check_dsn,
     read_json_object,
 )
 from chandlery.central_baseline.errors import (

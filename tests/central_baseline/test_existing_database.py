@@ -30,13 +30,10 @@ from chandlery.central_baseline.db.database import (
     admin_connection,
 )
 from chandlery.central_baseline.dsn import DatabaseAndRoleNames, Dsn
-from chandlery.central_baseline.errors import (
-    ProcessStartError,
-    UnsafeOperationError,
-    UsageError,
-)
+from chandlery.central_baseline.errors import UnsafeOperationError, UsageError
 from chandlery.central_baseline.servers.binaries import POSTGRES, find_executable
 from chandlery.central_baseline.servers.postgres import create_shop_database_and_roles
+from chandlery.common.processes.children import ProcessStartError
 from tests.central_baseline.client import UpRung, client_of, no_database
 from tests.central_baseline.conftest import UP_TIMEOUT_S
 from tests.central_baseline.load import Shoppers, assert_books_match

@@ -24,21 +24,21 @@ from chandlery.central_baseline import daemon, operations
 from chandlery.central_baseline.composition.service import (
     CustomAppComponent,
     CustomAppProcess,
-    build_custom_app_environment,
-    expand_custom_app_command,
     hold_startup_lock,
 )
 from chandlery.central_baseline.composition.service_commands import (
+    build_custom_app_environment,
     build_service_command,
+    expand_custom_app_command,
 )
 from chandlery.central_baseline.config import (
     DeploymentSettings,
     DirectoryLayout,
     split_custom_app_command,
 )
-from chandlery.central_baseline.errors import ProcessStartError, UsageError
+from chandlery.central_baseline.errors import UsageError
 from chandlery.common.ports import LOOPBACK_HOST, find_free_ports
-from chandlery.common.processes.children import ProcessManager
+from chandlery.common.processes.children import ProcessManager, ProcessStartError
 from chandlery.common.processes.meter import ResourceMeter
 from chandlery.common.processes.supervisor import find_leftover_pids
 from tests.central_baseline.client import Client, UpRung, client_of

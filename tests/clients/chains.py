@@ -6,7 +6,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from chandlery.node.testing.network import QbftNetwork
+from chandlery.contract_testing.testing.network import QbftNetwork
 
 READY = "Listening on "
 

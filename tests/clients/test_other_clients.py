@@ -16,7 +16,7 @@ from tests.clients.chains import dev_process, websocket_of
 from tests.programs import javascript, python
 
 if TYPE_CHECKING:
-    from chandlery.node.testing.network import QbftNetwork
+    from chandlery.contract_testing.testing.network import QbftNetwork
 
 
 FLOWS = Path(__file__).resolve().parent / "kit" / "ape_flows.py"

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from chandlery.bench.faults.injector import LinkRelays
+from chandlery.bench.faults.equipment import LinkRelays
 from chandlery.common.relay import (
     HEALTHY_LINK,
     RETRANSMISSION_TIMEOUT_S,

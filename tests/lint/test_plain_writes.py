@@ -27,7 +27,7 @@ FLUSHED_BY_OTHER_MEANS = {
     "bench/results/samples.py": 1,
     "node/cli/simulate.py": 1,
     "node/compiled/building.py": 3,
-    "node/devchain/journal.py": 1,
+    "contract_testing/devchain/journal.py": 1,
     "node/storage/safety_log.py": 2,
     "node/storage/system.py": 3,
 }
@@ -45,9 +45,9 @@ LOGS_AND_LOCKS = {
     "central_baseline/servers/installer.py": 1,
     "chandlery_common/log_files.py": 2,
     "chandlery_common/processes/launching.py": 1,
-    "node/app/journals.py": 1,
+    "node/storage/journals.py": 1,
     "node/app/logs.py": 1,
-    "node/testing/network.py": 1,
+    "contract_testing/testing/network.py": 1,
 }
 KERNEL_SETTINGS = {
     "bench/capacity/delegation.py": 3,
@@ -73,7 +73,7 @@ TEMPORARY_FILES = {
     "central_baseline/benchmark.py": 1,
     "central_baseline/composition/prepared_dump.py": 1,
     "central_baseline/servers/watchdog.py": 2,
-    "node/devchain/sources/inline.py": 1,
+    "contract_testing/sources/inline.py": 1,
     "node/networks/node_files.py": 1,
     "node/simulation/repairs.py": 2,
     "node/storage/snapshot_file.py": 1,

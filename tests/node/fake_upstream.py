@@ -17,7 +17,8 @@ from chandlery.node.chain.validators import ValidatorSet
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.primitives import trie
 from chandlery.node.primitives.keccak import keccak256
-from chandlery.node.rpc.formats import header_json, hex_data
+from chandlery.node.primitives.types import hex_data
+from chandlery.node.rpc.formats import header_json
 from chandlery.node.rpc.methods.certified import certified_block_json
 from tests.node.chain.made_chain import BUYER, SHOP, MadeChain, receipt_of
 from tests.node.execution.signing import Draft

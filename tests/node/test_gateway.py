@@ -15,14 +15,14 @@ from aiohttp import ClientSession, web
 from chandlery.common.timing import wait_until
 from chandlery.node.chain.block import Block
 from chandlery.node.config import RpcConfig
-from chandlery.node.devchain.fork_settings import ForkSettings
 from chandlery.node.execution.dev import RemoteChainError
 from chandlery.node.gateway.chain import VerifiedChain
 from chandlery.node.gateway.gateway import Gateway, GatewayChainAdapter
 from chandlery.node.gateway.nodes import UpstreamNodes
 from chandlery.node.primitives.keccak import keccak256
-from chandlery.node.primitives.types import Hash32
-from chandlery.node.rpc.formats import header_json, hex_data
+from chandlery.node.primitives.types import Hash32, hex_data
+from chandlery.node.rpc.formats import header_json
+from chandlery.node.upstream.settings import ForkSettings
 from tests.node.chain.made_chain import BUYER, RECORD, MadeChain, continued_chain
 from tests.node.execution.signing import Draft
 

@@ -15,7 +15,7 @@ from chandlery.node.gateway import follower, nodes, state, trie_store
 from chandlery.node.gateway import gateway as gateway_module
 from chandlery.node.gateway.gateway import Gateway
 from chandlery.node.primitives.keccak import keccak256
-from chandlery.node.rpc.formats import hex_data
+from chandlery.node.primitives.types import hex_data
 from chandlery.node.rpc.methods import certified
 from chandlery.node.rpc.methods.state import parse_simple_call
 from tests.node.chain.made_chain import BUYER, FIRST, KEYS, SECOND, SHOP, receipt_of

@@ -6,11 +6,12 @@ from itertools import count
 
 import pytest
 
-from chandlery.node.devchain.fork_client import RpcFailure
 from chandlery.node.gateway import nodes
 from chandlery.node.gateway.gateway import _combine_submit_results
-from chandlery.node.rpc.formats import header_json, hex_data
+from chandlery.node.primitives.types import hex_data
+from chandlery.node.rpc.formats import header_json
 from chandlery.node.rpc.methods import certified
+from chandlery.node.upstream.client import RpcFailure
 from tests.node.chain.made_chain import FIRST, KEYS, SECOND, SHOP
 from tests.node.test_gateway_paths import (
     CERTIFIED,

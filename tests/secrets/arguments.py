@@ -137,7 +137,7 @@ AS_GIVEN = {
     *("snapshot file", "story --host", "central manifests --host"),
     *("node manifests --host", "node manifests --out"),
 }
-# tests/node/devchain/test_fork_client.py tests these against a node to fork.
+# tests/contract_testing/devchain/test_fork_client.py tests these against a real node.
 OF_FORKS = {"dev --rpc-url", "dev --fork-header"}
 # These commands need other arguments besides the one under test.
 CHAIN = f"--rpc http://{CLOSED_PORT}"

@@ -5,10 +5,10 @@ If new measurements fail one of these tests, rewrite the finding. Do not measure
 
 import pytest
 
-from chandlery.bench.analysis.comparison import Outcome, compare
-from chandlery.bench.analysis.disasters import analyse_disasters
+from chandlery.bench.analysis.comparing.comparison import Outcome, compare
+from chandlery.bench.analysis.failures.disasters import analyse_disasters
 from chandlery.bench.analysis.headline import headline_figures
-from chandlery.bench.analysis.scaling import session_rate_figure
+from chandlery.bench.analysis.throughput.scaling import session_rate_figure
 from tools.readme_findings import (
     BROWSING_MIX,
     FAILOVER_TARGETS,

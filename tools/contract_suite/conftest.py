@@ -59,7 +59,7 @@ def _anvil_tool(url: str) -> Tool:
     from web3.exceptions import ContractLogicError
 
     from chandlery.common.endpoints import NO_PROXY_KWARGS
-    from chandlery.node.devchain.sources.project import SmartContractProject
+    from chandlery.contract_testing.sources.project import SmartContractProject
 
     # Without middleware, web3.py makes the fewest requests.
     w3: Any = Web3(Web3.HTTPProvider(url, NO_PROXY_KWARGS), middleware=[])

@@ -6,7 +6,8 @@ from collections.abc import Iterator
 from dataclasses import asdict, fields
 
 from chandlery.node import config
-from chandlery.node.chain.genesis import ConsensusConfig, Genesis, GenesisAccount
+from chandlery.node.chain.genesis import ConsensusConfig, Genesis
+from chandlery.node.chain.genesis_state import GenesisAccount
 from chandlery.node.networks.settings import NetworkSettings
 from tools.reference.markdown import field_table, format_table
 from tools.reference.source import docstring_after_summary, read_docstring

@@ -10,10 +10,10 @@ from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 from unittest.mock import sentinel
 
+from chandlery.contract_testing.devchain.cheats import CHEAT_METHOD_PREFIXES
+from chandlery.contract_testing.devchain.node import DevNode, DevSettings
 from chandlery.node.app.admin_methods import private_port_rpc_methods
 from chandlery.node.config import RpcConfig
-from chandlery.node.devchain.cheats import CHEAT_METHOD_PREFIXES
-from chandlery.node.devchain.node import DevNode, DevSettings
 from chandlery.node.gateway.gateway import Gateway
 from chandlery.node.rpc import errors
 from chandlery.node.rpc.access import select_public_rpc_methods

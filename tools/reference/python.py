@@ -3,24 +3,22 @@ public.
 """
 
 import ast
-import importlib
 from collections.abc import Iterator
 from dataclasses import MISSING, fields
 from typing import Any, Self, cast
 
 from chandlery import qbft, testing, workload
 from chandlery.bench.harness import definition
+from chandlery.contract_testing.devchain.clock import AUTO_CLOCK_MODE
+from chandlery.contract_testing.devchain.node import DevSettings
+from chandlery.contract_testing.testing import plugin
 from chandlery.node.cli import main
-from chandlery.node.devchain.clock import AUTO_CLOCK_MODE
-from chandlery.node.devchain.fork_settings import ForkSettings
-from chandlery.node.devchain.node import DevSettings
-from chandlery.node.testing import plugin
+from chandlery.node.upstream.settings import ForkSettings
 from tools.reference.markdown import format_table
 from tools.reference.source import (
     FunctionDefNode,
     decorator_source_texts,
     docstring_after_summary,
-    docstring_summary,
     docstrings_by_name,
     format_method_signature,
     module_or_class_statements,

@@ -28,8 +28,10 @@ from eth_utils.address import is_hex_address
 from chandlery.bench.commands.sustained.overload import run_overload_test
 from chandlery.bench.commands.sustained.sending import MeasurementPlan
 from chandlery.bench.commands.sustained.steady import measure_constant_rate
-from chandlery.bench.errors import BenchError, ExitCode, format_redacted_value
+from chandlery.bench.errors import BenchError
 from chandlery.bench.running.session import run_event_loop
+from chandlery.common.commands import ExitCode
+from chandlery.common.settings import format_redacted_value
 
 
 def run(arguments: argparse.Namespace) -> int:

@@ -18,8 +18,8 @@ from typing import Any, NamedTuple, Protocol
 
 from eth_abi.exceptions import DecodingError
 
-from chandlery.bench.analysis.cost import usage_between
-from chandlery.bench.analysis.statistics import nearest_rank_quantile_ms
+from chandlery.bench.analysis.comparing.statistics import nearest_rank_quantile_ms
+from chandlery.bench.analysis.costs.demand import usage_between
 from chandlery.bench.clients.control import SupervisorClient, sample_resources
 from chandlery.bench.clients.nodes import (
     SEND_TRANSACTION_RPC_METHOD,

@@ -9,7 +9,7 @@ from heapq import heappop, heappush
 from itertools import islice
 from typing import Any
 
-from chandlery.bench.analysis.cost import usage_between
+from chandlery.bench.analysis.costs.demand import usage_between
 from chandlery.bench.clients.nodes import NodeClient, RpcRefusal
 from chandlery.bench.clients.transactions import (
     read_fees,

@@ -1,6 +1,6 @@
 """Words a run's findings on faults and on failed operations."""
 
-from chandlery.bench.analysis.failure_findings import total_failures as total_failures
+from chandlery.bench.analysis.failures.findings import total_failures as total_failures
 from chandlery.bench.report.failures.tables import (
     GENERATOR_ERROR_PREFIX as GENERATOR_ERROR_PREFIX,
 )

@@ -3,16 +3,13 @@
 import math
 from collections.abc import Iterable, Sequence
 
-from chandlery.bench.analysis.failover import (
+from chandlery.bench.analysis.failures.failover import (
     ALREADY_OVERLOADED,
     COARSE_RESOLUTION_S,
     Outage,
 )
-from chandlery.bench.analysis.failure_findings import FaultResults
-from chandlery.bench.analysis.terms import (
-    capitalized,
-    operation_label,
-)
+from chandlery.bench.analysis.failures.findings import FaultResults
+from chandlery.bench.analysis.terms import operation_label
 from chandlery.bench.results.descriptor import ROLE_FOR_WHOLE_SITE
 from chandlery.bench.results.document import (
     NOT_MEASURED,
@@ -23,6 +20,7 @@ from chandlery.bench.results.document import (
 )
 from chandlery.bench.workload.fault_kinds import KIND_BY_NAME, MACHINE_LOSS_FAULT
 from chandlery.bench.workload.profile import WorkloadProfile
+from chandlery.bench.workload.wording import capitalized
 
 FAULT_LABEL_BY_KIND = {name: kind.label for name, kind in KIND_BY_NAME.items()}
 REGION_FAULT_LABEL_BY_KIND = {

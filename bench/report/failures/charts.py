@@ -3,8 +3,8 @@
 import math
 from collections.abc import Sequence
 
-from chandlery.bench.analysis.failover import Outage
-from chandlery.bench.analysis.failure_findings import (
+from chandlery.bench.analysis.failures.failover import Outage
+from chandlery.bench.analysis.failures.findings import (
     FailureFindings,
     FaultResults,
     Timeline,

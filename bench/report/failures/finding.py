@@ -8,9 +8,9 @@ compared by the share of buyers served instead.
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
-from chandlery.bench.analysis.comparison import Figure
-from chandlery.bench.analysis.failover import COARSE_RESOLUTION_S, Outage
-from chandlery.bench.analysis.failure_findings import (
+from chandlery.bench.analysis.comparing.comparison import Figure
+from chandlery.bench.analysis.failures.failover import COARSE_RESOLUTION_S, Outage
+from chandlery.bench.analysis.failures.findings import (
     FailureFindings,
     FaultOutcome,
     FaultResults,

@@ -5,23 +5,20 @@ and on failed operations.
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from chandlery.bench.analysis.downtime import STALLED_BUYERS_MIN
-from chandlery.bench.analysis.failover import (
+from chandlery.bench.analysis.failures.downtime import STALLED_BUYERS_MIN
+from chandlery.bench.analysis.failures.failover import (
     Outage,
     loss_severity,
 )
-from chandlery.bench.analysis.failure_findings import (
+from chandlery.bench.analysis.failures.faults import FaultTimeline
+from chandlery.bench.analysis.failures.findings import (
     FailureFindings,
     FaultOutcome,
     FaultResults,
 )
-from chandlery.bench.analysis.faults import FaultTimeline
-from chandlery.bench.analysis.objective import FailureCount
+from chandlery.bench.analysis.latency.objective import FailureCount
 from chandlery.bench.analysis.setups import RunSetup
-from chandlery.bench.analysis.terms import (
-    capitalized,
-    operation_label,
-)
+from chandlery.bench.analysis.terms import operation_label
 from chandlery.bench.report.cells import percent_cell
 from chandlery.bench.report.failures.cells import (
     INVALID_TRIAL_CELL,
@@ -57,6 +54,7 @@ from chandlery.bench.results.document import (
     number_cell,
 )
 from chandlery.bench.results.samples import WORKLOAD_ERROR_PREFIX
+from chandlery.bench.workload.wording import capitalized
 
 GENERATOR_ERROR_PREFIX = "load generator: "
 CellMaker = Callable[[Outage], ReportCell | str | None]

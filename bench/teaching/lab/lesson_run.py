@@ -21,8 +21,8 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from chandlery.bench.analysis.orders import OrderVerdict, check_orders
-from chandlery.bench.analysis.spof import (
+from chandlery.bench.analysis.audit.orders import OrderVerdict, check_orders
+from chandlery.bench.analysis.failures.spof import (
     FaultResult,
     OperationImpact,
     TimeSpan,
@@ -44,7 +44,7 @@ from chandlery.bench.running.session import (
     SteadyLoadSession,
     open_steady_load_session,
 )
-from chandlery.bench.targets.launch import find_chandlery_executable
+from chandlery.bench.targets.processes import find_chandlery_executable
 from chandlery.bench.teaching.lab.diagrams import (
     BlockFinalization,
     ConsensusLogEntry,

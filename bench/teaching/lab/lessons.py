@@ -16,18 +16,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from chandlery.bench.errors import (
-    BenchError,
-    BenchFieldReader,
-    ExitCode,
-    suggest_closest_name,
-)
+from chandlery.bench.errors import BenchError, BenchFieldReader
 from chandlery.bench.progress import Terminal
 from chandlery.bench.results.folder import open_or_create_results_folder, write_json
 from chandlery.bench.teaching.lab.diagrams import write_diagram
 from chandlery.bench.teaching.lab.model import Lesson, LessonReport
+from chandlery.common.commands import ExitCode
 from chandlery.common.documents import parse_toml, read_text
 from chandlery.common.install_info import SOURCE_ROOT, docs_root
+from chandlery.common.settings import suggest_closest_name
 
 LESSONS_PATH = Path(__file__).with_suffix(".toml")
 TEXT_WIDTH = 88

@@ -7,7 +7,8 @@ folder cannot be written.
 import argparse
 from pathlib import Path
 
-from chandlery.bench.errors import BenchError, ExitCode, check_range
+from chandlery.bench.errors import BenchError, check_range
+from chandlery.common.commands import ExitCode
 
 PORT_MAX = 65_535
 

@@ -11,12 +11,12 @@ from concurrent.futures import ThreadPoolExecutor
 from eth_account import Account
 from eth_utils.address import to_canonical_address
 
-from chandlery.bench.shop.data import fake_encrypted_address
 from chandlery.bench.targets.launch import (
     ACCOUNTS_FILE,
     SHOP_DEPLOYMENT_FILE,
     RunningTarget,
 )
+from chandlery.bench.workload.shop import fake_encrypted_address
 from chandlery.common.documents import read_json
 from chandlery.common.timing import wait_until
 from chandlery.shop_contract.artifact import encode_call

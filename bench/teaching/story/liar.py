@@ -8,8 +8,8 @@ import asyncio
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from chandlery.bench.analysis.answers import false_answers
-from chandlery.bench.analysis.orders import OrderVerdict
+from chandlery.bench.analysis.audit.answers import false_answers
+from chandlery.bench.analysis.audit.orders import OrderVerdict
 from chandlery.bench.results.descriptor import TargetDescriptor
 from chandlery.bench.results.document import format_count
 from chandlery.bench.results.samples import OperationRecord

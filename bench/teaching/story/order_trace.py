@@ -13,8 +13,7 @@ from typing import Annotated, Any
 
 import orjson
 
-from chandlery.bench.live.observer import component_label
-from chandlery.bench.results.descriptor import TargetDescriptor
+from chandlery.bench.results.descriptor import TargetDescriptor, component_label
 from chandlery.bench.results.json_keys import JsonKey, as_json_dict
 from chandlery.bench.results.samples import NS_PER_MS, NS_PER_S, OperationRecord
 from chandlery.bench.running.session import SteadyLoadSession

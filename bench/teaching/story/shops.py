@@ -24,7 +24,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, Protocol, runtime_checkable
 
-from chandlery.bench.analysis.orders import OrderVerdict, check_orders
+from chandlery.bench.analysis.audit.orders import OrderVerdict, check_orders
 from chandlery.bench.clients.interface import ProgressCallback
 from chandlery.bench.errors import BenchError
 from chandlery.bench.live.background_errors import BackgroundErrors
@@ -33,9 +33,8 @@ from chandlery.bench.live.observer import (
     COMPONENT_ACTIONS,
     FAILED_COMPONENT_STATES,
     DeploymentObserver,
-    component_label,
 )
-from chandlery.bench.results.descriptor import PRIMARY
+from chandlery.bench.results.descriptor import PRIMARY, component_label
 from chandlery.bench.results.document import format_count
 from chandlery.bench.results.samples import NS_PER_S, OperationRecord, StoredOrder
 from chandlery.bench.running.session import (

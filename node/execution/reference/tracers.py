@@ -14,8 +14,8 @@ from eth._utils.address import generate_contract_address, generate_safe_contract
 from eth.constants import STACK_DEPTH_LIMIT
 from eth.exceptions import Halt, Revert, VMError
 
+from chandlery.common.ethereum.reverts import revert_reason
 from chandlery.node.execution import faults
-from chandlery.node.execution.calls import revert_reason
 from chandlery.node.execution.executor import (
     ACCESS_LIST_TRACER,
     TOUCHED_STATE_TRACER,

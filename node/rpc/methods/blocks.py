@@ -19,7 +19,7 @@ from chandlery.node.chain.hardforks import GAS_PER_BLOB, BlobRules, hardfork_at_
 from chandlery.node.chain.transaction import decode_transaction
 from chandlery.node.driver.heads import BlockAndReceipts
 from chandlery.node.execution.select import encode_receipts_as_json_in_rust
-from chandlery.node.primitives.types import Address, Hash32
+from chandlery.node.primitives.types import Address, Hash32, hex_data
 from chandlery.node.rpc.chain import Chain
 from chandlery.node.rpc.dispatch import HandlersByMethod
 from chandlery.node.rpc.errors import invalid_params, server_error
@@ -27,7 +27,6 @@ from chandlery.node.rpc.formats import (
     PENDING_TX_POSITION,
     PrecedingTransactionTotals,
     block_json,
-    hex_data,
     pooled_transaction_json,
     receipt_json,
     receipts_json,

@@ -5,7 +5,7 @@ that a light client can verify a block without a request.
 from typing import Any
 
 from chandlery.node.driver.heads import BlockAndReceipts, FinalBlock
-from chandlery.node.rpc.formats import hex_data
+from chandlery.node.primitives.types import hex_data
 
 MAX_ANNOUNCED_BODY_BYTES = 32_768
 """Maximum total size of the transactions and receipts that are sent with a header. A

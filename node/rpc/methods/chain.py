@@ -30,11 +30,11 @@ from chandlery.node.execution.executor import (
     WITHDRAWAL_REQUEST_CONTRACT,
 )
 from chandlery.node.primitives.keccak import keccak256
-from chandlery.node.primitives.types import ZERO_ADDRESS, Address
+from chandlery.node.primitives.types import ZERO_ADDRESS, Address, hex_data
 from chandlery.node.rpc.chain import Chain
 from chandlery.node.rpc.dispatch import HandlersByMethod
 from chandlery.node.rpc.errors import invalid_params, server_error
-from chandlery.node.rpc.formats import PENDING_TX_POSITION, hex_data, transaction_json
+from chandlery.node.rpc.formats import PENDING_TX_POSITION, transaction_json
 from chandlery.node.rpc.params import (
     LATEST_BLOCK,
     BlockId,

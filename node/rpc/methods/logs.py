@@ -13,7 +13,7 @@ from typing import Any
 import orjson
 
 from chandlery.node.driver.heads import BlockAndReceipts
-from chandlery.node.primitives.types import Hash32
+from chandlery.node.primitives.types import Hash32, hex_data
 from chandlery.node.rpc.chain import Chain
 from chandlery.node.rpc.criteria import (
     REVERSED_RANGE_MESSAGE,
@@ -31,7 +31,7 @@ from chandlery.node.rpc.errors import (
     invalid_params,
     server_error,
 )
-from chandlery.node.rpc.formats import hex_data, pending_tx_notification_json, random_id
+from chandlery.node.rpc.formats import pending_tx_notification_json, random_id
 from chandlery.node.rpc.methods.ranges import ChainWithLogIndex, heights_to_search
 from chandlery.node.rpc.params import BlockId, Params, parse_block_id, parse_hash
 

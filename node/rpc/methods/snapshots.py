@@ -15,6 +15,7 @@ from chandlery.node.execution.chunks import (
     ExportableState,
 )
 from chandlery.node.execution.executor import ExecutorFailed
+from chandlery.node.primitives.types import hex_data
 from chandlery.node.rpc.chain import Chain
 from chandlery.node.rpc.dispatch import HandlersByMethod
 from chandlery.node.rpc.errors import (
@@ -23,7 +24,7 @@ from chandlery.node.rpc.errors import (
     invalid_params,
     server_error,
 )
-from chandlery.node.rpc.formats import hex_data, random_id
+from chandlery.node.rpc.formats import random_id
 from chandlery.node.rpc.params import Params, parse_hex_bytes
 
 MAX_CONCURRENT_STATE_EXPORTS = 4

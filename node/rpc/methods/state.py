@@ -14,7 +14,7 @@ from chandlery.node.execution.calls import BaseStateView
 from chandlery.node.execution.dev import RemoteChainError
 from chandlery.node.execution.executor import CALL_TIME_LIMIT_MS, Call
 from chandlery.node.primitives.keccak import keccak256
-from chandlery.node.primitives.types import ZERO_HASH
+from chandlery.node.primitives.types import ZERO_HASH, hex_data
 from chandlery.node.rpc.call_arguments import (
     CallLimits,
     PreparedCall,
@@ -36,7 +36,6 @@ from chandlery.node.rpc.errors import (
     invalid_params,
     server_error,
 )
-from chandlery.node.rpc.formats import hex_data
 from chandlery.node.rpc.params import BlockId, Params, parse_storage_word
 
 ResultT = TypeVar("ResultT")

@@ -37,7 +37,7 @@ from chandlery.node.execution.executor import (
 from chandlery.node.execution.replay import state_before_transaction
 from chandlery.node.execution.validation import intrinsic_gas
 from chandlery.node.primitives.keccak import keccak256
-from chandlery.node.primitives.types import ZERO_HASH, Hash32
+from chandlery.node.primitives.types import ZERO_HASH, Hash32, hex_data
 from chandlery.node.rpc.call_arguments import (
     P256VERIFY_ADDRESS,
     PRAGUE_PRECOMPILE_ADDRESSES,
@@ -53,7 +53,6 @@ from chandlery.node.rpc.errors import (
     invalid_params,
     server_error,
 )
-from chandlery.node.rpc.formats import hex_data
 from chandlery.node.rpc.methods.ranges import heights_to_search
 from chandlery.node.rpc.params import (
     BlockId,

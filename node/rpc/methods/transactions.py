@@ -9,7 +9,7 @@ from chandlery.node.chain.transaction import decode_transaction
 from chandlery.node.driver.heads import BlockAndReceipts
 from chandlery.node.execution.executor import ErrorKind, TxError
 from chandlery.node.primitives.keccak import keccak256
-from chandlery.node.primitives.types import Address, Hash32
+from chandlery.node.primitives.types import Address, Hash32, hex_data
 from chandlery.node.rpc.chain import Chain, PooledTransaction
 from chandlery.node.rpc.dispatch import BulkHandler, HandlersByMethod
 from chandlery.node.rpc.errors import (
@@ -19,7 +19,7 @@ from chandlery.node.rpc.errors import (
     transaction_rejection_error,
     unsupported_type_message,
 )
-from chandlery.node.rpc.formats import hex_data, pooled_transaction_json
+from chandlery.node.rpc.formats import pooled_transaction_json
 from chandlery.node.rpc.params import Params
 
 DEFAULT_RECEIPT_TIMEOUT_MS = 30_000

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from chandlery.bench.analysis.orders import run_correctness_checks
+from chandlery.bench.analysis.audit.orders import run_correctness_checks
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.folder import write_json
 from chandlery.bench.results.history import read_audit

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from chandlery.bench.analysis.advice import (
+from chandlery.bench.analysis.judging.advice import (
     Advice,
     AdviceKind,
     Disqualification,
@@ -17,8 +17,9 @@ from chandlery.bench.analysis.advice import (
     TargetSummary,
     advise,
 )
+from chandlery.bench.analysis.judging.recommendation import recommend_targets
 from chandlery.bench.analysis.run import analyse_run
-from chandlery.bench.report.summary import opening_summary, recommend_targets
+from chandlery.bench.report.summary import opening_summary
 from chandlery.bench.results.folder import TRIAL_FILE, read_json, write_json
 from tests.bench.made_run import add_target, descriptor, make_run
 from tests.common.wording import mentions

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from chandlery.bench.analysis.answers import false_answers
+from chandlery.bench.analysis.audit.answers import false_answers
 from chandlery.bench.results.history import History
 from chandlery.bench.results.samples import OperationRecord
 from chandlery.bench.shop.contract import total_of_tracked_order

@@ -5,13 +5,13 @@ import random
 
 import pytest
 
-from chandlery.bench.analysis.comparison import Figure, Outcome, compare
+from chandlery.bench.analysis.comparing.comparison import Figure, Outcome, compare
+from chandlery.bench.analysis.comparing.ranking import rank
 from chandlery.bench.analysis.headline import (
     DETECTION_TIMEOUT_KEY,
     Quantity,
     headline_figures,
 )
-from chandlery.bench.analysis.ranking import rank
 from tests.bench.released_runs import released_run
 
 RUNS = 2000

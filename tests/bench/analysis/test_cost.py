@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.bench.analysis.cost import (
+from chandlery.bench.analysis.costs.demand import (
     COST_FILE,
     DEFAULT_PRICES_PATH,
     CostResult,

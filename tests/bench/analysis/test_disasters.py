@@ -7,12 +7,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from chandlery.bench.analysis.disaster_outcome import disaster_outcome
-from chandlery.bench.analysis.disasters import analyse_disasters
+from chandlery.bench.analysis.failures.disaster_outcome import disaster_outcome
+from chandlery.bench.analysis.failures.disasters import analyse_disasters
+from chandlery.bench.analysis.judging.verdict import judge_run
 from chandlery.bench.analysis.published import read_run
 from chandlery.bench.analysis.run import analyse_run
-from chandlery.bench.analysis.verdict import judge_run
-from chandlery.bench.errors import ExitCode
 from chandlery.bench.report.page import publish_report
 from chandlery.bench.results.folder import (
     MANIFEST_FILE,
@@ -20,6 +19,7 @@ from chandlery.bench.results.folder import (
     read_json,
     write_json,
 )
+from chandlery.common.commands import ExitCode
 from tests.bench.made_run import (
     KILL_S,
     SCENARIO,

@@ -7,9 +7,9 @@ from itertools import cycle
 
 import pytest
 
-from chandlery.bench.analysis.downtime import find_stalls, total_s
-from chandlery.bench.analysis.faults import customer_impacts
-from chandlery.bench.analysis.outage import RequestTiming, buyer_request_timing
+from chandlery.bench.analysis.failures.downtime import find_stalls, total_s
+from chandlery.bench.analysis.failures.faults import customer_impacts
+from chandlery.bench.analysis.failures.outage import RequestTiming, buyer_request_timing
 from tests.bench.analysis.test_faults import step
 from tests.bench.made_run import SCENARIO
 

@@ -4,7 +4,7 @@ import dataclasses
 
 import pytest
 
-from chandlery.bench.analysis.faults import CustomerImpact, customer_impacts
+from chandlery.bench.analysis.failures.faults import CustomerImpact, customer_impacts
 from chandlery.bench.results.samples import (
     INTERRUPTED_ERROR_TEXT,
     OperationRecord,

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from chandlery.bench.analysis.objective import (
+from chandlery.bench.analysis.latency.objective import (
     FailureCount,
     count_failures,
     evaluate_slo,

@@ -2,9 +2,9 @@
 
 import pytest
 
-from chandlery.bench.analysis.sweep import capacity_from_probes, judge_probe
+from chandlery.bench.analysis.judging.validity import OBSERVER_LAG_CHECK_NAME
+from chandlery.bench.analysis.throughput.sweep import capacity_from_probes, judge_probe
 from chandlery.bench.analysis.trial import analyse_trial
-from chandlery.bench.analysis.validity import OBSERVER_LAG_CHECK_NAME
 from chandlery.bench.results.history import RawTrial
 from chandlery.bench.workload.reading import find_scenario, load_scenario
 from tests.bench.made_run import ORDERS_PER_S, SCENARIO, record

@@ -2,7 +2,7 @@
 
 import dataclasses
 
-from chandlery.bench.analysis.orders import check_orders, run_correctness_checks
+from chandlery.bench.analysis.audit.orders import check_orders, run_correctness_checks
 from chandlery.bench.results.samples import (
     AuditSnapshot,
     OperationRecord,

@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from chandlery.bench.analysis.outage import (
+from chandlery.bench.analysis.failures.outage import (
     RequestTiming,
     buyer_request_timing,
     measure_outage,

@@ -8,16 +8,16 @@ from statistics import mean
 import pytest
 
 from chandlery.bench.analysis.findings import findings_of
-from chandlery.bench.analysis.peak import PeakRound
-from chandlery.bench.analysis.projection import (
-    DAILY_VISITS_TO_PEAK_RATE_FACTOR,
+from chandlery.bench.analysis.judging.findings import analyse_verdict
+from chandlery.bench.analysis.run import analyse_run
+from chandlery.bench.analysis.setups import run_setup
+from chandlery.bench.analysis.throughput.peak import PeakRound
+from chandlery.bench.analysis.throughput.projection import (
     check_projection_accuracy,
     project_architectures,
 )
-from chandlery.bench.analysis.run import analyse_run
-from chandlery.bench.analysis.setups import run_setup
-from chandlery.bench.analysis.sweep import ServerLoad
-from chandlery.bench.analysis.verdict_findings import analyse_verdict
+from chandlery.bench.analysis.throughput.scaling import DAILY_VISITS_TO_PEAK_RATE_FACTOR
+from chandlery.bench.analysis.throughput.sweep import ServerLoad
 from chandlery.bench.report.caveats import main_caveats
 from chandlery.bench.report.figures import run_as_json
 from chandlery.bench.report.page import publish_report, summary_lines
@@ -30,7 +30,8 @@ from chandlery.bench.report.scaling import (
     utilization_section,
 )
 from chandlery.bench.report.setups import setup_names
-from chandlery.bench.report.summary import describe_run_problems, opening_summary
+from chandlery.bench.report.summary import opening_summary
+from chandlery.bench.report.verdict import describe_run_problems
 from chandlery.bench.results.allowance import (
     CPU_ALLOWANCE_KEY,
     CPU_LIMITED_BY_QUOTA,
@@ -341,7 +342,9 @@ def test_latency_is_not_compared_if_over_half_of_the_host_cpu_was_busy(
 
 
 def test_scaling_run_has_no_main_caveat_about_its_short_trials(result, monkeypatch):
-    monkeypatch.setattr("chandlery.bench.analysis.validity.MachineLoad.is_busy", True)
+    monkeypatch.setattr(
+        "chandlery.bench.analysis.judging.validity.MachineLoad.is_busy", True
+    )
     monkeypatch.setattr(type(result), "is_machine_busy", lambda *_: True)
     caveats = " ".join(main_caveats(result)).lower()
     assert "shared one machine" in caveats

@@ -3,10 +3,14 @@
 import random
 from itertools import combinations, product
 
-from chandlery.bench.analysis.advice import FailureSeverity, TargetSummary, advise
-from chandlery.bench.analysis.comparison import Figure
+from chandlery.bench.analysis.comparing.comparison import Figure
+from chandlery.bench.analysis.comparing.ranking import rank
 from chandlery.bench.analysis.headline import DETECTION_TIMEOUT_KEY
-from chandlery.bench.analysis.ranking import rank
+from chandlery.bench.analysis.judging.advice import (
+    FailureSeverity,
+    TargetSummary,
+    advise,
+)
 
 SINGLE_MEASUREMENT_RATIO = 1.6994
 

@@ -5,14 +5,13 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.bench.analysis.run import (
+from chandlery.bench.analysis.judging.validity import ValidityCheck
+from chandlery.bench.analysis.run import RunResult, analyse_run
+from chandlery.bench.analysis.throughput.sweep import (
     ProbeResult,
-    RunResult,
-    analyse_run,
     max_sustained_rate,
     rates_with_majority_verdict,
 )
-from chandlery.bench.analysis.validity import ValidityCheck
 from chandlery.bench.results.folder import MANUAL_ACTIONS_FILE
 from tests.bench.made_run import make_run, make_series
 from tests.bench.report.test_headline import cell

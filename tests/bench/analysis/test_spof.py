@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.bench.analysis.spof import (
+from chandlery.bench.analysis.failures.spof import (
     SPOF_FILE,
     BrowserImpact,
     FaultResult,

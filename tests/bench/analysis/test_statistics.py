@@ -6,8 +6,8 @@ from random import Random
 
 import pytest
 
-from chandlery.bench.analysis.comparison import Figure, compare_medians
-from chandlery.bench.analysis.statistics import (
+from chandlery.bench.analysis.comparing.comparison import Figure, compare_medians
+from chandlery.bench.analysis.comparing.statistics import (
     ComparisonOutcome,
     LatencyHistogram,
     RequestSample,

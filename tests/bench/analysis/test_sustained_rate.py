@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from chandlery.bench.analysis.sweep import (
+from chandlery.bench.analysis.throughput.sweep import (
     OfferedRateOutcome,
     ProbeResult,
     backlog_at_start_and_end,

@@ -5,13 +5,13 @@ from random import Random
 
 import pytest
 
-from chandlery.bench.analysis.sweep import (
+from chandlery.bench.analysis.judging.validity import ValidityCheck
+from chandlery.bench.analysis.throughput.sweep import (
     ProbeResult,
     ServerLoad,
     capacity_from_probes,
     judge_probe,
 )
-from chandlery.bench.analysis.validity import ValidityCheck
 from chandlery.bench.results.allowance import SERVER_CORES_KEY
 from chandlery.bench.results.history import RawTrial
 from chandlery.bench.targets.synthetic_target import OrderQueue, SyntheticSettings

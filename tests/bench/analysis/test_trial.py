@@ -2,8 +2,8 @@
 
 import pytest
 
+from chandlery.bench.analysis.costs.resources import baseline_resource_usage
 from chandlery.bench.analysis.observations import summarize_blocks
-from chandlery.bench.analysis.resources import baseline_resource_usage
 from chandlery.bench.results.history import RawTrial
 from tests.bench.made_run import record
 

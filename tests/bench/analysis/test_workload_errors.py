@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from chandlery.bench.analysis.sweep import capacity_from_probes, judge_probe
+from chandlery.bench.analysis.throughput.sweep import capacity_from_probes, judge_probe
 from chandlery.bench.analysis.trial import analyse_trial
 from chandlery.bench.results.history import RawTrial
 from chandlery.bench.results.samples import RequestAttempt

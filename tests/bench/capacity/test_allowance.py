@@ -11,17 +11,14 @@ import pytest
 
 from chandlery.bench.capacity import allowance, delegation, quota
 from chandlery.bench.capacity.allowance import CpuLimiter, plan_cpu_allowance
-from chandlery.bench.capacity.quota import (
+from chandlery.bench.capacity.quota import CpuQuotaCgroups, ensure_cpu_quota_available
+from chandlery.bench.commands.machine_plan import server_size_warnings
+from chandlery.bench.machine import cgroups, cleanup
+from chandlery.bench.machine.cgroups import (
     CgroupHierarchy,
-    CpuQuotaCgroups,
     QuotaUnavailable,
-    ensure_cpu_quota_available,
     find_hierarchy,
 )
-from chandlery.bench.commands.compare import (
-    server_size_warnings,
-)
-from chandlery.bench.machine import cgroups, cleanup
 from chandlery.bench.machine.cpu import read_machine_cpu
 from chandlery.bench.results.allowance import (
     CPU_LIMITED_BY_AFFINITY,

@@ -9,7 +9,7 @@ from random import Random
 import pytest
 from aiohttp import web
 
-from chandlery.bench.running.check_servers import compare_servers, patience_for
+from chandlery.bench.check.servers import compare_servers, patience_for
 from tests.bench.check.two_servers import Server, routed_service
 from tests.bench.harness.files import perform
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from chandlery.bench.running import check_restarts
+from chandlery.bench.check import restarts as check_restarts
 
 
 @pytest.mark.parametrize(

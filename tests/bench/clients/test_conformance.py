@@ -18,7 +18,7 @@ import aiohttp
 import pytest
 from aiohttp import web
 
-from chandlery.bench.analysis.orders import run_correctness_checks
+from chandlery.bench.analysis.audit.orders import run_correctness_checks
 from chandlery.bench.clients.interface import Operation, TargetAdapter
 from chandlery.bench.errors import BenchError
 from chandlery.bench.load.factory import make_adapter
@@ -27,10 +27,9 @@ from chandlery.bench.results.samples import (
     RequestAttempt,
     RequestOutcome,
 )
-from chandlery.bench.targets.launch import (
+from chandlery.bench.targets.launch import Launcher, RunningTarget
+from chandlery.bench.targets.processes import (
     ChildProcess,
-    Launcher,
-    RunningTarget,
     TargetError,
     find_chandlery_executable,
 )

@@ -2,7 +2,7 @@
 
 import pytest
 
-from chandlery.bench.analysis.hosts import (
+from chandlery.bench.analysis.throughput.hosts import (
     HOST_CPU_KEY,
     cluster_ranking_obstacle,
     shared_host_limit,

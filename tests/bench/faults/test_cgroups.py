@@ -13,13 +13,13 @@ import pytest
 
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.cgroups import (
-    CGROUP_ENV_VAR,
     Cgroups,
     FsyncCounter,
     PacketDirection,
     why_no_cgroups,
     why_no_fsync_counter,
 )
+from chandlery.common.processes.children import CGROUP_ENV_VAR
 
 pytestmark = pytest.mark.skipif(
     why_no_cgroups() is not None, reason=f"not on this machine: {why_no_cgroups()}"

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from chandlery.bench.analysis.answers import false_answers
-from chandlery.bench.analysis.orders import OrderVerdict, check_orders
+from chandlery.bench.analysis.audit.answers import false_answers
+from chandlery.bench.analysis.audit.orders import OrderVerdict, check_orders
 from chandlery.bench.results.history import RawTrial, read_trial
 from chandlery.bench.running.session import SteadyLoadPlan, open_steady_load_session
 from chandlery.bench.running.trial import TrialPlan, run_trial

@@ -8,7 +8,7 @@ import asyncpg
 import psutil
 import pytest
 
-from chandlery.bench.analysis.orders import OrderVerdict, run_correctness_checks
+from chandlery.bench.analysis.audit.orders import OrderVerdict, run_correctness_checks
 from chandlery.bench.clients.control import SupervisorClient, make_primary_db_lookup
 from chandlery.bench.faults.devices import compile_preload_library
 from chandlery.bench.faults.loop_disk import why_no_loop_disk

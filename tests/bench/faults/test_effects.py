@@ -16,7 +16,7 @@ from typing import Any, cast
 
 import pytest
 
-from chandlery.bench.clients.control import ComponentState, SupervisorClient
+from chandlery.bench.clients.control import SupervisorClient
 from chandlery.bench.faults.cgroups import Cgroups, why_no_cgroups
 from chandlery.bench.faults.devices import (
     ClockShifter,
@@ -40,7 +40,7 @@ from chandlery.bench.workload.fault_kinds import (
     fault_kinds_injectable_by,
 )
 from chandlery.common.ports import LOOPBACK_HOST, find_free_ports
-from chandlery.common.processes.control import CONTROL_SOCKET_FILE
+from chandlery.common.processes.control import CONTROL_SOCKET_FILE, ComponentState
 from chandlery.common.relay import LinkConditions
 
 DEADLINE_S = 60

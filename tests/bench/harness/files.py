@@ -9,7 +9,7 @@ from typing import Any
 
 from aiohttp import web
 
-from chandlery.bench.analysis.orders import check_writes
+from chandlery.bench.analysis.audit.orders import check_writes
 from chandlery.bench.clients.interface import Operation
 from chandlery.bench.clients.retries import RequestJournal
 from chandlery.bench.results.samples import OperationRecord, RequestAttempt

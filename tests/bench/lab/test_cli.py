@@ -9,9 +9,10 @@ from pathlib import Path
 import pytest
 
 from chandlery.bench.cli import configure_lab
-from chandlery.bench.errors import BenchError, ExitCode
-from chandlery.bench.targets.launch import find_chandlery_executable
+from chandlery.bench.errors import BenchError
+from chandlery.bench.targets.processes import find_chandlery_executable
 from chandlery.bench.teaching.lab.lessons import LESSONS
+from chandlery.common.commands import ExitCode
 from tests.common.wording import code_blocks, mentions
 
 

@@ -1,6 +1,6 @@
 """Tests that a lesson's summary depends only on the recorded events."""
 
-from chandlery.bench.analysis.spof import FaultResult, TimeSpan
+from chandlery.bench.analysis.failures.spof import FaultResult, TimeSpan
 from chandlery.bench.results.descriptor import Component, Endpoint, TargetDescriptor
 from chandlery.bench.results.samples import AuditSnapshot, OperationRecord, StoredOrder
 from chandlery.bench.teaching.lab.diagrams import FINALIZED_LABEL, ConsensusLogEntry

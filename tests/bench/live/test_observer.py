@@ -16,8 +16,9 @@ import pytest
 
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.cgroups import Cgroups, why_no_cgroups
-from chandlery.bench.live.observer import DeploymentObserver, component_label
+from chandlery.bench.live.observer import DeploymentObserver
 from chandlery.bench.live.traffic import TrafficMeter
+from chandlery.bench.results.descriptor import component_label
 from chandlery.common.documents import read_json
 from chandlery.common.processes.control import send_blocking_request
 from tests.browser import Chromium, Guest

@@ -11,12 +11,8 @@ import pytest
 
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.devices import why_no_preload_library
-from chandlery.bench.faults.injector import (
-    FaultInjector,
-    FaultTools,
-    LinkRelays,
-    SiteFaultTools,
-)
+from chandlery.bench.faults.equipment import FaultTools, LinkRelays, SiteFaultTools
+from chandlery.bench.faults.injector import FaultInjector
 from chandlery.bench.live.customer_stats import LiveCustomerStats
 from chandlery.bench.live.regions import (
     check_region_action,

@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from chandlery.bench.analysis.validity import validity_checks
+from chandlery.bench.analysis.judging.validity import validity_checks
 from chandlery.bench.clients.http import InFlightRequestLimiter
 from chandlery.bench.clients.interface import AttemptResult, Operation, ProgressCallback
 from chandlery.bench.clients.retries import backoff_ms

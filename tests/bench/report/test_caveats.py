@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from chandlery.bench.analysis.findings import findings_of
-from chandlery.bench.analysis.peak import count_peak_round
+from chandlery.bench.analysis.judging.validity import measure_machine_load
 from chandlery.bench.analysis.run import analyse_run
-from chandlery.bench.analysis.validity import measure_machine_load
+from chandlery.bench.analysis.throughput.peak import count_peak_round
 from chandlery.bench.report.caveats import (
     all_caveats,
     cpu_caveats,

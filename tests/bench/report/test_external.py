@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from chandlery.bench.analysis.advice import AdviceKind
+from chandlery.bench.analysis.judging.advice import AdviceKind
+from chandlery.bench.analysis.judging.recommendation import recommend_targets
 from chandlery.bench.analysis.published import read_run
 from chandlery.bench.analysis.run import RunResult, analyse_run
 from chandlery.bench.report.figures import run_as_json
@@ -16,7 +17,7 @@ from chandlery.bench.report.page import (
     summary_lines,
     write_html_report,
 )
-from chandlery.bench.report.summary import opening_summary, recommend_targets
+from chandlery.bench.report.summary import opening_summary
 from chandlery.bench.results.folder import (
     MANIFEST_FILE,
     RunFolder,

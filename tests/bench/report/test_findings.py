@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.bench.analysis.comparison import Figure
+from chandlery.bench.analysis.comparing.comparison import Figure
 from chandlery.bench.analysis.findings import findings_of
-from chandlery.bench.analysis.peak import PeakRound
+from chandlery.bench.analysis.judging.conditions import PY_EVM_LABEL
 from chandlery.bench.analysis.published import read_run
 from chandlery.bench.analysis.run import RunResult, analyse_run
-from chandlery.bench.analysis.sweep import ServerLoad
-from chandlery.bench.report.caveats import PY_EVM_LABEL
+from chandlery.bench.analysis.throughput.peak import PeakRound
+from chandlery.bench.analysis.throughput.sweep import ServerLoad
 from chandlery.bench.report.failures.finding import failure_finding
 from chandlery.bench.report.findings import findings as statements_of
 from chandlery.bench.report.latency import latency_finding
@@ -434,7 +434,8 @@ def test_many_good_reads_do_not_hide_refused_writes(tmp_path):
 
 def test_every_format_warns_of_py_evm_and_of_an_unused_database(result, monkeypatch):
     monkeypatch.setattr(
-        "chandlery.bench.analysis.conditions.executor_names", lambda _: [PY_EVM_LABEL]
+        "chandlery.bench.analysis.judging.conditions.executor_names",
+        lambda _: [PY_EVM_LABEL],
     )
     doubt = "PostgreSQL committed nothing"
     for text in openings(with_first_audit(result, findings=(doubt,))):

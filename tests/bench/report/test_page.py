@@ -13,17 +13,16 @@ from pathlib import Path
 import pytest
 
 from chandlery.bench.analysis.findings import findings_of
+from chandlery.bench.analysis.judging.findings import analyse_verdict
 from chandlery.bench.analysis.run import analyse_run
-from chandlery.bench.analysis.verdict_findings import analyse_verdict
+from chandlery.bench.report.audit import audit_summary
 from chandlery.bench.report.caveats import all_caveats, main_caveats
+from chandlery.bench.report.failures.cells import FAULT_LABEL_BY_KIND
 from chandlery.bench.report.figures import run_as_json
-from chandlery.bench.report.headline import FAULT_LABEL_BY_KIND, headline_table
+from chandlery.bench.report.headline import headline_table
 from chandlery.bench.report.page import summary_lines, write_html_report
 from chandlery.bench.report.sections import detail_sections
-from chandlery.bench.report.summary import (
-    audit_summary,
-    describe_run_problems,
-)
+from chandlery.bench.report.verdict import describe_run_problems
 from chandlery.bench.results.document import Chart, as_terminal_lines
 from chandlery.bench.results.folder import (
     REMOTE_WORKERS_LABEL,

@@ -13,10 +13,11 @@ from typing import Any
 
 import pytest
 
-from chandlery.bench.analysis.advice import AdviceKind, RankingCriterion
+from chandlery.bench.analysis.judging.advice import AdviceKind, RankingCriterion
+from chandlery.bench.analysis.judging.recommendation import recommend_targets
 from chandlery.bench.analysis.run import RunResult, analyse_run
 from chandlery.bench.report.page import markdown_report
-from chandlery.bench.report.summary import opening_summary, recommend_targets
+from chandlery.bench.report.summary import opening_summary
 from chandlery.bench.results.folder import (
     MANIFEST_FILE,
     RunFolder,

@@ -13,25 +13,33 @@ from itertools import count
 
 import pytest
 
-from chandlery.bench.analysis.failover import (
+from chandlery.bench.analysis.failures.failover import (
     ALREADY_OVERLOADED,
     GENERATOR_LIMITED,
     outages_in_trial,
 )
-from chandlery.bench.analysis.faults import customer_impacts
+from chandlery.bench.analysis.failures.faults import customer_impacts
+from chandlery.bench.analysis.failures.spof import (
+    OperationImpact,
+    TimeSpan,
+    operation_verdict,
+)
 from chandlery.bench.analysis.findings import findings_of
-from chandlery.bench.analysis.objective import judged_load_names
+from chandlery.bench.analysis.judging.validity import (
+    LAG_AFTER_FAULT_CHECK_NAME,
+    ValidityCheck,
+)
+from chandlery.bench.analysis.judging.verdict import Criterion, judge_run
+from chandlery.bench.analysis.latency.objective import judged_load_names
 from chandlery.bench.analysis.published import read_run, save_results
 from chandlery.bench.analysis.run import analyse_run
-from chandlery.bench.analysis.spof import OperationImpact, TimeSpan, operation_verdict
 from chandlery.bench.analysis.trial import analyse_trial
-from chandlery.bench.analysis.validity import LAG_AFTER_FAULT_CHECK_NAME, ValidityCheck
-from chandlery.bench.analysis.verdict import Criterion, judge_run
+from chandlery.bench.report.condition import gate_exit_code
 from chandlery.bench.report.failures.charts import main_fault_chart
 from chandlery.bench.report.failures.finding import failure_finding
 from chandlery.bench.report.failures.tables import failure_summary_rows
 from chandlery.bench.report.figures import run_as_json
-from chandlery.bench.report.gate import evaluate_gate_conditions, gate_exit_code
+from chandlery.bench.report.gate import evaluate_gate_conditions
 from chandlery.bench.report.latency import latency_finding
 from chandlery.bench.report.overview import build_overview
 from chandlery.bench.report.page import summary_lines

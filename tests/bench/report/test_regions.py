@@ -6,9 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.bench.analysis.advice import FailureSeverity, worst_failure_severity
 from chandlery.bench.analysis.findings import findings_of
-from chandlery.bench.analysis.regions import site_results
+from chandlery.bench.analysis.judging.advice import (
+    FailureSeverity,
+    worst_failure_severity,
+)
+from chandlery.bench.analysis.latency.regions import site_results
 from chandlery.bench.analysis.run import RunResult, analyse_run
 from chandlery.bench.report.regions import (
     LINK_DELAY_EXPLANATIONS,

@@ -8,21 +8,25 @@ from random import Random
 
 import pytest
 
-from chandlery.bench.analysis.baseline import compare_runs
-from chandlery.bench.analysis.peak import PeakRound
+from chandlery.bench.analysis.comparing.baseline import compare_runs
+from chandlery.bench.analysis.comparing.setting_changes import (
+    manifest_differences,
+    service_differences,
+)
 from chandlery.bench.analysis.run import RunResult, analyse_run
-from chandlery.bench.analysis.setting_changes import service_differences
+from chandlery.bench.analysis.throughput.peak import PeakRound
 from chandlery.bench.commands.runs import read_run_result
-from chandlery.bench.errors import BenchError, ExitCode
-from chandlery.bench.report.difference import manifest_differences
-from chandlery.bench.report.gate import evaluate_gate_conditions, gate_exit_code
+from chandlery.bench.errors import BenchError
+from chandlery.bench.report.condition import gate_exit_code
+from chandlery.bench.report.gate import evaluate_gate_conditions
 from chandlery.bench.report.regression import skipped_comparisons
-from chandlery.bench.running.campaign import plan_fault_trials, plan_trials
+from chandlery.bench.running.planning import plan_fault_trials, plan_trials
 from chandlery.bench.targets.service_record import record_service
 from chandlery.bench.targets.spec import parse_target
 from chandlery.bench.workload.profile import UserApplication
 from chandlery.bench.workload.reading import find_scenario, load_scenario
 from chandlery.bench.workload.scenario import PRIMARY_METRICS, ArrivalRatePoint
+from chandlery.common.commands import ExitCode
 from tests.bench.made_run import make_run, make_series
 from tests.bench.report.test_workloads import main
 

@@ -5,13 +5,14 @@ from dataclasses import replace
 import pytest
 
 from chandlery.bench.analysis.findings import findings_of
-from chandlery.bench.analysis.objective import FailureCount
+from chandlery.bench.analysis.judging.findings import analyse_verdict
+from chandlery.bench.analysis.judging.verdict import judge_run
+from chandlery.bench.analysis.latency.objective import FailureCount
 from chandlery.bench.analysis.run import analyse_run
-from chandlery.bench.analysis.verdict import judge_run
-from chandlery.bench.analysis.verdict_findings import analyse_verdict
-from chandlery.bench.report.gate import evaluate_gate_conditions, gate_exit_code
-from chandlery.bench.report.summary import audit_summary, describe_run_problems
-from chandlery.bench.report.verdict import status_badges
+from chandlery.bench.report.audit import audit_summary
+from chandlery.bench.report.condition import gate_exit_code
+from chandlery.bench.report.gate import evaluate_gate_conditions
+from chandlery.bench.report.verdict import describe_run_problems, status_badges
 from tests.bench.report.test_workloads import TOKENS, stored_run
 
 SETUP_ERROR = "workload.py:9: in transfer: POST /transfers returned HTTP status {}"

@@ -7,7 +7,7 @@ import pytest
 
 from chandlery.bench.analysis.findings import findings_of
 from chandlery.bench.analysis.run import RunResult, analyse_run
-from chandlery.bench.report.caveats import describe_generator_calibration
+from chandlery.bench.report.method import describe_generator_calibration
 from tests.bench.made_run import make_run
 from tests.common.wording import mentions
 

@@ -6,9 +6,7 @@ from pathlib import Path
 import pytest
 
 from chandlery.bench.analysis.findings import findings_of
-from chandlery.bench.analysis.peak import PeakRound
 from chandlery.bench.analysis.run import RunResult, TargetResult
-from chandlery.bench.analysis.scaling import scaling_steps
 from chandlery.bench.analysis.setups import (
     CACHE_STALENESS_S,
     EDGE_STALENESS_S,
@@ -16,8 +14,10 @@ from chandlery.bench.analysis.setups import (
     WEB_SERVER_STALENESS_S,
     run_setup,
 )
-from chandlery.bench.analysis.sweep import ServerLoad
-from chandlery.bench.analysis.tiers import TierUsage
+from chandlery.bench.analysis.throughput.peak import PeakRound
+from chandlery.bench.analysis.throughput.scaling import scaling_steps
+from chandlery.bench.analysis.throughput.sweep import ServerLoad
+from chandlery.bench.analysis.throughput.tiers import TierUsage
 from chandlery.bench.errors import BenchError
 from chandlery.bench.report.setups import NODE_LAG, staleness_text
 from chandlery.bench.report.step_costs import explain_steps, step_costs_table

@@ -7,7 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from chandlery.bench.analysis.comparing.statistics import ComparisonOutcome
 from chandlery.bench.analysis.findings import findings_of
+from chandlery.bench.analysis.judging.validity import ValidityCheck
 from chandlery.bench.analysis.metrics import (
     METRICS_BY_NAME,
     metric_median_interval,
@@ -15,8 +17,6 @@ from chandlery.bench.analysis.metrics import (
     pooled_latency,
 )
 from chandlery.bench.analysis.run import RunResult, analyse_run
-from chandlery.bench.analysis.statistics import ComparisonOutcome
-from chandlery.bench.analysis.validity import ValidityCheck
 from chandlery.bench.report.difference import metric_differences
 from chandlery.bench.report.failures import total_failures
 from chandlery.bench.report.figures import run_as_json

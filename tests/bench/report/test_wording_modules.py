@@ -14,7 +14,7 @@ from chandlery.bench import report
 from chandlery.bench.analysis.findings import findings_of
 from chandlery.bench.analysis.published import read_run
 from chandlery.bench.analysis.run import RunResult, SweepAudit, TargetResult
-from chandlery.bench.analysis.sweep import ProbeResult
+from chandlery.bench.analysis.throughput.sweep import ProbeResult
 from chandlery.bench.analysis.trial import TrialResult
 from chandlery.bench.report.figures import run_as_json
 from chandlery.bench.report.gate import evaluate_gate_conditions

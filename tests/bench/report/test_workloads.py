@@ -14,16 +14,18 @@ from xml.etree import ElementTree
 import pytest
 import tomlkit
 
+from chandlery.bench.analysis.comparing.setting_changes import manifest_differences
 from chandlery.bench.analysis.findings import findings_of
 from chandlery.bench.analysis.published import read_run
 from chandlery.bench.analysis.run import RunResult, analyse_run
 from chandlery.bench.cli import configure
-from chandlery.bench.errors import BenchError, ExitCode
+from chandlery.bench.errors import BenchError
 from chandlery.bench.live.server import WatchedTarget
-from chandlery.bench.report.audit import audit_section
-from chandlery.bench.report.difference import manifest_differences, metric_differences
+from chandlery.bench.report.audit import audit_section, audit_summary
+from chandlery.bench.report.condition import gate_exit_code
+from chandlery.bench.report.difference import metric_differences
 from chandlery.bench.report.figures import run_as_json
-from chandlery.bench.report.gate import evaluate_gate_conditions, gate_exit_code
+from chandlery.bench.report.gate import evaluate_gate_conditions
 from chandlery.bench.report.markdown import escape_markdown
 from chandlery.bench.report.page import (
     markdown_report,
@@ -31,7 +33,6 @@ from chandlery.bench.report.page import (
     summary_lines,
     write_html_report,
 )
-from chandlery.bench.report.summary import audit_summary
 from chandlery.bench.results.folder import MANIFEST_FILE, RunFolder, write_json
 from chandlery.bench.results.samples import (
     AuditedWrite,
@@ -48,6 +49,7 @@ from chandlery.bench.workload.profile import (
     WorkloadProfile,
 )
 from chandlery.bench.workload.reading import parse_scenario
+from chandlery.common.commands import ExitCode
 from tests.bench import made_run
 from tests.bench.report.test_findings import with_peaks
 

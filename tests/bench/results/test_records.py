@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from chandlery.bench.analysis.run import analyse_run
-from chandlery.bench.errors import BenchError, ExitCode
+from chandlery.bench.errors import BenchError
 from chandlery.bench.results.folder import (
     MANIFEST_FILE,
     TRIAL_START_FILE,
@@ -20,6 +20,7 @@ from chandlery.bench.results.records import (
     parse_detection_timeouts,
 )
 from chandlery.bench.workload.scenario import DEFAULT_LOAD_LEVEL
+from chandlery.common.commands import ExitCode
 from tests.bench.made_run import make_run
 
 EARLIEST = {

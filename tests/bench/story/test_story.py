@@ -16,7 +16,7 @@ from typing import Any
 import aiohttp
 import pytest
 
-from chandlery.bench.analysis.orders import OrderVerdict
+from chandlery.bench.analysis.audit.orders import OrderVerdict
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.samples import OperationRecord, StoredOrder
 from chandlery.bench.teaching.lab.lesson_run import LOG_CONSENSUS_EVENTS_ENV_VAR

@@ -20,12 +20,8 @@ from chandlery.bench.targets.application import (
     pack_service,
     unpack_service,
 )
-from chandlery.bench.targets.launch import (
-    ChildProcess,
-    Launcher,
-    TargetError,
-    up_command,
-)
+from chandlery.bench.targets.launch import Launcher, up_command
+from chandlery.bench.targets.processes import ChildProcess, TargetError
 from chandlery.bench.targets.remote import apply_accounts_file_to_targets, make_launcher
 from chandlery.bench.targets.spec import (
     TargetSpec,

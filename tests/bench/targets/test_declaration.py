@@ -25,7 +25,8 @@ from chandlery.bench.targets.application import (
     executables_required_by_service,
     python_hint,
 )
-from chandlery.bench.targets.launch import Launcher, TargetError
+from chandlery.bench.targets.launch import Launcher
+from chandlery.bench.targets.processes import TargetError
 from chandlery.bench.targets.service_warnings import FolderWatch, restart_warnings
 from chandlery.bench.targets.spec import parse_target
 from chandlery.bench.workload.profile import UserApplication

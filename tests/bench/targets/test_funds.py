@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from chandlery.bench.targets.funds_record import funds_records_folder
-from chandlery.bench.targets.launch import find_chandlery_executable
+from chandlery.bench.targets.processes import find_chandlery_executable
 from chandlery.bench.targets.remote import development_accounts
 from chandlery.common.jsonrpc import call
 from chandlery.common.ports import find_free_ports

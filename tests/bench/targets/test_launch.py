@@ -6,15 +6,14 @@ import pytest
 
 from chandlery.bench.errors import BenchError
 from chandlery.bench.targets.launch import (
-    TEMP_ROOT_PATH_BYTES_MAX,
-    ChildProcess,
     Launcher,
-    TargetError,
     chain_network_cli_options,
     make_temp_folder_for_sockets,
     up_command,
 )
+from chandlery.bench.targets.processes import ChildProcess, TargetError
 from chandlery.bench.targets.spec import parse_target
+from chandlery.common.disks import TEMP_ROOT_PATH_BYTES_MAX
 from tests.browser import other_processes
 
 

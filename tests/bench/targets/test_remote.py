@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from chandlery.bench.targets.launch import find_chandlery_executable
+from chandlery.bench.targets.processes import find_chandlery_executable
 from chandlery.common.endpoints import build_json_request, open_url
 from chandlery.common.jsonrpc import NoResponseError, call
 from chandlery.common.ports import find_free_ports

@@ -10,7 +10,6 @@ from statistics import fmean, pvariance
 
 import pytest
 
-from chandlery.bench.shop.data import ENCRYPTED_ADDRESS_BYTES, fake_encrypted_address
 from chandlery.bench.workload.reading import find_scenario, load_scenario
 from chandlery.bench.workload.scenario import ArrivalRatePoint, Fault
 from chandlery.bench.workload.schedule import (
@@ -27,6 +26,10 @@ from chandlery.bench.workload.schedule import (
     renumbered_sessions_of_shard,
     sessions_of_shard,
     shard_of_customer,
+)
+from chandlery.bench.workload.shop import (
+    ENCRYPTED_ADDRESS_BYTES,
+    fake_encrypted_address,
 )
 
 QUICK = load_scenario(find_scenario("quick"))

@@ -15,7 +15,6 @@ from chandlery.bench.workload.reading import (
 )
 from chandlery.bench.workload.scenario import (
     ARRIVAL_CURVES_BY_NAME,
-    SHIPPED_SCENARIOS_DIR,
     TOP_LEVEL_SCENARIO_KEYS,
     Scenario,
     daily_arrival_curve,
@@ -25,6 +24,7 @@ from chandlery.bench.workload.scenario import (
     session_rate_for_load,
 )
 from chandlery.bench.workload.schedule import generate_session_list
+from chandlery.bench.workload.settings import SHIPPED_SCENARIOS_DIR
 from tests.bench.made_run import QUICK
 from tests.common.wording import mentions
 

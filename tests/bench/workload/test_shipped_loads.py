@@ -9,7 +9,8 @@ from dataclasses import MISSING, fields, is_dataclass
 from pathlib import Path
 
 from chandlery.bench.workload.reading import load_scenario, parse_scenario
-from chandlery.bench.workload.scenario import SHIPPED_SCENARIOS_DIR, ArrivalRatePoint
+from chandlery.bench.workload.scenario import ArrivalRatePoint
+from chandlery.bench.workload.settings import SHIPPED_SCENARIOS_DIR
 
 PINNED = Path(__file__).with_name("shipped_loads.txt")
 LOAD_SETTINGS = (

@@ -7,10 +7,8 @@ import pytest
 
 from chandlery.central_baseline import operations
 from chandlery.central_baseline.config import DirectoryLayout
-from chandlery.central_baseline.operations import (
-    ReplicationStatus,
-    describe_outage_impact,
-)
+from chandlery.central_baseline.operations import describe_outage_impact
+from chandlery.central_baseline.servers.patroni import ReplicationStatus
 from tests.common.wording import mentions
 
 CDN = {

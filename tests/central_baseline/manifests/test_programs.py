@@ -13,7 +13,6 @@ from chandlery.central_baseline.composition.databases import (
     install_shop_when_primary_ready,
 )
 from chandlery.central_baseline.config import DatabasePasswords
-from chandlery.central_baseline.errors import ProcessStartError
 from chandlery.central_baseline.manifests.blueprint import HealthProbe
 from chandlery.central_baseline.manifests.container import run_health_check
 from chandlery.central_baseline.manifests.image import symlink_executables
@@ -27,6 +26,7 @@ from chandlery.central_baseline.servers.binaries import (
     find_non_root_account,
 )
 from chandlery.common.ports import find_free_ports
+from chandlery.common.processes.children import ProcessStartError
 from tests.central_baseline.manifests.conftest import write
 from tests.central_baseline.waiting import until
 

@@ -15,7 +15,6 @@ from aiohttp import ClientSession, web
 from aiohttp.test_utils import RawTestServer
 
 from chandlery.central_baseline.addresses import EDGE_HEALTH_PATH, fetch_http_status
-from chandlery.central_baseline.errors import ProcessStartError
 from chandlery.central_baseline.rungs import MAX_BALANCERS, REDUNDANT_TOPOLOGY
 from chandlery.central_baseline.servers import haproxy
 from chandlery.central_baseline.servers.binaries import HAPROXY, find_executable
@@ -30,6 +29,7 @@ from chandlery.central_baseline.servers.haproxy import (
 from chandlery.central_baseline.servers.patroni import DatabaseNodeConfig
 from chandlery.central_baseline.web.services import MAX_READS_IN_FLIGHT
 from chandlery.common.ports import SERVER_HEADER, find_free_ports
+from chandlery.common.processes.children import ProcessStartError
 from tests.central_baseline.waiting import DEADLINE_S, until
 
 

@@ -11,9 +11,8 @@ from typing import IO
 import psutil
 import pytest
 
-from chandlery.central_baseline.errors import ProcessStartError
 from chandlery.common.processes import meter as meter_module
-from chandlery.common.processes.children import ProcessManager
+from chandlery.common.processes.children import ProcessManager, ProcessStartError
 from chandlery.common.processes.component import Component, RunState
 from chandlery.common.processes.meter import ResourceMeter, is_process_alive
 from tests.central_baseline.waiting import until

@@ -9,10 +9,10 @@ from pathlib import Path
 import psutil
 import pytest
 
-from chandlery.central_baseline.errors import ProcessStartError
 from chandlery.common.processes.children import (
     Command,
     ProcessManager,
+    ProcessStartError,
     describe_exit,
 )
 from tests.central_baseline.waiting import until

@@ -31,7 +31,8 @@ from chandlery.common.jsonrpc import call
 from chandlery.common.ports import find_free_ports
 from chandlery.common.timing import wait_until
 from chandlery.node.app.main import load_or_restore_config, run_node
-from chandlery.node.chain.genesis import ConsensusConfig, GenesisAccount
+from chandlery.node.chain.genesis import ConsensusConfig
+from chandlery.node.chain.genesis_state import GenesisAccount
 from chandlery.node.config import MIN_RETAINED_BLOCKS, ConfigError
 from chandlery.node.damage import DamageLog
 from chandlery.node.networks.founding import create_node, install_genesis

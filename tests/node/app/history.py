@@ -10,7 +10,8 @@ from typing import Any
 
 from chandlery.node.app.main import Node, open_node
 from chandlery.node.chain.contracts import VALIDATOR_CONTRACT_ADDRESS
-from chandlery.node.chain.genesis import GenesisAccount, load_genesis
+from chandlery.node.chain.genesis import load_genesis
+from chandlery.node.chain.genesis_state import GenesisAccount
 from chandlery.node.config import load_config
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.networks.founding import create_node, install_genesis

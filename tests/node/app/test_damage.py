@@ -20,9 +20,9 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.node.app.store_repair import POLL_INTERVAL_S
 from chandlery.node.cli.main import main
 from chandlery.node.execution.select import choose_executor
+from chandlery.node.repair.stores import POLL_INTERVAL_S
 from tests.node.app.damaged_nodes import (
     DAMAGES,
     PAGE_BYTES,

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from chandlery.node.app import salvage
 from chandlery.node.execution.executor import ExecutorFailed
+from chandlery.node.repair import salvage
 from chandlery.node.storage.directory import has_lost_safety_log_marker
 from tests.node.app.history import LOGGER, opened, write_history
 from tests.node.app.test_snapshots import head_and_signing, heights, run

@@ -7,18 +7,18 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.node.app.journals import (
-    COMPACTION_THRESHOLD_BYTES,
-    KNOWN_NODES_FILE,
-    KnownNodesFile,
-    TxPoolJournalFile,
-)
 from chandlery.node.chain.validators import Secp256k1Verifier, SigningDomain
 from chandlery.node.damage import DamageLog
 from chandlery.node.gossip.records import RecordKind, sign_record
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import ZERO_HASH, Hash32
+from chandlery.node.storage.journals import (
+    COMPACTION_THRESHOLD_BYTES,
+    KNOWN_NODES_FILE,
+    KnownNodesFile,
+    TxPoolJournalFile,
+)
 
 RAWS = [bytes([n]) * (100 + n) for n in range(1, 6)]
 

@@ -10,15 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.node.app.main import (
-    _open_node_components,
-    _unused_cores_warning,
-    open_executor_state,
-)
+from chandlery.node.app.main import _open_node_components, _unused_cores_warning
 from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.config import ExecutorConfig, load_config
 from chandlery.node.execution.executor import StateSettings
 from chandlery.node.networks.layout import NetworkPlan, create_network
+from chandlery.node.repair.state import open_executor_state
 from chandlery.node.storage.block_store import SqliteBlockStore
 from chandlery.node.storage.keystore import load_node_key
 from tests.common.wording import mentions

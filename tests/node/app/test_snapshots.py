@@ -14,13 +14,13 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.node.app.restore import verify_and_stage_snapshot
-from chandlery.node.app.snapshot import take_snapshot
 from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.chain.validators import CommitCertificate, MessageCode
 from chandlery.node.cli.main import main
 from chandlery.node.config import load_config
 from chandlery.node.execution.chunks import decode_accounts, encode_accounts
+from chandlery.node.repair.restore import verify_and_stage_snapshot
+from chandlery.node.repair.snapshot import take_snapshot
 from chandlery.node.storage import snapshot_file
 from chandlery.node.storage.directory import StateDirectory, has_lost_safety_log_marker
 from chandlery.node.storage.keystore import read_node_key_address

@@ -15,8 +15,6 @@ import pytest
 
 from chandlery.common.jsonrpc import call
 from chandlery.common.ports import find_free_ports
-from chandlery.node.app import peer_snapshots
-from chandlery.node.app.state_repair import StateSetAside, closing_state
 from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.config import load_config
 from chandlery.node.damage import DamageLog
@@ -25,6 +23,8 @@ from chandlery.node.driver.recovery import SnapshotNeeded
 from chandlery.node.execution.executor import ExecutorFailed, StateDamaged
 from chandlery.node.execution.select import open_executor
 from chandlery.node.networks.founding import create_node, install_genesis
+from chandlery.node.repair import peer_snapshots
+from chandlery.node.repair.state import StateSetAside, closing_state
 from chandlery.node.storage.block_store import SqliteBlockStore
 from tests.node.app.history import SETTINGS, opened, write_history
 from tests.node.app.test_history import CONTRACT, PRUNING, until

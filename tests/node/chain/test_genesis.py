@@ -17,14 +17,13 @@ from chandlery.node.chain.contracts import (
 from chandlery.node.chain.genesis import (
     INITIAL_BASE_FEE,
     ConsensusConfig,
-    ForkActivation,
     Genesis,
-    GenesisAccount,
     GenesisError,
-    compute_state_root,
     make_genesis,
     parse_genesis,
 )
+from chandlery.node.chain.genesis_state import GenesisAccount, compute_state_root
+from chandlery.node.chain.hardforks import ForkActivation
 from chandlery.node.chain.proofs import (
     ProofInvalid,
     UntrustedChainRestart,

@@ -14,16 +14,22 @@ import pytest
 from web3 import AsyncWeb3, Web3, WebSocketProvider
 
 from chandlery.common.commands import CommandError
+from chandlery.contract_testing.cli.dev import (
+    add_fork_arguments,
+    fork_settings_from_arguments,
+)
+from chandlery.contract_testing.devchain.accounts import (
+    DEFAULT_MNEMONIC,
+    derive_accounts,
+)
+from chandlery.contract_testing.devchain.validators import plan_validator_network
 from chandlery.node.chain.genesis import load_genesis
-from chandlery.node.cli.dev import add_fork_arguments, fork_settings_from_arguments
-from chandlery.node.devchain.accounts import DEFAULT_MNEMONIC, derive_accounts
-from chandlery.node.devchain.fork_settings import (
+from chandlery.node.networks.layout import create_network
+from chandlery.node.upstream.settings import (
     ForkSettings,
     InvalidForkSettings,
     parse_fork_url,
 )
-from chandlery.node.devchain.validators import plan_validator_network
-from chandlery.node.networks.layout import create_network
 from chandlery.shop_contract.artifact import load_artifact
 from tests.commands import called
 from tests.secrets.marked import TEXTS, found_in

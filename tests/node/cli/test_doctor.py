@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 
 from chandlery.common.commands import CommandError
+from chandlery.node.app.status_types import validate_node_status
 from chandlery.node.cli.link_faults import _warn_if_timeouts_are_too_short
 from chandlery.node.cli.main import main
-from chandlery.node.cli.status import validate_node_status
 from chandlery.node.networks.layout import LocalNode, NetworkPlan, create_network
 from tests.common.wording import mentions
 from tests.node.app.statuses import changed, follower, standing, well

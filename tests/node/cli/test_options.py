@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from chandlery.common.processes.control import ControlServer, control_socket_path
-from chandlery.node.cli.dev import normalize_mnemonic
 from chandlery.node.cli.main import main
 from chandlery.node.networks.layout import NetworkPlan, create_network
+from chandlery.node.networks.mnemonic import normalize_mnemonic
 from tests.common.wording import mentions
 
 WORDS = ["test"] * 11

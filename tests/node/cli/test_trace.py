@@ -12,9 +12,9 @@ import pytest
 
 from chandlery.common.commands import CommandError
 from chandlery.common.node_urls import resolve_node_rpc_url
-from chandlery.node.cli import trace
-from chandlery.node.testing.chain import ChainCache, InProcessChain
-from tests.node.devchain.sources.test_solidity import BUILD_INFO, SET
+from chandlery.contract_testing.cli import trace
+from chandlery.contract_testing.testing.chain import ChainCache, InProcessChain
+from tests.contract_testing.sources.test_solidity import BUILD_INFO, SET
 
 CODE = json.loads(BUILD_INFO.read_text())["output"]["contracts"]["src/Box.sol"]["Box"]
 GAS = "0x20000"

@@ -16,7 +16,6 @@ from typing import TypeVar
 from eth_account import Account
 from eth_utils.address import to_checksum_address
 
-from chandlery.node.app.journals import POOL_JOURNAL_FILE, TxPoolJournalFile
 from chandlery.node.chain.genesis import ConsensusConfig, Genesis, make_genesis
 from chandlery.node.chain.validators import Secp256k1Verifier, SigningDomain
 from chandlery.node.consensus import codec
@@ -43,6 +42,7 @@ from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.storage.directory import StateDirectory
+from chandlery.node.storage.journals import POOL_JOURNAL_FILE, TxPoolJournalFile
 from chandlery.node.storage.system import SystemClock
 from chandlery.node.txpool.pool import TxPool
 from chandlery.node.txpool.queues import PoolLimits

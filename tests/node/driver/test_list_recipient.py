@@ -8,7 +8,7 @@ from chandlery.node.execution.executor import ErrorKind
 from chandlery.node.execution.pyevm import PyEvmExecutor
 from chandlery.node.execution.verifying import VerifyingExecutor
 from chandlery.node.gossip.messages import GetBlocks, TransactionBatch
-from tests.node.devchain import asking
+from tests.contract_testing.devchain import asking
 from tests.node.driver.cluster import (
     CUSTOMERS,
     PAYEE,

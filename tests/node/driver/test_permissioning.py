@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.node.app.journals import POOL_JOURNAL_FILE, TxPoolJournalFile
 from chandlery.node.app.main import _pool_limits
 from chandlery.node.config import ConfigError, load_config
 from chandlery.node.execution.executor import TxError
@@ -15,6 +14,7 @@ from chandlery.node.gossip.messages import TransactionBatch
 from chandlery.node.primitives.keccak import keccak256, to_checksum_address
 from chandlery.node.primitives.types import Address
 from chandlery.node.rpc.errors import transaction_rejection_error
+from chandlery.node.storage.journals import POOL_JOURNAL_FILE, TxPoolJournalFile
 from chandlery.node.txpool.queues import PoolLimits, RefusalReason
 from tests.node.driver.cluster import (
     CUSTOMERS,

@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.node.app.journals import POOL_JOURNAL_FILE, TxPoolJournalFile
 from chandlery.node.chain.transaction import TxSummary
 from chandlery.node.driver import transactions as admission
 from chandlery.node.execution.executor import (
@@ -19,6 +18,7 @@ from chandlery.node.execution.pyevm import PyEvmExecutor
 from chandlery.node.gossip.messages import TransactionBatch
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address, Hash32
+from chandlery.node.storage.journals import POOL_JOURNAL_FILE, TxPoolJournalFile
 from chandlery.node.txpool.queues import PoolLimits, RefusalReason
 from tests.node.driver.cluster import (
     CUSTOMERS,

@@ -5,7 +5,8 @@ from random import Random
 
 from eth._utils.address import generate_contract_address
 
-from chandlery.node.chain.genesis import ConsensusConfig, GenesisAccount
+from chandlery.node.chain.genesis import ConsensusConfig
+from chandlery.node.chain.genesis_state import GenesisAccount
 from chandlery.node.chain.hardforks import ForkActivation
 from chandlery.node.chain.transaction import SET_CODE_TX_TYPE
 from tests.node.execution.assembler import code

@@ -9,7 +9,8 @@ from typing import Any
 
 from chandlery.common.ethereum import rlp
 from chandlery.node.chain.block import Block, Header, derive_prev_randao
-from chandlery.node.chain.genesis import ConsensusConfig, Genesis, GenesisAccount
+from chandlery.node.chain.genesis import ConsensusConfig, Genesis
+from chandlery.node.chain.genesis_state import GenesisAccount
 from chandlery.node.chain.hardforks import ForkActivation, Hardfork
 from chandlery.node.execution.dev import IMPERSONATED_TX_S_VALUE, DevExecutor
 from chandlery.node.execution.executor import (

@@ -6,7 +6,8 @@ from pathlib import Path
 from typing import Any
 
 from chandlery.node.chain.block import Block
-from chandlery.node.chain.genesis import Genesis, GenesisAccount
+from chandlery.node.chain.genesis import Genesis
+from chandlery.node.chain.genesis_state import GenesisAccount
 from chandlery.node.execution.executor import (
     TOUCHED_STATE_TRACER,
     BuildLimits,

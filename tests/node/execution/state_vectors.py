@@ -7,7 +7,7 @@ from functools import lru_cache
 from typing import Any
 
 from chandlery.common.ethereum import rlp
-from chandlery.node.chain.genesis import GenesisAccount
+from chandlery.node.chain.genesis_state import GenesisAccount
 from chandlery.node.chain.transaction import (
     ACCESS_LIST_TX_TYPE,
     DYNAMIC_FEE_TX_TYPE,

@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 
 from chandlery.node.chain.block import Block, Header
-from chandlery.node.chain.genesis import Genesis, GenesisAccount
+from chandlery.node.chain.genesis import Genesis
+from chandlery.node.chain.genesis_state import GenesisAccount
 from chandlery.node.execution.chunks import (
     ANCESTOR_HASH_COUNT,
     EXPORT_START_CURSOR,

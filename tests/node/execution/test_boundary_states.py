@@ -9,7 +9,8 @@ from random import Random
 import pytest
 
 from chandlery.node.chain.block import MAX_BASE_FEE_WEI, Block
-from chandlery.node.chain.genesis import ConsensusConfig, GenesisAccount
+from chandlery.node.chain.genesis import ConsensusConfig
+from chandlery.node.chain.genesis_state import GenesisAccount
 from chandlery.node.chain.transaction import decode_transaction
 from chandlery.node.execution.executor import (
     TOUCHED_STATE_TRACER,

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from chandlery.node.chain.block import decode_receipt
-from chandlery.node.chain.genesis import GenesisAccount
+from chandlery.node.chain.genesis_state import GenesisAccount
 from chandlery.node.execution.select import choose_executor, open_executor
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from chandlery.node.chain.genesis import GenesisAccount
+from chandlery.node.chain.genesis_state import GenesisAccount
 from chandlery.node.chain.transaction import SET_CODE_TX_TYPE
 from chandlery.node.execution.executor import BuildLimits, BuiltBlock, ErrorKind
 from chandlery.node.execution.pyevm import PyEvmExecutor

@@ -6,11 +6,12 @@ from typing import Any
 
 import pytest
 
+from chandlery.contract_testing.devchain.fork_origin import (
+    UpstreamChain,
+    header_from_json,
+)
 from chandlery.node.chain.block import Block, Header
 from chandlery.node.chain.genesis import Genesis
-from chandlery.node.devchain.fork import LazyForkExecutor
-from chandlery.node.devchain.fork_client import RpcFailure, RpcRequest
-from chandlery.node.devchain.fork_origin import UpstreamChain, header_from_json
 from chandlery.node.execution.dev import (
     DevExecutor,
     FetchedRemoteState,
@@ -19,6 +20,8 @@ from chandlery.node.execution.dev import (
 )
 from chandlery.node.execution.executor import AccountOverride
 from chandlery.node.execution.select import open_dev_executor, open_forked_executor
+from chandlery.node.upstream.client import RpcFailure, RpcRequest
+from chandlery.node.upstream.state import LazyForkExecutor
 from tests.node.execution.dev_pair import (
     CONTRACTS,
     EVERYONE,

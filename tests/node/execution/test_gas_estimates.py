@@ -8,7 +8,7 @@ from chandlery.node.execution import calls
 from chandlery.node.execution.executor import Call, CallResult
 from chandlery.node.primitives.types import ZERO_ADDRESS
 from chandlery.node.rpc.chain import Chain
-from tests.node.devchain.asking import Asked, dev_chain
+from tests.contract_testing.devchain.asking import Asked, dev_chain
 from tests.node.execution.assembler import code
 
 CALL = Call(ZERO_ADDRESS, ZERO_ADDRESS, gas=50_000_000, timeout_ms=5_000)

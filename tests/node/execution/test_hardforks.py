@@ -20,7 +20,8 @@ from hypothesis import strategies as st
 from chandlery.node.chain.block import Block
 from chandlery.node.chain.changes import SETTINGS_CONTRACT_ADDRESS, ChainSettingsChange
 from chandlery.node.chain.contracts import settings_contract_code
-from chandlery.node.chain.genesis import Genesis, GenesisAccount
+from chandlery.node.chain.genesis import Genesis
+from chandlery.node.chain.genesis_state import GenesisAccount
 from chandlery.node.chain.hardforks import MAX_TRANSACTION_GAS
 from chandlery.node.execution.executor import (
     BlockInvalid,

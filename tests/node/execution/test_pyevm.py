@@ -8,7 +8,7 @@ import pytest
 
 from chandlery.node.chain.block import Block, decode_receipt
 from chandlery.node.chain.contracts import VALIDATOR_CONTRACT_ADDRESS
-from chandlery.node.chain.genesis import compute_state_root
+from chandlery.node.chain.genesis_state import compute_state_root
 from chandlery.node.chain.transaction import TxSummary
 from chandlery.node.execution.executor import (
     MAX_UNCOMMITTED_BLOCKS,

@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.node.devchain.asking import dev_chain
-from tests.node.devchain.conftest import executor
+from tests.contract_testing.devchain.asking import dev_chain
+from tests.contract_testing.devchain.conftest import executor
 from tests.node.execution.assembler import call_to, code
 
 pytestmark = pytest.mark.usefixtures(executor.__name__)

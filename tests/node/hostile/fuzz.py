@@ -18,8 +18,8 @@ import atheris
 import orjson
 
 with atheris.instrument_imports(include=["chandlery"]):
+    from chandlery.contract_testing.devchain.node import DevNode, DevSettings
     from chandlery.node.config import RpcConfig
-    from chandlery.node.devchain.node import DevNode, DevSettings
     from chandlery.node.rpc.cache import ResponseCache
     from chandlery.node.rpc.errors import INTERNAL_ERROR
     from chandlery.node.rpc.service import RpcService

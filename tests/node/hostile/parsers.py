@@ -25,6 +25,7 @@ import orjson
 
 from chandlery.common.ethereum import rlp
 from chandlery.common.processes.control import ControlServer
+from chandlery.contract_testing.devchain.node import DevNode, DevSettings
 from chandlery.node.chain.block import Block, Header, decode_receipt
 from chandlery.node.chain.transaction import (
     UnsupportedTransactionType,
@@ -33,7 +34,6 @@ from chandlery.node.chain.transaction import (
 from chandlery.node.chain.validators import CommitCertificate, Secp256k1Verifier
 from chandlery.node.cli.main import main as run_command
 from chandlery.node.consensus import codec
-from chandlery.node.devchain.node import DevNode, DevSettings
 from chandlery.node.rpc.errors import INTERNAL_ERROR
 from chandlery.node.transport.frames import FrameError, decode_frames, encode_frame
 from chandlery.node.transport.handshake import (

@@ -20,7 +20,6 @@ from chandlery.common.jsonrpc import NoResponseError, RpcResponseError, call
 from chandlery.common.ports import find_free_ports
 from chandlery.common.timing import wait_until
 from chandlery.node import config
-from chandlery.node.app import chain_verifier, restore, snapshot
 from chandlery.node.chain.genesis import ConsensusConfig
 from chandlery.node.cli.main import main
 from chandlery.node.networks.layout import (
@@ -29,6 +28,7 @@ from chandlery.node.networks.layout import (
     read_node_directory,
     update_node_toml,
 )
+from chandlery.node.repair import chain_verifier, restore, snapshot
 from chandlery.node.rpc.errors import LIMIT_EXCEEDED
 from chandlery.node.storage.snapshot_file import read_manifest
 

@@ -13,11 +13,11 @@ from web3.eth import Eth
 from web3.exceptions import Web3RPCError
 
 from chandlery.common.timing import wait_until
+from chandlery.contract_testing.testing.network import Validator
 from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.config import RpcConfig
 from chandlery.node.gateway.gateway import Gateway
 from chandlery.node.networks.layout import read_node_directory
-from chandlery.node.testing.network import Validator
 from tests.commands import called
 from tools.cluster import Cluster, run_chandlery
 

@@ -17,7 +17,6 @@ from chandlery.common.ethereum.keccak import keccak256
 from chandlery.common.ports import find_free_ports
 from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.config import RpcConfig
-from chandlery.node.devchain.fork_client import RpcRequest, UpstreamRpcClient
 from chandlery.node.execution.dev import RemoteChainError
 from chandlery.node.gateway import chain as chain_module
 from chandlery.node.gateway import gateway as gateway_module
@@ -25,6 +24,7 @@ from chandlery.node.gateway.chain import VerifiedChain, parse_hex_data
 from chandlery.node.gateway.gateway import Gateway, GatewayChainAdapter
 from chandlery.node.gateway.nodes import UpstreamNodes
 from chandlery.node.rpc.params import BlockId
+from chandlery.node.upstream.client import RpcRequest, UpstreamRpcClient
 from tests.node.network.liar import Liar
 from tools.cluster import Cluster
 

@@ -7,13 +7,13 @@ from types import SimpleNamespace
 import pytest
 
 from chandlery.common.jsonrpc import RpcResponseError
-from chandlery.node.app.lost_blocks import (
+from chandlery.node.chain.genesis import load_genesis
+from chandlery.node.config import load_config
+from chandlery.node.repair.lost_blocks import (
     _has_caught_up,
     is_refilling,
     replace_lost_store,
 )
-from chandlery.node.chain.genesis import load_genesis
-from chandlery.node.config import load_config
 from chandlery.node.storage.keystore import read_node_key_address
 from tests.commands import called
 from tests.node.app.history import write_history

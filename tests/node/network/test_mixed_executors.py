@@ -15,15 +15,11 @@ from hypothesis import HealthCheck, Phase, given, seed, settings
 from hypothesis.strategies import SearchStrategy
 
 from chandlery.common.timing import wait_until
-from chandlery.node.chain.genesis import (
-    ConsensusConfig,
-    Genesis,
-    GenesisAccount,
-    make_genesis,
-)
+from chandlery.contract_testing.testing.network import Validator
+from chandlery.node.chain.genesis import ConsensusConfig, Genesis, make_genesis
+from chandlery.node.chain.genesis_state import GenesisAccount
 from chandlery.node.networks import layout
 from chandlery.node.networks.layout import NetworkPlan, create_network
-from chandlery.node.testing.network import Validator
 from tests.node.execution.programs import CONTRACTS, WORDS, programs, transactions
 from tests.node.execution.signing import CHAIN_ID, address_of, key_of
 

@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 
 from chandlery.common.timing import wait_until
+from chandlery.contract_testing.testing.network import Validator
 from chandlery.node.chain.genesis import ConsensusConfig
 from chandlery.node.networks.layout import LocalNode, NetworkPlan, create_network
-from chandlery.node.testing.network import Validator
 from tests.lint.sources import ROOT
 from tests.node.driver.cluster import CHAIN_ID, CUSTOMERS, transfer
 from tests.node.network.test_mixed_executors import ask

@@ -9,7 +9,8 @@ from chandlery.common.documents import UnreadableInputError
 from chandlery.node.chain import genesis as genesis_module
 from chandlery.node.chain import genesis_state
 from chandlery.node.chain.contracts import padded_predeploys, predeploys
-from chandlery.node.chain.genesis import ConsensusConfig, GenesisAccount, load_genesis
+from chandlery.node.chain.genesis import ConsensusConfig, load_genesis
+from chandlery.node.chain.genesis_state import GenesisAccount
 from chandlery.node.networks.alloc import describe_import, read_alloc
 from chandlery.node.networks.founding import FoundingValidator, build_founding_genesis
 from chandlery.node.networks.layout import NetworkPlan, create_network

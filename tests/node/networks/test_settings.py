@@ -8,8 +8,10 @@ from typing import Any
 
 import pytest
 
+from chandlery.contract_testing.testing.network import QbftNetwork
 from chandlery.node.chain.contracts import VALIDATOR_CONTRACT_ADDRESS
-from chandlery.node.chain.genesis import GenesisAccount, load_genesis
+from chandlery.node.chain.genesis import load_genesis
+from chandlery.node.chain.genesis_state import GenesisAccount
 from chandlery.node.config import load_config
 from chandlery.node.networks import layout
 from chandlery.node.networks.alloc import read_alloc
@@ -17,7 +19,6 @@ from chandlery.node.networks.mnemonic import DEFAULT_MNEMONIC
 from chandlery.node.networks.planning import check_settings_match_network
 from chandlery.node.networks.settings import read_balances, read_network_settings
 from chandlery.node.primitives.keccak import parse_address
-from chandlery.node.testing.network import QbftNetwork
 from tests.commands import called
 
 CONTRACT, FRIEND = "0x" + "12" * 20, "0x" + "34" * 20

@@ -15,8 +15,8 @@ import pytest
 from cryptography.hazmat.primitives import serialization
 
 from chandlery.common.ports import find_free_ports
+from chandlery.contract_testing.devchain.node import DevNode, DevSettings
 from chandlery.node.config import PublicRpcConfig, RpcConfig
-from chandlery.node.devchain.node import DevNode, DevSettings
 from chandlery.node.driver.heads import PubSubTopic
 from chandlery.node.rpc.access import (
     AutoReloadingCertificate,

@@ -6,8 +6,8 @@ from typing import Any, NoReturn
 import pytest
 
 from chandlery.node.execution.executor import StateTooOldToRebuild, UnknownState
-from tests.node.devchain.asking import Asked, Asker, dev_chain
-from tests.node.devchain.conftest import executor
+from tests.contract_testing.devchain.asking import Asked, Asker, dev_chain
+from tests.contract_testing.devchain.conftest import executor
 
 __all__ = ["executor"]
 

@@ -11,8 +11,8 @@ import pytest
 
 from chandlery.node.rpc.dispatch import HandlersByMethod
 from chandlery.node.rpc.websocket import Subscriptions
-from tests.node.devchain.asking import Asker, dev_chain
-from tests.node.devchain.conftest import executor
+from tests.contract_testing.devchain.asking import Asker, dev_chain
+from tests.contract_testing.devchain.conftest import executor
 
 # Requests are seeded mutations of valid ones. Numbers are either small or far too
 # large, because values in between would be valid but slow.

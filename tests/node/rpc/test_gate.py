@@ -10,8 +10,8 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
+from chandlery.contract_testing.devchain.node import DevNode, DevSettings
 from chandlery.node.config import RpcConfig
-from chandlery.node.devchain.node import DevNode, DevSettings
 from chandlery.node.rpc import gate as gate_module
 from chandlery.node.rpc.dispatch import Dispatcher
 from chandlery.node.rpc.gate import AdmissionController

@@ -10,8 +10,8 @@ from random import Random
 import aiohttp
 import pytest
 
+from chandlery.contract_testing.devchain.node import DevNode, DevSettings
 from chandlery.node.config import RpcConfig
-from chandlery.node.devchain.node import DevNode, DevSettings
 from chandlery.node.rpc import gate as gate_module
 from chandlery.node.rpc import http as http_module
 from chandlery.node.rpc.gate import (

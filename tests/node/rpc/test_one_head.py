@@ -7,7 +7,7 @@ import pytest
 
 from chandlery.node.config import RpcConfig
 from chandlery.node.rpc.service import RpcService
-from tests.node.devchain.asking import Asked, dev_chain
+from tests.contract_testing.devchain.asking import Asked, dev_chain
 from tools.cluster import Cluster
 
 EMIT_LOG = "0x5f5fa0"

@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
+from chandlery.contract_testing.devchain import chain
 from chandlery.node.chain.block import Block
-from chandlery.node.devchain import chain
 from chandlery.node.execution.executor import UnknownState
-from tests.node.devchain.asking import Asked, Asker, dev_chain
+from tests.contract_testing.devchain.asking import Asked, Asker, dev_chain
 
 LOGGER, CODED = "0x" + "77" * 20, "0x" + "78" * 20
 LOGS = "0x60055f5fa1"  # PUSH1 5 PUSH0 PUSH0 LOG1

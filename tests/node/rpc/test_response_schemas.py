@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from tests.node.devchain.asking import Asked, Asker, dev_chain
-from tests.node.devchain.conftest import executor
+from tests.contract_testing.devchain.asking import Asked, Asker, dev_chain
+from tests.contract_testing.devchain.conftest import executor
 from tests.vectors import PUBLIC_VECTORS
 
 # The shape of a response is its set of keys and the kind of each value.

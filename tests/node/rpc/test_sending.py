@@ -11,8 +11,8 @@ from chandlery.node.config import RpcConfig
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.secp256k1 import recover_signer_address
 from chandlery.node.rpc.signing import encode_signed_transaction, signing_payload
-from tests.node.devchain.asking import GWEI, Asked, Asker, dev_chain
-from tests.node.devchain.conftest import executor
+from tests.contract_testing.devchain.asking import GWEI, Asked, Asker, dev_chain
+from tests.contract_testing.devchain.conftest import executor
 
 KEY = "0x" + "42" * 32
 BASE = {"to": "0x" + "11" * 20, "nonce": 3, "gas": 50_000, "value": 7, "data": "0x0102"}

@@ -16,8 +16,12 @@ import aiohttp
 import pytest
 import uvloop
 
+from chandlery.contract_testing.devchain.node import (
+    DevNode,
+    DevSettings,
+    MissingAccessTokenError,
+)
 from chandlery.node.config import RpcConfig
-from chandlery.node.devchain.node import DevNode, DevSettings, MissingAccessTokenError
 from chandlery.node.rpc import server as server_module
 from chandlery.node.rpc.access import BearerTokenTooShort
 from chandlery.node.rpc.dispatch import Dispatcher

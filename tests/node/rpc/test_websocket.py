@@ -8,15 +8,15 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from chandlery.contract_testing.devchain.node import DevNode, DevSettings
 from chandlery.node.config import RpcConfig
-from chandlery.node.devchain.node import DevNode, DevSettings
 from chandlery.node.rpc import websocket as websocket_module
 from chandlery.node.rpc.websocket import (
     BACKPRESSURE_THRESHOLD_BYTES,
     MAX_QUEUED_BYTES,
     SendQueue,
 )
-from tests.node.devchain.asking import Asker
+from tests.contract_testing.devchain.asking import Asker
 
 AT = "0x" + "77" * 20
 RETURNS = 60_000

@@ -12,9 +12,6 @@ from pathlib import Path
 import pytest
 
 from chandlery.common.timing import TokenBucket
-from chandlery.node.app import block_repair
-from chandlery.node.app.block_repair import BlockRepairer
-from chandlery.node.app.scrub import NodeFiles, check_blocks
 from chandlery.node.chain.block import decode_receipt
 from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.chain.validators import (
@@ -30,6 +27,9 @@ from chandlery.node.execution.select import open_executor
 from chandlery.node.gossip.messages import BlockCopy, Blocks, GetBlockCopy, GetBlocks
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address
+from chandlery.node.repair import blocks as block_repair
+from chandlery.node.repair.blocks import BlockRepairer
+from chandlery.node.repair.scrub import NodeFiles, check_blocks
 from chandlery.node.storage import checked_store
 from chandlery.node.storage.checked_store import BLOCK, CheckedBlockStore
 from chandlery.node.storage.log_index import LogIndex

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.node.app.journals import KNOWN_NODES_FILE, POOL_JOURNAL_FILE
 from chandlery.node.chain.validators import MessageCode
 from chandlery.node.cli.main import main
 from chandlery.node.consensus.safety import SafetyLogContents
@@ -31,6 +30,7 @@ from chandlery.node.storage.directory import (
     has_lost_safety_log_marker,
     write_halt_marker,
 )
+from chandlery.node.storage.journals import KNOWN_NODES_FILE, POOL_JOURNAL_FILE
 from tests.node.storage.samples import GENESIS_HASH, VALIDATORS, finals, record
 
 OWNER = VALIDATORS.addresses[0]

@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from chandlery.node.app.main import load_or_restore_config
-from chandlery.node.app.scrub import NodeFiles
 from chandlery.node.chain.genesis import GenesisError, load_genesis
 from chandlery.node.config import ConfigError, load_config
 from chandlery.node.damage import DamageLog
@@ -16,6 +15,7 @@ from chandlery.node.driver.ports import StorageFailed
 from chandlery.node.networks.founding import create_node
 from chandlery.node.networks.layout import NetworkPlan, create_network
 from chandlery.node.networks.repair import repair_network
+from chandlery.node.repair.scrub import NodeFiles
 from chandlery.node.storage import spare_files
 from chandlery.node.storage.directory import StateDirectory
 from chandlery.node.storage.spare_files import SpareFile, load_or_restore_genesis

@@ -8,7 +8,8 @@ from dataclasses import replace
 from pathlib import Path
 
 from chandlery.node.chain.contracts import VALIDATOR_CONTRACT_ADDRESS
-from chandlery.node.chain.genesis import ConsensusConfig, Genesis, GenesisAccount
+from chandlery.node.chain.genesis import ConsensusConfig, Genesis
+from chandlery.node.chain.genesis_state import GenesisAccount
 from chandlery.node.config import P2pConfig
 from chandlery.node.driver.ports import WireMessage
 from chandlery.node.gossip.messages import Status

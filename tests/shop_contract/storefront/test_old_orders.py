@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from chandlery.node.testing.chain import InProcessChain
+from chandlery.contract_testing.testing.chain import InProcessChain
 from chandlery.shop_contract.artifact import event_topic
 from chandlery.shop_contract.jsonrpc import RpcRejectedError
 from chandlery.shop_contract.receipt import _fetch_order_event_logs

@@ -3,7 +3,8 @@
 from collections.abc import Callable
 from typing import Any
 
-from chandlery.node.rpc.formats import header_json, hex_data
+from chandlery.node.primitives.types import hex_data
+from chandlery.node.rpc.formats import header_json
 from tests.common.wording import mentions
 from tests.node.chain.made_chain import (
     FIRST,

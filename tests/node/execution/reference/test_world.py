@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from chandlery.node.chain.genesis import GenesisAccount, compute_state_root
+from chandlery.node.chain.genesis_state import GenesisAccount, compute_state_root
 from chandlery.node.execution.reference.world import Account, WorldState
 from chandlery.node.primitives.trie import EMPTY_TRIE_ROOT
 from chandlery.node.primitives.types import Address

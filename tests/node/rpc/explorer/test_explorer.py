@@ -3,8 +3,8 @@
 import pytest
 from eth_utils.address import to_checksum_address
 
-from chandlery.node.testing.chain import InProcessChain
-from chandlery.node.testing.network import QbftNetwork
+from chandlery.contract_testing.testing.chain import InProcessChain
+from chandlery.contract_testing.testing.network import QbftNetwork
 from chandlery.shop_contract.artifact import encode_call, load_artifact
 from tests.browser import DESKTOP, PHONE, Shopper
 from tests.shop_contract.storefront.conftest import Visit

@@ -1,5 +1,5 @@
 """Every test of this folder runs on both executors, where they are installed."""
 
-from tests.node.devchain.conftest import executor
+from tests.contract_testing.devchain.conftest import executor
 
 __all__ = ["executor"]

@@ -9,7 +9,7 @@ import pytest
 from chandlery.node.rpc.dispatch import Dispatcher
 from chandlery.node.rpc.errors import server_error
 from chandlery.node.rpc.methods import state
-from tests.node.devchain.asking import Asker, dev_chain
+from tests.contract_testing.devchain.asking import Asker, dev_chain
 
 ECHO = "0x" + "04".zfill(40)
 """The identity precompile, which returns its input."""

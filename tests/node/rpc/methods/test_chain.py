@@ -1,7 +1,7 @@
 """Tests of the methods that report who signed a block."""
 
-from chandlery.node.devchain.chain import VALIDATOR_KEY
-from tests.node.devchain.asking import dev_chain
+from chandlery.contract_testing.devchain.chain import VALIDATOR_KEY
+from tests.contract_testing.devchain.asking import dev_chain
 
 
 async def test_get_commit_certificate_lists_the_signers() -> None:

@@ -10,7 +10,7 @@ from eth_account import Account
 
 from chandlery.node.chain.hardforks import ForkActivation
 from chandlery.node.rpc.methods.chain import EthUtilityMethods
-from tests.node.devchain.asking import GWEI, Asked, Asker, dev_chain
+from tests.contract_testing.devchain.asking import GWEI, Asked, Asker, dev_chain
 
 TO = "0x" + "11" * 20
 

@@ -5,8 +5,8 @@ from typing import Any
 import orjson
 import pytest
 
+from chandlery.contract_testing.devchain.node import dev_rpc_config
 from chandlery.node.config import RpcConfig
-from chandlery.node.devchain.node import dev_rpc_config
 from chandlery.node.rpc import websocket as subscriptions_module
 from chandlery.node.rpc.methods import logs
 from chandlery.node.rpc.websocket import (
@@ -14,7 +14,7 @@ from chandlery.node.rpc.websocket import (
     Subscriptions,
     SubscriptionsCreatedByRequest,
 )
-from tests.node.devchain.asking import Asked, Asker, dev_chain
+from tests.contract_testing.devchain.asking import Asked, Asker, dev_chain
 
 BLOCKS = 20
 LOGGER, TOPIC, OTHER = "0x" + "77" * 20, "0x" + "0" * 63 + "5", "0x" + "0" * 63 + "6"

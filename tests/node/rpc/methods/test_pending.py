@@ -8,7 +8,7 @@ import orjson
 import pytest
 
 from chandlery.node.rpc.websocket import Subscriptions
-from tests.node.devchain.asking import Asked, Asker, dev_chain
+from tests.contract_testing.devchain.asking import Asked, Asker, dev_chain
 from tests.node.driver.cluster import DEADLINE_S
 
 TO = "0x" + "71" * 20

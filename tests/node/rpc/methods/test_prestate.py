@@ -5,11 +5,11 @@ from typing import Any
 
 import pytest
 
-from chandlery.node.devchain.chain import VALIDATOR_KEY
+from chandlery.contract_testing.devchain.chain import VALIDATOR_KEY
 from chandlery.node.primitives.keccak import keccak256
-from chandlery.node.primitives.types import Address
-from chandlery.node.rpc.formats import created_contract_address, hex_data
-from tests.node.devchain.asking import ETHER, Asked, Asker, dev_chain
+from chandlery.node.primitives.types import Address, hex_data
+from chandlery.node.rpc.formats import created_contract_address
+from tests.contract_testing.devchain.asking import ETHER, Asked, Asker, dev_chain
 
 KEPT, UNTOUCHED = "0x" + "71" * 20, "0x" + "73" * 20
 DELEGATOR = "0x" + "75" * 20

@@ -9,7 +9,7 @@ import orjson
 import pytest
 
 from chandlery.node.config import RpcConfig
-from tests.node.devchain.asking import Asked, Asker, dev_chain
+from tests.contract_testing.devchain.asking import Asked, Asker, dev_chain
 
 STORE, REFUSES = "0x" + "71" * 20, "0x" + "73" * 20
 RICH = "0x" + "99" * 20

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from chandlery.node.execution.executor import BLOCK_HASH_HISTORY_CONTRACT
-from tests.node.devchain.asking import Asked, Asker, dev_chain
+from tests.contract_testing.devchain.asking import Asked, Asker, dev_chain
 from tests.node.execution.assembler import code, initcode
 
 COUNTER = "0x" + "71" * 20

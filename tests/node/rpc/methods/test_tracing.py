@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from tests.node.devchain.asking import Asked, Asker, dev_chain
+from tests.contract_testing.devchain.asking import Asked, Asker, dev_chain
 
 INNER, OUTER = "0x" + "71" * 20, "0x" + "72" * 20
 REFUSES, BROKEN = "0x" + "73" * 20, "0x" + "74" * 20

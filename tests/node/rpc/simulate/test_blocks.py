@@ -13,7 +13,7 @@ from chandlery.node.execution.executor import (
     BEACON_ROOTS_CONTRACT,
     BLOCK_HASH_HISTORY_CONTRACT,
 )
-from tests.node.devchain.asking import Asked, Asker, dev_chain
+from tests.contract_testing.devchain.asking import Asked, Asker, dev_chain
 
 COUNTER, ASKS = "0x" + "71" * 20, "0x" + "72" * 20
 OTHER = "0x" + "c1" * 20

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.node.devchain.asking import Asked, Asker, dev_chain
+from tests.contract_testing.devchain.asking import Asked, Asker, dev_chain
 
 ECRECOVER, SHA256, IDENTITY = (f"0x{at:040x}" for at in (1, 2, 4))
 PLACE, ANOTHER = f"0x{0x123456:040x}", f"0x{0x123457:040x}"

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from chandlery.node.primitives.types import Address
-from chandlery.node.rpc.formats import created_contract_address, hex_data
-from tests.node.devchain.asking import ETHER, Asked, Asker, dev_chain
+from chandlery.node.primitives.types import Address, hex_data
+from chandlery.node.rpc.formats import created_contract_address
+from tests.contract_testing.devchain.asking import ETHER, Asked, Asker, dev_chain
 
 POOR, OTHER = "0x" + "c0" * 20, "0x" + "c1" * 20
 COUNTER = "0x" + "71" * 20

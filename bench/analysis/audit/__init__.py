@@ -1,0 +1,1 @@
+"""Compares what clients were told with what a target has stored."""

@@ -1,0 +1,1 @@
+"""Decides whether two figures differ, within a run or against a baseline."""

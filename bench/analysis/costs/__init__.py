@@ -1,0 +1,1 @@
+"""Computes the resources that an order uses, and their price."""

@@ -1,0 +1,1 @@
+"""Measures what each fault did: downtime, recovery and lost data."""

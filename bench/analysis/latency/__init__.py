@@ -1,0 +1,1 @@
+"""Measures latency, and judges it against the SLO."""

@@ -1,0 +1,327 @@
+"""Computes a run's findings on its trials before any fault, of which latency is the
+main one: each metric's median at each load, and the ratios between the targets.
+
+    latency = findings_of(result).latency
+    latency.loads["low"].targets["single"].medians["order_latency_ms_p50"].value
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from itertools import combinations
+from statistics import median
+
+from chandlery.bench.analysis.comparing.comparison import compare_medians
+from chandlery.bench.analysis.comparing.statistics import (
+    QUANTILES,
+    ComparisonOutcome,
+    MedianComparison,
+    MedianInterval,
+    known_median,
+    median_interval,
+)
+from chandlery.bench.analysis.headline import error_rate_percent, main_latency
+from chandlery.bench.analysis.metrics import (
+    Metric,
+    figure_of_metric,
+    metric_values,
+    pooled_latency,
+)
+from chandlery.bench.analysis.run import RunResult, TargetResult
+from chandlery.bench.analysis.setups import (
+    Deployment,
+    RunSetup,
+    has_caching_edges,
+)
+from chandlery.bench.analysis.throughput.sweep import probes_by_rate
+from chandlery.bench.analysis.trial import OperationResult, OrdersInPeriod, TrialResult
+from chandlery.bench.workload.scenario import LoadLevel, Scenario, get_load_levels
+
+Curve = Sequence[tuple[float, float]]
+"""Pairs of a quantile and its latency in milliseconds."""
+
+
+@dataclass(frozen=True, slots=True)
+class MetricMedian:
+    """A metric's values in the valid trials, with their median."""
+
+    values: Sequence[float]
+    value: float | None
+    interval: MedianInterval | None
+    is_complete: bool
+    """Whether there are trials and each has a value. A slow trial may complete too few
+    orders to have a percentile, and leaving it out would bias the median.
+    """
+    has_operations: bool
+    """Whether the operations that the metric is about were run at all."""
+    has_too_many_failures: bool
+    """Whether more requests failed than the SLO allows."""
+
+
+@dataclass(frozen=True, slots=True)
+class TargetAtLoad:
+    """The figures of one target's valid trials at one load."""
+
+    trial_count: int
+    medians: Mapping[str, MetricMedian]
+    error_rate_percent: float | None
+    machine_cpu_fraction: float | None
+    is_metered: bool
+    """Whether the resource use of all components was measured."""
+    cores_used: float | None
+    order_percentiles: Curve
+
+
+@dataclass(frozen=True, slots=True)
+class Distribution:
+    """An operation's latency by percentile on each target."""
+
+    curves: Mapping[str, Curve]
+    is_pooled: bool
+    """False for a published run, which has percentiles but no histograms to pool."""
+
+
+@dataclass(frozen=True, slots=True)
+class LoadResults:
+    """The figures of all targets at one load."""
+
+    level: LoadLevel
+    targets: Mapping[str, TargetAtLoad]
+    offered_orders_per_s: float | None
+    """It is None if no trial is valid."""
+    is_machine_busy: bool
+    is_under_allowance: bool
+    all_kept_up: bool
+    distributions: Mapping[str, Distribution]
+
+    def can_compare(self, metric: Metric) -> bool:
+        """Return whether the targets can be compared by a metric at this load."""
+        is_disturbed = self.is_machine_busy and "latency" in metric.name
+        return metric.is_compared_across_targets and not (
+            self.level.is_relative or is_disturbed
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class TargetComparison:
+    """The ratio of one metric between two targets at one load."""
+
+    load_name: str
+    metric: Metric
+    numerator_target: Deployment
+    denominator_target: Deployment
+    verdict: MedianComparison
+
+
+@dataclass(frozen=True)
+class Latency:
+    """A run's findings on its trials before any fault."""
+
+    run: RunSetup
+    metrics: Mapping[str, Metric]
+    loads: Mapping[str, LoadResults]
+    main: tuple[str, Metric] | None
+    """The load and the metric of the headline latency."""
+    operations: Mapping[str, Sequence[OperationResult]]
+    """The operations of each target's representative trial."""
+    periods: Mapping[str, Sequence[OrdersInPeriod]]
+    """The course of each target's first valid trial, if the arrival rate varied."""
+    at_first_sweep_rate: Mapping[str, tuple[float | None, float | None]]
+    """The median and the tail latency from a stored sweep, if trials had no p99."""
+    has_cdn_without_reads: bool
+
+    @property
+    def common_load(self) -> LoadResults:
+        """The first load with the same rate for all targets, or else the first load."""
+        return min(self.loads.values(), key=lambda load: load.level.is_relative)
+
+    def compare(
+        self, load: LoadResults, metric: Metric, sides: Sequence[str]
+    ) -> TargetComparison:
+        """Compare a metric of the first of two targets with that of the second."""
+        values = [load.targets[name].medians[metric.name].values for name in sides]
+        verdict = MedianComparison(ComparisonOutcome.TOO_FEW_TRIALS, None, None)
+        if all(values):
+            figure, reference = (figure_of_metric(metric, one) for one in values)
+            verdict = compare_medians(figure, reference, margin=self.run.margin)
+        numerator, denominator = map(self.run.deployment, sides)
+        return TargetComparison(
+            load.level.name, metric, numerator, denominator, verdict
+        )
+
+    @cached_property
+    def ratios(self) -> list[TargetComparison]:
+        """Every ratio that can be formed. The later target is its numerator."""
+        pairs = (
+            self.compare(load, metric, (later.name, earlier.name))
+            for load in self.loads.values()
+            for earlier, later in combinations(self.run.measured, 2)
+            for metric in filter(load.can_compare, self.metrics.values())
+        )
+        return [pair for pair in pairs if pair.verdict.ratio is not None]
+
+
+def analyse_latency(result: RunResult, run: RunSetup) -> Latency:
+    """Compute a run's findings on its trials before any fault."""
+    levels = get_load_levels(result.scenario)
+    traced = next((level for level in levels if level.trace), levels[0])
+    return Latency(
+        run=run,
+        metrics=result.metrics,
+        loads={level.name: _load_results(result, level) for level in levels},
+        main=main_latency(result),
+        operations={
+            target.name: _operations(result.scenario, target.representative_trial)
+            for target in result.measured_targets
+        },
+        periods={
+            target.name: trial.order_statistics_by_period
+            for target in result.targets
+            for trial in target.valid_trials_at(traced.name)[:1]
+            if len(trial.order_statistics_by_period) > 1
+        },
+        at_first_sweep_rate=_at_first_sweep_rate(result, run),
+        has_cdn_without_reads=any(
+            target.descriptor
+            and target.descriptor.rung == "cdn"
+            and target.name not in run.manifest.services
+            and not has_caching_edges(target)
+            for target in result.measured_targets
+        ),
+    )
+
+
+def median_offered_orders_per_s(trials: Sequence[TrialResult]) -> float:
+    """Return the offered load in orders per second, as the median over the trials."""
+    return median(t.offered_orders_per_s or t.goodput_orders_per_s for t in trials)
+
+
+COMPLETED_ORDER_FRACTION_MIN = 0.95
+"""A deployment keeps up with the load if it completes at least this fraction of the
+offered orders. The fraction is below 1 because some orders are still in progress when
+the measurement ends.
+"""
+
+
+def target_kept_up_with_load(trial: TrialResult) -> bool:
+    """Return whether orders were completed as fast as they were offered."""
+    return (
+        trial.goodput_orders_per_s
+        >= COMPLETED_ORDER_FRACTION_MIN * trial.offered_orders_per_s
+    )
+
+
+def _load_results(result: RunResult, level: LoadLevel) -> LoadResults:
+    load = level.name
+    trials = {t.name: t.valid_trials_at(load) for t in result.measured_targets}
+    every = [trial for own in trials.values() for trial in own]
+    return LoadResults(
+        level=level,
+        targets={t.name: _target_at_load(result, t, load) for t in result.targets},
+        offered_orders_per_s=median_offered_orders_per_s(every) if every else None,
+        is_machine_busy=result.is_machine_busy(load),
+        is_under_allowance=any(t.typed_metadata.server_cores for t in every),
+        all_kept_up=not level.is_relative and all(map(target_kept_up_with_load, every)),
+        distributions={
+            name: _distribution(trials, name)
+            for name in (level.steps or result.scenario.operations)
+        },
+    )
+
+
+def _target_at_load(result: RunResult, target: TargetResult, load: str) -> TargetAtLoad:
+    trials = target.valid_trials_at(load)
+    orders = [one for trial in trials if (one := trial.throughput_operations_result)]
+    has_all_orders = len(orders) == len(trials)
+    return TargetAtLoad(
+        trial_count=len(trials),
+        medians={
+            name: _metric_median(result.scenario, trials, metric)
+            for name, metric in result.metrics.items()
+        },
+        error_rate_percent=error_rate_percent(trials),
+        machine_cpu_fraction=target.machine_cpu_fraction(load),
+        is_metered=not target.unmetered_components_text,
+        cores_used=known_median(t.machine_load.cores_used_by_target for t in trials),
+        order_percentiles=_median_percentiles(orders) if has_all_orders else [],
+    )
+
+
+def _metric_median(
+    scenario: Scenario, trials: Sequence[TrialResult], metric: Metric
+) -> MetricMedian:
+    values = metric_values(trials, metric)
+    own = metric.operation_name
+    names = [own] if own else scenario.workload.counted
+    every = [one for trial in trials for one in trial.operations.values()]
+    timed = [one for one in every if one.operation in names]
+    success_share = min(_success_share(every), _success_share(timed))
+    return MetricMedian(
+        values=values,
+        value=known_median(values),
+        interval=median_interval(values),
+        is_complete=0 < len(values) == len(trials),
+        has_operations=any(one.count for one in timed),
+        has_too_many_failures=success_share < scenario.objective.success_share,
+    )
+
+
+def _success_share(operations: Sequence[OperationResult]) -> float:
+    total = sum(one.count for one in operations)
+    failed = sum(one.failure_count + one.unknown_outcome_count for one in operations)
+    return (total - failed) / total if total else 1.0
+
+
+def _distribution(
+    trials_by_target: Mapping[str, Sequence[TrialResult]], operation: str
+) -> Distribution:
+    pooled: dict[str, Curve] = {}
+    medians = {}
+    for name, trials in trials_by_target.items():
+        having = [trial for trial in trials if operation in trial.operations]
+        pooled[name] = pooled_latency(having, operation).percentile_curve
+        medians[name] = _median_percentiles([t.operations[operation] for t in having])
+    is_pooled = any(pooled.values())
+    return Distribution(pooled if is_pooled else medians, is_pooled)
+
+
+def _median_percentiles(
+    results: Sequence[OperationResult],
+) -> Curve:
+    """Return the median over trials of each percentile that all of them have."""
+    curve = []
+    for quantile in QUANTILES:
+        values = [ms for r in results if (ms := r.latency.quantiles_ms[quantile])]
+        if values and len(values) == len(results):
+            curve.append((quantile, median(values)))
+    return curve
+
+
+def _operations(scenario: Scenario, trial: TrialResult) -> list[OperationResult]:
+    sessions = [trial.buyer_session_result] if scenario.requests_per_session > 1 else []
+    return [*trial.operations.values(), *sessions]
+
+
+def _at_first_sweep_rate(
+    result: RunResult, run: RunSetup
+) -> dict[str, tuple[float | None, float | None]]:
+    """In a stored sweep without a peak, all targets share the first rate. A sweep under
+    a CPU allowance has no comparable latencies.
+    """
+    sweep = result.scenario.knee
+    p99 = result.metrics["order_latency_ms_p99"]
+    if sweep is None or run.allowance.limit_method:
+        return {}
+    latencies = {}
+    for target in result.targets:
+        trials = target.valid_trials_at(result.load_level_names[0])
+        if target.peak_rounds or metric_values(trials, p99):
+            return {}
+        probes = probes_by_rate(target.probes).get(sweep.start_sessions_per_s, [])
+        p50 = [p.order_p50_ms for p in probes if p.is_valid]
+        tail = [p.latency_at_slo_quantile_ms for p in probes if p.is_valid]
+        latencies[target.name] = (
+            None if None in p50 else known_median(p50),
+            None if None in tail else known_median(tail),
+        )
+    return latencies

@@ -1,0 +1,1 @@
+"""Measures peak and sustained throughput, and how they scale."""

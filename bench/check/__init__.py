@@ -1,0 +1,1 @@
+"""Checks whether a user's application is safe on several servers."""

@@ -1,0 +1,401 @@
+"""Runs operations on one target of the check, and collects the evidence of each step.
+
+The operations are counted rather than timed, and each waits for the previous one, so a
+slow application or a busy machine only makes the check take longer. Failed requests are
+not retried, because a retry would hide them.
+"""
+
+import asyncio
+import linecache
+from collections import Counter, defaultdict
+from collections.abc import AsyncIterator, Collection, Coroutine, Iterable, Sequence
+from contextlib import asynccontextmanager, nullcontext
+from itertools import cycle, takewhile
+from time import monotonic
+from typing import Any, TypeVar
+
+from chandlery.bench.analysis.audit.answers import FAILED_ASSERT_PATTERN
+from chandlery.bench.analysis.audit.orders import check_invariant, check_writes
+from chandlery.bench.analysis.checklist import (
+    ErrorKind,
+    ExcusedError,
+    Problem,
+    ProblemKind,
+    StepResult,
+    Streak,
+    classify_error,
+    count_unexcused_errors,
+    error_of,
+    http_status_of,
+)
+from chandlery.bench.analysis.logs import LoggedError, count_errors, log_source
+from chandlery.bench.check.servers import compare_servers, patience_for
+from chandlery.bench.harness.repeats import WriteRepeater
+from chandlery.bench.harness.routing import Pattern, Plan, RequestRouter
+from chandlery.bench.harness.service import ServiceWorkloadAdapter
+from chandlery.bench.load.on_demand import OnDemandGenerator
+from chandlery.bench.results.exchanges import RequestRecord
+from chandlery.bench.results.folder import HISTORY_FILE
+from chandlery.bench.results.samples import AuditedWrite, OperationRecord
+from chandlery.bench.running.session import LoadSession
+from chandlery.bench.targets.application import read_log_end, topology_secrets
+from chandlery.bench.targets.launch import Launcher, web_server_names
+from chandlery.bench.targets.service_warnings import restart_warnings
+from chandlery.common.service_variables import remove_secrets
+
+SUCCESSES_IN_A_ROW = 16
+"""Number of times that an operation must succeed in a row to count as working."""
+GIVE_UP_AFTER_S = 60.0
+"""Seconds after which a failing operation that makes no progress is given up."""
+PAUSE_AFTER_ERROR_S = 0.5
+EVIDENCE_BY_ANOMALY = {
+    "lost": "acknowledged, but not stored",
+    "duplicated": "applied more than once",
+    "unexpected": "stored although refused, or never requested",
+}
+T = TypeVar("T")
+
+
+class CheckSession:
+    """One running target of the check. `broken_invariants` were reported earlier."""
+
+    def __init__(
+        self, session: LoadSession, launcher: Launcher, broken_invariants: Iterable[str]
+    ) -> None:
+        assert isinstance(session.adapter, ServiceWorkloadAdapter), "a service's check"
+        self.load_session = session
+        self.launcher = launcher
+        self.folder = session.running_target.folder
+        self.servers = web_server_names(launcher.spec)
+        self.adapter = session.adapter
+        self.adapter.repeater = self.repeater = WriteRepeater()
+        self.router = RequestRouter(self.adapter.client.web_client, self.servers)
+        self.adapter.router = self.router
+        self.workload = session.scenario.workload
+        self.names: Sequence[str] = ()
+        """The operations that the current step runs."""
+        self.pinned: Collection[str] = ()
+        """Operations that use only the first web server, as some fail on two."""
+        self.phase = ""
+        """Says when an excused error came, as in "during the failover"."""
+        self.records: list[OperationRecord] = []
+        """The operations of the current step."""
+        self._history = session.sample_writers[HISTORY_FILE]
+        self.generator = OnDemandGenerator(
+            session.scenario, session.adapter, session.clock, self._history
+        )
+        self.broken_invariants = set(broken_invariants)
+        """These would fail again for a known reason, so they are not judged."""
+        self._reported_anomalies: set[tuple[str, str]] = set()
+        self._error_counts = Counter[tuple[str, str, str]]()
+        self._reported_errors: set[tuple[str, str]] = set()
+        self._latest_failures: dict[tuple[str, str], OperationRecord] = {}
+
+    def begin_step(self, names: Sequence[str]) -> None:
+        """Forget the previous step's operations and errors."""
+        self.names, self.phase = names, ""
+        self.router.only_server = None
+        self.records.clear()
+        self._error_counts.clear()
+        self._reported_errors.clear()
+        self._latest_failures.clear()
+
+    @property
+    def writes(self) -> list[str]:
+        """The writes among the current step's operations."""
+        return [n for n in self.names if n in self.workload.write_operation_names]
+
+    async def perform(self, name: str, user: int) -> OperationRecord:
+        """Run one operation. `user` may be any number."""
+        users = self.load_session.scenario.customers
+        on_first_server = self.router.following(Plan(Pattern.SAME, home=0))
+        with on_first_server if name in self.pinned else nullcontext():
+            record = await self.generator.perform(name, user % users)
+        self.records.append(record)
+        if error := error_of(record):
+            self.count_error(name, error, self.phase)
+            self._latest_failures[name, error] = record
+        self.load_session.report_progress(f"{len(self.records)} operations done")
+        return record
+
+    def requests_of(self, record: OperationRecord) -> tuple[RequestRecord, ...]:
+        """Return the requests of a recent operation, with their responses."""
+        return tuple(self.router.records_of(record, self.redact))
+
+    async def perform_concurrently(
+        self, names: Iterable[str], pause_s: float = 0.0
+    ) -> None:
+        """Run these operations, with as many at a time as there are users."""
+        # With two clients per user, updates of a user's own data collide too.
+        queue = enumerate(names)
+
+        async def work() -> None:
+            for number, name in queue:
+                await self.perform(name, number // 2)
+                await asyncio.sleep(pause_s)
+
+        try:
+            async with asyncio.TaskGroup() as group:
+                for _ in range(self.load_session.scenario.customers):
+                    group.create_task(work())
+        except BaseExceptionGroup as errors:
+            raise errors.exceptions[0] from None
+
+    @asynccontextmanager
+    async def under_load(
+        self, names: Sequence[str], pause_s: float = 0.0
+    ) -> AsyncIterator[asyncio.Task[None]]:
+        """Run these operations concurrently, again and again, during the block."""
+        is_running = True
+        endless = takewhile(lambda _: is_running, cycle(names))
+        async with background(self.perform_concurrently(endless, pause_s)) as task:
+            yield task
+            is_running = False
+
+    async def wait_until_working(
+        self, names: Sequence[str], excused: Collection[ErrorKind]
+    ) -> list[Problem]:
+        """Run each operation until it works reliably on every web server in use. Return
+        a problem for each that never does, or that has had an error in this step which
+        is not excused.
+        """
+        is_routed = not self.router.only_server and set(names) - set(self.pinned)
+        deadline_s = monotonic() + GIVE_UP_AFTER_S
+        while True:
+            before = self.router.responses_by_server.copy()
+            problems = await self._run_streaks(names, excused)
+            answered = self.router.responses_by_server - before
+            # The load balancer hides a server that fails its health check.
+            silent = [server for server in self.servers if server not in answered]
+            if problems or not (is_routed and silent):
+                return problems
+            if monotonic() > deadline_s:
+                evidence = (
+                    f"{silent[0]} has served no request for {GIVE_UP_AFTER_S:g} s, "
+                    "because it is down or fails its health check"
+                )
+                return [Problem(ProblemKind.NOT_RECOVERED, "", evidence)]
+            await asyncio.sleep(PAUSE_AFTER_ERROR_S)
+
+    async def _run_streaks(
+        self, names: Sequence[str], excused: Collection[ErrorKind]
+    ) -> list[Problem]:
+        streaks = {name: Streak(monotonic()) for name in names}
+        given_up: dict[str, str] = {}
+        pending = list(names)
+        turn = 0
+        while pending:
+            errors = []
+            for name in list(pending):
+                streak = streaks[name]
+                for _ in range(2):
+                    errors.append(error_of(await self.perform(name, turn)))
+                    streak.add(errors[-1], monotonic())
+                error = errors[-1] or errors[-2]
+                if error and monotonic() - streak.improved_at_s > GIVE_UP_AFTER_S:
+                    given_up[name] = error
+                records = self._records_of(name)
+                is_broken = len(records) >= SUCCESSES_IN_A_ROW and bool(
+                    count_unexcused_errors(records, excused)
+                )
+                if is_broken or name in given_up or streak.length >= SUCCESSES_IN_A_ROW:
+                    pending.remove(name)
+            turn += 1
+            if any(error and classify_error(error) in excused for error in errors):
+                await asyncio.sleep(PAUSE_AFTER_ERROR_S)
+        prefix = f"still failing after {GIVE_UP_AFTER_S:g} s"
+        return self.error_problems(names, excused) + [
+            self.report_error(ProblemKind.NOT_RECOVERED, name, error, prefix)
+            for name, error in given_up.items()
+        ]
+
+    def error_problems(
+        self, names: Iterable[str], excused: Collection[ErrorKind]
+    ) -> list[Problem]:
+        """Return a problem for each operation with unexcused errors in this step."""
+        problems = []
+        for name in names:
+            records = self._records_of(name)
+            if not (errors := count_unexcused_errors(records, excused)):
+                continue
+            self._reported_errors.update((name, error) for error in errors)
+            [(error, _)] = errors.most_common(1)
+            is_wrong = classify_error(error) is ErrorKind.WRONG_ANSWER
+            kind = ProblemKind.WRONG_ANSWER if is_wrong else ProblemKind.ERROR
+            prefix = f"{errors.total()} of {len(records)} failed"
+            problems.append(self.report_error(kind, name, error, prefix))
+        return problems
+
+    def report_error(
+        self, kind: ProblemKind, name: str, error: str, prefix: str
+    ) -> Problem:
+        """Return an operation's error as a problem, and no longer as an excused one."""
+        self._reported_errors.add((name, error))
+        return Problem(
+            kind,
+            name,
+            f"{prefix}: {self._describe(name, error)}",
+            http_status_of(error),
+            requests=self.requests_of(self._latest_failures[name, error]),
+        )
+
+    def count_error(self, name: str, error: str, phase: str) -> None:
+        """Count an error, which is shown as excused unless a problem reports it."""
+        self._error_counts[name, error, phase] += 1
+
+    def excused_errors(self) -> list[ExcusedError]:
+        """Return every error of this step that no problem reports."""
+        return [
+            ExcusedError(name, self._describe(name, error), phase, count)
+            for (name, error, phase), count in self._error_counts.most_common()
+            if (name, error) not in self._reported_errors
+        ]
+
+    def _records_of(self, name: str) -> list[OperationRecord]:
+        return [record for record in self.records if record.operation == name]
+
+    def _describe(self, name: str, error: str) -> str:
+        if (response := self.adapter.latest_errors.get((name, error))) is not None:
+            return self.mask(response.text_without_ids)
+        if status := http_status_of(error):
+            return f"HTTP status {status}"
+        if FAILED_ASSERT_PATTERN.match(error) and (line := self._source_of(error)):
+            location, _, message = error.partition(" ")
+            return f"{location} {self.mask(message)}, in `{self.redact(line)}`"
+        return self.redact(error)
+
+    def _source_of(self, error: str) -> str:
+        """Return the line of the workload that an error begins with, or ""."""
+        file_name, number, _ = error.split(":", 2)
+        paths = (path for path in self.adapter.code.files if path.name == file_name)
+        return linecache.getline(str(next(paths, "")), int(number)).strip()
+
+    async def compare_servers(
+        self, result: StepResult, names: Sequence[str], excused: Collection[ErrorKind]
+    ) -> None:
+        """Run these operations in every pattern, audit them, and compare what the web
+        servers answer to their reads.
+        """
+
+        async def audit() -> None:
+            result.problems += await self.audit(result)
+            self.load_session.report_progress("comparing the web servers' responses")
+
+        comparison = await compare_servers(
+            self.router,
+            names,
+            self.perform,
+            self.redact,
+            settle=audit,
+            patience_s=patience_for(self.adapter),
+        )
+        errors = self.error_problems(names, excused)
+        known = result.failing_operations
+        result.problems += [one for one in errors if one.subject not in known]
+        for difference in comparison.differences:
+            is_status = difference.kind == "status"
+            if is_status and difference.operation in result.failing_operations:
+                continue
+            status = max(request.status or 0 for request in difference.requests)
+            result.problems.append(
+                Problem(
+                    ProblemKind.DIFFERENCE,
+                    difference.operation,
+                    difference.evidence,
+                    status if is_status else None,
+                    requests=difference.requests,
+                )
+            )
+        result.notes += comparison.notes
+        result.not_tested = comparison.not_tested
+        result.is_undecided = comparison.is_undecided
+
+    def redact(self, text: str) -> str:
+        """Return a text without the secrets of the topology and of the workload."""
+        secrets = topology_secrets(self.folder)
+        return self.adapter.redact(remove_secrets(text, secrets))
+
+    def mask(self, text: str) -> str:
+        """Like `redact`, for a text that quotes a response and so may hold secrets that
+        the check has never been told.
+        """
+        return self.router.masker(self.redact)(text)
+
+    async def audit(self, result: StepResult) -> list[Problem]:
+        """Return what has gone wrong with the stored data since the last audit. Raises
+        BenchError if it cannot be read.
+        """
+        if not self.workload.write_operation_names:
+            return []
+        if not self.workload.audited:
+            result.notes.append("Writes were not audited, for lack of a read_back.")
+            return []
+        self._history.flush()
+        audit = await self.load_session.audit()
+        anomalies: dict[tuple[str, str], list[AuditedWrite]] = defaultdict(list)
+        for kind, write in check_writes(audit).anomalies:
+            if (kind, write.reference) not in self._reported_anomalies:
+                self._reported_anomalies.add((kind, write.reference))
+                anomalies[kind, write.operation].append(write)
+        problems = [
+            Problem(
+                ProblemKind(kind),
+                name,
+                _describe_anomalies(kind, writes),
+                requests=self._requests_of_write(writes[-1]),
+            )
+            for (kind, name), writes in anomalies.items()
+        ]
+        if audit.unidentified_count:
+            result.notes.append("Writes with unknown ids were not audited.")
+        for invariant in audit.invariants:
+            name = invariant.name
+            if name in self.broken_invariants:
+                result.notes.append(
+                    f'The invariant "{name}" was not judged, as it had already failed.'
+                )
+            elif invariant.violation_count:
+                self.broken_invariants.add(name)
+                detail = self.redact(check_invariant(invariant).detail)
+                problems.append(Problem(ProblemKind.INVARIANT, name, detail))
+        return problems
+
+    def _requests_of_write(self, write: AuditedWrite) -> tuple[RequestRecord, ...]:
+        for record in self.records:
+            if record.reference == write.operation_key:
+                return self.requests_of(record)
+        return ()
+
+    def restart_warnings(self) -> list[str]:
+        """Return a sentence each if the service or a worker has exited so far."""
+        folders = self.load_session.folder, self.folder / "logs"
+        return [warning for folder in folders for warning in restart_warnings(folder)]
+
+    def logged_errors(self) -> Counter[LoggedError]:
+        """Count the errors that the application and PostgreSQL have logged so far."""
+        secrets = [*topology_secrets(self.folder), *self.adapter.known_secrets()]
+        return count_errors(
+            (source, read_log_end(path, secrets))
+            for path in sorted(self.folder.glob("logs/*.log"))
+            if (source := log_source(path.name))
+        )
+
+
+@asynccontextmanager
+async def background(work: Coroutine[Any, Any, T]) -> AsyncIterator[asyncio.Task[T]]:
+    """Run `work` during the block, and wait for it afterwards. An error cancels it."""
+    task = asyncio.create_task(work)
+    try:
+        yield task
+        await task
+    finally:
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)
+
+
+def _describe_anomalies(kind: str, writes: Sequence[AuditedWrite]) -> str:
+    request = f" of {writes[0].request}" if writes[0].request else ""
+    copies = max(write.copies for write in writes)
+    return f"{len(writes)} write(s){request} {EVIDENCE_BY_ANOMALY[kind]}" + (
+        f", with {copies} records for one key" if copies > 1 else ""
+    )

@@ -1,0 +1,1 @@
+"""Tools for testing contracts: compilers, the dev chain and the pytest plugin."""

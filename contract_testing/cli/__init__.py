@@ -1,0 +1,1 @@
+"""The commands `chandlery dev` and `chandlery trace`."""

@@ -1,0 +1,303 @@
+"""What a test sees inside a contract: `storage`, `immutables` and `internal`.
+
+On an internal function's first use, a copy of the contract with an external wrapper for
+that function is compiled and cached. This copy replaces the contract's code for the
+length of each call, and keeps its address, storage and immutables.
+"""
+
+import ast
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from functools import cached_property, partial
+from typing import Any, NamedTuple, Protocol
+
+from chandlery.common.documents import did_you_mean_hint
+from chandlery.contract_testing.devchain.frames import walk_frames
+from chandlery.contract_testing.sources.build_details import (
+    SolidityDetails,
+    VyperDetails,
+)
+from chandlery.contract_testing.sources.inline import compile_vyper_text
+from chandlery.contract_testing.sources.interfaces import WORD_BYTES, Abi
+from chandlery.contract_testing.sources.project import SmartContractProject
+from chandlery.contract_testing.sources.solidity_layout import solidity_storage
+from chandlery.contract_testing.sources.source_map import CompiledContract, SourcesError
+from chandlery.contract_testing.sources.storage_types import StructType
+from chandlery.contract_testing.sources.vyper_declarations import VyperModule
+from chandlery.contract_testing.sources.vyper_layout import (
+    immutables_in,
+    storage_slots,
+    vyper_immutables,
+    vyper_storage,
+)
+from chandlery.contract_testing.sources.vyper_wrappers import generate_wrappers
+from chandlery.contract_testing.testing.abi import Account
+from chandlery.contract_testing.testing.reverts import make_client_side_error
+from chandlery.contract_testing.testing.storage import Location, StorageStruct
+
+UNUSED_SELECTOR = "0xffffffff"
+_CODE_REPLACEMENT_LOCK = threading.RLock()
+"""Keeps one thread from mistaking another's wrapper for the contract's own code."""
+
+
+class InspectedChain(Protocol):
+    """The methods of a chain with which its contracts are inspected."""
+
+    def code_at(self, account: Account) -> bytes: ...
+
+    def require_contract_deployed(self, contract: Any, block: str) -> None: ...
+
+    def _call_method(self, method: str, *params: Any) -> Any: ...
+
+    def _call_cheat_method(self, method: str, *params: Any) -> Any: ...
+
+
+class Wrapper(NamedTuple):
+    """A build of a contract in which one internal function can be called."""
+
+    runtime_code: bytes
+    overloads: Abi
+
+
+class BuildInternals:
+    """The variables and internal functions of a build, which its deployments share.
+
+    Each is loaded on first use, and raises SourcesError if it is unavailable.
+    """
+
+    def __init__(
+        self, compiled: CompiledContract, project: SmartContractProject
+    ) -> None:
+        self.compiled = compiled
+        self._project = project
+        self._root = project.contract_registry.project_root_of(compiled) or project.root
+        self._wrappers: dict[tuple[str, ...], Wrapper] = {}
+
+    @cached_property
+    def _details(self) -> SolidityDetails | VyperDetails:
+        if (details := self.compiled.load_build_details()) is None:
+            raise SourcesError(
+                f"only the ABI of {self.compiled.name} is known: name the contract's "
+                "source instead, as in contract(NAME, address)"
+            )
+        return details
+
+    @cached_property
+    def storage(self) -> StructType:
+        """The storage variables."""
+        if isinstance(self._details, VyperDetails):
+            return vyper_storage(self.vyper_layout, self.vyper_module)
+        return solidity_storage(self.compiled.name, self._details, self._root)
+
+    @property
+    def _vyper_details(self) -> VyperDetails:
+        if not isinstance(self._details, VyperDetails):
+            raise SourcesError(
+                f"immutables and internal functions need Vyper source, which "
+                f"{self.compiled.name} lacks: in Solidity, pass a derived contract "
+                "that exposes them to deploy_source"
+            )
+        return self._details
+
+    @property
+    def vyper_layout(self) -> Mapping[str, Any]:
+        """The output of `vyper -f layout`."""
+        if (layout := self._vyper_details.layout) is None:
+            raise SourcesError(f"the build of {self.compiled.name} has no layout")
+        return layout
+
+    @cached_property
+    def vyper_module(self) -> VyperModule:
+        """The declarations in the contract's own file."""
+        if (source := self._vyper_details.source) is None:
+            raise SourcesError(f"the source {self.compiled.path} was not found")
+        return VyperModule(source)
+
+    def wrapper(self, aliases: Sequence[str], function: ast.FunctionDef) -> Wrapper:
+        """Return the wrapper of a function in the module to which `aliases` lead."""
+        key = *aliases, function.name
+        if key not in self._wrappers:
+            self._wrappers[key] = self._compile_wrapper(aliases, function)
+        return self._wrappers[key]
+
+    def _compile_wrapper(
+        self, aliases: Sequence[str], function: ast.FunctionDef
+    ) -> Wrapper:
+        sources = generate_wrappers(self.vyper_module, aliases, function)
+        build = compile_vyper_text(
+            self.compiled.path,
+            self.vyper_module.source.text,
+            self._root,
+            self._project.may_install_compilers,
+            "".join(sources.values()),
+        )
+        rebuilt = BuildInternals(build, self._project)
+        if rebuilt.vyper_module.source.imports != self.vyper_module.source.imports:
+            raise SourcesError(
+                f"a file that {self.compiled.path} imports has changed: deploy it again"
+            )
+        if storage_slots(rebuilt.vyper_layout) != storage_slots(self.vyper_layout):
+            raise SourcesError(
+                f"{self.compiled.path} now compiles to another storage layout than the "
+                "deployed contract has"
+            )
+        self._project.contract_registry.add_for_tracing([build], self._root)
+        overloads = [
+            _with_parameter_names(item, function)
+            for item in build.abi
+            if item.get("name") in sources
+        ]
+        return Wrapper(bytes.fromhex(build.runtime_code_hex), overloads)
+
+
+def _with_parameter_names(
+    item: Mapping[str, Any], function: ast.FunctionDef
+) -> dict[str, Any]:
+    pairs = zip(item["inputs"], function.args.args, strict=False)
+    return {**item, "inputs": [{**entry, "name": node.arg} for entry, node in pairs]}
+
+
+FunctionFactory = Callable[[str, Abi, Callable[[], AbstractContextManager[None]]], Any]
+"""Makes a callable from its name, its overloads and the context in which it runs."""
+
+
+class ContractInternals:
+    """Applies the internals of a build to one deployed contract."""
+
+    def __init__(
+        self,
+        chain: InspectedChain,
+        contract: Account,
+        build: BuildInternals,
+        make_function: FunctionFactory,
+    ) -> None:
+        self._chain = chain
+        self._contract = contract
+        self._address = str(contract.address)
+        self._build = build
+        self._name = build.compiled.name
+        self._make_function = make_function
+
+    def storage(self) -> StorageStruct:
+        """Return a view of the storage variables."""
+        self._chain.require_contract_deployed(self._contract, "latest")
+        kind = self._build.storage
+        path = f"{self._name}.storage"
+        location = Location(self._read_slot, self._write_slots, path, kind)
+        return StorageStruct(location, kind)
+
+    def _read_slot(self, slot: int) -> int:
+        word = self._chain._call_method(
+            "eth_getStorageAt", self._address, hex(slot), "latest"
+        )
+        return int(word, 16)
+
+    def _write_slots(self, words: Mapping[int, int]) -> None:
+        for slot, word in words.items():
+            self._chain._call_cheat_method(
+                "anvil_setStorageAt", self._address, hex(slot), f"0x{word:064x}"
+            )
+
+    def immutables(self) -> StorageStruct:
+        """Return a read-only view of the immutables."""
+        kind = vyper_immutables(self._build.vyper_layout, self._build.vyper_module)
+        with _CODE_REPLACEMENT_LOCK:
+            _, code = self._find_implementation()
+        data = immutables_in(code, self._build.vyper_layout)
+        path = f"{self._name}.immutables"
+
+        def read_word(index: int) -> int:
+            return int.from_bytes(data[index * WORD_BYTES : (index + 1) * WORD_BYTES])
+
+        def refuse_write(_words: Mapping[int, int]) -> None:
+            raise AttributeError(f"{path} cannot be changed")
+
+        return StorageStruct(Location(read_word, refuse_write, path, kind), kind)
+
+    def internal(self) -> "InternalFunctions":
+        """Return the internal functions."""
+        module = self._build.vyper_module
+        # Only Vyper 0.4 and later have a source map of the creation code.
+        if self._build.compiled.source_map.creation_source_map is None:
+            raise SourcesError(f"{self._name}.internal needs Vyper 0.4 or later")
+        return InternalFunctions(module, (), self._internal_function)
+
+    def _internal_function(self, aliases: Sequence[str], node: ast.FunctionDef) -> Any:
+        wrapper = self._build.wrapper(aliases, node)
+        title = ".".join([self._name, "internal", *aliases, node.name])
+        install = partial(self._replace_code, wrapper.runtime_code)
+        return self._make_function(title, wrapper.overloads, install)
+
+    @contextmanager
+    def _replace_code(self, runtime_code: bytes) -> Iterator[None]:
+        """Run the contract with other code, but with its own storage and immutables."""
+        with _CODE_REPLACEMENT_LOCK:
+            address, original = self._find_implementation()
+            code = runtime_code + immutables_in(original, self._build.vyper_layout)
+            set_code = partial(self._chain._call_cheat_method, "anvil_setCode", address)
+            set_code(f"0x{code.hex()}")
+            try:
+                yield
+            finally:
+                set_code(f"0x{original.hex()}")
+
+    def _find_implementation(self) -> tuple[str, bytes]:
+        """Return the address and the code of the build, also behind a proxy."""
+        runtime_code = bytes.fromhex(self._build.compiled.runtime_code_hex)
+        for address in self._addresses_of_code():
+            code = bytes(self._chain.code_at(address))
+            if code.startswith(runtime_code):
+                return address, code
+        self._chain.require_contract_deployed(self._contract, "latest")
+        raise make_client_side_error(
+            f"the code at {self._address} is neither this build of {self._name} nor a "
+            "proxy for it"
+        )
+
+    def _addresses_of_code(self) -> Iterator[str]:
+        yield self._address
+        call = {"to": self._address, "data": UNUSED_SELECTOR}
+        trace = self._chain._call_method(
+            "debug_traceCall", call, "latest", {"tracer": "callTracer"}
+        )
+        for frame in walk_frames(trace):
+            if frame["type"] == "DELEGATECALL":
+                yield frame["to"]
+
+
+class InternalFunctions:
+    """The internal functions of a Vyper module, and the modules that it imports."""
+
+    def __init__(
+        self,
+        module: VyperModule,
+        aliases: Sequence[str],
+        bind: Callable[[Sequence[str], ast.FunctionDef], Any],
+    ) -> None:
+        # These names are mangled, so that they cannot hide a function such as `_bind`.
+        self.__module = module
+        self.__aliases = aliases
+        self.__bind = bind
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_InternalFunctions__"):
+            raise AttributeError(name)
+        module = self.__module
+        if name in module.internal_functions:
+            return self.__bind(self.__aliases, module.internal_functions[name])
+        if name in module.imports:
+            imported = module.imported_module(name)
+            return InternalFunctions(imported, (*self.__aliases, name), self.__bind)
+        hint = did_you_mean_hint(name, dir(self)) if dir(self) else "it has none"
+        raise AttributeError(
+            f"{module.source.path.name} has no internal function {name}; {hint}"
+        )
+
+    def __dir__(self) -> list[str]:
+        modules = [
+            alias
+            for alias, source in self.__module.imports.items()
+            if source and source.path.suffix == ".vy"
+        ]
+        return [*self.__module.internal_functions, *modules]

@@ -1,0 +1,1 @@
+"""Tests of the compilers, the dev chain and the pytest plugin."""
