@@ -1,7 +1,5 @@
 # Start with `make compare` and `make test`. `make help` lists all targets.
-# The default is python3, or an optimized build if python3 is not one. The search runs at
-# most once, and only when .venv is created.
-PYTHON ?= $(eval PYTHON := $(shell python3 -I tools/choose_python.py || echo python3))$(PYTHON)
+PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 ROOMS := chandlery_common node contract_testing shop_contract central_baseline bench
@@ -31,7 +29,7 @@ REST = not (long or lint) and (system or slow)
 LINT_FILES = $(shell grep -rl --include='test_*.py' pytest.mark.lint tests)
 
 .DEFAULT_GOAL := help
-.PHONY: help compare install tools native programs picture report-picture transcripts reference results republish test test-all test-rest test-compare test-containers test-rust test-long check fresh bench-engine bench-parts network simulate chaos flood overload soak lock clean .provided .compiled
+.PHONY: help compare install tools native programs picture report-picture transcripts reference results republish test test-all test-rest test-compare test-containers test-rust test-long check fresh bench-engine network simulate chaos flood overload soak lock clean .provided .compiled
 
 help: ## show this list
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 17
@@ -91,9 +89,6 @@ fresh: $(VENV)/.tools .provided ## run the property tests with new random exampl
 
 bench-engine: .provided ## measure the CPU time per order of both executors
 	$(BIN)/python -m tools.engine_figures
-
-bench-parts: $(VENV)/.tools .provided ## break down the CPU time of a block and of an order
-	$(BIN)/python -m tools.cpu_parts
 
 network: .provided ## run four validators in the directory DIR until Ctrl-C
 	$(BIN)/chandlery network up "$(DIR)" --foreground

@@ -16,6 +16,7 @@ import re
 import shlex
 import shutil
 import sys
+import sysconfig
 from importlib.metadata import Distribution, PackageNotFoundError, distribution
 from importlib.util import find_spec
 from pathlib import Path
@@ -32,6 +33,7 @@ SOURCE_ROOT = Path(__file__).resolve().parent.parent
 """The root directory of the source checkout. If chandlery was installed from a wheel,
 this is the installed package's directory instead.
 """
+PGO_FLAGS = ("--enable-optimizations", "-fprofile-use", "-fprofile-instr-use")
 PYTHON_MODULE_COMMAND = (sys.executable, "-P", "-m")
 """Command prefix that runs a module without putting the working directory on
 `sys.path`.
@@ -204,3 +206,16 @@ def _installed_distribution() -> Distribution | None:
         return distribution(PACKAGE_NAME)
     except PackageNotFoundError:
         return None
+
+
+def is_python_optimized() -> bool:
+    """Return whether this Python was built with profile-guided optimization (PGO)."""
+    config_var = sysconfig.get_config_var
+    if config_var("Py_DEBUG"):
+        return False
+    # Debian and Ubuntu build their `python3` with PGO, but ship the settings of their
+    # shared library, which is built without it. Only they add this install scheme.
+    if "deb_system" in sysconfig.get_scheme_names():
+        return True
+    flags = f"{config_var('CONFIG_ARGS')} {config_var('PY_CORE_CFLAGS')}"
+    return any(flag in flags for flag in PGO_FLAGS)

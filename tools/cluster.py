@@ -1,14 +1,9 @@
-"""Starts and stops the node processes of the developer tools and the network tests.
-
-A `Cluster` is a local network. `start_node_process` and `stop_processes` also work for
-a node on its own.
-"""
+"""Drives a local network of `chandlery network up`, for the tests and the tools."""
 
 import json
-import os
 import subprocess
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -23,18 +18,12 @@ from chandlery.common.processes.control import (
     send_blocking_request,
 )
 from chandlery.common.timing import wait_until
-from chandlery.node.networks.layout import LocalNode, read_network
 
 NODE_OPERATION_TIMEOUT_S = 60.0
-START_TIMEOUT_S = 120.0
 CHANDLERY_COMMAND = (sys.executable, "-m", "chandlery")
 
 MAX_FEE_WEI = 10**12
 TIP_WEI = 10**9
-
-ChildProcess = subprocess.Popen[bytes]
-NodeStarter = Callable[[LocalNode], ChildProcess]
-"""A function that starts the process of one node."""
 
 call_rpc = partial(jsonrpc.call, timeout_s=NODE_OPERATION_TIMEOUT_S)
 """The tools' blocking JSON-RPC call, which allows for a busy machine."""
@@ -63,62 +52,16 @@ def network_init_arguments(
     ]
 
 
-def start_node_process(
-    directory: Path,
-    command: Sequence[object],
-    extra_env: Mapping[str, str] | None = None,
-) -> ChildProcess:
-    """Start the node of `directory` with `command` and additional environment
-    variables. Its output goes to a file next to the directory, with the suffix `.out`.
-    """
-    environment = {**os.environ, **(extra_env or {})}
-    with directory.with_suffix(".out").open("w") as output:
-        return subprocess.Popen(
-            [*map(str, command)], env=environment, stdout=output, stderr=output
-        )
-
-
-def stop_processes(processes: Sequence[ChildProcess]) -> None:
-    """Stop the processes. If one does not exit, kill it and raise TimeoutExpired."""
-    for process in processes:
-        process.terminate()
-    try:
-        for process in processes:
-            process.wait(NODE_OPERATION_TIMEOUT_S)
-    finally:
-        _kill_processes(processes)
-
-
-def _kill_processes(processes: Sequence[ChildProcess]) -> None:
-    for process in processes:
-        process.kill()
-        process.wait()
-
-
 class Cluster:
-    """A running local network in a directory.
-
-    By default, `chandlery network up` creates the network if necessary and supervises
-    it. With `start`, the network must exist, and its nodes become the `child_processes`
-    of this process. The methods for faults need the supervisor.
-    """
+    """A running local network in a directory, which is created if necessary."""
 
     def __init__(
-        self,
-        directory: Path,
-        validators: int = 4,
-        chain_id: int = 7101,
-        start: NodeStarter | None = None,
+        self, directory: Path, validators: int = 4, chain_id: int = 7101
     ) -> None:
         self.directory = directory
         self.chain_id = chain_id
-        self.child_processes: list[ChildProcess] = []
-        if start is None:
-            run_chandlery(
-                "network",
-                "up",
-                *network_init_arguments(directory, validators, chain_id),
-            )
+        arguments = network_init_arguments(directory, validators, chain_id)
+        run_chandlery("network", "up", *arguments)
         descriptor = json.loads((directory / "descriptor.json").read_text())
         self.rpc_urls = [endpoint["url"] for endpoint in descriptor["endpoints"]]
         self.node_names = [
@@ -129,30 +72,10 @@ class Cluster:
             Account.from_key(row["private_key"]) for row in rows
         ]
         self.web3_clients = [Web3(Web3.HTTPProvider(url)) for url in self.rpc_urls]
-        if start is not None:
-            self._start_node_processes(start)
-
-    def _start_node_processes(self, start: NodeStarter) -> None:
-        try:
-            for node in read_network(self.directory):
-                self.child_processes.append(start(node))
-            wait_until(self._are_all_nodes_up, "every node answers", START_TIMEOUT_S)
-        except BaseException:
-            _kill_processes(self.child_processes)  # A hung node may ignore SIGTERM.
-            raise
-
-    def _are_all_nodes_up(self) -> bool:
-        try:
-            return all(call_rpc(url, "net_listening") for url in self.rpc_urls)
-        except OSError:
-            return False
 
     def stop_all_nodes(self) -> None:
         """Stop all nodes."""
-        if self.child_processes:
-            stop_processes(self.child_processes)
-        else:
-            run_chandlery("network", "down", str(self.directory))
+        run_chandlery("network", "down", str(self.directory))
 
     def apply_fault_action(self, op: str, name: str) -> None:
         """Kill, pause, resume or restart a node, as `chandlery fault` does."""

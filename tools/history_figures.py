@@ -16,6 +16,7 @@ import argparse
 import asyncio
 import shutil
 import sqlite3
+import subprocess
 import sys
 import tempfile
 import time
@@ -42,14 +43,7 @@ from chandlery.node.storage.index_coverage import IndexedBlockRange
 from chandlery.node.storage.keystore import load_node_key
 from tools.chain_writer import ChainWriter
 from tools.client import open_node_client
-from tools.cluster import (
-    CHANDLERY_COMMAND,
-    ChildProcess,
-    call_rpc,
-    run_chandlery,
-    start_node_process,
-    stop_processes,
-)
+from tools.cluster import CHANDLERY_COMMAND, call_rpc, run_chandlery
 from tools.sample_orders import CHAIN_ID, ORDER_CONTRACT_ADDRESS, OrderGenerator
 
 ORDERS_PER_BLOCK = 100
@@ -102,7 +96,7 @@ def create_node_with_order_history(directory: Path, count: int) -> None:
 class NodeProcess:
     """A running node process, with access to its JSON-RPC URL and its CPU time."""
 
-    def __init__(self, directory: Path, process: ChildProcess) -> None:
+    def __init__(self, directory: Path, process: subprocess.Popen[bytes]) -> None:
         self.directory = directory
         self.process = process
         self._psutil_process = psutil.Process(process.pid)
@@ -154,13 +148,15 @@ def running_node(directory: Path, *args: object) -> Iterator[NodeProcess]:
     """Run a node for the duration of the `with` block. `args` are the arguments for
     `chandlery`, by default `start DIRECTORY`.
     """
-    process = start_node_process(
-        directory, [*CHANDLERY_COMMAND, *(args or ("start", directory))]
-    )
-    try:
-        yield NodeProcess(directory, process)
-    finally:
-        stop_processes([process])
+    command = [*CHANDLERY_COMMAND, *map(str, args or ("start", directory))]
+    with (
+        directory.with_suffix(".out").open("w") as output,
+        subprocess.Popen(command, stdout=output, stderr=output) as process,
+    ):
+        try:
+            yield NodeProcess(directory, process)
+        finally:
+            process.terminate()
 
 
 def measure_query_cpu_s(node: NodeProcess, blocks: int) -> tuple[float, float]:

@@ -22,10 +22,6 @@ from rattler.exceptions import GatewayError, InstallerError, SolverError
 from rattler.install import InstallerReporter
 from rattler.networking import RetryMiddleware
 
-from chandlery.central_baseline.servers.authorities import (
-    CERTIFICATE_REMEDY,
-    collect_authorities,
-)
 from chandlery.central_baseline.servers.builds import (
     COMPLETE_MARKER,
     MIRROR_ENV_VAR,
@@ -43,6 +39,9 @@ STALL_TIMEOUT_S = 60.0
 RESOLVE_TIMEOUT_S = 600.0
 OLDEST_SYSTEM = {"__unix": "0", "__linux": "4.18", "__glibc": "2.28"}
 """Builds must run on these versions, which are those of RHEL 8."""
+CERTIFICATE_REMEDY = (
+    "set SSL_CERT_FILE to a PEM file with the CA certificate of your company or proxy"
+)
 
 
 def channel_url() -> str:
@@ -135,10 +134,6 @@ class _Progress(InstallerReporter):
 
 
 async def _download_and_link(build: Build, cache: Path) -> None:
-    if authorities := collect_authorities(_note_for_failure):
-        bundle = cache / "authorities.pem"
-        write_durably(bundle, authorities, 0o644)
-        os.environ["SSL_CERT_FILE"] = str(bundle)
     try:
         client = rattler.Client([RetryMiddleware()])
     except (OSError, ValueError) as error:
@@ -198,11 +193,6 @@ def install(build: Build, cache: Path) -> None:
 def _report(line: str) -> None:
     # If the parent has died, this raises BrokenPipeError and ends the installation.
     print(line, flush=True)
-
-
-def _note_for_failure(line: str) -> None:
-    # The parent shows stderr only if the installation fails.
-    print(line, end="; ", file=sys.stderr, flush=True)
 
 
 def main(description: str, cache: str) -> int:

@@ -11,7 +11,7 @@ from importlib.metadata import version
 from threading import Lock
 from typing import Any, TypeVar
 
-from chandlery.common.interpreter import is_optimized
+from chandlery.common.install_info import is_python_optimized
 from chandlery.node.app.monitors import DiskSpaceMonitor
 from chandlery.node.app.pending import PendingBlockBuilder
 from chandlery.node.app.status import Role, status_json
@@ -176,7 +176,7 @@ class NodeChain(Chain):
         """The reason why the configured public JSON-RPC port could not be opened, or ""
         if there is no such problem.
         """
-        self._is_python_pgo_build = is_optimized()
+        self._is_python_pgo_build = is_python_optimized()
         self._store: BlockStore = driver.store
         self._rpc_read_pool = ThreadPoolExecutor(
             RPC_READ_THREADS, "reader", set_os_thread_name, ("reader",)

@@ -12,8 +12,7 @@ P256VERIFY precompile, and MODEXP's new prices and limit (EIP-7823, 7883, 7939, 
 The precompiles for elliptic curves are replaced by those of `bn254` and `bls12_381`.
 A precompile cannot be interrupted. When an execution has a deadline, a precompile is
 therefore not started if its estimated time on a slow CPU would exceed the deadline. A
-block that the validators have already finalized has no deadline. `python -m
-tools.precompile_cpu` measures the times.
+block that the validators have already finalized has no deadline.
 """
 
 from collections.abc import Callable, Iterator, Mapping

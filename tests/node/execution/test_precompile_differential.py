@@ -14,11 +14,14 @@ from chandlery.node.execution.executor import Call
 from chandlery.node.execution.reference import bls12_381, bn254
 from chandlery.node.primitives.types import Address
 from tests.node.execution.faulty_programs import SENDER
+from tests.node.execution.precompile_cases import (
+    costliest_precompile_cases,
+    encode_bls12_point,
+    encode_evm_words,
+)
 from tests.node.execution.test_trace_differential import executors_at
-from tools import precompile_cpu
-from tools.precompile_cpu import encode_bls12_point, encode_evm_words
 
-CASES = {case.name: case for case in precompile_cpu.costliest_precompile_cases()}
+CASES = {case.name: case for case in costliest_precompile_cases()}
 TRUE, FALSE = encode_evm_words(1), encode_evm_words(0)
 KZG = CASES["kzg point evaluation"].input_data
 
@@ -199,9 +202,3 @@ def test_point_evaluation_accepts_only_canonical_valid_proofs(run):
             for pair in ((point, infinity), (infinity, point)):
                 output = run(10, evaluation(pair[0], 0, 0, pair[1]))
                 assert (output is not None) == (point == infinity)
-
-
-def test_precompile_benchmark_prints_the_gas_cost_of_a_kzg_call(capsys):
-    precompile_cpu.print_executor_table("pyevm", Hardfork.PRAGUE, ["kzg"])
-    _, row = capsys.readouterr().out.splitlines()
-    assert 50_000 < int(row.split()[3].replace(",", "")) < 50_200
