@@ -3,13 +3,12 @@
     settings = read_toml(path)
     rows = read_json(path)
 
-Files must be UTF-8, or UTF-16 or UTF-32 with a byte-order mark. Byte-order marks are
-removed and Windows line endings are accepted. Errors (`UnreadableInputError`) name the
-file, the position and the cause, but never the content, which may be secret. Size and
-nesting depth are limited, because deep nesting would crash a recursive parser.
+Files must be UTF-8. A byte-order mark and Windows line endings are accepted. Errors
+(`UnreadableInputError`) name the file, the position and the cause, but never the
+content, which may be secret. Size and nesting depth are limited, because deep nesting
+would crash a recursive parser.
 """
 
-import codecs
 import difflib
 import json
 import os
@@ -19,7 +18,7 @@ import tomllib
 from collections import Counter
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
 
 import orjson
 
@@ -28,32 +27,7 @@ from chandlery.common.durable_files import write_durably
 MAX_FILE_BYTES = 16 * 1024 * 1024
 MAX_NESTING_DEPTH = 64
 JSON_CONTAINER_TYPES = list, dict
-# Matches unusual Unicode spaces, which may occur in text pasted from web pages and word
-# processors. When parsing JSON and TOML, this module treats them as plain spaces,
-# except inside quoted strings.
-_UNICODE_SPACE_PATTERN = re.compile(
-    "[\\u00a0\\u2000-\\u200b\\u202f\\u205f\\u3000\\ufeff]"
-)
-_JSON_UNICODE_SPACE_PATTERN = re.compile(
-    r'("(?:\\.|[^"\\])*")|' + _UNICODE_SPACE_PATTERN.pattern
-)
-_TOML_UNICODE_SPACE_PATTERN = re.compile(
-    r'("""[\s\S]*?"""|' + r"'''[\s\S]*?'''|'[^'\n]*'|#[^\n]*|"
-    r'"(?:\\.|[^"\\\n])*")|' + _UNICODE_SPACE_PATTERN.pattern
-)
-_CURLY_QUOTE_PATTERN = re.compile("[\\u2018\\u2019\\u201c-\\u201e]")
 _SAFE_TO_SHOW_KEY_PATTERN = re.compile(r"[A-Za-z_ -]{1,40}")
-
-# Byte-order marks and their encodings. UTF-32 must come before UTF-16, because the
-# UTF-32 little-endian mark begins with the same two bytes as the UTF-16 little-endian
-# mark.
-_BYTE_ORDER_MARKS = (
-    (codecs.BOM_UTF8, "utf-8"),
-    (codecs.BOM_UTF32_LE, "utf-32-le"),
-    (codecs.BOM_UTF32_BE, "utf-32-be"),
-    (codecs.BOM_UTF16_LE, "utf-16-le"),
-    (codecs.BOM_UTF16_BE, "utf-16-be"),
-)
 
 
 class UnreadableInputError(ValueError):
@@ -74,30 +48,23 @@ def decode_text(data: bytes, name: str) -> str:
     """Decode a text file's bytes, or raise UnreadableInputError. `name` is the file
     name to show in error messages.
     """
-    encoding = "utf-8"
-    for bom, bom_encoding in _BYTE_ORDER_MARKS:
-        if data.startswith(bom):
-            data = data[len(bom) :]
-            encoding = bom_encoding
-            break
+    remedy = "save it as UTF-8, not as UTF-16 or in a code page such as Windows-1252"
     try:
-        text = data.decode(encoding)
+        text = data.decode("utf-8-sig")
     except UnicodeDecodeError as error:
-        line = data.count(b"\n", 0, error.start) + 1
+        line = error.object.count(b"\n", 0, error.start) + 1
         raise UnreadableInputError(
-            f"{name} is not {encoding.upper()} (line {line}; is it in an older code "
-            "page such as Windows-1252?): save it with the encoding UTF-8"
+            f"{name} is not UTF-8 (line {line}): {remedy}"
         ) from None
     if "\0" in text:
-        raise UnreadableInputError(
-            f"{name} is not text, or is UTF-16 without a byte-order mark: save it "
-            "with the encoding UTF-8"
-        )
+        raise UnreadableInputError(f"{name} is not UTF-8 text: {remedy}")
     return text.replace("\r\n", "\n")
 
 
-def read_bytes(path: Path, most: int = MAX_FILE_BYTES, private: bool = False) -> bytes:
-    """Read a file's bytes. The parameter `most` is the maximum allowed size.
+def read_bytes(
+    path: Path, max_bytes: int = MAX_FILE_BYTES, private: bool = False
+) -> bytes:
+    """Read a file's bytes.
 
     Raises UnreadableInputError if the file is too large or cannot be read. Raises
     ExposedSecretError if `private` is true and other users can access the file.
@@ -110,20 +77,20 @@ def read_bytes(path: Path, most: int = MAX_FILE_BYTES, private: bool = False) ->
                     f"{path} can be read by others (mode {mode:04o}): run `chmod 600 "
                     f"{path}`, and replace the secret if it may have leaked"
                 )
-            data = file.read(most + 1)
+            data = file.read(max_bytes + 1)
     except OSError as error:
         raise UnreadableInputError(f"cannot read {path}: {error.strerror}") from None
-    if len(data) > most:
-        raise UnreadableInputError(f"{path} is larger than {most:,} bytes")
+    if len(data) > max_bytes:
+        raise UnreadableInputError(f"{path} is larger than {max_bytes:,} bytes")
     return data
 
 
-def read_text(path: Path, most: int = MAX_FILE_BYTES) -> str:
-    """Read and decode a text file. The parameter `most` is the maximum size in bytes.
+def read_text(path: Path, max_bytes: int = MAX_FILE_BYTES) -> str:
+    """Read and decode a text file.
 
     Raises UnreadableInputError if the file is too large, cannot be read or is not text.
     """
-    return decode_text(read_bytes(path, most), str(path))
+    return decode_text(read_bytes(path, max_bytes), str(path))
 
 
 def parse_json(text: str | bytes, name: str, depth: int = MAX_NESTING_DEPTH) -> Any:
@@ -139,18 +106,12 @@ def parse_json(text: str | bytes, name: str, depth: int = MAX_NESTING_DEPTH) -> 
         # nesting, which would crash the standard library's parser. The standard parser
         # then produces the result, because it keeps large integers exact.
         orjson.loads(text)
-    except orjson.JSONDecodeError as error:
-        if (
-            normalized := _JSON_UNICODE_SPACE_PATTERN.sub(
-                _replace_unquoted_unicode_space, text
-            )
-        ) != text:
-            return parse_json(normalized, name, depth)
-        _raise_json_syntax_error(name, text, error)
-    try:
         document = json.loads(text, object_pairs_hook=_reject_duplicate_keys)
     except json.JSONDecodeError as error:
-        _raise_json_syntax_error(name, text, error)
+        raise UnreadableInputError(
+            f"{name} is not valid JSON: {error.msg} "
+            f"(line {error.lineno}, column {error.colno})"
+        ) from None
     except RecursionError:
         raise _nesting_depth_error(name, depth) from None
     except ValueError as error:
@@ -162,10 +123,10 @@ def parse_json(text: str | bytes, name: str, depth: int = MAX_NESTING_DEPTH) -> 
 
 
 def read_json(
-    path: Path, most: int = MAX_FILE_BYTES, depth: int = MAX_NESTING_DEPTH
+    path: Path, max_bytes: int = MAX_FILE_BYTES, depth: int = MAX_NESTING_DEPTH
 ) -> Any:
     """Read and parse a JSON file. Raises UnreadableInputError."""
-    return parse_json(read_text(path, most), str(path), depth)
+    return parse_json(read_text(path, max_bytes), str(path), depth)
 
 
 def parse_toml(text: str, name: str) -> dict[str, Any]:
@@ -173,15 +134,7 @@ def parse_toml(text: str, name: str) -> dict[str, Any]:
     try:
         document = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        if (
-            normalized := _TOML_UNICODE_SPACE_PATTERN.sub(
-                _replace_unquoted_unicode_space, text
-            )
-        ) != text:
-            return parse_toml(normalized, name)
-        raise UnreadableInputError(
-            f"{name} is not valid TOML: {error}{_curly_quote_hint(text)}"
-        ) from None
+        raise UnreadableInputError(f"{name} is not valid TOML: {error}") from None
     except RecursionError:
         raise _nesting_depth_error(name, MAX_NESTING_DEPTH) from None
     if exceeds_nesting_depth(document, MAX_NESTING_DEPTH):
@@ -192,11 +145,6 @@ def parse_toml(text: str, name: str) -> dict[str, Any]:
 def read_toml(path: Path) -> dict[str, Any]:
     """Read and parse a TOML file of at most 1 MiB. Raises UnreadableInputError."""
     return parse_toml(read_text(path, 1024 * 1024), str(path))
-
-
-def write_file_atomically(path: Path, content: str | bytes, mode: int = 0o600) -> None:
-    """Call `write_durably` for a file that, by default, only its owner can read."""
-    write_durably(path, content, mode)
 
 
 def write_json(path: Path, document: object, mode: int = 0o600) -> None:
@@ -245,30 +193,6 @@ def _reject_duplicate_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
         )
         raise ValueError(f"a key appears twice in one object{key_note}")
     return fields
-
-
-def _raise_json_syntax_error(
-    name: str, text: str, error: json.JSONDecodeError
-) -> NoReturn:
-    position = f"line {error.lineno}, column {error.colno}"
-    reason = f"{error.msg} ({position}){_curly_quote_hint(text)}"
-    raise UnreadableInputError(f"{name} is not valid JSON: {reason}") from None
-
-
-def _replace_unquoted_unicode_space(match: re.Match[str]) -> str:
-    """Regex replacement callback that turns a Unicode space into a plain space.
-
-    A match that is a quoted string or a comment is returned unchanged.
-    """
-    return match[1] or " "
-
-
-def _curly_quote_hint(text: str) -> str:
-    """Return a hint that points to the first typographic quote in `text`, if any."""
-    for number, line in enumerate(text.split("\n"), 1):
-        if match := _CURLY_QUOTE_PATTERN.search(line):
-            return f"; line {number} has a typographic {match[0]}: type a plain one"
-    return ""
 
 
 def _nesting_depth_error(name: str, depth: int) -> UnreadableInputError:

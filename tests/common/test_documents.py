@@ -2,7 +2,6 @@
 contents.
 """
 
-import codecs
 import contextlib
 import json
 import re
@@ -27,22 +26,12 @@ from chandlery.common.documents import (
 TEXT = "name = 'Café'\r\nprice = 3\r\n"
 
 
-@pytest.mark.parametrize(
-    "data",
-    [
-        TEXT.encode(),
-        codecs.BOM_UTF8 + TEXT.encode(),
-        codecs.BOM_UTF16_LE + TEXT.encode("utf-16-le"),
-        codecs.BOM_UTF16_BE + TEXT.encode("utf-16-be"),
-        codecs.BOM_UTF32_LE + TEXT.encode("utf-32-le"),
-    ],
-    ids=["utf-8", "utf-8 marked", "utf-16", "utf-16 big", "utf-32"],
-)
-def test_toml_file_parses_the_same_in_each_supported_text_encoding(
-    data: bytes, tmp_path: Path
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
+def test_toml_file_that_windows_saved_as_utf_8_loads(
+    encoding: str, tmp_path: Path
 ) -> None:
     path = tmp_path / "settings.toml"
-    path.write_bytes(data)
+    path.write_bytes(TEXT.encode(encoding))
     assert read_toml(path) == {"name": "Café", "price": 3}
 
 
@@ -53,25 +42,28 @@ def test_non_utf8_file_error_names_file_and_line_but_not_content(
     path.write_bytes('["plain",\n"Andr\xe9 hunter2"]'.encode("cp1252"))
     with pytest.raises(UnreadableInputError) as caught:
         read_json(path)
-    assert "accounts.json is not UTF-8 (line 2;" in str(caught.value)
+    assert "accounts.json is not UTF-8 (line 2)" in str(caught.value)
     assert "hunter2" not in str(caught.value)
     assert caught.value.__cause__ is None  # The cause would contain the file's bytes.
     assert caught.value.__suppress_context__
 
 
-def test_utf_16_without_bom_is_identified_in_the_error(tmp_path: Path) -> None:
-    path = tmp_path / "notes.txt"
-    path.write_bytes("plain".encode("utf-16-le"))
-    with pytest.raises(UnreadableInputError, match="without a byte-order mark"):
-        read_text(path)
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be", "utf-32"])
+def test_file_in_another_encoding_is_refused_with_the_remedy(
+    encoding: str, tmp_path: Path
+) -> None:
+    path = tmp_path / "node.toml"
+    path.write_bytes("port = 1".encode(encoding))
+    with pytest.raises(UnreadableInputError, match=r"not UTF-8.*save it as UTF-8"):
+        read_toml(path)
 
 
 def test_file_above_the_size_limit_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "large.txt"
     path.write_bytes(b"x" * 11)
     with pytest.raises(UnreadableInputError, match="larger than 10 bytes"):
-        read_text(path, most=10)
-    assert read_text(path, most=11) == "x" * 11
+        read_text(path, max_bytes=10)
+    assert read_text(path, max_bytes=11) == "x" * 11
 
 
 @pytest.mark.parametrize(
@@ -153,24 +145,6 @@ def test_arbitrary_bytes_parse_as_json_or_raise_unreadable_input_error(
 ) -> None:
     with contextlib.suppress(UnreadableInputError):
         parse_json(data, "it")
-
-
-@pytest.mark.parametrize("blank", ["\u00a0", "\u202f", "\u200b", "\u3000"])
-def test_unicode_spaces_count_as_whitespace_outside_quotes(blank: str) -> None:
-    wanted = {"size": 3, "text": f"a{blank}b"}
-    toml = f'size{blank}= 3 # a{blank}b\ntext ={blank}"a{blank}b"\n'
-    assert parse_toml(toml, "f") == wanted
-    assert parse_toml(toml.replace('"', "'"), "f") == wanted
-    assert parse_json(f'{{{blank}"size": 3,{blank}"text": "a{blank}b"}}', "f") == wanted
-
-
-def test_toml_and_json_parse_errors_point_out_typographic_quotes() -> None:
-    for parse, text in (
-        (parse_toml, "a = 1\nb = \u201cx\u201d"),
-        (parse_json, "\n\u201cx\u201d"),
-    ):
-        with pytest.raises(UnreadableInputError, match=r"line 2 .*typographic \u201c"):
-            parse(text, "f")
 
 
 def test_did_you_mean_suggests_the_closest_name() -> None:

@@ -1,6 +1,5 @@
 """Tests that every package opens key files alike, whichever tool wrote them."""
 
-import codecs
 import json
 import unicodedata
 from collections.abc import Callable
@@ -110,21 +109,17 @@ ROOMS = pytest.mark.parametrize("load", [from_node, from_shop])
 @pytest.mark.parametrize(
     "rewritten", [upper_case, capitalised, with_0x, without_address]
 )
-@pytest.mark.parametrize(
-    ("mark", "encoding"),
-    [(b"", "utf-8"), (codecs.BOM_UTF8, "utf-8"), (codecs.BOM_UTF16_LE, "utf-16-le")],
-)
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_every_key_loader_accepts_all_keystore_variants_and_encodings(
     load: Callable[[Path], bytes],
     rewritten: Callable[[dict[str, Any]], dict[str, Any]],
-    mark: bytes,
     encoding: str,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("CHANDLERY_PASSWORD", "pässword")
     text = json.dumps(rewritten(encrypt(SECRET, ADDRESS, "pässword", LOW_COST)))
-    path = written(tmp_path, mark + text.replace(", ", ",\r\n").encode(encoding))
+    path = written(tmp_path, text.replace(", ", ",\r\n").encode(encoding))
     assert load(path) == SECRET
 
 

@@ -61,10 +61,9 @@ def test_undecodable_password_bytes_from_the_environment_are_kept(
         WORD.encode() + b"\n",
         WORD.encode() + b"\r\n",
         codecs.BOM_UTF8 + WORD.encode() + b"\r\n",
-        codecs.BOM_UTF16_LE + (WORD + "\r\n").encode("utf-16-le"),
         (WORD + "\r\n").encode("cp1252"),
     ],
-    ids=["bare", "line end", "windows", "marked", "powershell", "old code page"],
+    ids=["bare", "line end", "windows", "marked", "old code page"],
 )
 def test_password_is_read_from_files_of_different_encodings_and_line_endings(
     data: bytes, tmp_path: Path

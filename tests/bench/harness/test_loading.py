@@ -62,13 +62,12 @@ def test_workload_without_a_read_back_method_has_no_audited_operations(
     assert load_workload(saved(tmp_path, text)).workload_profile.audited == ()
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 def test_workload_file_with_bom_and_crlf_loads_the_same_operations(
-    tmp_path: Path, encoding: str
+    tmp_path: Path,
 ) -> None:
     plain = load_workload(saved(tmp_path)).workload_profile
     path = saved(tmp_path / "my files")
-    path.write_bytes(NOTES.replace("\n", "\r\n").encode(encoding))
+    path.write_bytes(NOTES.replace("\n", "\r\n").encode("utf-8-sig"))
     assert load_workload(path).workload_profile.operations == plain.operations
 
 

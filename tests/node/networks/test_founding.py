@@ -91,7 +91,7 @@ def test_genesis_hash_is_the_same_for_any_order_of_the_initial_validators(
         every[3],
     ]
     text = "\ufeff" + "\r\n\r\n".join(pasted)
-    Path("lines.txt").write_text(text, encoding="utf-16")
+    Path("lines.txt").write_text(text, encoding="utf-8")
     again = json.loads(run(capsys, "genesis", "agree", "lines.txt", *options))
     assert again == first
     genesis = load_genesis(Path("me"))

@@ -124,7 +124,7 @@ def test_changed_genesis_alloc_is_rejected_for_existing_network(
     "save",
     [
         lambda text: text.replace("\n", "\r\n").encode("utf-8-sig"),
-        lambda text: text.replace('"1000"', '"0x3E8"').encode("utf-16"),
+        lambda text: text.replace('"1000"', '"0x3E8"').encode(),
         lambda text: text.replace('"1000"', "1000").replace('"1', '"0x1').encode(),
         lambda text: gzip.compress(text.encode()),
         lambda text: f'"0x{gzip.compress(text.encode()).hex()}"\n'.encode(),
