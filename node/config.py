@@ -19,7 +19,7 @@ import os
 import re
 from collections.abc import Mapping
 from dataclasses import MISSING, Field, dataclass, field, fields
-from ipaddress import ip_network
+from ipaddress import ip_address, ip_network
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -108,6 +108,14 @@ def _is_string(value: object) -> bool:
 
 def _is_host(value: object) -> bool:
     return isinstance(value, str) and value.count(":") != 1
+
+
+def is_loopback_host(host: str) -> bool:
+    """Return whether a listening address is reachable only from this machine."""
+    try:
+        return ip_address(host.strip("[]")).is_loopback
+    except ValueError:
+        return host.lower() == "localhost"
 
 
 def _is_string_list(value: object) -> bool:

@@ -289,6 +289,7 @@ def test_multi_operator_guide_creates_a_four_validator_chain(reader: Reader) -> 
     anna, *_ = founded(reader)
     genesis = json.loads((anna.folder / "me/genesis.json").read_text())
     assert genesis["config"]["qbft"]["fork_schedule"][0]["fork"] == "osaka"
+    pytest.importorskip("chandlery_native", reason="no native executor")
     anna.types("chandlery start me", Promise('"message":"ready"', stays=True))
 
 

@@ -31,9 +31,11 @@ GAS_LIMIT_FIXED_MARGIN = 60_000
 
 def gas_limit_with_margin(estimate: int) -> int:
     """Return the gas limit of a call that runs on another state than its estimate. It
-    can cost more there, such as when it writes a storage slot for the first time.
+    can cost more there, such as when it writes a storage slot for the first time. The
+    margin never takes a call beyond Osaka's cap (EIP-7825).
     """
-    return int(GAS_LIMIT_MARGIN_FACTOR * estimate) + GAS_LIMIT_FIXED_MARGIN
+    limit = int(GAS_LIMIT_MARGIN_FACTOR * estimate) + GAS_LIMIT_FIXED_MARGIN
+    return min(limit, 2**24) if estimate <= 2**24 else limit
 
 
 @dataclass(slots=True, eq=False)

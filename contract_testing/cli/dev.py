@@ -446,7 +446,7 @@ def _bearer_token(host: str) -> str:
     The token comes from the environment. If it is not set there and `host` is not a
     loopback address, a random token is generated.
     """
-    from chandlery.node.rpc.access import is_loopback_host
+    from chandlery.node.config import is_loopback_host
 
     env_token = os.environ.get(RPC_TOKEN_ENV_VAR, "")
     return env_token or (

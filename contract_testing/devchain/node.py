@@ -393,7 +393,7 @@ class DevNode:
         Raises RpcPortUnavailableError, MissingAccessTokenError or BearerTokenTooShort.
         """
         # Imported here, because in-process chains need no HTTP.
-        from chandlery.node.rpc.access import is_loopback_host
+        from chandlery.node.config import is_loopback_host
 
         if not (is_loopback_host(self._host) or self._has_rpc_token):
             raise MissingAccessTokenError(

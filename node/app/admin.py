@@ -11,9 +11,9 @@ from aiohttp import web
 
 from chandlery.common.ports import bind_error_advice, describe_bind_error
 from chandlery.node.app.diagnosis import describe_faults
-from chandlery.node.config import MetricsConfig
+from chandlery.node.config import MetricsConfig, is_loopback_host
 from chandlery.node.metrics import NodeCollector, render_metrics
-from chandlery.node.rpc.access import HostAllowlist, is_ip_literal, is_loopback_host
+from chandlery.node.rpc.access import HostAllowlist, is_ip_literal
 
 if TYPE_CHECKING:
     from chandlery.node.app.status_types import NodeStatusJson

@@ -55,8 +55,13 @@ from chandlery.node.app.restarts import (
     wait_until_public_port_bindable,
     wait_until_safe_to_sign,
 )
+from chandlery.node.chain.block import Block
 from chandlery.node.chain.genesis import Genesis
-from chandlery.node.chain.validators import Secp256k1Verifier, SigningDomain
+from chandlery.node.chain.validators import (
+    Secp256k1Verifier,
+    SigningDomain,
+    ValidatorSet,
+)
 from chandlery.node.config import (
     AUTO_DETECT_P2P_ADDRESS,
     ConfigError,
@@ -70,7 +75,11 @@ from chandlery.node.driver.driver import Driver
 from chandlery.node.driver.loop import ConsensusSafetyHalt
 from chandlery.node.driver.recovery import SnapshotNeeded
 from chandlery.node.execution.executor import CheckedExecutor
-from chandlery.node.execution.select import select_crypto_backend
+from chandlery.node.execution.select import (
+    check_executor_suits_validator,
+    choose_executor,
+    select_crypto_backend,
+)
 from chandlery.node.gossip.gossip import TransactionGossip
 from chandlery.node.gossip.records import RecordKind, is_valid_network_address
 from chandlery.node.metrics import CountersByFamily, NodeCollector
@@ -100,7 +109,7 @@ from chandlery.node.rpc.cache import ResponseCache
 from chandlery.node.rpc.scheduler import RequestScheduler
 from chandlery.node.rpc.service import RpcService
 from chandlery.node.storage.block_store import SqliteBlockStore, StorageFileCorrupt
-from chandlery.node.storage.checked_store import TRANSACTION_INDEX
+from chandlery.node.storage.checked_store import TRANSACTION_INDEX, CheckedBlockStore
 from chandlery.node.storage.directory import (
     StateDirectory,
     check_file_access,
@@ -543,6 +552,8 @@ def _open_node_components(
     store, safety_log = directory.open_checked_stores(genesis, key.address, damage)
     stack.callback(store.close)
     stack.callback(safety_log.close)
+    if key.address in _current_validators(store, genesis):
+        check_executor_suits_validator(choose_executor(config.executor.kind), genesis)
     index = LogIndex(directory.path / "blocks", store, damage)
     stack.callback(index.close)
     settings = executor_settings(config)
@@ -592,6 +603,13 @@ def _open_node_components(
         mesh,
         BlockHistoryMaintenance(genesis, store, index, executor, workers, keep_blocks),
     )
+
+
+def _current_validators(store: CheckedBlockStore, genesis: Genesis) -> ValidatorSet:
+    """Return the validators of the next block, without opening the state."""
+    head = store.head()
+    stored = head and store.validators_after(Block.decode(head.block).header)
+    return stored or genesis.validators
 
 
 def _create_peer_mesh(

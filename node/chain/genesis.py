@@ -120,7 +120,7 @@ class ConsensusConfig:
     """Minimum number of validators. Votes cannot remove a validator if fewer would
     remain.
     """
-    fork_schedule: tuple[ForkActivation, ...] = (ForkActivation(0, "prague"),)
+    fork_schedule: tuple[ForkActivation, ...] = (ForkActivation(0, "osaka"),)
     """The hard forks with the block heights at which they start, in ascending order
     from height 0. This key is required.
     """
@@ -176,9 +176,22 @@ class ConsensusConfig:
 
 NEW_NETWORK_CONSENSUS_CONFIG = ConsensusConfig(gathering_ms=0, min_block_interval_ms=1)
 """The settings with which local networks are created. The defaults of `ConsensusConfig`
-cannot change, because they are part of the hash of a genesis file that omits a key, and
-of the hash that `genesis agree` derives.
+cannot change, because they are part of the hash of a genesis file that omits a key. The
+exception is `fork_schedule`, which no file may omit.
 """
+LOCAL_CHAIN_ID = 7101
+"""The chain id of networks that only their own machine can reach."""
+OWN_CHAIN_IDS = range(10**9, 2 * 10**9)
+"""The chain ids of other networks. Hardly any public chain uses them, and the `v` of an
+EIP-155 signature still fits into the 32 bits that hardware wallets have for it.
+"""
+
+
+def derive_chain_id(seed: bytes) -> int:
+    """Return a chain id that depends only on `seed`. With an id of its own, a network
+    refuses transactions that were signed for another one.
+    """
+    return OWN_CHAIN_IDS[int.from_bytes(keccak256(seed)) % len(OWN_CHAIN_IDS)]
 
 
 @dataclass(frozen=True)
@@ -280,6 +293,13 @@ class Genesis:
                 for address, account in sorted(self.alloc.items())
             },
         }
+
+    @property
+    def is_agreed(self) -> bool:
+        """Whether independent operators made this genesis with `genesis agree`. Only
+        that command copies the chain id into the consensus settings.
+        """
+        return bool(self.consensus.chain_id)
 
     @cached_property
     def encoded(self) -> bytes:

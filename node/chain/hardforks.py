@@ -73,7 +73,7 @@ HARDFORKS_FOR_NEW_NETWORKS = (
     Hardfork.PRAGUE.lowercase_name,
     Hardfork.OSAKA.lowercase_name,
 )
-"""The forks that a network may start with."""
+"""The forks that a network may start with. The last one is the default."""
 HARDFORKS = tuple(fork.lowercase_name for fork in Hardfork)
 
 

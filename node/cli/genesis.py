@@ -81,9 +81,9 @@ def configure(parser: argparse.ArgumentParser) -> None:
     agree.add_argument(
         "--chain-id",
         type=int,
-        default=7101,
         metavar="ID",
-        help="the chain id (default: 7101)",
+        help="the chain id (default: a ten-digit id that is derived from the lines and "
+        "the options)",
     )
     agree.add_argument(
         "--fund",
@@ -109,8 +109,7 @@ def _add_consensus_arguments(parser: argparse.ArgumentParser) -> None:
         type=str.lower,
         choices=HARDFORKS_FOR_NEW_NETWORKS,
         default=defaults.fork_schedule[0].fork,
-        help="the EVM rules; osaka limits the gas of one transaction, which bounds how "
-        "long it can delay others (default: %(default)s)",
+        help="the EVM rules (default: %(default)s)",
     )
     parser.add_argument(
         "--open",
@@ -141,7 +140,7 @@ def run_derive_shared_genesis(arguments: argparse.Namespace) -> int:
     from chandlery.node.storage.directory import may_have_unlogged_signatures
 
     founders = parse_founders(arguments.lines)
-    if not 1 <= arguments.chain_id < 2**53:
+    if arguments.chain_id is not None and not 1 <= arguments.chain_id < 2**53:
         raise CommandError("--chain-id must be between 1 and 2^53 - 1")
     genesis = build_founding_genesis(
         founders,
@@ -168,6 +167,7 @@ def run_derive_shared_genesis(arguments: argparse.Namespace) -> int:
         print_json(
             {
                 "genesis_hash": digest,
+                "chain_id": genesis.chain_id,
                 "validators": [founder.peer_line for founder in founders],
                 "time": genesis.timestamp,
                 "node": None if node_dir is None else str(node_dir),
@@ -227,9 +227,7 @@ def parse_timestamp(text: str) -> int:
 
 
 def _consensus_config_from_arguments(arguments: argparse.Namespace) -> Any:
-    """Return the consensus settings. Their defaults must never change, because founders
-    who run different releases compare the resulting genesis hash.
-    """
+    """Return the consensus settings that the options of `genesis agree` select."""
     from chandlery.node.chain.genesis import ConsensusConfig
     from chandlery.node.chain.hardforks import ForkActivation
 

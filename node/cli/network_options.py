@@ -1,6 +1,7 @@
 """The options that shape a new local network, for `init` and `network up`."""
 
 import argparse
+import secrets
 import sys
 from dataclasses import fields, replace
 from pathlib import Path
@@ -35,9 +36,17 @@ def add_network_arguments(parser: argparse.ArgumentParser) -> None:
         help="number of further nodes that do not vote (default: 0)",
     )
     parser.add_argument(
-        "--chain-id", type=int, metavar="ID", help="the chain id (default: 7101)"
+        "--chain-id",
+        type=int,
+        metavar="ID",
+        help="the chain id (default: 7101, or a random ten-digit id if a node listens "
+        "beyond loopback)",
     )
-    parser.add_argument("--host", help="address to listen on (default: 127.0.0.1)")
+    parser.add_argument(
+        "--host",
+        help="address to listen on (default: 127.0.0.1); beyond loopback, clients need "
+        "the [rpc] token that is written into node.toml",
+    )
     parser.add_argument(
         "--rpc-port",
         type=int,
@@ -110,7 +119,7 @@ def _add_chain_arguments(parser: argparse.ArgumentParser) -> None:
         "--hardfork",
         metavar="FORK",
         help=f"the EVM rules: {' or '.join(HARDFORKS_FOR_NEW_NETWORKS)} (default: "
-        f"{HARDFORKS_FOR_NEW_NETWORKS[0]})",
+        f"{HARDFORKS_FOR_NEW_NETWORKS[-1]})",
     )
     parser.add_argument(
         "--zero-base-fee", action="store_true", help="make transactions free"
@@ -162,6 +171,7 @@ def network_plan_from_arguments(arguments: argparse.Namespace) -> "NetworkPlan":
     timeout suit the speed of its slowest executor on this machine. Print what the plan
     takes from an `--alloc` file.
     """
+    from chandlery.node.chain.genesis import derive_chain_id
     from chandlery.node.networks.alloc import ImportedState, describe_import
     from chandlery.node.networks.calibration import benchmark_executor
     from chandlery.node.networks.layout import NetworkPlan
@@ -169,6 +179,8 @@ def network_plan_from_arguments(arguments: argparse.Namespace) -> "NetworkPlan":
 
     settings = network_settings_from_arguments(arguments)
     plan = plan_network(settings, NetworkPlan())
+    if settings.values.chain_id is None and plan.is_for_other_hosts:
+        plan = replace(plan, chain_id=derive_chain_id(secrets.token_bytes()))
     kinds = {
         config.get("executor.kind", "auto") for config in plan.node_settings.values()
     }

@@ -261,14 +261,19 @@ def _fetch_candidate_status(arguments: argparse.Namespace) -> Any:
 
 
 def _why_candidate_is_not_ready(arguments: argparse.Namespace) -> str:
-    """Return why the candidate's node is not ready to sign, or "" if it is ready."""
+    """Return why the candidate's node is not ready to sign, or "" if it is ready.
+    Raises ExecutorUnavailable, which waiting would not cure.
+    """
+    from chandlery.node.chain.genesis import load_genesis
     from chandlery.node.chain.validators import quorum
+    from chandlery.node.execution.select import check_executor_suits_validator
 
     try:
         status = _fetch_candidate_status(arguments)
     except NoResponseError as error:
         return f"the node in {arguments.node} does not answer ({error})"
-    if not status.get("consensus", {}).get("can_sign", True):
+    check_executor_suits_validator(status["executor"], load_genesis(arguments.node))
+    if not status["consensus"]["can_sign"]:
         return f"the node cannot sign yet, because {status['consensus']['signing']}"
     # `--rpc` may be the candidate's own node, so its peers' heights count too.
     height = call(arguments.rpc, "qbft_status")["head"]["height"]

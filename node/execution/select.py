@@ -241,6 +241,23 @@ def _lacks_block_number_offset() -> bool:
     return "number_ahead" not in signature
 
 
+def check_executor_suits_validator(name: str, genesis: Genesis) -> None:
+    """Raise ExecutorUnavailable if a validator of this network may not use the executor
+    `name`. On py-evm, gas does not bound a transaction's time, so that anyone who has
+    an account could stall the other operators' chain cheaply.
+    """
+    if genesis.is_agreed and name.startswith("pyevm"):
+        remedy = (
+            'set [executor] kind = "native"'
+            if find_spec(NATIVE_MODULE_NAME)
+            else rust_extension_install_hint()
+        )
+        raise ExecutorUnavailable(
+            "a validator of a network from `genesis agree` needs the native executor, "
+            f"because one cheap transaction can stall py-evm: {remedy}"
+        )
+
+
 def slow_executor_hint(kind: str) -> str:
     """Return a hint on how to install the fast Rust executor, or "" if no hint is
     needed.

@@ -34,6 +34,7 @@ from chandlery.node.chain.block import Block
 from chandlery.node.chain.genesis import (
     ConsensusConfig,
     Genesis,
+    derive_chain_id,
     load_genesis,
     make_genesis,
     save_genesis,
@@ -300,15 +301,19 @@ def parse_founders(words: Iterable[str]) -> list[FoundingValidator]:
 def build_founding_genesis(
     founders: Sequence[FoundingValidator],
     timestamp: int,
-    chain_id: int,
+    chain_id: int | None,
     funded: Mapping[Address, int],
     consensus: ConsensusConfig,
 ) -> Genesis:
     """Return the genesis of a new network whose validators are `founders`.
 
     `funded` maps accounts to their initial balances in wei. Each founder also gets a
-    balance, to pay the fees of votes on the validator set. Raises GenesisError.
+    balance, to pay the fees of votes on the validator set. Without `chain_id`, the id
+    is derived from the rest of the genesis. Raises GenesisError.
     """
+    if chain_id is None:
+        draft = build_founding_genesis(founders, timestamp, 0, funded, consensus)
+        chain_id = derive_chain_id(draft.digest)
     voters = {founder.address: INITIAL_NODE_BALANCE_WEI for founder in founders}
     return make_genesis(
         chain_id=chain_id,

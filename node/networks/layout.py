@@ -38,6 +38,7 @@ from chandlery.common.user_files import (
     write_private_file,
 )
 from chandlery.node.chain.genesis import (
+    LOCAL_CHAIN_ID,
     MAX_GENESIS_FILE_BYTES,
     NEW_NETWORK_CONSENSUS_CONFIG,
     ConsensusConfig,
@@ -52,7 +53,9 @@ from chandlery.node.config import (
     CONFIG_SECTION_CLASSES,
     ConfigError,
     MetricsConfig,
+    PublicRpcConfig,
     check_config_is_complete,
+    is_loopback_host,
     load_config,
 )
 from chandlery.node.networks.creation import creating_network, is_free_for_network
@@ -96,7 +99,7 @@ class NetworkPlan:
     """The options of `chandlery init`. A port of 0 selects free ports."""
 
     validators: int = 4
-    chain_id: int = 7101
+    chain_id: int = LOCAL_CHAIN_ID
     host: str = "127.0.0.1"
     rpc_port: int = 8545
     p2p_port: int = 30301
@@ -119,6 +122,17 @@ class NetworkPlan:
     def node_names(self) -> list[str]:
         """The names of the validators, and then those of the followers."""
         return [f"node{n + 1}" for n in range(self.validators + self.followers)]
+
+    @property
+    def is_for_other_hosts(self) -> bool:
+        """Whether a node accepts peers or clients from other machines."""
+        hosts = []
+        for name in self.node_names:
+            settings = {**self.settings, **self.node_settings.get(name, {})}
+            hosts += [settings.get(key, self.host) for key in ("p2p.host", "rpc.host")]
+            if settings.get("public.port"):
+                hosts.append(settings.get("public.host", PublicRpcConfig().host))
+        return not all(map(is_loopback_host, hosts))
 
 
 @dataclass(frozen=True, slots=True)

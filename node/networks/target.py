@@ -20,7 +20,7 @@ from chandlery.common.user_files import (
     write_with_backup,
 )
 from chandlery.node.chain.genesis import load_genesis
-from chandlery.node.config import NodeConfig, load_config
+from chandlery.node.config import NodeConfig, is_loopback_host, load_config
 from chandlery.node.networks.layout import (
     NetworkError,
     describe_durability,
@@ -33,7 +33,7 @@ from chandlery.node.networks.manifests import (
     service_name,
 )
 from chandlery.node.primitives.types import hex_data
-from chandlery.node.rpc.access import HostAllowlist, is_ip_literal, is_loopback_host
+from chandlery.node.rpc.access import HostAllowlist, is_ip_literal
 from chandlery.node.storage.keystore import read_node_key_address
 
 DEPLOYMENT_TOPOLOGY_NAME = "from manifests"

@@ -19,7 +19,7 @@ from typing import Any
 from aiohttp import web
 
 from chandlery.common.documents import UnreadableInputError, read_json
-from chandlery.node.config import PublicRpcConfig, RpcConfig
+from chandlery.node.config import PublicRpcConfig, RpcConfig, is_loopback_host
 from chandlery.node.rpc.errors import UNAUTHORIZED
 from chandlery.node.rpc.http import error_response
 from chandlery.node.rpc.params import truncate_for_error
@@ -385,18 +385,12 @@ def _reject_encrypted_key() -> str:
 
 RPC_PATHS = ("/", "/ws")
 MIN_TOKEN_CHARACTERS = 16
-LOOPBACK_HOSTS = ("127.0.0.1", "localhost", "::1")
 
 
 class BearerTokenTooShort(Exception):
     """The configured bearer token is so short that it could be guessed."""
 
     exit_code = 2
-
-
-def is_loopback_host(host: str) -> bool:
-    """Return whether a listening address is reachable only from this machine."""
-    return host in LOOPBACK_HOSTS
 
 
 class BearerTokenAuth:

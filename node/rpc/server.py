@@ -22,7 +22,7 @@ from chandlery.common.ports import (
     describe_bind_error,
     listen_dual_stack,
 )
-from chandlery.node.config import RpcConfig
+from chandlery.node.config import RpcConfig, is_loopback_host
 from chandlery.node.rpc.access import (
     RPC_PATHS,
     BearerTokenAuth,
@@ -31,7 +31,6 @@ from chandlery.node.rpc.access import (
     OriginPolicy,
     TrustedProxies,
     is_ip_literal,
-    is_loopback_host,
 )
 from chandlery.node.rpc.chain import Chain
 from chandlery.node.rpc.dispatch import Dispatcher

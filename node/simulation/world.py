@@ -21,6 +21,7 @@ from chandlery.node.chain.genesis import (
     Genesis,
     make_genesis,
 )
+from chandlery.node.chain.hardforks import ForkActivation
 from chandlery.node.chain.validators import MessageCode, SigningDomain
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.driver.ports import StorageFailed, WireMessage
@@ -109,14 +110,16 @@ def simulation_consensus_config(
     `calibrated_timeout_ms`, or else a configuration with frequent blocks.
 
     In the latter, networks of even size get the block timing of new networks, and the
-    others get the one that earlier releases wrote.
+    others get that of `genesis agree`. The simulated ledger follows Prague's rules.
     """
+    prague = (ForkActivation(0, "prague"),)
     if calibrated_timeout_ms:
         return replace(
             NEW_NETWORK_CONSENSUS_CONFIG,
             round_timeout_ms=calibrated_timeout_ms,
             build_time_ms=calibrated_timeout_ms // 4,
             gas_limit=CALIBRATED_GAS_LIMIT,
+            fork_schedule=prague,
         )
     timing = ConsensusConfig() if size % 2 else NEW_NETWORK_CONSENSUS_CONFIG
     return ConsensusConfig(
@@ -126,6 +129,7 @@ def simulation_consensus_config(
         round_timeout_ms=1_000,
         min_validators=size,
         max_block_bytes=32_768,
+        fork_schedule=prague,
     )
 
 

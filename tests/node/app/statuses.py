@@ -4,11 +4,11 @@ from copy import deepcopy
 from typing import Any
 
 from chandlery.node.chain.changes import ChainSettingsChange
-from chandlery.node.chain.genesis import ConsensusConfig
+from tests.node.execution.local_chain import PRAGUE
 
 MEMBERS = ("0xaa", "0xbb", "0xcc", "0xdd")
 OWN = MEMBERS[0]
-SETTINGS = ChainSettingsChange.from_consensus_config(ConsensusConfig(), 10).to_json()
+SETTINGS = ChainSettingsChange.from_consensus_config(PRAGUE, 10).to_json()
 LATER = {**SETTINGS, "gas_limit": 60_000_000, "height": 50}
 
 

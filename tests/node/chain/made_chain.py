@@ -16,7 +16,7 @@ from chandlery.node.chain.block import (
     derive_prev_randao,
     encode_receipt,
 )
-from chandlery.node.chain.genesis import ConsensusConfig, make_genesis
+from chandlery.node.chain.genesis import make_genesis
 from chandlery.node.chain.proofs import (
     ORDER_PLACED_EVENT_SIGNATURE,
     ORDER_STATUS_EVENT_SIGNATURE,
@@ -33,6 +33,7 @@ from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.trie import ordered_trie_root
 from chandlery.node.primitives.types import Address, Hash32
+from tests.node.execution.local_chain import PRAGUE
 
 T = TypeVar("T")
 SHOP = Address(b"\x5e" * 20)
@@ -76,7 +77,7 @@ class MadeChain:
             chain_id=7_101,
             validators=[key.address for key in keys],
             balances={BUYER: 10**18},
-            consensus=ConsensusConfig(),
+            consensus=PRAGUE,
             timestamp=1_700_000_000,
         )
         self._keys = list(keys)

@@ -32,16 +32,15 @@ from chandlery.node.chain.contracts import (
     settings_contract_code,
     settings_contract_initcode,
 )
-from chandlery.node.chain.genesis import ConsensusConfig
 from chandlery.node.chain.hardforks import ForkActivation, Hardfork
 from chandlery.node.execution.executor import Call
 from chandlery.node.execution.pyevm import PyEvmExecutor
 from chandlery.node.primitives.keccak import keccak256
-from tests.node.execution.local_chain import LocalChain, genesis_for
+from tests.node.execution.local_chain import PRAGUE, LocalChain, genesis_for
 from tests.node.execution.signing import Draft, address_of
 
 MEMBERS = ("v1", "v2", "v3", "v4")
-CONSENSUS = ConsensusConfig()
+CONSENSUS = PRAGUE
 LATER = ChainSettingsChange.from_consensus_config(CONSENSUS, 40)._replace(
     gas_limit=60_000_000
 )

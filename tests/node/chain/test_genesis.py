@@ -41,6 +41,7 @@ from chandlery.node.primitives.trie import EMPTY_TRIE_ROOT
 from chandlery.node.primitives.types import Address, Hash32
 from tests.node.chain.made_chain import FIRST, KEYS, RECORD, MadeChain, continued_chain
 from tests.node.chain.test_proofs import certified, change
+from tests.node.execution.local_chain import PRAGUE
 
 MEMBERS = [Address(bytes([n]) * 20) for n in (1, 2, 3, 4)]
 RICH = Address(b"\x77" * 20)
@@ -81,7 +82,7 @@ def test_optional_setting_left_at_its_default_does_not_change_the_genesis_hash()
 ):
     assert "allow_unprotected_txs" not in GENESIS.to_json()["config"]["qbft"]
     first = "f8ec11469ac9f801156c13f20d0993fbafd80618e47890d45dae664b4bd529db"
-    assert keccak256(ConsensusConfig().canonical_json()).hex() == first
+    assert keccak256(PRAGUE.canonical_json()).hex() == first
     allowing = replace(GENESIS, consensus=ConsensusConfig(allow_unprotected_txs=True))
     assert allowing.digest != GENESIS.digest
     assert parse_genesis(json.dumps(allowing.to_json())) == allowing

@@ -7,11 +7,13 @@ from typing import Any
 import pytest
 
 from chandlery.common.jsonrpc import NoResponseError
+from chandlery.node.chain.genesis import save_genesis
 from chandlery.node.cli import validators
 from chandlery.node.cli.main import main
 from chandlery.node.networks import voting
 from chandlery.node.networks.founding import create_node
 from chandlery.node.primitives.keccak import keccak256
+from tests.node.execution.local_chain import genesis_for
 
 THERE = "http://there.example:8545"
 LOST_LOG = {"can_sign": False, "signing": "its safety log was lost"}
@@ -20,13 +22,19 @@ LOST_LOG = {"can_sign": False, "signing": "its safety log was lost"}
 @pytest.fixture
 def node(tmp_path: Path) -> Path:
     (tmp_path / "node.toml").write_text("[rpc]\nport = 8600\n")
+    save_genesis(tmp_path, genesis_for())
     return tmp_path
 
 
 def status(height: int, reached: int, others: int = 4) -> dict[str, Any]:
     """Return the status that the candidate's node reports."""
     rows = [{"self": False, "connected": at < reached} for at in range(others)]
-    return {"head": {"height": height}, "validators": rows}
+    return {
+        "head": {"height": height},
+        "validators": rows,
+        "executor": "pyevm",
+        "consensus": {"can_sign": True},
+    }
 
 
 @pytest.mark.parametrize(

@@ -17,6 +17,7 @@ from eth_account import Account
 from eth_utils.address import to_checksum_address
 
 from chandlery.node.chain.genesis import ConsensusConfig, Genesis, make_genesis
+from chandlery.node.chain.hardforks import ForkActivation
 from chandlery.node.chain.validators import Secp256k1Verifier, SigningDomain
 from chandlery.node.consensus import codec
 from chandlery.node.consensus.messages import (
@@ -64,6 +65,8 @@ FAST = ConsensusConfig(
     round_timeout_ms=600,
     # A slow machine must not close a block early.
     build_time_ms=1_000 * DEADLINE_S,
+    # Prague admits transactions that are heavy enough to exceed a time budget.
+    fork_schedule=(ForkActivation(0, "prague"),),
 )
 SETTINGS = DriverSettings(
     request_timeout_ms=100,

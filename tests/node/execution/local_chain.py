@@ -11,6 +11,7 @@ from chandlery.node.chain.block import (
     derive_prev_randao,
 )
 from chandlery.node.chain.genesis import ConsensusConfig, Genesis, make_genesis
+from chandlery.node.chain.hardforks import ForkActivation
 from chandlery.node.execution.executor import (
     BlockEnv,
     BuildLimits,
@@ -27,6 +28,7 @@ WORDS = ("alice", "bob", "carol", "dave")
 PURSE = 10**24
 GENESIS_TIME = 1_700_000_000
 LIMITS = BuildLimits(max_gas=30_000_000, max_bytes=1_000_000, timeout_ms=60_000)
+PRAGUE = ConsensusConfig(fork_schedule=(ForkActivation(0, "prague"),))
 
 
 def genesis_for(
@@ -39,7 +41,7 @@ def genesis_for(
         CHAIN_ID,
         [address_of(word) for word in validators],
         {address_of(word): PURSE for word in {*words, *validators}},
-        consensus or ConsensusConfig(),
+        consensus or PRAGUE,
         GENESIS_TIME,
     )
 

@@ -19,7 +19,7 @@ from chandlery.node.config import RpcConfig
 from chandlery.node.gateway.gateway import Gateway
 from chandlery.node.networks.layout import read_node_directory
 from tests.commands import called
-from tools.cluster import Cluster, run_chandlery
+from tools.cluster import Cluster, network_init_arguments, run_chandlery
 
 START_S, CHANGE_S = 60.0, 120.0
 GAS_LIMIT, PERIOD_MS = 25_000_000, 1_500
@@ -61,6 +61,8 @@ class Buyers:
 
 @pytest.fixture
 def network(tmp_path: Path) -> Iterator[Cluster]:
+    options = network_init_arguments(tmp_path / "net", 4, 7_102)
+    run_chandlery("init", *options, "--hardfork", "prague")
     made = Cluster(tmp_path / "net", chain_id=7_102)
     yield made
     made.stop_all_nodes()

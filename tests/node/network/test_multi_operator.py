@@ -144,14 +144,14 @@ def found(founders: list[Friend]) -> tuple[str, str]:
     """Found a chain and wait for its first block. Return the peer lines and the genesis
     hash.
     """
+    pytest.importorskip("chandlery_native", reason="no native executor")
     lines = "".join(friend.make() for friend in founders)
     at = int(time.time()) + 5
     hashes = set()
     for friend in founders:
         (friend.folder / "lines.txt").write_text(lines)
         words = shlex.split(
-            f"genesis agree {friend.folder}/lines.txt --time {at} --open "
-            "--hardfork osaka"
+            f"genesis agree {friend.folder}/lines.txt --time {at} --open"
         )
         hashes.add(friend.run(*words, "--node", str(friend.node)).splitlines()[0])
         friend.start("start", str(friend.node))

@@ -79,6 +79,7 @@ def run_for_good(computer: Computer) -> None:
 
 def found(founders: Sequence[Computer]) -> list[str]:
     """Found a network and return the founders' peer lines."""
+    pytest.importorskip("chandlery_native", reason="no native executor")
     lines = [
         each.run(f"chandlery node new me --address {each.name}.example:30301").strip()
         for each in founders

@@ -110,10 +110,11 @@ def test_genesis_hash_is_the_same_for_any_order_of_the_initial_validators(
         ),
     ],
 )
-def test_same_validators_and_options_give_the_genesis_hash_of_earlier_releases(
+def test_genesis_of_an_existing_prague_network_can_be_derived_again(
     capsys: pytest.CaptureFixture[str], options: tuple[object, ...], released_hash: str
 ) -> None:
     founders = (f"{A}@a.example:30303", f"{B}@b.example:30303")
+    options += ("--hardfork", "prague", "--chain-id", 7101)
     words = (*founders, "--time", "2026-01-31T18:00Z", *options, "--json")
     answer = json.loads(run(capsys, "genesis", "agree", *words))
     assert answer["genesis_hash"] == "0x" + released_hash
@@ -126,22 +127,24 @@ def test_changing_the_genesis_time_or_a_chain_option_changes_the_genesis_hash(
     (tmp_path / "me/node.toml").write_text(
         '# mine\n[rpc]\nport = 8600 # free\n[p2p]\naddress = "127.0.0.1:30301"\n'
     )
-    seen = set()
+    seen, chain_ids = set(), set()
     for options in (
         ("--time", T),
         ("--time", "2027-01-31T18:00+01:00"),
         ("--time", T, "--open"),
         ("--time", T, "--chain-id", 9),
-        ("--time", T, "--hardfork", "osaka"),
+        ("--time", T, "--hardfork", "prague"),
         ("--time", T, "--empty-block-period-ms", 9_000),
     ):
         words = (*lines, mine.peer_line, *options, "--node", tmp_path / "me", "--json")
         answer = json.loads(run(capsys, "genesis", "agree", *words))
         seen.add(answer["genesis_hash"])
+        chain_ids.add(answer["chain_id"])
         assert load_genesis(tmp_path / "me").digest.hex() == answer["genesis_hash"][2:]
-    assert len(seen) == 6
+    assert len(seen) == len(chain_ids) == 6
+    assert all(2 * chain_id + 36 < 2**32 for chain_id in chain_ids)
     path = tmp_path / "me/genesis.json"
-    path.write_text(path.read_text().replace('"chainId": 7101', '"chainId": 7102'))
+    path.write_text(path.read_text().replace('"chainId": 1', '"chainId": 2'))
     with pytest.raises(GenesisError, match="the file was edited"):
         load_genesis(tmp_path / "me")
     settings = (tmp_path / "me/node.toml").read_text()

@@ -16,6 +16,7 @@ from chandlery.node.networks.founding import FoundingValidator, build_founding_g
 from chandlery.node.networks.layout import NetworkPlan, create_network
 from tests.commands import called
 from tests.common.wording import mentions
+from tests.node.execution.local_chain import PRAGUE
 
 DEVELOPER = b"\x34" * 20
 SECRET = "5e" * 32
@@ -32,9 +33,7 @@ def test_predeploys_have_the_code_that_the_transactions_in_their_eips_deploy():
 
 def test_founders_derive_the_same_genesis_hash_as_with_earlier_releases():
     founders = [FoundingValidator(b"\x11" * 20, "a:1")]
-    genesis = build_founding_genesis(
-        founders, 1_800_000_000, 7101, {}, ConsensusConfig()
-    )
+    genesis = build_founding_genesis(founders, 1_800_000_000, 7101, {}, PRAGUE)
     assert (
         genesis.digest.hex()
         == "3f5a858138960b3cde31330bec73f488a2f19c1695c0ed8e3879f1c7e5de5a6e"

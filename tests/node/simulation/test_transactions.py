@@ -81,7 +81,8 @@ def test_payment_that_is_sent_once_survives_a_long_one_way_outage(size):
 def test_simulated_real_timers_are_those_of_a_new_network():
     speed = ExecutorCalibration("native", 1e9)
     real = speed.tune_gas_limit_and_timeouts(NEW_NETWORK_CONSENSUS_CONFIG, 1)
-    assert simulation_consensus_config(1, real.round_timeout_ms) == real
+    simulated = simulation_consensus_config(1, real.round_timeout_ms)
+    assert replace(simulated, fork_schedule=real.fork_schedule) == real
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 4, 7])

@@ -7,7 +7,6 @@ import msgpack
 import pytest
 
 from chandlery.node.chain.changes import MIN_WIRE_VERSION_BY_FORK, ChainSettingsChange
-from chandlery.node.chain.genesis import ConsensusConfig
 from chandlery.node.chain.hardforks import Hardfork
 from chandlery.node.chain.validators import Secp256k1Verifier
 from chandlery.node.consensus.codec import WIRE_VERSION
@@ -34,6 +33,7 @@ from chandlery.node.transport.handshake import (
 )
 from chandlery.node.transport.limits import NONCE_LIFETIME_MS
 from chandlery.node.transport.settings import DialTarget
+from tests.node.execution.local_chain import PRAGUE
 from tests.node.transport.loopback import KEYS, STATUS, genesis_of, loopback
 
 IDENTITY = ChainIdentity.from_genesis(genesis_of(KEYS[:2]))
@@ -287,7 +287,7 @@ def test_advertised_protocol_version_identifies_the_supported_hardfork() -> None
         == LATEST_WIRE_VERSION
         >= max(MIN_WIRE_VERSION_BY_FORK.values())
     )
-    change = ChainSettingsChange.from_consensus_config(ConsensusConfig(), 50)
+    change = ChainSettingsChange.from_consensus_config(PRAGUE, 50)
     for fork in (Hardfork.PRAGUE, Hardfork.OSAKA):
         told = parse_wire_version(
             USER_AGENT_FORMAT.format(advertised_wire_version(fork))
