@@ -26,8 +26,6 @@ import json
 import subprocess
 import tempfile
 import time
-import urllib.error
-import urllib.request
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -77,6 +75,7 @@ from chandlery.central_baseline.servers.patroni import (
 )
 from chandlery.central_baseline.servers.postgres import SUPERUSER
 from chandlery.common.documents import UnreadableInputError, did_you_mean_hint
+from chandlery.common.http_client import fetch
 from chandlery.common.processes.children import ControlRequestError
 from chandlery.common.processes.control import (
     request_over_new_connection,
@@ -499,26 +498,21 @@ def _post_to_admin_api(
             f"nothing is running in {folder}: start it with 'chandlery central up'"
         )
     layout.require_builtin_shop()
-    request = urllib.request.Request(
-        f"{admin_config['urls'][0]}{path}",
-        json.dumps(body).encode(),
-        {
-            "Content-Type": "application/json",
-            "Authorization": f"Bearer {admin_config['token']}",
-        },
-    )
-    # The request has the admin token, so it must not go to the user's HTTP proxy.
-    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     try:
-        with opener.open(request, timeout=ADMIN_API_TIMEOUT_S) as reply:
-            reply_body: dict[str, Any] = json.load(reply)
-    except urllib.error.HTTPError as error:
-        error_body = json.load(error)["error"]
-        if error_body["reason"] == "invalid_account":
-            raise _UnknownAccountError from None
-        raise CentralError(f"the shop refused: {error_body['message']}") from None
+        response = fetch(
+            f"{admin_config['urls'][0]}{path}",
+            json.dumps(body).encode(),
+            timeout_s=ADMIN_API_TIMEOUT_S,
+            token=admin_config["token"],
+            allow_proxy=False,  # A proxy would see the admin token.
+        )
     except OSError as error:
         raise CentralError(f"the shop does not answer: {error}") from None
+    reply_body: dict[str, Any] = json.loads(response.body)
+    if not response.is_success:
+        if reply_body["error"]["reason"] == "invalid_account":
+            raise _UnknownAccountError
+        raise CentralError(f"the shop refused: {reply_body['error']['message']}")
     return reply_body
 
 

@@ -1,22 +1,8 @@
-"""Validates the node URLs that users type, and sends HTTP requests to them.
+"""Validates and formats the URLs and hosts that users type."""
 
-    request = build_json_request(parse_endpoint_url(text), body)
-    with open_url(request, timeout_s=10) as answer:
-
-urllib would treat `user:password@` as part of the host. This module turns it into an
-Authorization header (Basic, RFC 7617), which is not forwarded on redirects.
-
-A proxy from `http_proxy` or `all_proxy` cannot reach this machine's loopback interface,
-and usually cannot reach private addresses. Such hosts are therefore contacted directly,
-regardless of `no_proxy`. Other URLs use the proxy settings of the environment.
-"""
-
-import base64
 import ipaddress
 import re
-import urllib.request
-from typing import Any
-from urllib.parse import unquote, urlsplit
+from urllib.parse import urlsplit
 
 from chandlery.common.documents import UnreadableInputError
 
@@ -35,7 +21,6 @@ localhost.
 # These top-level domains are reserved for private use (RFC 6761, RFC 6762, and ICANN's
 # `.internal`).
 _PRIVATE_DOMAIN_SUFFIXES = (".localhost", ".local", ".internal")
-_no_proxy_opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 _HOST_PORT_REGEX = r"(?:[\w.-]+|\[[0-9a-fA-F:.]+\])(?::[0-9]{1,5})?"
 _SCHEMELESS_URL_PATTERN = re.compile(rf"(?:[^\s/?#@]*@)?{_HOST_PORT_REGEX}(?:[/?]\S*)?")
 # Matches a plain host name with an optional port. Error messages may quote user input
@@ -112,20 +97,6 @@ def _is_schemeless_url(text: str) -> bool:
     return _SCHEMELESS_URL_PATTERN.fullmatch(text) is not None and port != 0
 
 
-def build_json_request(url: str, body: bytes | None = None) -> urllib.request.Request:
-    """Build a POST request with a JSON body, or a GET request if `body` is None."""
-    parts = urlsplit(url)
-    url_no_login = parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl()
-    request = urllib.request.Request(
-        url_no_login, body, {"Content-Type": "application/json"}
-    )
-    if parts.username is not None:
-        credentials = f"{unquote(parts.username)}:{unquote(parts.password or '')}"
-        value = f"Basic {base64.b64encode(credentials.encode()).decode()}"
-        request.add_unredirected_header("Authorization", value)
-    return request
-
-
 def is_private_host(url: str) -> bool:
     """Return True if the URL's host is this machine, a private address, or a name on a
     private network (such as a container name).
@@ -135,10 +106,3 @@ def is_private_host(url: str) -> bool:
         return not ipaddress.ip_address(host.partition("%")[0]).is_global
     except ValueError:
         return "." not in host or host.endswith(_PRIVATE_DOMAIN_SUFFIXES)
-
-
-def open_url(request: urllib.request.Request, timeout_s: float) -> Any:
-    """Call `urllib.request.urlopen`, bypassing proxies for local and private hosts."""
-    if is_private_host(request.full_url):
-        return _no_proxy_opener.open(request, timeout=timeout_s)
-    return urllib.request.urlopen(request, timeout=timeout_s)

@@ -8,9 +8,7 @@ connections has its own client.
 
 import json
 import os
-import urllib.error
 from http import HTTPStatus
-from http.client import HTTPException
 from typing import Any
 
 from chandlery.common.commands import CommandError, ExitCode
@@ -21,16 +19,18 @@ from chandlery.common.documents import (
 )
 from chandlery.common.endpoints import (
     NODE_URL_ENV_VAR,
-    build_json_request,
     is_private_host,
-    open_url,
     parse_endpoint_url,
+)
+from chandlery.common.http_client import (
+    MAX_RESPONSE_BYTES,
+    ResponseTooLargeError,
+    fetch,
 )
 from chandlery.common.redaction import redact_url
 from chandlery.common.rpc_limits import parse_retry_after_s
 
 REQUEST_TIMEOUT_S = 10.0
-MAX_RESPONSE_BYTES = 16 * 1024 * 1024
 RPC_TOKEN_ENV_VAR = "CHANDLERY_RPC_TOKEN"
 
 
@@ -101,39 +101,35 @@ def call(
     """
     body = {"jsonrpc": "2.0", "id": 1, "method": method, "params": list(params)}
     url = parse_endpoint_url(url)
-    request = build_json_request(url, json.dumps(body).encode())
-    if token := _auth_token_for_url(url) if token is None else token:
-        request.add_unredirected_header("Authorization", f"Bearer {token}")
     display_url = redact_url(url)
-    status = int(HTTPStatus.OK)
-    wait_s = None
     try:
-        with open_url(request, timeout_s) as response:
-            data = response.read(most_bytes + 1)
-    except urllib.error.HTTPError as error:
-        with error:
-            data = error.read(most_bytes + 1)
-        status = error.code
-        wait_s = parse_retry_after_s(error.headers.get("Retry-After", ""))
-        if status == HTTPStatus.UNAUTHORIZED:
-            token_hint = f"{display_url} requires a token: set {RPC_TOKEN_ENV_VAR}"
-            raise NoResponseError(
-                token_hint, ExitCode.USAGE_ERROR, status=error.code
-            ) from None
-        # Hosted nodes may send a JSON-RPC error together with an HTTP error status.
-        if b'"error"' not in data:
-            message = f"{display_url} answered {error.code} {error.reason}"
-            raise NoResponseError(
-                message, ExitCode.USAGE_ERROR, status=status, retry_after_s=wait_s
-            ) from None
-    except (urllib.error.URLError, HTTPException, OSError, ValueError) as error:
-        reason = str(getattr(error, "reason", error))
+        response = fetch(
+            url,
+            json.dumps(body).encode(),
+            timeout_s=timeout_s,
+            max_bytes=most_bytes,
+            token=_auth_token_for_url(url) if token is None else token,
+        )
+    except ResponseTooLargeError as error:
+        raise NoResponseError(f"{display_url}: {error}") from None
+    except OSError as error:
         raise NoResponseError(
-            f"no node answers at {display_url} ({reason}): is it running, and is this "
+            f"no node answers at {display_url} ({error}): is it running, and is this "
             "its JSON-RPC address? `chandlery network status DIR` lists them",
-            reason=reason,
+            reason=str(error),
         ) from None
-    reply = _parse_response(data, display_url, most_bytes, depth)
+    status = response.status
+    wait_s = parse_retry_after_s(response.headers.get("Retry-After", ""))
+    if status == HTTPStatus.UNAUTHORIZED:
+        token_hint = f"{display_url} requires a token: set {RPC_TOKEN_ENV_VAR}"
+        raise NoResponseError(token_hint, ExitCode.USAGE_ERROR, status=status)
+    # Hosted nodes may send a JSON-RPC error together with an HTTP error status.
+    if not response.is_success and b'"error"' not in response.body:
+        message = f"{display_url} answered {status} {response.reason}"
+        raise NoResponseError(
+            message, ExitCode.USAGE_ERROR, status=status, retry_after_s=wait_s
+        )
+    reply = _parse_response(response.body, display_url, depth)
     if not isinstance(reply, dict) or not reply.keys() & {"result", "error"}:
         raise NoResponseError(f"{display_url} does not speak JSON-RPC")
     if reply.get("error"):
@@ -146,11 +142,7 @@ def _auth_token_for_url(url: str) -> str | None:
     return os.environ.get(RPC_TOKEN_ENV_VAR) if is_token_target else None
 
 
-def _parse_response(data: bytes, display_url: str, max_bytes: int, depth: int) -> Any:
-    if len(data) > max_bytes:
-        raise NoResponseError(
-            f"the answer of {display_url} is larger than {max_bytes:,} bytes"
-        )
+def _parse_response(data: bytes, display_url: str, depth: int) -> Any:
     try:
         return parse_json(data, f"the answer of {display_url}", depth)
     except UnreadableInputError as error:

@@ -12,14 +12,14 @@ import hashlib
 import json
 from collections.abc import Mapping
 from contextlib import suppress
-from http.client import HTTPException
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
 from chandlery.common.documents import UnreadableInputError
 from chandlery.common.durable_files import write_durably
-from chandlery.common.endpoints import build_json_request, open_url, parse_endpoint_url
+from chandlery.common.endpoints import parse_endpoint_url
+from chandlery.common.http_client import fetch
 from chandlery.common.node_urls import NODE_ARGUMENT_HELP
 from chandlery.common.pages import InlinedPage
 from chandlery.common.redaction import redact_url
@@ -132,13 +132,17 @@ def _node_allows_any_cors_origin(url: str) -> bool:
     if urlsplit(url).username is not None:
         # The URL contains credentials, which anyone with a copy of the page could read.
         return False
-    request = build_json_request(url, CORS_PROBE_REQUEST_BODY)
-    request.add_header("Origin", "null")
     try:
-        with open_url(request, CORS_PROBE_TIMEOUT_S) as response:
-            return response.headers.get("Access-Control-Allow-Origin") in ("*", "null")
-    except (HTTPException, OSError):
+        response = fetch(
+            url,
+            CORS_PROBE_REQUEST_BODY,
+            timeout_s=CORS_PROBE_TIMEOUT_S,
+            headers={"Origin": "null"},
+        )
+    except OSError:
         return False
+    allowed_origin = response.headers.get("Access-Control-Allow-Origin")
+    return response.is_success and allowed_origin in ("*", "null")
 
 
 def configure(parser: argparse.ArgumentParser) -> None:

@@ -5,13 +5,13 @@ a node with a log index, finding the events takes at most two requests.
 """
 
 from collections.abc import Iterator
-from http.client import HTTPException
 from typing import Any
 
 from eth_utils.address import to_canonical_address
 
 from chandlery.common.documents import parse_json
-from chandlery.common.endpoints import build_json_request, open_url, parse_endpoint_url
+from chandlery.common.endpoints import parse_endpoint_url
+from chandlery.common.http_client import fetch
 from chandlery.common.redaction import redact_url
 from chandlery.shop_contract.artifact import (
     ORDER_STATUS_BY_INDEX,
@@ -74,13 +74,10 @@ def fetch_shop_config(endpoint: str) -> dict[str, Any]:
     """
     url = f"{parse_endpoint_url(endpoint).rstrip('/')}/shop/static/config.json"
     try:
-        with open_url(build_json_request(url), timeout_s=10) as response:
-            config = parse_json(
-                response.read(MAX_STOREFRONT_CONFIG_BYTES), redact_url(url)
-            )
-            shop: dict[str, Any] = config["shop"]
-            return {**shop, "address": str(shop["address"])}
-    except (HTTPException, OSError, ValueError, LookupError, TypeError):
+        response = fetch(url, timeout_s=10, max_bytes=MAX_STOREFRONT_CONFIG_BYTES)
+        shop: dict[str, Any] = parse_json(response.body, redact_url(url))["shop"]
+        return {**shop, "address": str(shop["address"])}
+    except (OSError, ValueError, LookupError, TypeError):
         raise ShopError(
             f"{redact_url(endpoint)} knows of no shop; give its contract with --shop "
             "ADDRESS",

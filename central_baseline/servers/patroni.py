@@ -20,7 +20,6 @@ Source: Patroni 4.1 documentation, "YAML configuration", "Replication modes", "R
 """
 
 import asyncio
-import base64
 import json
 import logging
 import re
@@ -29,9 +28,9 @@ import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from http import HTTPStatus
-from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote
 
 import aiohttp
 
@@ -58,6 +57,8 @@ from chandlery.central_baseline.servers.postgres import (
     base_postgres_settings,
 )
 from chandlery.common.documents import UnreadableInputError, parse_json
+from chandlery.common.endpoints import format_host_port
+from chandlery.common.http_client import fetch
 from chandlery.common.install_info import PYTHON_MODULE_COMMAND
 from chandlery.common.log_files import LogTail
 from chandlery.common.processes.children import Command, ProcessStartError
@@ -207,22 +208,17 @@ def send_config_change_to_node(
     host: str, port: int, token: str, settings: Mapping[str, Any]
 ) -> None:
     """Change the dynamic configuration through one node's REST API. Raises OSError."""
-    credentials = f"{REST_API_USER}:{token}".encode()
-    headers = {"Authorization": f"Basic {base64.b64encode(credentials).decode()}"}
-    connection = HTTPConnection(host, port, timeout=CONFIG_PATCH_TIMEOUT_S)
-    try:
-        body = json.dumps(settings)
-        connection.request("PATCH", "/config", body, headers)
-        reply = connection.getresponse()
-        reply_text = reply.read().decode(errors="replace")
-    except HTTPException as error:
-        raise OSError(f"Patroni at {host}:{port} does not answer: {error}") from error
-    finally:
-        connection.close()
-    if reply.status != HTTPStatus.OK:
-        raise OSError(
-            f"Patroni at {host}:{port} refused its settings: {reply_text[:200]}"
-        )
+    address = format_host_port(host, port)
+    response = fetch(
+        f"http://{REST_API_USER}:{quote(token, safe='')}@{address}/config",
+        json.dumps(settings).encode(),
+        timeout_s=CONFIG_PATCH_TIMEOUT_S,
+        method="PATCH",
+        allow_proxy=False,
+    )
+    if not response.is_success:
+        reason = response.body.decode(errors="replace")[:200]
+        raise OSError(f"Patroni at {address} refused its settings: {reason}")
 
 
 class PatroniServer(ThirdPartyServer):

@@ -361,23 +361,18 @@ def _fetch_shop_config(node_url: str) -> dict[str, Any] | None:
 
 
 def _download_with_size_limit(url: str, max_bytes: int) -> bytes:
-    from chandlery.common.endpoints import (
-        build_json_request,
-        open_url,
-        parse_endpoint_url,
-    )
+    from chandlery.common.endpoints import parse_endpoint_url
+    from chandlery.common.http_client import fetch
     from chandlery.common.redaction import redact_url
 
     url = parse_endpoint_url(url)
     try:
-        with open_url(build_json_request(url), REQUEST_TIMEOUT_S) as response:
-            body: bytes = response.read(max_bytes + 1)
+        response = fetch(url, timeout_s=REQUEST_TIMEOUT_S, max_bytes=max_bytes)
     except OSError as error:
-        reason = getattr(error, "reason", error)
-        raise CommandError(f"{redact_url(url)} cannot be read: {reason}") from None
-    if len(body) > max_bytes:
-        raise CommandError(f"{redact_url(url)} is larger than {max_bytes:,} bytes")
-    return body
+        raise CommandError(f"{redact_url(url)} cannot be read: {error}") from None
+    if not response.is_success:
+        raise CommandError(f"{redact_url(url)} cannot be read: {response.reason}")
+    return response.body
 
 
 def _confirm_genesis(

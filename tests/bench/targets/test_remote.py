@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from chandlery.bench.targets.processes import find_chandlery_executable
-from chandlery.common.endpoints import build_json_request, open_url
+from chandlery.common.http_client import fetch
 from chandlery.common.jsonrpc import NoResponseError, call
 from chandlery.common.ports import find_free_ports
 from chandlery.common.timing import wait_until
@@ -111,8 +111,7 @@ def provider(
         query = calls[0]["params"][0] if calls[0]["method"] == "eth_getLogs" else None
         if query and int(query["toBlock"], 16) - int(query["fromBlock"], 16) > 4:
             return 200, b'{"id":0,"error":{"code":-32005,"message":"limit exceeded"}}'
-        with open_url(build_json_request(url, body), 60) as answer:
-            return 200, answer.read()
+        return 200, fetch(url, body, timeout_s=60).body
 
     class Handler(BaseHTTPRequestHandler):
         def log_message(self, *_: object) -> None:
