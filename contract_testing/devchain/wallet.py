@@ -1,18 +1,10 @@
 """The JSON-RPC methods that sign and send with the dev chain's accounts."""
 
 import asyncio
-import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-import orjson
-
-from chandlery.common.documents import (
-    MAX_NESTING_DEPTH,
-    exceeds_nesting_depth,
-    parse_json,
-)
 from chandlery.contract_testing.devchain.blobs import Sidecar
 from chandlery.contract_testing.devchain.chain import MiningChain
 from chandlery.contract_testing.devchain.fees import fill_transaction_with_fees
@@ -42,217 +34,6 @@ from chandlery.node.rpc.signing import (
     encode_signed_transaction,
     signing_payload,
 )
-
-MAX_TYPED_DATA_CHARACTERS = 1_000_000
-MAX_TYPED_DATA_VALUES = 100_000
-MAX_TYPE_DEFINITION_BYTES = 65_536
-EIP712_DOMAIN_TYPE_NAME = "EIP712Domain"
-EIP712_DOMAIN_FIELD_TYPES = {
-    "name": "string",
-    "version": "string",
-    "chainId": "uint256",
-    "verifyingContract": "address",
-    "salt": "bytes32",
-}
-"""The standard EIP712Domain fields, used when a request does not define the type."""
-STRINGS_PARSED_AS_FALSE = ("", "0", "false", "False")
-
-_ARRAY_TYPE_PATTERN = re.compile(r"(.+)\[(\d*)\]", re.DOTALL)
-_INT_OR_BYTES_TYPE_PATTERN = re.compile(r"(uint|int|bytes)([1-9]\d{0,2})?")
-_NUMBER_PATTERN = re.compile(r"-?[0-9]+|0[xX][0-9a-fA-F]+")
-_ADDRESS_PATTERN = re.compile(r"0[xX][0-9a-fA-F]{40}")
-_HEX_PATTERN = re.compile(r"0[xX]([0-9a-fA-F]*)")
-
-Eip712StructFields = list[tuple[str, str]]
-"""The fields of a struct type, as (name, type) pairs."""
-
-
-def typed_data_digest(document: object) -> Hash32:
-    """Return the EIP-712 digest of typed data, given as an object or as JSON text.
-
-    Types and values are untrusted and may be recursive, so they are limited by
-    MAX_NESTING_DEPTH, MAX_TYPED_DATA_VALUES and MAX_TYPE_DEFINITION_BYTES. Values are
-    accepted in the forms that wallets use: numbers also as strings, and bytes also as
-    text or a number. Floating-point numbers are rejected, because JSON may have rounded
-    them and the signature would be for another amount. Raises ValueError.
-    """
-    if isinstance(document, str):
-        if len(document) > MAX_TYPED_DATA_CHARACTERS:
-            raise ValueError(
-                f"its text has over {MAX_TYPED_DATA_CHARACTERS:,} characters"
-            )
-        document = parse_json(document, "its text")
-    if not isinstance(document, dict):
-        raise ValueError(
-            "it is not an object with types, primaryType, domain and message"
-        )
-    if exceeds_nesting_depth(document, MAX_NESTING_DEPTH):
-        raise ValueError(
-            f"it is nested too deeply: at most {MAX_NESTING_DEPTH} levels are read"
-        )
-    domain = document.get("domain") or {}
-    primary_type = document.get("primaryType")
-    encoder = _TypedDataEncoder(_parse_types(document, domain))
-    preimage = b"\x19\x01" + encoder.hash_struct(EIP712_DOMAIN_TYPE_NAME, domain)
-    if primary_type != EIP712_DOMAIN_TYPE_NAME:
-        preimage += encoder.hash_struct(primary_type, document.get("message"))
-    return keccak256(preimage)
-
-
-def _parse_types(
-    document: Mapping[str, Any], domain: object
-) -> dict[str, Eip712StructFields]:
-    declared_types = document.get("types")
-    try:
-        if len(orjson.dumps(declared_types)) > MAX_TYPE_DEFINITION_BYTES:
-            raise ValueError(f"its types have over {MAX_TYPE_DEFINITION_BYTES:,} bytes")
-        types = {
-            name: [(str(field["name"]), str(field["type"])) for field in fields]
-            for name, fields in declared_types.items()  # type: ignore[union-attr]
-        }
-    except (AttributeError, KeyError, TypeError):
-        raise ValueError("its types are not lists of {name, type}") from None
-    if EIP712_DOMAIN_TYPE_NAME not in types and isinstance(domain, dict):
-        types[EIP712_DOMAIN_TYPE_NAME] = [
-            pair for pair in EIP712_DOMAIN_FIELD_TYPES.items() if pair[0] in domain
-        ]
-    return types
-
-
-class _TypedDataEncoder:
-    """Encodes and hashes values of the given EIP-712 types."""
-
-    def __init__(self, types: dict[str, Eip712StructFields]) -> None:
-        self._types = types
-        self._type_hashes: dict[str, bytes] = {}
-        self._remaining_value_budget = MAX_TYPED_DATA_VALUES
-
-    def hash_struct(self, name: Any, value: object) -> bytes:
-        """Return EIP-712's hashStruct of `value`, ignoring fields not in its type."""
-        if not isinstance(name, str) or name not in self._types:
-            raise ValueError("its primaryType is not one of its types")
-        if not isinstance(value, dict):
-            raise ValueError(
-                f"a value of the type {_truncate_for_error_message(name)} "
-                "is not an object"
-            )
-        encoded_fields = [
-            self._encode_value(
-                kind,
-                value.get(field),
-                f"{_truncate_for_error_message(name)}.{_truncate_for_error_message(field)}",
-            )
-            for field, kind in self._types[name]
-        ]
-        return keccak256(self._type_hash(name) + b"".join(encoded_fields))
-
-    def _encode_value(self, kind: str, value: Any, field_path: str) -> bytes:
-        self._remaining_value_budget -= 1
-        if self._remaining_value_budget < 0:
-            raise ValueError(f"it has more than {MAX_TYPED_DATA_VALUES:,} values")
-        array = _ARRAY_TYPE_PATTERN.fullmatch(kind)
-        if array is not None:
-            if not isinstance(value, list) or int(array[2] or len(value)) != len(value):
-                raise ValueError(f"{field_path} is not a list of the type's length")
-            return keccak256(
-                b"".join(self._encode_value(array[1], v, field_path) for v in value)
-            )
-        if kind in self._types:
-            return bytes(32) if value is None else self.hash_struct(kind, value)
-        if value is None:
-            raise ValueError(f"{field_path} has no value")
-        return _encode_eip712_primitive(kind, value, field_path)
-
-    def _type_hash(self, name: str) -> bytes:
-        """Return EIP-712's typeHash of a struct type. The hash also covers the
-        definitions of all struct types that it refers to, sorted by name.
-        """
-        cached = self._type_hashes.get(name)
-        if cached is None:
-            referenced = {name}
-            stack = [name]
-            while stack:
-                fields = self._types[stack.pop()]
-                field_types = {kind.partition("[")[0] for _, kind in fields}
-                new_types = (field_types & self._types.keys()) - referenced
-                referenced |= new_types
-                stack += new_types
-            order = [name, *sorted(referenced - {name})]
-            text = "".join(map(self._struct_type_definition, order))
-            cached = self._type_hashes[name] = keccak256(text.encode())
-        return cached
-
-    def _struct_type_definition(self, name: str) -> str:
-        return f"{name}({','.join(f'{kind} {key}' for key, kind in self._types[name])})"
-
-
-def _encode_eip712_primitive(kind: str, value: Any, field_path: str) -> bytes:
-    """Return the 32-byte encoding of a value that is neither struct nor array."""
-    if kind == "bool":
-        return (value not in STRINGS_PARSED_AS_FALSE and bool(value)).to_bytes(
-            32, "big"
-        )
-    if kind == "string":
-        text = (
-            value.encode()
-            if isinstance(value, str)
-            else _eip712_value_to_bytes(value, field_path)
-        )
-        return keccak256(text)
-    if kind == "address":
-        if not isinstance(value, str) or not _ADDRESS_PATTERN.fullmatch(value):
-            raise ValueError(f"{field_path} is not an address")
-        return bytes.fromhex(value[2:]).rjust(32, b"\0")
-    match = _INT_OR_BYTES_TYPE_PATTERN.fullmatch(kind)
-    if match is None:
-        raise ValueError(
-            f"{field_path} has the type {_truncate_for_error_message(kind)}, "
-            "which is not defined"
-        )
-    name = match[1]
-    size = int(match[2] or 0)
-    if name == "bytes":
-        raw = _eip712_value_to_bytes(value, field_path)
-        if not size:
-            return keccak256(raw)
-        if len(raw) > size or size > 32:
-            raise ValueError(f"{field_path} does not fit into {kind}")
-        return raw.ljust(32, b"\0")
-    return _encode_eip712_integer(name == "int", size or 256, value, field_path)
-
-
-def _encode_eip712_integer(
-    is_signed: bool, bits: int, value: Any, field_path: str
-) -> bytes:
-    if isinstance(value, str) and len(value) < 100 and _NUMBER_PATTERN.fullmatch(value):
-        value = int(value, 16 if value[:2] in ("0x", "0X") else 10)
-    if not isinstance(value, int) or isinstance(value, bool):
-        raise ValueError(
-            f"{field_path} is not a whole number; pass large numbers as strings"
-        )
-    minimum, end = (-1 << bits - 1, 1 << bits - 1) if is_signed else (0, 1 << bits)
-    if bits > 256 or bits % 8 or not minimum <= value < end:
-        raise ValueError(
-            f"{field_path} does not fit into {'int' if is_signed else 'uint'}{bits}"
-        )
-    return value.to_bytes(32, "big", signed=is_signed)
-
-
-def _eip712_value_to_bytes(value: Any, field_path: str) -> bytes:
-    if isinstance(value, int) and value >= 0:
-        return value.to_bytes(max(1, (value.bit_length() + 7) // 8), "big")
-    if not isinstance(value, str):
-        raise ValueError(f"{field_path} is not a string")
-    digits = _HEX_PATTERN.fullmatch(value)
-    if digits is None:
-        return value.encode()
-    return bytes.fromhex(digits[1].rjust(len(digits[1]) + len(digits[1]) % 2, "0"))
-
-
-def _truncate_for_error_message(name: str) -> str:
-    """Truncate a name for an error message."""
-    return name if len(name) <= 40 else name[:40] + "..."
-
 
 TransactionEncoder = Callable[[Transaction, Address], bytes]
 """A function that takes a transaction and its sender, and returns the raw bytes to
@@ -411,6 +192,8 @@ class WalletMethods:
         Numbers above 64 bits must be strings. The data may have 64 KiB of type
         definitions, and a million characters in total.
         """
+        from chandlery.contract_testing.devchain.typed_data import typed_data_digest
+
         params = Params(raw, 2)
         key = self._private_key_for(params.address(0))
         try:

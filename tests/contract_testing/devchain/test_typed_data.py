@@ -1,13 +1,12 @@
 """Tests of EIP-712 digests, compared with eth_account where it supports the input."""
 
 import json
-from random import Random
 from typing import Any
 
 import pytest
 from eth_account._utils.encode_typed_data.encoding_and_hashing import hash_struct
 
-from chandlery.contract_testing.devchain.wallet import typed_data_digest
+from chandlery.contract_testing.devchain.typed_data import typed_data_digest
 from chandlery.node.primitives.keccak import keccak256
 
 WALLET = "0xCD2a3d9F938E13CD947Ec05AbC7FE734Df8DD826"
@@ -37,6 +36,11 @@ DOMAIN = {
 COW = {"name": "Cow", "wallet": WALLET}
 BOB = {"name": "Bob", "wallet": "0xbBbBBBBbbBBBbbbBbbBbbbbBBbBbbbbBbBbbBBbB"}
 MAIL = {"from": COW, "to": BOB, "contents": "Hello, Bob!"}
+LARGE_TYPES = {
+    **TYPES,
+    "Only": [{"name": "value", "type": "Person[]"}],
+    "x" * 60_000: [],
+}
 
 
 def document(**changes: Any) -> dict[str, Any]:
@@ -91,33 +95,21 @@ def test_eip_712_digest_of_a_recursive_struct_matches_eth_account() -> None:
     assert typed_data_digest(data) == expected(data)
 
 
-@pytest.mark.parametrize("seed", range(40))
-def test_eip_712_digest_of_random_field_values_matches_eth_account(seed: int) -> None:
-    random = Random(seed)
-    bits = 8 * random.randint(1, 32)
-    size = random.randint(1, 32)
-    number = random.getrandbits(bits)
-    raw = "0x" + random.randbytes(size).hex()
-    kind, value = random.choice(
-        [
-            (f"uint{bits}", number),
-            (f"uint{bits}", str(number)),
-            (f"uint{bits}", hex(number)),
-            (f"int{bits}", -(number >> 1)),
-            (f"int{bits}", str(-(number >> 1))),
-            (f"bytes{size}", raw),
-            (f"bytes{size}", "a" * random.randint(1, size)),
-            ("bytes", raw),
-            ("bytes", "text"),
-            ("bool", random.choice([True, False, "False", "0", 1, 0])),
-            ("string", random.choice(["", "Grüße", "0x12"])),
-            ("address", WALLET),
-        ]
+@pytest.mark.parametrize(
+    ("kind", "value", "other_form"),
+    [
+        ("uint256", 255, "255"),
+        ("uint256", 255, "0xff"),
+        ("int8[2]", [-1, 2], ["-1", "2"]),
+        ("bytes", "0x6869", "hi"),
+        ("bool", False, "false"),
+        ("address", WALLET, WALLET.replace("D", "d", 1)),
+    ],
+)
+def test_forms_of_one_value_have_the_same_digest(kind, value, other_form) -> None:
+    assert typed_data_digest(with_type(kind, other_form)) == expected(
+        with_type(kind, value)
     )
-    for _ in range(random.randint(0, 2)):
-        kind, value = kind + random.choice(["[]", "[2]"]), [value, value]
-    data = with_type(kind, value)
-    assert typed_data_digest(data) == expected(data)
 
 
 @pytest.mark.parametrize(
@@ -135,18 +127,24 @@ def test_eip_712_digest_of_random_field_values_matches_eth_account(seed: int) ->
         (document(types={"Mail": [5]}), "not lists of"),
         (document(types={"x" * 70_000: []}), "over 65,536 bytes"),
         (document(primaryType=None), "not one of its types"),
-        (document(message=None), "type Mail is not an object"),
+        (document(message=None), "message is not an object"),
         (document(message={"from": COW, "to": BOB}), "Mail.contents has no value"),
-        (with_type("uint8", 256), "Only.value does not fit into uint8"),
-        (with_type("int8", 128), "does not fit into int8"),
-        (with_type("uint7", 1), "does not fit into uint7"),
+        (with_type("uint8", 256), "encoded in 8 bits"),
+        (with_type("int8", 128), "encoded in 8 bits"),
+        (with_type("uint7", 1), "No definition of type `uint7`"),
         (with_type("uint256", 1.5e30), "large numbers as strings"),
-        (with_type("uint256", True), "not a whole number"),
-        (with_type("bytes2", "0x112233"), "does not fit into bytes2"),
+        (with_type("uint256", True), "True.* cannot be encoded"),
+        (with_type("bytes2", "0x112233"), "exceeds total byte size"),
         (with_type("bytes", []), "not a string"),
-        (with_type("address", "0x11"), "not an address"),
+        (with_type("address", "0x11"), "cannot be encoded by AddressEncoder"),
         (with_type("uint8[2]", [1]), "not a list of the type's length"),
-        (with_type("Nobody", 1), "which is not defined"),
+        (with_type("Nobody", 1), "No definition of type `Nobody`"),
+        (with_type("bytes", -1), "is negative"),
+        (with_type("Person", 1), "type Person is not an object"),
+        (
+            with_type("Person[]", [COW] * 30_000) | {"types": LARGE_TYPES},
+            "too many structs",
+        ),
         (with_type("bool[]", [True] * 100_001), "more than 100,000 values"),
     ],
 )
