@@ -11,6 +11,10 @@ from pathlib import Path
 from typing import Any
 
 from chandlery.common.commands import CommandError
+from chandlery.contract_testing.devchain.fork_settings import (
+    ForkSettings,
+    split_url_and_block,
+)
 from chandlery.node.chain.hardforks import HARDFORKS, MAX_CODE_BYTES, Hardfork
 from chandlery.node.cli.arguments import (
     check_option_in_range,
@@ -19,7 +23,6 @@ from chandlery.node.cli.arguments import (
     non_empty_arguments_by_name,
 )
 from chandlery.node.networks.mnemonic import normalize_mnemonic
-from chandlery.node.upstream.settings import ForkSettings, split_url_and_block
 
 ETHER = 10**18
 MAX_INT64 = 2**63 - 1

@@ -118,7 +118,7 @@ signatures on blocks prove nothing.
 
 
 class NonFetchingExecutor(Protocol):
-    """The methods of `fork.LazyForkExecutor` that run work without network I/O."""
+    """The methods of `LazyForkExecutor` that run work without network I/O."""
 
     def try_without_fetch(
         self, work: Callable[[], ResultT]

@@ -20,6 +20,11 @@ from chandlery.contract_testing.devchain.dump import (
     merge_dump,
     parse_state_dump,
 )
+from chandlery.contract_testing.devchain.fork_settings import (
+    ForkSettings,
+    InvalidForkSettings,
+    parse_fork_url,
+)
 from chandlery.contract_testing.devchain.history import Snapshots
 from chandlery.contract_testing.devchain.token_storage import override_for_getter
 from chandlery.contract_testing.devchain.wallet import WalletMethods
@@ -46,11 +51,6 @@ from chandlery.node.rpc.params import (
     parse_hex_bytes,
     parse_quantity,
     parse_storage_word,
-)
-from chandlery.node.upstream.settings import (
-    ForkSettings,
-    InvalidForkSettings,
-    parse_fork_url,
 )
 
 MAX_TIMESTAMP = 2**43

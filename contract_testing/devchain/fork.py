@@ -6,7 +6,10 @@ from functools import partial
 from typing import TYPE_CHECKING, cast
 
 from chandlery.contract_testing.devchain.blocks import ChainStartingPoint
+from chandlery.contract_testing.devchain.fork_client import ForkClient
+from chandlery.contract_testing.devchain.fork_executor import LazyForkExecutor
 from chandlery.contract_testing.devchain.fork_origin import UpstreamChain
+from chandlery.contract_testing.devchain.fork_settings import ForkSettings
 from chandlery.node.chain.genesis import Genesis
 from chandlery.node.chain.hardforks import Hardfork
 from chandlery.node.execution.executor import (
@@ -14,13 +17,6 @@ from chandlery.node.execution.executor import (
 )
 from chandlery.node.execution.select import open_forked_executor
 from chandlery.node.primitives.types import Address
-from chandlery.node.upstream.client import (
-    UpstreamRpcClient,
-)
-from chandlery.node.upstream.settings import ForkSettings
-from chandlery.node.upstream.state import (
-    LazyForkExecutor,
-)
 
 if TYPE_CHECKING:
     from chandlery.node.execution.dev import (
@@ -52,7 +48,7 @@ async def open_fork(
     `block.number` as contracts see it; it defaults to the upstream chain's offset.
     Raises RemoteChainError, InvalidForkSettings or ExecutorUnavailable.
     """
-    client = UpstreamRpcClient(settings)
+    client = ForkClient(settings)
     work = partial(
         _open_fork_with_client,
         client,
@@ -70,7 +66,7 @@ async def open_fork(
 
 
 def _open_fork_with_client(
-    client: UpstreamRpcClient,
+    client: ForkClient,
     kind: str,
     make_genesis: GenesisFactory,
     accounts: Mapping[Address, int],

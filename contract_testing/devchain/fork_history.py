@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any
 
 from chandlery.contract_testing.devchain.chain import MiningChain
+from chandlery.contract_testing.devchain.fork_executor import LazyForkExecutor
 from chandlery.contract_testing.devchain.fork_origin import UpstreamChain
 from chandlery.node.execution.dev import RemoteChainError
 from chandlery.node.rpc.dispatch import Dispatcher, RpcMethodHandler
@@ -19,7 +20,6 @@ from chandlery.node.rpc.methods.logs import MAX_FILTERS
 from chandlery.node.rpc.methods.tracing import pagination_slice
 from chandlery.node.rpc.params import BlockId, parse_block_id, parse_quantity
 from chandlery.node.upstream.client import RpcFailure
-from chandlery.node.upstream.state import LazyForkExecutor
 
 UpstreamRequestSender = Callable[[str, list[Any]], Awaitable[Any]]
 """A function that sends one request to the upstream node and returns its result."""

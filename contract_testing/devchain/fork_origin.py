@@ -1,7 +1,7 @@
 """The upstream (origin) chain of a fork: the forked block, its state and its history.
 
     settings = ForkSettings("http://127.0.0.1:8545", block=7)
-    origin = UpstreamChain.open(UpstreamRpcClient(settings))
+    origin = UpstreamChain.open(ForkClient(settings))
     known = origin.fetch_missing_state(missing)
 
 Responses about the forked block and earlier blocks are cached on disk, so that the next
@@ -23,6 +23,10 @@ import orjson
 from chandlery.common.documents import user_cache_subfolder
 from chandlery.common.ethereum import rlp
 from chandlery.contract_testing.devchain.blocks import SealedBlock
+from chandlery.contract_testing.devchain.fork_client import (
+    ForkClient,
+    has_local_server_restarted,
+)
 from chandlery.contract_testing.devchain.history import remine_block
 from chandlery.node.chain.block import Header
 from chandlery.node.chain.hardforks import Hardfork
@@ -48,8 +52,6 @@ from chandlery.node.upstream.client import (
     NodeUnreachable,
     RpcFailure,
     RpcRequest,
-    UpstreamRpcClient,
-    has_local_server_restarted,
 )
 
 CACHE_SCHEMA_SQL = """
@@ -385,7 +387,7 @@ used to test whether the upstream chain supports that opcode.
 class UpstreamChain:
     """The forked block with its state and history. Create it with `open`."""
 
-    def __init__(self, client: UpstreamRpcClient, cache: ForkCache) -> None:
+    def __init__(self, client: ForkClient, cache: ForkCache) -> None:
         self.client = client
         self._cache = cache
         self._is_block_hash_confirmed = False
@@ -396,7 +398,7 @@ class UpstreamChain:
         self.fork_block_header = header_from_json({"hash": "0x" + "00" * 32})
 
     @classmethod
-    def open(cls, client: UpstreamRpcClient) -> "UpstreamChain":
+    def open(cls, client: ForkClient) -> "UpstreamChain":
         """Look up the block to fork and return its chain. Raises RemoteChainError."""
         settings = client.settings
         cache = ForkCache(cache_file_path(settings.url) if settings.caches else None)

@@ -24,6 +24,10 @@ from chandlery.contract_testing.devchain.blocks import (
     genesis_with_block_number,
 )
 from chandlery.contract_testing.devchain.chain import MiningChain
+from chandlery.contract_testing.devchain.fork_settings import (
+    ForkSettings,
+    InvalidForkSettings,
+)
 from chandlery.node.chain.block import Block
 from chandlery.node.chain.genesis import Genesis, GenesisError, parse_genesis
 from chandlery.node.chain.hardforks import HARDFORKS
@@ -34,7 +38,6 @@ from chandlery.node.execution.executor import (
 )
 from chandlery.node.primitives.types import Address, address_from_bytes
 from chandlery.node.rpc.params import MAX_UINT64
-from chandlery.node.upstream.settings import ForkSettings, InvalidForkSettings
 
 JOURNAL_FILE_NAME = "devchain.jsonl"
 HAS_CHAIN_MARKER = "has-chain"

@@ -55,6 +55,7 @@ from chandlery.contract_testing.devchain.compat import (
 )
 from chandlery.contract_testing.devchain.dump import MAX_COMPRESSED_DUMP_BYTES
 from chandlery.contract_testing.devchain.fees import EthCallHandlersWithFees
+from chandlery.contract_testing.devchain.fork_settings import ForkSettings
 from chandlery.contract_testing.devchain.hardhat_errors import HardhatFailureReporter
 from chandlery.contract_testing.devchain.hardhat_traces import add_hardhat_traces
 from chandlery.contract_testing.devchain.history import Snapshots
@@ -86,7 +87,6 @@ from chandlery.node.execution.select import open_dev_executor
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.rpc.methods.tracing import TracingMethods
 from chandlery.node.rpc.service import RpcService
-from chandlery.node.upstream.settings import ForkSettings
 
 DEFAULT_CHAIN_ID = 31_337
 ETH_CONFIG_METHOD = "eth_config"

@@ -797,7 +797,9 @@ def group_fork_settings(settings: dict[str, Any]) -> dict[str, Any]:
     }
     if not fork_options:
         return settings
-    from chandlery.node.upstream.settings import fork_settings_from_kwargs
+    from chandlery.contract_testing.devchain.fork_settings import (
+        fork_settings_from_kwargs,
+    )
 
     rest = {k: v for k, v in settings.items() if not k.startswith(FORK_SETTING_PREFIX)}
     return {

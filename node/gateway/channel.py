@@ -6,14 +6,13 @@ request.
 
 import asyncio
 from collections import deque
-from collections.abc import Mapping
 from itertools import count
 from typing import Any
 
 import aiohttp
 import orjson
 
-from chandlery.node.upstream.client import NodeUnreachable, UpstreamRpcClient
+from chandlery.node.upstream.client import UpstreamClient
 
 MAX_QUEUED_NOTIFICATIONS = 16
 """Older notifications are dropped, because their blocks can be fetched."""
@@ -117,26 +116,23 @@ class WebSocketChannel:
         return self._notifications.popleft()
 
 
-class ChannelRpcClient(UpstreamRpcClient):
+class ChannelRpcClient(UpstreamClient):
     """Sends requests for CHANNEL_METHODS over `channel` while that works, and all other
     requests over HTTP.
     """
 
     channel: WebSocketChannel | None = None
 
-    async def _exchange(self, request: Any) -> tuple[int, Any, Mapping[str, str]]:
+    async def _exchange(self, request: Any) -> tuple[int, Any, float | None]:
         rows = request if isinstance(request, list) else [request]
         channel = self.channel
         if channel is not None and all(r["method"] in CHANNEL_METHODS for r in rows):
-            timeout_s = self.settings.timeout_ms / 1000
             try:
-                async with asyncio.timeout(timeout_s):
-                    return 200, await channel.exchange(request), {}
+                async with asyncio.timeout(self.timeout_s):
+                    return 200, await channel.exchange(request), None
             except TimeoutError:
                 self.channel = None
-                raise NodeUnreachable(
-                    f"{self.masked_url} does not answer within {timeout_s:g} s"
-                ) from None
+                raise self._timeout_error() from None
             except (aiohttp.ClientError, OSError):
                 self.channel = None
         return await super()._exchange(request)

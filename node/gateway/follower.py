@@ -91,7 +91,7 @@ class BlockFollower:
         """Process a node's announcements until its connection fails, or until one of
         them cannot be verified.
         """
-        url = node.client.settings.url
+        url = node.client.url
         try:
             async with aiohttp.ClientSession(
                 timeout=aiohttp.ClientTimeout(SUBSCRIBE_TIMEOUT_S),

@@ -29,11 +29,9 @@ from chandlery.node.execution.dev import RemoteChainError
 from chandlery.node.gateway.channel import ChannelRpcClient
 from chandlery.node.rpc.errors import PRUNED_HISTORY_ERROR_CODE
 from chandlery.node.upstream.client import (
-    BlockNotYetAvailable,
     RpcFailure,
     RpcRequest,
 )
-from chandlery.node.upstream.settings import ForkSettings
 
 ResultT = TypeVar("ResultT")
 RpcBatchSender = Callable[[Sequence[RpcRequest]], list[Any]]
@@ -89,8 +87,7 @@ class UpstreamNode:
     """The connection to one node, and what is known about the node's behaviour."""
 
     def __init__(self, url: str, loop: asyncio.AbstractEventLoop) -> None:
-        settings = ForkSettings(url, timeout_ms=REQUEST_TIMEOUT_MS, retries=0)
-        self.client = ChannelRpcClient(settings, loop)
+        self.client = ChannelRpcClient(url, REQUEST_TIMEOUT_MS / 1000)
         self.masked_url = self.client.masked_url
         self.height = 0
         """The unverified number of the node's latest block."""
@@ -110,8 +107,8 @@ class UpstreamNode:
         began_s = time.monotonic()
         try:
             results = await self.client.request(requests)
-        except RemoteChainError as error:
-            self.is_unresponsive = not isinstance(error, BlockNotYetAvailable)
+        except RemoteChainError:
+            self.is_unresponsive = True
             raise
         self.is_unresponsive = False
         elapsed_s = time.monotonic() - began_s
@@ -500,7 +497,7 @@ class _Broadcast:
             self._deliver(None)
 
 
-_MISSING_DATA_ERRORS = (DataUnavailable, HistoryPruned, BlockNotYetAvailable)
+_MISSING_DATA_ERRORS = (DataUnavailable, HistoryPruned)
 _ATTEMPT_ERRORS = (DataUnavailable, RemoteChainError, *BAD_RESPONSE_ERRORS)
 
 

@@ -49,7 +49,7 @@ from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import ZERO_HASH, Address, Hash32
 from chandlery.node.upstream.client import RpcRequest
 from chandlery.node.upstream.state import (
-    LazyForkExecutor,
+    LazyExecutor,
     access_list_request,
     parse_access_lists,
 )
@@ -114,7 +114,7 @@ class VerifiedState:
         self._prefetched_calls: set[Hash32] = set()
         self._prefetches = SharedTasks[Hash32, None](self._nodes)
         self._executors_by_hardfork = dict[
-            Hardfork, LazyForkExecutor[VerifyingStateFetcher]
+            Hardfork, LazyExecutor[VerifyingStateFetcher]
         ]()
         """The EVM executors for this state, by hard fork. A second executor is needed
         if a new hard fork starts with the next block.
@@ -133,17 +133,17 @@ class VerifiedState:
 
     def _executor_for_hardfork(
         self, consensus: ConsensusConfig
-    ) -> "LazyForkExecutor[VerifyingStateFetcher]":
+    ) -> "LazyExecutor[VerifyingStateFetcher]":
         fork = consensus.initial_evm_rules.fork
         executor = self._executors_by_hardfork.get(fork)
         if executor is None:
             inner = self._chain.open_executor(self._header, consensus)
             executor = self._executors_by_hardfork.setdefault(
-                fork, LazyForkExecutor(inner, self._state_fetcher)
+                fork, LazyExecutor(inner, self._state_fetcher)
             )
         return executor
 
-    def _executor_at(self, height: int) -> "LazyForkExecutor[VerifyingStateFetcher]":
+    def _executor_at(self, height: int) -> "LazyExecutor[VerifyingStateFetcher]":
         state = cast("StateView", self)
         return self._executor_for_hardfork(
             self._chain.consensus_config_at_height(state, self._header.number, height)
@@ -181,7 +181,7 @@ class VerifiedState:
 
     async def _prefetch(
         self,
-        executor: "LazyForkExecutor[VerifyingStateFetcher]",
+        executor: "LazyExecutor[VerifyingStateFetcher]",
         calls: Sequence[Call],
         coinbase: Address,
     ) -> None:
@@ -192,7 +192,7 @@ class VerifiedState:
 
     async def _load_call_state(
         self,
-        executor: "LazyForkExecutor[VerifyingStateFetcher]",
+        executor: "LazyExecutor[VerifyingStateFetcher]",
         calls: Mapping[Hash32, Call],
         coinbase: Address,
         wanted: Sequence[Hash32],
@@ -312,7 +312,7 @@ def _verify_proof(root: Hash32, key: Hash32, proof: Iterable[bytes]) -> bytes:
 
 
 class VerifyingStateFetcher:
-    """Supplies one block's verified state to a `LazyForkExecutor`. Its methods block on
+    """Supplies one block's verified state to a `LazyExecutor`. Its methods block on
     network I/O, except for the coroutines, which run on the event loop.
     """
 

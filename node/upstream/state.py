@@ -13,12 +13,12 @@ tried on the event loop (`try_without_fetch`).
 """
 
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import count
 from typing import Any, Generic, Protocol, TypeVar, cast
 
-from chandlery.node.chain.block import Block, Header
+from chandlery.node.chain.block import Header
 from chandlery.node.chain.transaction import TxSummary, decode_transaction
 from chandlery.node.execution.dev import (
     FetchedRemoteState,
@@ -29,15 +29,11 @@ from chandlery.node.execution.dev import (
 from chandlery.node.execution.executor import (
     BEACON_ROOTS_CONTRACT,
     BLOCK_HASH_HISTORY_CONTRACT,
-    CONSOLIDATION_REQUEST_CONTRACT,
-    WITHDRAWAL_REQUEST_CONTRACT,
-    AccountOverride,
     AccountProof,
     BlockEnv,
     BuildLimits,
     BuiltBlock,
     Call,
-    ExecutionResult,
     StateView,
     WritableStateCopy,
 )
@@ -50,11 +46,6 @@ from chandlery.node.upstream.client import (
 
 ResultT = TypeVar("ResultT")
 
-EIP7685_REQUEST_CONTRACTS = (
-    WITHDRAWAL_REQUEST_CONTRACT,
-    CONSOLIDATION_REQUEST_CONTRACT,
-)
-EIP7685_CONTRACT_STORAGE_SLOTS = range(4)
 BLOCK_HISTORY_RING_BUFFER_SLOTS = 8_191
 RETRIES_BEFORE_STATE_PREFETCH = 2
 """The attempt, counted from 0, after which a call's state is prefetched.
@@ -75,7 +66,7 @@ node. The override is needed because the sender may have funds only on the local
 
 
 class RemoteStateSource(Protocol):
-    """Supplies another chain's state to a `LazyForkExecutor`."""
+    """Supplies another chain's state to a `LazyExecutor`."""
 
     @property
     def fork_block_number(self) -> int:
@@ -97,8 +88,8 @@ class RemoteStateSource(Protocol):
 SourceT = TypeVar("SourceT", bound=RemoteStateSource)
 
 
-class LazyForkExecutor(Generic[SourceT]):
-    """A `DevExecutor` that fetches missing state and retries.
+class LazyExecutor(Generic[SourceT]):
+    """An executor whose views fetch missing state and retry.
 
     Attributes that are not defined here are delegated to the inner executor.
     """
@@ -123,23 +114,6 @@ class LazyForkExecutor(Generic[SourceT]):
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._wrapped_executor, name)
-
-    def prefetch_accounts(self, accounts: Sequence[Address]) -> None:
-        """Fetch `accounts` and the system contracts. Blocks on network I/O."""
-        addresses = dict.fromkeys(
-            (
-                *accounts,
-                BEACON_ROOTS_CONTRACT,
-                BLOCK_HASH_HISTORY_CONTRACT,
-                *EIP7685_REQUEST_CONTRACTS,
-            )
-        )
-        slots = tuple(
-            (contract, slot)
-            for contract in EIP7685_REQUEST_CONTRACTS
-            for slot in EIP7685_CONTRACT_STORAGE_SLOTS
-        )
-        self._fetch_missing_state(MissingRemoteState(tuple(addresses), slots))
 
     def _fetch_missing_state(self, missing: MissingRemoteState) -> None:
         fetched = FetchedRemoteState()
@@ -279,68 +253,20 @@ class LazyForkExecutor(Generic[SourceT]):
         if not ring_slots.keys() <= self._fetched_slots:
             self.add_fetched_state(FetchedRemoteState(slots=ring_slots))
 
-    def build_without_fetch(
-        self, number: int, timestamp: int, build: Callable[[], BuiltBlock]
-    ) -> BuiltBlock | None:
-        """Build a block without fetching; return None if state is missing."""
-        self.prefill_system_contract_slots(number, timestamp)
-        inline_result = self.try_without_fetch(build, self._discard_built_block)
-        return inline_result[0] if inline_result else None
-
-    def _discard_built_block(self, built: BuiltBlock) -> None:
-        self._wrapped_executor.discard(built.execution_result.digest)
-
-    def build(
-        self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
-    ) -> BuiltBlock:
-        self.prefill_system_contract_slots(env.number, env.timestamp)
-        return self.run_and_fetch_missing_state(
-            lambda: self._wrapped_executor.build(parent, env, raws, limits),
-            lambda: self.transactions_to_calls(raws),
-            undo=self._discard_built_block,
-        )
-
-    def execute(self, block: bytes, time_ms: int | None = None) -> ExecutionResult:
-        decoded = Block.decode(block)
-        header = decoded.header
-        self.prefill_system_contract_slots(header.number, header.timestamp)
-        return self.run_and_fetch_missing_state(
-            lambda: self._wrapped_executor.execute(block, time_ms),
-            lambda: self.transactions_to_calls(decoded.transactions),
-            undo=lambda executed: self._wrapped_executor.discard(executed.digest),
-        )
-
     def view(self, digest: Hash32) -> StateView:
         return cast(
-            "StateView", LazyForkStateView(self, self._wrapped_executor.view(digest))
+            "StateView", LazyStateView(self, self._wrapped_executor.view(digest))
         )
 
     def close(self) -> None:
         self._wrapped_executor.close()
         self.upstream_chain.close()
 
-    def edit(self, changes: Mapping[Address, AccountOverride]) -> None:
-        view = self._wrapped_executor.view(self._wrapped_executor.head[1])
 
-        def fetch_old_values() -> None:
-            """Fetch the old account values, which are needed to undo the edit."""
-            view.accounts(list(changes))
-            for address, change in changes.items():
-                for slot in change.state_diff:
-                    view.slot(address, slot)
-
-        self.run_and_fetch_missing_state(fetch_old_values)
-        self._wrapped_executor.edit(changes)
-
-    def dump(self) -> Any:
-        """Return the accounts that have changed since the fork."""
-        return self.run_and_fetch_missing_state(self._wrapped_executor.dump)
-
-
-class LazyForkStateView:
+class LazyStateView:
     """A `StateView` whose reads and calls fetch missing state and retry."""
 
-    def __init__(self, executor: LazyForkExecutor[Any], inner: StateView) -> None:
+    def __init__(self, executor: LazyExecutor[Any], inner: StateView) -> None:
         self._executor = executor
         self._wrapped_view = inner
 
@@ -362,8 +288,8 @@ class LazyForkStateView:
             "a fork has no proofs of its own blocks, only of earlier ones"
         )
 
-    def scratch(self, env: BlockEnv) -> "LazyForkScratchState":
-        return LazyForkScratchState(self._executor, self._wrapped_view.scratch(env))
+    def scratch(self, env: BlockEnv) -> "LazyScratchState":
+        return LazyScratchState(self._executor, self._wrapped_view.scratch(env))
 
     def build(
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
@@ -373,19 +299,17 @@ class LazyForkStateView:
             lambda: self._wrapped_view.build(parent, env, raws, limits),
             lambda: self._executor.transactions_to_calls(raws),
         )
-        return built, cast("StateView", LazyForkStateView(self._executor, post_state))
+        return built, cast("StateView", LazyStateView(self._executor, post_state))
 
 
-class LazyForkScratchState:
+class LazyScratchState:
     """A temporary, writable copy of the state (`WritableStateCopy`) that fetches
     missing state from the upstream node and retries.
 
     Each attempt runs on its own copy, so an incomplete attempt leaves no changes.
     """
 
-    def __init__(
-        self, executor: LazyForkExecutor[Any], inner: WritableStateCopy
-    ) -> None:
+    def __init__(self, executor: LazyExecutor[Any], inner: WritableStateCopy) -> None:
         self._executor = executor
         self._wrapped_state = inner
         self.max_gas = inner.max_gas
@@ -407,8 +331,8 @@ class LazyForkScratchState:
         self._executor.prefill_system_contract_slots(env.number, env.timestamp)
         self.__getattr__("begin_block")(env, *others)
 
-    def copy(self) -> "LazyForkScratchState":
-        return LazyForkScratchState(self._executor, self._wrapped_state.copy())
+    def copy(self) -> "LazyScratchState":
+        return LazyScratchState(self._executor, self._wrapped_state.copy())
 
 
 def _extract_contract_calls(call_args: Sequence[Any]) -> list[Call]:

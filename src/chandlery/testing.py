@@ -29,6 +29,10 @@
 The pytest plugin provides fixtures for it (see docs/testing.md).
 """
 
+from chandlery.contract_testing.devchain.fork_settings import (
+    ForkSettings,
+    InvalidForkSettings,
+)
 from chandlery.contract_testing.devchain.history import CheckpointRestoreError
 from chandlery.contract_testing.devchain.node import DevSettings
 from chandlery.contract_testing.sources.source_map import SourcesError
@@ -59,7 +63,6 @@ from chandlery.contract_testing.testing.storage import (
     StorageStruct,
 )
 from chandlery.node.execution.dev import RemoteChainError
-from chandlery.node.upstream.settings import ForkSettings, InvalidForkSettings
 
 __all__ = [
     "Account",

@@ -22,7 +22,6 @@ from chandlery.node.gateway.nodes import UpstreamNodes
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Hash32, hex_data
 from chandlery.node.rpc.formats import header_json
-from chandlery.node.upstream.settings import ForkSettings
 from tests.node.chain.made_chain import BUYER, RECORD, MadeChain, continued_chain
 from tests.node.execution.signing import Draft
 
@@ -218,16 +217,9 @@ async def test_gateway_skips_an_unresponsive_upstream_node_until_it_recovers(
 ) -> None:
     monkeypatch.setattr(f"{NODES}.REQUEST_TIMEOUT_MS", 1_000)
     async with Server("well") as well, Server("silent") as silent:
-
-        def settings(url: str, **given: Any) -> ForkSettings:
-            """Return settings in which only the silent node can time out."""
-            if url == well.url:
-                given["timeout_ms"] = PATIENCE_S * 1_000
-            return ForkSettings(url, **given)
-
-        monkeypatch.setattr(f"{NODES}.ForkSettings", settings)
         well.speaks.set()
         nodes = UpstreamNodes([silent.url, well.url])
+        nodes.all[1].client.timeout_s = PATIENCE_S
 
         async def told() -> list[list[str]]:
             return await asyncio.to_thread(

@@ -10,10 +10,10 @@ from typing import Any, Self, cast
 from chandlery import qbft, testing, workload
 from chandlery.bench.harness import definition
 from chandlery.contract_testing.devchain.clock import AUTO_CLOCK_MODE
+from chandlery.contract_testing.devchain.fork_settings import ForkSettings
 from chandlery.contract_testing.devchain.node import DevSettings
 from chandlery.contract_testing.testing import plugin
 from chandlery.node.cli import main
-from chandlery.node.upstream.settings import ForkSettings
 from tools.reference.markdown import format_table
 from tools.reference.source import (
     FunctionDefNode,

@@ -7,9 +7,9 @@ import pytest
 from aiohttp import web
 from eth_account import Account
 
+from chandlery.contract_testing.devchain.fork_settings import ForkSettings
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.rpc.websocket import Subscriptions
-from chandlery.node.upstream.settings import ForkSettings
 from tests.contract_testing.devchain.asking import Asked, dev_chain
 
 AT, OTHER = "0x" + "77" * 20, "0x" + "78" * 20

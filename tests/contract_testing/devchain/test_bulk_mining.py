@@ -5,7 +5,7 @@ from itertools import pairwise
 import pytest
 
 from chandlery.contract_testing.devchain import chain as chain_module
-from chandlery.node.upstream.settings import ForkSettings
+from chandlery.contract_testing.devchain.fork_settings import ForkSettings
 from tests.contract_testing.devchain.asking import Asked, dev_chain
 
 AT = "0x" + "77" * 20

@@ -2,7 +2,7 @@
 
 import pytest
 
-from chandlery.node.upstream.settings import ForkSettings
+from chandlery.contract_testing.devchain.fork_settings import ForkSettings
 from tests.contract_testing.devchain.asking import Asker, dev_chain
 
 AT = "0x" + "77" * 20

@@ -4,7 +4,7 @@ import logging
 
 import pytest
 
-from chandlery.node.upstream.settings import ForkSettings
+from chandlery.contract_testing.devchain.fork_settings import ForkSettings
 from tests.contract_testing.devchain.asking import Asked, dev_chain
 from tests.contract_testing.devchain.door import Door
 

@@ -6,7 +6,10 @@ from typing import Any
 import pytest
 from aiohttp import web
 
-from chandlery.node.upstream.settings import ForkSettings, InvalidForkSettings
+from chandlery.contract_testing.devchain.fork_settings import (
+    ForkSettings,
+    InvalidForkSettings,
+)
 from tests.contract_testing.devchain.asking import ETHER, Asked, Asker, dev_chain
 from tests.contract_testing.devchain.door import Door
 from tests.node.execution.assembler import code, initcode

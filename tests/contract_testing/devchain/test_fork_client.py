@@ -15,10 +15,13 @@ import psutil
 import pytest
 from aiohttp import web
 
+from chandlery.contract_testing.devchain.fork_client import ForkClient
+from chandlery.contract_testing.devchain.fork_settings import (
+    ForkSettings,
+    InvalidForkSettings,
+)
 from chandlery.contract_testing.devchain.node import DevNode, DevSettings
 from chandlery.node.execution.dev import RemoteChainError
-from chandlery.node.upstream.client import UpstreamRpcClient
-from chandlery.node.upstream.settings import ForkSettings, InvalidForkSettings
 from tests.contract_testing.devchain import asking
 from tests.contract_testing.devchain.asking import Asked, Asker, dev_chain
 from tests.contract_testing.devchain.door import Answer, Door
@@ -299,13 +302,13 @@ async def test_upstream_error_data_is_kept_with_secrets_masked(
 ) -> None:
     error = {"code": 3, "message": "refused", "data": data}
     door.instead = lambda _: web.json_response({"id": 0, "error": error})
-    with closing(UpstreamRpcClient(quick(door))) as client:
+    with closing(ForkClient(quick(door))) as client:
         [failure] = await asyncio.to_thread(client.request_batch, [("eth_call", [])])
     assert failure.data == expected
 
 
 def parse_upstream_error(error, url="http://127.0.0.1:1", headers=()):
-    with closing(UpstreamRpcClient(ForkSettings(url, headers=headers))) as client:
+    with closing(ForkClient(ForkSettings(url, headers=headers))) as client:
         return client._parse_failure(error)
 
 
@@ -323,4 +326,5 @@ def test_revert_data_is_not_masked_if_it_contains_a_part_of_the_url():
 
 def test_rate_limit_is_recognized_if_a_header_shares_a_word_with_its_message():
     error = {"message": "too many requests"}
-    assert parse_upstream_error(error, headers=("X-Client: my requests",)).is_rate_limit
+    failure = parse_upstream_error(error, headers=("X-Client: my requests",))
+    assert failure.retry_after_s is not None

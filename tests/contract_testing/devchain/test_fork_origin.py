@@ -11,8 +11,11 @@ from eth_account import Account
 from eth_utils.address import to_checksum_address
 
 from chandlery.contract_testing.devchain.fork_origin import fork_cache_folder
+from chandlery.contract_testing.devchain.fork_settings import (
+    ForkSettings,
+    InvalidForkSettings,
+)
 from chandlery.node.execution.dev import RemoteChainError
-from chandlery.node.upstream.settings import ForkSettings, InvalidForkSettings
 from tests.contract_testing.devchain.asking import GWEI, Asked, Asker, dev_chain
 from tests.contract_testing.devchain.door import Door
 from tests.contract_testing.devchain.test_fork import (

@@ -22,14 +22,14 @@ from chandlery.contract_testing.devchain.accounts import (
     DEFAULT_MNEMONIC,
     derive_accounts,
 )
-from chandlery.contract_testing.devchain.validators import plan_validator_network
-from chandlery.node.chain.genesis import load_genesis
-from chandlery.node.networks.layout import create_network
-from chandlery.node.upstream.settings import (
+from chandlery.contract_testing.devchain.fork_settings import (
     ForkSettings,
     InvalidForkSettings,
     parse_fork_url,
 )
+from chandlery.contract_testing.devchain.validators import plan_validator_network
+from chandlery.node.chain.genesis import load_genesis
+from chandlery.node.networks.layout import create_network
 from chandlery.shop_contract.artifact import load_artifact
 from tests.commands import called
 from tests.secrets.marked import TEXTS, found_in

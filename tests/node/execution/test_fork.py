@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from chandlery.contract_testing.devchain.fork_executor import LazyForkExecutor
 from chandlery.contract_testing.devchain.fork_origin import (
     UpstreamChain,
     header_from_json,
@@ -21,7 +22,6 @@ from chandlery.node.execution.dev import (
 from chandlery.node.execution.executor import AccountOverride
 from chandlery.node.execution.select import open_dev_executor, open_forked_executor
 from chandlery.node.upstream.client import RpcFailure, RpcRequest
-from chandlery.node.upstream.state import LazyForkExecutor
 from tests.node.execution.dev_pair import (
     CONTRACTS,
     EVERYONE,

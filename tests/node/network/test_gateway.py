@@ -3,7 +3,7 @@
 import asyncio
 import json
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +24,6 @@ from chandlery.node.gateway.chain import VerifiedChain, parse_hex_data
 from chandlery.node.gateway.gateway import Gateway, GatewayChainAdapter
 from chandlery.node.gateway.nodes import UpstreamNodes
 from chandlery.node.rpc.params import BlockId
-from chandlery.node.upstream.client import RpcRequest, UpstreamRpcClient
 from tests.node.network.liar import Liar
 from tools.cluster import Cluster
 
@@ -179,17 +178,9 @@ def test_gateway_send_raw_transaction_sync_waits_for_the_receipt(
 def test_no_gateway_method_blocks_the_event_loop(
     cluster: Cluster, running: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Every method is called with each common kind of parameters."""
-    blocked_by: set[str] = set()
-    begin, method = UpstreamRpcClient.start_batch, "eth_getTransactionReceipt"
-
-    def watched(client: UpstreamRpcClient, questions: Sequence[RpcRequest]) -> Any:
-        if threading.current_thread() is running.thread:
-            blocked_by.add(method)
-            raise RemoteChainError("the liar could not answer: it shares the loop")
-        return begin(client, questions)
-
-    monkeypatch.setattr(UpstreamRpcClient, "start_batch", watched)
+    """Every method is called with each common kind of parameters. The fixture
+    `gateway_never_blocks_its_loop` reports a blocking call.
+    """
     # A cache hit would hide an upstream request.
     monkeypatch.setattr(gateway_module, "MAX_CACHED_STATES", 0)
     sender, node = cluster.accounts[4], cluster.web3_clients[1].eth
@@ -224,7 +215,6 @@ def test_no_gateway_method_blocks_the_event_loop(
             answer = running.w3.provider.make_request(RPCEndpoint(method), params)
             if "result" in answer:
                 answered.add(method)
-    assert not blocked_by
     assert methods - answered == set()
 
 

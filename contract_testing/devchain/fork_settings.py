@@ -133,7 +133,3 @@ def parse_fork_url(text: str) -> tuple[str, int | None]:
         )
     except UnreadableInputError as error:
         raise InvalidForkSettings(f"the URL to fork: {error}") from None
-
-
-# Earlier releases documented this name.
-ForkRefused = InvalidForkSettings
