@@ -191,12 +191,13 @@ class RpcConfig:
     """The private JSON-RPC port, which serves HTTP, WebSocket and the web pages."""
 
     host: Host = "127.0.0.1"
-    """The address to listen on."""
+    """The address to listen on. Any but a loopback address needs a `token`."""
     port: Port = 8545
     """The TCP port to listen on; 0 selects a free port."""
     token: Secret = field(default="", repr=False)
     """A secret of at least 16 characters. If it is set, every client must send
-    `Authorization: Bearer TOKEN`, or use the URL `http://token:TOKEN@HOST:PORT`.
+    `Authorization: Bearer TOKEN`, or use the URL `http://token:TOKEN@HOST:PORT`. If
+    node.toml has none and its `host` is not a loopback address, one is written into it.
     """
     allowed_hosts: StringList = ("localhost", "127.0.0.1", "[::1]")
     """The names that a request's Host header may have, as a defence against DNS
@@ -242,6 +243,11 @@ class RpcConfig:
     """The IP addresses or CIDR ranges of reverse proxies whose X-Forwarded-For header
     identifies the client.
     """
+
+    @property
+    def is_unprotected(self) -> bool:
+        """Whether other machines could use the port without a secret."""
+        return not (self.token or is_loopback_host(self.host))
 
 
 @dataclass(frozen=True, slots=True)

@@ -114,10 +114,14 @@ def _fork_banner_lines(settings: DevSettings) -> list[str]:
 
 def _token_banner_lines(settings: DevSettings) -> list[str]:
     """Return the banner line with the bearer token, if one is required."""
-    token = settings.rpc.token
-    if token and token == os.environ.get(RPC_TOKEN_ENV_VAR):
+    return [format_token_line(settings.rpc.token)] if settings.rpc.token else []
+
+
+def format_token_line(token: str) -> str:
+    """Return the banner line that shows a token, unless the user has chosen it."""
+    if token == os.environ.get(RPC_TOKEN_ENV_VAR):
         token = f"the value of {RPC_TOKEN_ENV_VAR}"
-    return [f"Token:     {token} (Authorization: Bearer TOKEN)"] if token else []
+    return f"Token:     {token} (Authorization: Bearer TOKEN)"
 
 
 def _format_slow_executor_hint(settings: DevSettings) -> str:

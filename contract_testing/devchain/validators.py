@@ -15,7 +15,9 @@ from chandlery.contract_testing.devchain.accounts import (
     DEFAULT_MNEMONIC,
     derive_accounts,
 )
+from chandlery.contract_testing.devchain.serving import format_token_line
 from chandlery.node.chain.genesis import NEW_NETWORK_CONSENSUS_CONFIG
+from chandlery.node.config import load_config
 from chandlery.node.networks.calibration import benchmark_executor
 from chandlery.node.networks.creation import is_free_for_network
 from chandlery.node.networks.layout import NetworkPlan, create_network, read_network
@@ -36,7 +38,11 @@ def run_network(plan: NetworkPlan, directory: Path | None) -> int:
         wait_for_abandoned_nodes(directory)
         if is_free_for_network(directory):
             create_network(directory, plan)
-        run_network_in_foreground(directory, read_network(directory), keep_alive=False)
+        nodes = read_network(directory)
+        # Like the dev chain, show a generated token: its folder may be a temporary one.
+        if token := load_config(nodes[0].directory).rpc.token:
+            print(format_token_line(token), flush=True)
+        run_network_in_foreground(directory, nodes, keep_alive=False)
     return 0
 
 

@@ -224,6 +224,7 @@ def run_node(config: NodeConfig, damage: DamageLog | None = None) -> int:
     tune_malloc()
     select_crypto_backend(config.executor.crypto)
     try:
+        _refuse_unprotected_rpc_port(config)
         check_file_access(config.directory)
         check_no_halt_marker(config.directory)
         damage = damage or DamageLog()
@@ -268,6 +269,16 @@ def run_node(config: NodeConfig, damage: DamageLog | None = None) -> int:
     finally:
         chown_to_directory_owner(config.directory)
     return 0
+
+
+def _refuse_unprotected_rpc_port(config: NodeConfig) -> None:
+    if config.rpc.is_unprotected:
+        raise ConfigError(
+            f"the private JSON-RPC port needs a token to listen on '{config.rpc.host}'"
+            f": set CHANDLERY_RPC_TOKEN, or [rpc] token in "
+            f"{config.directory / 'node.toml'}, to 16 or more random characters. For "
+            "clients without a token, use [public] port"
+        )
 
 
 @dataclass(frozen=True, slots=True)

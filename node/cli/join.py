@@ -16,7 +16,11 @@ from typing import TYPE_CHECKING, Any
 from chandlery.common.commands import CommandError
 from chandlery.common.durable_files import write_durably
 from chandlery.common.endpoints import local_url
-from chandlery.node.cli.node import add_rpc_arguments, rpc_settings_from_arguments
+from chandlery.node.cli.node import (
+    add_rpc_arguments,
+    mention_rpc_token,
+    rpc_settings_from_arguments,
+)
 
 if TYPE_CHECKING:
     from chandlery.node.chain.genesis import Genesis
@@ -29,10 +33,6 @@ if TYPE_CHECKING:
 REQUEST_TIMEOUT_S = 10.0
 DEFAULT_RPC_PORT = 8545
 DEFAULT_NODE_DIRECTORY = "my-node"
-LEGACY_NODE_DIRECTORY = "node"
-"""The default node directory of earlier releases. `join` still uses this directory if
-it contains a node key.
-"""
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
@@ -95,13 +95,14 @@ def run(arguments: argparse.Namespace) -> int:
     from chandlery.node.app.main import run_node
     from chandlery.node.config import load_config
     from chandlery.node.networks.founding import parse_founders
+    from chandlery.node.networks.layout import protect_rpc_port
     from chandlery.node.networks.repair import (
         addresses_for_new_node,
         genesis_with_restart_records,
     )
     from chandlery.node.storage.keystore import read_node_key_address
 
-    directory: Path = arguments.directory or _default_node_directory()
+    directory: Path = arguments.directory or Path(DEFAULT_NODE_DIRECTORY)
     addresses = addresses_for_new_node(Path(arguments.genesis), directory)
     if addresses is None and not arguments.peer:
         raise CommandError("give a node to follow with --peer 0x...@HOST:PORT")
@@ -114,6 +115,8 @@ def run(arguments: argparse.Namespace) -> int:
     _set_up_node_directory(arguments, directory, addresses, peers, genesis)
     if shop_config is not None:
         _save_shop_config(directory / "shop.json", shop_config)
+    mention_rpc_token(directory)
+    protect_rpc_port(directory)
     config = load_config(directory)
     url = local_url(config.rpc.host, config.rpc.port)
     address = f"0x{read_node_key_address(directory).hex()}"
@@ -267,15 +270,6 @@ def _delegate_to_supervisor_if_managed(network_dir: Path, directory: Path) -> bo
         quoted_dir = quote(str(network_dir))
         print(f"To start it with the other nodes: chandlery network up {quoted_dir}")
     return True
-
-
-def _default_node_directory() -> Path:
-    from chandlery.node.storage.keystore import KEY_FILE
-
-    legacy_dir = Path(LEGACY_NODE_DIRECTORY)
-    return (
-        legacy_dir if (legacy_dir / KEY_FILE).exists() else Path(DEFAULT_NODE_DIRECTORY)
-    )
 
 
 def _create_node(

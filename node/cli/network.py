@@ -29,6 +29,7 @@ from chandlery.node.cli.network_options import (
     network_plan_from_arguments,
     network_settings_from_arguments,
 )
+from chandlery.node.cli.node import mention_rpc_token
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -53,6 +54,7 @@ def run_init(arguments: argparse.Namespace) -> int:
     from chandlery.node.networks.layout import create_network
 
     nodes = create_network(arguments.directory, network_plan_from_arguments(arguments))
+    mention_rpc_token(nodes[0].directory)
     if arguments.json:
         print_json(
             [
@@ -136,7 +138,8 @@ def run_up(arguments: argparse.Namespace) -> int:
     directory: Path = arguments.directory
     wait_for_abandoned_nodes(directory)
     if is_free_for_network(directory):
-        create_network(directory, network_plan_from_arguments(arguments))
+        created = create_network(directory, network_plan_from_arguments(arguments))
+        mention_rpc_token(created[0].directory)
     elif is_supervisor_running(directory):
         check_settings_match_network(
             directory, network_settings_from_arguments(arguments)

@@ -79,7 +79,8 @@ def add_rpc_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--rpc-host",
         metavar="HOST",
-        help="address on which that port listens (default: 127.0.0.1)",
+        help="address on which that port listens (default: 127.0.0.1); beyond "
+        "loopback, clients need the [rpc] token that is written into node.toml",
     )
 
 
@@ -89,6 +90,15 @@ def rpc_settings_from_arguments(arguments: argparse.Namespace) -> dict[str, Any]
     """
     overrides = {"rpc.port": arguments.rpc_port, "rpc.host": arguments.rpc_host}
     return {key: value for key, value in overrides.items() if value is not None}
+
+
+def mention_rpc_token(node_dir: Path) -> None:
+    """Say where the node's token is, if it has one."""
+    from chandlery.node.config import load_config
+    from chandlery.node.networks.layout import describe_rpc_token
+
+    if load_config(node_dir, environment={}).rpc.token:
+        print(describe_rpc_token(node_dir), file=sys.stderr)
 
 
 def run_create_node(arguments: argparse.Namespace) -> int:
@@ -102,6 +112,7 @@ def run_create_node(arguments: argparse.Namespace) -> int:
         directory, arguments.address, rpc_settings_from_arguments(arguments)
     )
     _print_connection_string(arguments, founder.peer_line)
+    mention_rpc_token(directory)
     print(
         "Send this line to the other founders; the key stays here. Once you have all "
         "lines:\n"
@@ -168,7 +179,8 @@ def configure_start(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--rpc-host",
         metavar="HOST",
-        help="JSON-RPC listening address; overrides [rpc] host",
+        help="JSON-RPC listening address; overrides [rpc] host, and needs [rpc] token "
+        "beyond loopback",
     )
     parser.add_argument(
         "--p2p-port",
@@ -232,6 +244,11 @@ def run_start(arguments: argparse.Namespace) -> int:
     config = load_or_restore_config(arguments.directory, overrides, damage)
     if not damage.status()["found"]:  # The node has accepted its spare copy before.
         check_config_is_complete(config)
+    if config.rpc.is_unprotected:
+        from chandlery.node.networks.layout import protect_rpc_port
+
+        protect_rpc_port(arguments.directory)
+        config = load_or_restore_config(arguments.directory, overrides, damage)
     host = config.metrics.host
     port = config.metrics.port
     if arguments.metrics_port is None and is_port_in_use(host, port):

@@ -56,6 +56,7 @@ from chandlery.node.networks.layout import (
     INITIAL_NODE_BALANCE_WEI,
     NetworkError,
     metrics_ports,
+    protect_rpc_port,
     update_node_toml,
     write_gitignore,
     write_node_toml,
@@ -193,6 +194,7 @@ def create_node(
         for name in existing.keys() - requested:
             p2p_settings.pop(name, None)
         update_node_toml(config_path, {**p2p_settings, **(settings or {})})
+        protect_rpc_port(directory)
     else:
         write_node_toml(directory, {**p2p_settings, **(settings or {})})
     # The key comes last, so that the command can be repeated until the node is whole.

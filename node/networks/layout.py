@@ -12,6 +12,7 @@ can read it, and no node uses it.
 import json
 import os
 import re
+import secrets
 import sys
 import time
 from collections.abc import Mapping, Sequence
@@ -27,8 +28,9 @@ from chandlery.common.documents import (
     read_json,
     read_text,
 )
-from chandlery.common.durable_files import make_folder, write_durably
+from chandlery.common.durable_files import PRIVATE_MODE, make_folder, write_durably
 from chandlery.common.endpoints import format_host_port, local_url
+from chandlery.common.jsonrpc import RPC_TOKEN_ENV_VAR
 from chandlery.common.ports import describe_bind_error, find_free_ports, is_port_in_use
 from chandlery.common.processes.control import CONTROL_SOCKET_FILE
 from chandlery.common.processes.descriptor import write_deployment_descriptor
@@ -54,6 +56,7 @@ from chandlery.node.config import (
     ConfigError,
     MetricsConfig,
     PublicRpcConfig,
+    RpcConfig,
     check_config_is_complete,
     is_loopback_host,
     load_config,
@@ -212,9 +215,53 @@ def write_node_directory(
 
 
 def write_node_toml(node_dir: Path, settings: dict[str, Any]) -> None:
-    """Write a whole node.toml. Only its owner can read one that holds a token."""
-    mode = 0o600 if settings.get("rpc.token") else 0o666
+    """Write a whole node.toml, with a token if its JSON-RPC port needs one. Only its
+    owner can read a file that holds a token.
+    """
+    settings = _with_needed_token(settings, new_rpc_token())
+    mode = PRIVATE_MODE if settings.get("rpc.token") else 0o666
     write_durably(node_dir / "node.toml", render_toml(settings), mode)
+
+
+def new_rpc_token() -> str:
+    """Return a token for node.toml. The one in the environment takes precedence,
+    because the node and its clients would use that one.
+    """
+    return os.environ.get(RPC_TOKEN_ENV_VAR) or secrets.token_hex(16)
+
+
+def _with_needed_token(settings: dict[str, Any], token: str) -> dict[str, Any]:
+    host = settings.get("rpc.host", RpcConfig().host)
+    if settings.get("rpc.token") or is_loopback_host(host):
+        return settings
+    return settings | {"rpc.token": token}
+
+
+def add_rpc_token(node_dir: Path, token: str) -> None:
+    """Write a token into an existing node.toml, and say so. Raises NetworkError."""
+    path = node_dir / "node.toml"
+    try:
+        path.chmod(PRIVATE_MODE)
+        update_node_toml(path, {"rpc.token": token})
+    except OSError as error:
+        raise NetworkError(
+            f"the JSON-RPC port needs a token beyond loopback, but {path} cannot be "
+            f"changed ({error.strerror}): set {RPC_TOKEN_ENV_VAR}"
+        ) from None
+    print(describe_rpc_token(node_dir), file=sys.stderr)
+
+
+def protect_rpc_port(node_dir: Path) -> None:
+    """Add a token to a node.toml whose JSON-RPC port other machines could use without
+    one. Raises NetworkError or ConfigError.
+    """
+    if load_config(node_dir, environment={}).rpc.is_unprotected:
+        add_rpc_token(node_dir, new_rpc_token())
+
+
+def describe_rpc_token(node_dir: Path) -> str:
+    """Say where clients find a node's token, without showing it."""
+    return f"JSON-RPC clients need the [rpc] token in {node_dir / 'node.toml'}."
 
 
 def _build_genesis(
@@ -257,8 +304,9 @@ def _node_settings(plan: NetworkPlan) -> dict[str, dict[str, Any]]:
     p2p_ports = _consecutive_ports(plan.p2p_port, count) or spare_ports[count:]
     admin_ports = metrics_ports(rpc_ports, are_fixed=bool(plan.rpc_port))
     nodes = {}
+    token = new_rpc_token()
     for index, name in enumerate(plan.node_names):
-        node_settings = nodes[name] = {
+        node_settings = {
             "p2p.host": plan.host,
             "p2p.port": p2p_ports[index],
             "rpc.host": plan.host,
@@ -273,6 +321,7 @@ def _node_settings(plan: NetworkPlan) -> dict[str, dict[str, Any]]:
         node_settings["p2p.port"] = (
             node_settings["p2p.port"] or spare_ports[count + index]
         )
+        nodes[name] = _with_needed_token(node_settings, token)
     _check_ports_differ(nodes)
     return nodes
 

@@ -9,7 +9,11 @@ by the exit code, and in a container the node decides by the files in its direct
 
 The nodes of a local network dial each other on loopback, where a container reaches only
 itself. Their manifests therefore override `[p2p] peers` and `address` with host names.
-No node.toml changes, so `chandlery network up` can still run the same network.
+`chandlery network up` can therefore still run the same network.
+
+A manifest publishes a port beyond loopback only if node.toml opens it to other hosts.
+Under Compose, other containers can reach the private JSON-RPC port, so node.toml gets a
+token.
 
 Source: systemd.service(5) and systemd.exec(5); Docker, "Start containers
 automatically"; Kubernetes, "Pod Lifecycle" and "Service" (publishNotReadyAddresses).
@@ -33,12 +37,14 @@ from chandlery.common.containers import (
     revoke_group_access_script,
 )
 from chandlery.common.install_info import PYTHON_MODULE_COMMAND
-from chandlery.node.config import NodeConfig, load_config
+from chandlery.node.config import NodeConfig, is_loopback_host, load_config
 from chandlery.node.gossip.records import is_local_host
 from chandlery.node.networks.layout import (
     NODE_NAME_PATTERN,
     LocalNode,
     NetworkError,
+    add_rpc_token,
+    new_rpc_token,
     nodes_from_descriptor,
     read_network,
 )
@@ -112,7 +118,7 @@ COMPOSE_SERVICE_TEMPLATE = """\
     user: "$uid:$gid"
     environment:
       CHANDLERY_P2P_HOST: 0.0.0.0
-      CHANDLERY_RPC_HOST: 0.0.0.0
+      CHANDLERY_RPC_HOST: 0.0.0.0  # Clients need the [rpc] token in node.toml.
       CHANDLERY_METRICS_PORT: "$metrics_port"
 $peers    volumes:
       - type: bind
@@ -154,7 +160,7 @@ kind: Service
 metadata:
   name: $name
 spec:
-  type: LoadBalancer
+  type: $service_type
   selector: {app: $name}
   # No node is ready while the chain is stalled, but peers must still reach it.
   publishNotReadyAddresses: true
@@ -227,6 +233,23 @@ $public_container_port          startupProbe:
         accessModes: [ReadWriteOnce]
         resources: {requests: {storage: 20Gi}}
 """
+KUBERNETES_PUBLIC_SERVICE_TEMPLATE = """\
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: $name-public
+spec:
+  type: LoadBalancer
+  selector: {app: $name}
+  publishNotReadyAddresses: true
+  ports:
+"""
+"""The start of a second service, for a public port whose node keeps its peer port
+inside the cluster.
+"""
+LOOPBACK_PREFIX = "127.0.0.1:"
+"""Makes Compose publish a port on loopback instead of on all addresses."""
 ALLOW_PRIVILEGED_PORTS_SYSCTL = """\
         sysctls: [{name: net.ipv4.ip_unprivileged_port_start, value: "0"}]
 """
@@ -397,9 +420,25 @@ def _quote_for_systemd(word: str) -> str:
     return escaped if is_plain else f'"{escaped}"'
 
 
+def _accepts_remote_peers(config: NodeConfig) -> bool:
+    """Return whether a node listens on, or announces, an address beyond loopback."""
+    announced = config.p2p.address.rpartition(":")[0] or config.p2p.address
+    hosts = (config.p2p.host, announced or config.p2p.host)
+    return not all(map(is_loopback_host, hosts))
+
+
+def _add_missing_tokens(configs: Sequence[NodeConfig]) -> None:
+    token = new_rpc_token()
+    for config in configs:
+        if not config.rpc.token:
+            add_rpc_token(config.directory, token)
+
+
 def _compose_file(directory: Path, config: NodeConfig) -> str:
     peers = _peer_variables(directory, config, _hosts_of_loopback_siblings(directory))
-    service = _compose_service(config, directory, "node", peers, p2p_host="")
+    p2p_host = "" if _accepts_remote_peers(config) else LOOPBACK_PREFIX
+    service = _compose_service(config, directory, "node", peers, p2p_host)
+    _add_missing_tokens([config])
     if peers:
         service += Template(COMPOSE_SHARED_NETWORK_TEMPLATE).substitute(
             alias=service_name(directory),
@@ -418,12 +457,13 @@ def _compose_file(directory: Path, config: NodeConfig) -> str:
 def _network_compose_file(directory: Path, nodes: Sequence[LocalNode]) -> str:
     hosts = {node: node.name for node in nodes}
     services = []
-    for node in nodes:
-        config = _load_member(node.directory)
+    configs = [_load_member(node.directory) for node in nodes]
+    for node, config in zip(nodes, configs, strict=True):
         peers = _peer_variables(node.directory, config, hosts)
         services.append(
-            _compose_service(config, node.directory, node.name, peers, "127.0.0.1:")
+            _compose_service(config, node.directory, node.name, peers, LOOPBACK_PREFIX)
         )
+    _add_missing_tokens(configs)
     return Template(COMPOSE_TEMPLATE).substitute(
         file_name=NETWORK_COMPOSE_FILE,
         arguments="up --wait",
@@ -444,6 +484,10 @@ def _compose_service(
     on one address only, or "".
     """
     port = config.public.port
+    public_host = ""
+    if port and is_loopback_host(config.public.host):
+        public_host = LOOPBACK_PREFIX
+        peers = {**peers, "CHANDLERY_PUBLIC_HOST": "0.0.0.0"}
     probe = probe_command("http", _metrics_port(config), "/ready")
     return Template(COMPOSE_SERVICE_TEMPLATE).substitute(
         _template_values(directory, config),
@@ -458,7 +502,7 @@ def _compose_service(
             f"        target: {_quote_for_compose(folder)}\n        read_only: true\n"
             for folder in _certificate_folders(directory, config)
         ),
-        public_port=f'      - "{port}:{port}"\n' if port else "",
+        public_port=f'      - "{public_host}{port}:{port}"\n' if port else "",
         probe=json.dumps(["CMD", *probe]),
         probe_timeout_s=PROBE_TIMEOUT_S,
     )
@@ -491,6 +535,13 @@ def _kubernetes_manifests(directory: Path, config: NodeConfig) -> str:
         )
     port = config.public.port
     peers = _peer_variables(directory, config, _hosts_of_loopback_siblings(directory))
+    is_published = _accepts_remote_peers(config)
+    public_port = ""
+    if port and not is_loopback_host(config.public.host):
+        if not is_published:
+            template = Template(KUBERNETES_PUBLIC_SERVICE_TEMPLATE)
+            public_port = template.substitute(name=service_name(directory))
+        public_port += f"    - {{name: public, port: {port}}}\n"
     wait_script = (
         "until [ -e /node/data/genesis.json ]; do sleep 1; done; "
         + revoke_group_access_script("/node")
@@ -509,7 +560,8 @@ def _kubernetes_manifests(directory: Path, config: NodeConfig) -> str:
         ports_below_1024=ALLOW_PRIVILEGED_PORTS_SYSCTL
         if _has_privileged_port(config)
         else "",
-        public_port=f"    - {{name: public, port: {port}}}\n" if port else "",
+        service_type="LoadBalancer" if is_published else "ClusterIP",
+        public_port=public_port,
         public_container_port=(
             f"            - {{name: public, containerPort: {port}}}\n" if port else ""
         ),

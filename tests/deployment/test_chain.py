@@ -13,6 +13,7 @@ from eth_account import Account
 
 from chandlery.central_baseline.manifests.image import image_tag
 from chandlery.common.jsonrpc import NoResponseError, call
+from chandlery.common.node_urls import rpc_url_from_node_config
 from chandlery.common.ports import find_free_ports
 from chandlery.common.timing import wait_until
 from chandlery.node.config import load_config
@@ -43,14 +44,10 @@ def create_network(folder: Path, validators: int) -> Path:
     return folder
 
 
-def rpc_url(node: Path) -> str:
-    return f"http://127.0.0.1:{load_config(node).rpc.port}"
-
-
 def height(node: Path) -> int | None:
     """Return the node's block height, or None if it does not respond."""
     with suppress(NoResponseError):
-        return int(call(rpc_url(node), "eth_blockNumber"), 16)
+        return int(call(rpc_url_from_node_config(node), "eth_blockNumber"), 16)
     return None
 
 
@@ -93,7 +90,7 @@ class Customer:
 
     def _connect(self, node: str) -> JsonRpcClient:
         wait_for_height(self._network / node, self._last_block)
-        return JsonRpcClient(rpc_url(self._network / node))
+        return JsonRpcClient(rpc_url_from_node_config(self._network / node))
 
     def _view(self, rpc: JsonRpcClient, function: str, *arguments: int) -> Any:
         data = "0x" + encode_call(function, *arguments).hex()
@@ -167,7 +164,7 @@ def test_node_stops_while_starting_and_stays_down_after_a_safety_halt(
     project.up()
     wait_for_height(node, 1)
     release = image_tag().partition(":")[2]
-    assert f"/v{release}/" in call(rpc_url(node), "web3_clientVersion")
+    assert f"/v{release}/" in call(rpc_url_from_node_config(node), "web3_clientVersion")
     end()
     wait_until(lambda: logs().count('"ready"') == 2, "a restart", WAIT_S, poll_s=0.5)
     before = wait_until(lambda: height(node), "a response", WAIT_S)

@@ -86,6 +86,7 @@ def _add(made: Sequence[Machine], bridge: str) -> None:
 
 
 START_S = 60.0
+TOKEN = "token-of-all-friends"
 SILENCE_S = 15.0  # An idle chain produces blocks within this time.
 
 
@@ -95,7 +96,7 @@ class Friend:
     def __init__(self, machine: Machine, folder: Path) -> None:
         self.machine, self.folder = machine, folder
         self.node = folder / "node"
-        self.url = f"http://{machine.address}:8545"
+        self.url = f"http://token:{TOKEN}@{machine.address}:8545"
         self.process: subprocess.Popen[bytes] | None = None
 
     def make(self) -> str:
@@ -132,7 +133,8 @@ class Friend:
 
 
 @pytest.fixture
-def friends(tmp_path: Path) -> Iterator[list[Friend]]:
+def friends(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Friend]]:
+    monkeypatch.setenv("CHANDLERY_RPC_TOKEN", TOKEN)
     with machines(5) as made:
         people = [Friend(machine, tmp_path / machine.name) for machine in made]
         yield people

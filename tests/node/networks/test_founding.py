@@ -234,25 +234,6 @@ def test_node_that_auto_detects_its_p2p_address_listens_on_all_interfaces(
     assert place == f"HOST:{settings.port}", "nobody is there to be reached"
 
 
-def test_join_command_reuses_a_node_directory_with_the_legacy_default_name(
-    tmp_path: Path,
-    capsys: pytest.CaptureFixture[str],
-    monkeypatch: pytest.MonkeyPatch,
-    lines: list[str],
-) -> None:
-    monkeypatch.chdir(tmp_path)
-    run(capsys, "genesis", "agree", *lines, "--time", T, "--out", "genesis.json")
-    words = ("join", "genesis.json", "--peer", lines[0], "--no-start")
-    run(capsys, *words)
-    assert (
-        load_config(Path("my-node"), environment={}).p2p.address
-        == AUTO_DETECT_P2P_ADDRESS
-    )
-    Path("my-node").rename("node")
-    run(capsys, *words)
-    assert not Path("my-node").exists()
-
-
 # These tests cover the generated settings of nodes that share a machine.
 
 

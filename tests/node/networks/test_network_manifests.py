@@ -9,6 +9,7 @@ import compose_spec
 import pytest
 import yaml
 
+from chandlery.common.node_urls import rpc_url_from_node_config
 from chandlery.node.config import load_config
 from chandlery.node.networks.layout import (
     LocalNode,
@@ -69,7 +70,9 @@ def test_network_gets_one_compose_file_that_publishes_only_on_loopback(
         ports = (config.p2p.port, config.rpc.port)
         assert service["ports"] == [f"127.0.0.1:{port}:{port}" for port in ports]
     endpoints = json.loads((out / "descriptor.json").read_text())["endpoints"]
-    assert [row["url"] for row in endpoints] == [node.rpc_url for node in nodes]
+    assert [row["url"] for row in endpoints] == [
+        rpc_url_from_node_config(node.directory) for node in nodes
+    ]
     assert (out / "accounts.json").is_file()
 
 
