@@ -1,4 +1,4 @@
-"""Parses PostgreSQL connection URLs the way libpq (and therefore psql) does.
+"""Parses PostgreSQL connection URLs with libpq, as psql does, for use with asyncpg.
 
     admin = Dsn.parse("postgresql://postgres@db.example/postgres?connect_timeout=5")
     shop = admin.with_options(user="shop", password="secret", dbname="shop")
@@ -10,8 +10,7 @@ as settings, and it prefers the URL's path and authority to its query parameters
 A security option that asyncpg cannot enforce causes an error that names the option, and
 is never silently dropped. Errors never echo a value from the URL.
 
-Source: PostgreSQL manual, "Connection Strings" and "The Connection Service File";
-conninfo_uri_parse_options in libpq's fe-connect.c.
+Source: PostgreSQL manual, "Connection Strings" and "The Connection Service File".
 """
 
 import configparser
@@ -22,16 +21,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
-from urllib.parse import quote, unquote, urlencode
+from urllib.parse import quote, urlencode
 
 DEFAULT_PORT = 5432
 
-_URL_PATTERN = re.compile(
-    r"postgres(?:ql)?://(?:(?P<user>[^@/:]*)(?::(?P<password>[^@/]*))?@)?"
-    r"(?P<servers>[^/?]*)(?:/(?P<dbname>[^?]*))?(?:\?(?P<query>.*))?"
-)
-_HOST_PORT_PATTERN = re.compile(r"(?:\[([^\]]+)\]|([^:@\[]*))(?::(.*))?")
-_PASSWORD_ESCAPING_HINT = "/ and @ in a password are written %2F and %40"
+_PASSWORD_ESCAPING_HINT = "/, @ and % in a password are written %2F, %40 and %25"
 _ADDRESS_AND_LOGIN_OPTIONS = {"host", "hostaddr", "port", "user", "password", "dbname"}
 # asyncpg interprets these URL options the same way as libpq.
 _ASYNCPG_SUPPORTED_OPTIONS = {
@@ -102,7 +96,7 @@ class Dsn:
     """A parsed PostgreSQL connection URL, stored as a mapping of libpq keywords to
     values.
 
-    Options that libpq does not define are sent to the server as session settings.
+    Options that are not libpq's own are sent to the server as session settings.
     """
 
     options: Mapping[str, str]
@@ -113,16 +107,7 @@ class Dsn:
 
         If the URL has a `service` option, defaults are read from libpq's service file.
         """
-        parts = _URL_PATTERN.fullmatch(url.strip())
-        if parts is None:
-            raise InvalidDsn("it does not begin with postgresql://")
-        if "@" in (parts["dbname"] or ""):
-            raise InvalidDsn(_PASSWORD_ESCAPING_HINT)
-        options = _parse_url_hosts_and_ports(parts["servers"])
-        for name in ("user", "password", "dbname"):
-            options[name] = unquote(parts[name] or "")
-        options |= _parse_query_options(parts["query"] or "")
-        options = {name: value for name, value in options.items() if value}
+        options = _parse_with_libpq(url.strip())
         service = options.pop("service", None)
         dsn = cls(
             {**_read_libpq_service_options(service), **options} if service else options
@@ -311,31 +296,24 @@ def _bracket_ipv6(host: str) -> str:
     return f"[{host}]" if ":" in host else host
 
 
-def _parse_url_hosts_and_ports(authority: str) -> dict[str, str]:
-    hosts = []
-    ports = []
-    for entry in authority.split(","):
-        server = _HOST_PORT_PATTERN.fullmatch(entry)
-        if server is None:
-            raise InvalidDsn(f"a host is malformed; {_PASSWORD_ESCAPING_HINT}")
-        hosts.append(unquote(server[1] or server[2]))
-        ports.append(unquote(server[3] or ""))
-    return {"host": ",".join(hosts), "port": ",".join(ports) if any(ports) else ""}
+def _parse_with_libpq(url: str) -> dict[str, str]:
+    # The import takes 50 ms, and most commands parse no URL.
+    from psycopg import ProgrammingError
+    from psycopg.conninfo import conninfo_to_dict
 
-
-def _parse_query_options(query: str) -> dict[str, str]:
-    """Parse a URL's query string. As in libpq, "+" is not decoded as a space."""
-    options = {}
-    for pair in filter(None, query.split("&")):
-        name, separator, value = map(unquote, pair.partition("="))
-        if not separator:
-            raise InvalidDsn(
-                f"an option is not written as NAME=VALUE; {_PASSWORD_ESCAPING_HINT}"
-            )
-        if (name, value) in (("ssl", "true"), ("requiressl", "1")):
-            options["sslmode"] = "require"
-        elif name != "requiressl":
-            options["dbname" if name == "database" else name] = value
+    if not url.startswith(("postgresql://", "postgres://")):
+        raise InvalidDsn("it does not begin with postgresql://")
+    try:
+        options = {k: str(v) for k, v in conninfo_to_dict(url).items() if v}
+    except UnicodeError:
+        raise InvalidDsn("it is not UTF-8") from None
+    except ProgrammingError as error:
+        # The rest of libpq's message quotes the URL.
+        cause = str(error).partition('"')[0].strip(": \n")
+        raise InvalidDsn(f"{cause}; {_PASSWORD_ESCAPING_HINT}") from None
+    # libpq would take the rest of such a password for the host or the database.
+    if re.match(r"[^/]*//([^/?]*/|[^/@]*@)[^?]*@", url):
+        raise InvalidDsn(_PASSWORD_ESCAPING_HINT)
     return options
 
 

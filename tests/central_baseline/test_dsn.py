@@ -23,9 +23,23 @@ URLS = [
 ]
 
 
-@pytest.mark.parametrize("url", URLS)
-def test_database_url_is_parsed_like_libpq(url: str) -> None:
-    assert Dsn.parse(url).options == conninfo_to_dict(url)
+@pytest.mark.parametrize(
+    "rest",
+    [
+        "ann:x@hunter2@db/books",
+        "ann:12/hunter2@db/books",
+        "ann:hunter2%zz@db/books",
+        "ann:hunter2%ff@db/books",
+        "ann:hunter2@[::1/books",
+        "ann:hunter2/books",
+        "db/books?hunter2",
+        "db/books?hunter2=1",
+    ],
+)
+def test_malformed_url_is_refused_without_quoting_it(rest: str) -> None:
+    with pytest.raises(InvalidDsn) as caught:
+        Dsn.parse(f"postgresql://{rest}")
+    assert "hunter2" not in str(caught.value)
 
 
 @pytest.mark.parametrize("url", URLS)
