@@ -399,29 +399,16 @@ def _write_accounts(path: Path, keys: Sequence[PrivateKey], genesis: Genesis) ->
 
 def render_toml(settings: dict[str, Any]) -> str:
     """Return the text of a node.toml that contains only the given settings."""
-    lines = ["# Settings of one node; omitted settings have their defaults."]
     # [rpc] comes first, so that a truncated file loses its peers before its token.
     # `check_config_is_complete` notices that loss.
-    for section in sorted(CONFIG_SECTION_CLASSES, key=lambda name: name != "rpc"):
-        field_names = [f.name for f in fields(CONFIG_SECTION_CLASSES[section])]
-        set_keys = [key for key in field_names if f"{section}.{key}" in settings]
-        if set_keys:
-            lines.append(f"\n[{section}]")
-            lines += [
-                f"{key} = {_toml_value(settings[f'{section}.{key}'])}"
-                for key in set_keys
-            ]
-    return "\n".join(lines) + "\n"
-
-
-def _toml_value(value: Any) -> str:
-    if isinstance(value, list | tuple):
-        inner = "".join(f"  {_toml_value(item)},\n" for item in value)
-        return f"[\n{inner}]" if value else "[]"
-    if isinstance(value, bool):
-        return "true" if value else "false"
-    # A JSON string is a TOML basic string.
-    return json.dumps(value)
+    ordered = {
+        name: settings[name]
+        for section in sorted(CONFIG_SECTION_CLASSES, key=lambda name: name != "rpc")
+        for key in fields(CONFIG_SECTION_CLASSES[section])
+        if (name := f"{section}.{key.name}") in settings
+    }
+    heading = "# Settings of one node; omitted settings have their defaults.\n"
+    return _with_settings(heading, ordered)
 
 
 def update_node_toml(path: Path, settings: Mapping[str, Any]) -> None:
@@ -433,12 +420,16 @@ def update_node_toml(path: Path, settings: Mapping[str, Any]) -> None:
 
 def toml_with_updated_settings(path: Path, settings: Mapping[str, Any]) -> str:
     """Return the text of a node.toml with updated settings. Raises NetworkError."""
-    import tomlkit.items  # The import takes 40 ms, and few commands need it.
-
     try:
-        document = tomlkit.parse(read_text(path))
-    except (UnreadableInputError, ValueError) as error:
+        return _with_settings(read_text(path), settings)
+    except ValueError as error:
         raise NetworkError(f"{path} cannot be changed: {error}") from None
+
+
+def _with_settings(toml: str, settings: Mapping[str, Any]) -> str:
+    import tomlkit.items  # Few commands need it.
+
+    document = tomlkit.parse(toml)
     for name, value in settings.items():
         section, _, key = name.partition(".")
         toml_item = tomlkit.item(value)
