@@ -1,13 +1,12 @@
 """Prints the progress of long commands, on a terminal or as plain lines."""
 
-import shutil
 import sys
 import time
 from typing import TextIO
 
 LOG_LINE_INTERVAL_S = 10.0
-STATUS_LINE_WIDTH = 78
 PROGRESS_BAR_WIDTH = 16
+CLEAR_LINE = "\r\x1b[K"
 
 
 class Terminal:
@@ -36,7 +35,7 @@ class Terminal:
         at most one line every LOG_LINE_INTERVAL_S seconds instead.
         """
         if self._is_terminal:
-            self._redraw_status(f"{self._line_prefix(self._progress_bar())}{text}")
+            self._draw_status(text)
             return
         now_s = time.monotonic()
         if now_s - self._last_log_line_at_s >= LOG_LINE_INTERVAL_S:
@@ -52,33 +51,38 @@ class Terminal:
     def print_line(self, text: str) -> None:
         """Print a permanent line."""
         if self._is_terminal:
-            self._redraw_status("")
-            self._stream.write("\r")
-        print(f"{self._line_prefix()}{text}", file=self._stream, flush=True)
+            self._stream.write(CLEAR_LINE)
+        print(self._clock(), self._activity() + text, file=self._stream, flush=True)
 
-    def _redraw_status(self, line: str) -> None:
-        width = shutil.get_terminal_size((STATUS_LINE_WIDTH + 1, 0)).columns - 1
-        self._stream.write("\r" + line[:width].ljust(width))
-        self._stream.flush()
+    def _draw_status(self, text: str) -> None:
+        # The import takes 25 ms, and only a terminal needs it.
+        from rich.console import Console
+        from rich.progress_bar import ProgressBar
+        from rich.text import Text
 
-    def _progress_bar(self) -> str:
-        """Return a bar that shows the elapsed fraction of the expected duration."""
-        if not self.activity_prefix or self.expected_end_at_s is None:
-            return ""
-        elapsed_s = time.monotonic() - self._created_at_s
-        share = elapsed_s / max(
-            self.expected_end_at_s - self._created_at_s, elapsed_s, 1.0
-        )
-        filled = "#" * min(PROGRESS_BAR_WIDTH - 1, int(share * PROGRESS_BAR_WIDTH))
-        return f"|{filled:-<{PROGRESS_BAR_WIDTH}}| "
-
-    def _line_prefix(self, bar: str = "") -> str:
-        """Return a line's prefix: elapsed time, remaining time and current activity."""
-        now_s = time.monotonic()
-        elapsed_s = int(now_s - self._created_at_s)
-        head = f"[{elapsed_s // 60}:{elapsed_s % 60:02d}] {bar}"
+        console = Console(file=self._stream)
+        line = Text(f"{self._clock()} ", end="")
         if self.activity_prefix and self.expected_end_at_s is not None:
-            left_s = self.expected_end_at_s - now_s
-            minutes = max(1, round(left_s / 60))
-            head += f"{minutes} min left, " if left_s >= 0 else "slower than expected, "
-        return head + self.activity_prefix
+            elapsed_s = time.monotonic() - self._created_at_s
+            expected_s = max(self.expected_end_at_s - self._created_at_s, elapsed_s + 1)
+            bar = ProgressBar(expected_s, elapsed_s, PROGRESS_BAR_WIDTH)
+            line.append_tokens((part.text, part.style) for part in console.render(bar))
+            line.append(" ")
+        line.append(self._activity() + text)
+        self._stream.write(CLEAR_LINE)
+        console.print(
+            line, end="", width=console.width - 1, no_wrap=True, overflow="crop"
+        )
+
+    def _clock(self) -> str:
+        minutes, seconds = divmod(int(time.monotonic() - self._created_at_s), 60)
+        return f"[{minutes}:{seconds:02d}]"
+
+    def _activity(self) -> str:
+        """Return the remaining time and the current activity."""
+        if not self.activity_prefix or self.expected_end_at_s is None:
+            return self.activity_prefix
+        left_s = self.expected_end_at_s - time.monotonic()
+        if left_s < 0:
+            return f"slower than expected, {self.activity_prefix}"
+        return f"{max(1, round(left_s / 60))} min left, {self.activity_prefix}"

@@ -43,7 +43,7 @@ from chandlery.bench.workload.fault_kinds import (
     FaultScope,
     InjectionTool,
 )
-from chandlery.common.commands import ExitCode
+from chandlery.common.commands import ExitCode, format_table_lines
 
 KINDS = tuple(KIND_BY_NAME)
 """The kinds of faults that `chandlery bench spof` may inject."""
@@ -317,11 +317,7 @@ def format_capabilities() -> list[str]:
                 item.unavailable_reason or item.mechanism,
             ]
         )
-    widths = [max(len(row[column]) for row in rows) for column in range(3)]
-    return [
-        "  ".join([*(w.ljust(n) for w, n in zip(row, widths, strict=False)), row[3]])
-        for row in rows
-    ]
+    return format_table_lines(rows)
 
 
 def run(arguments: argparse.Namespace) -> int:

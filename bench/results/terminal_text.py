@@ -1,10 +1,10 @@
 """Fits a report's text and its tables of figures into the width of a terminal."""
 
 from collections.abc import Sequence
-from itertools import zip_longest
 from textwrap import wrap
 
 from chandlery.bench.workload.wording import replace_control_characters
+from chandlery.common.commands import format_table_lines
 
 TERMINAL_WIDTH = 100
 COLUMN_GAP = "  "
@@ -57,12 +57,5 @@ def _line_width(widths: Sequence[int]) -> int:
 def _row_lines(row: Sequence[str], widths: Sequence[int]) -> list[str]:
     if len(row) == 1:
         return wrap_line(row[0])
-    cells = [
-        wrap(replace_control_characters(text), width, break_on_hyphens=False)
-        for text, width in zip(row, widths, strict=False)
-    ]
-    lines = []
-    for label, *values in zip_longest(*cells, fillvalue=""):
-        figures = map(str.rjust, values, widths[1:])
-        lines.append(COLUMN_GAP.join(["", label.ljust(widths[0]), *figures]))
-    return lines
+    cells = [replace_control_characters(text) for text in row[: len(widths)]]
+    return [COLUMN_GAP + line for line in format_table_lines([cells], 1, widths)]

@@ -24,6 +24,7 @@ from typing import Any, NamedTuple, Protocol
 
 import pytest
 
+from chandlery.common.commands import format_table_lines
 from chandlery.common.documents import UnreadableInputError, read_text
 from chandlery.common.durable_files import write_durably
 from chandlery.contract_testing.devchain.node import DevNode
@@ -500,20 +501,12 @@ def gas_report_lines(gas: Mapping[GasReportRowKey, Counter[int]]) -> Iterator[st
     if not rows:
         yield "no transaction succeeded on a dev chain"
         return
-    table = [
-        (function, kind, *_gas_statistics(gas[name, function, kind]))
-        for name, function, kind in rows
-    ]
-    widths = [
-        max(map(len, column)) for column in zip(GAS_COLUMN_TITLES, *table, strict=True)
-    ]
-    for name, group in groupby(zip(rows, table, strict=True), lambda pair: pair[0][0]):
-        yield _format_gas_table_row(
-            (name, *GAS_COLUMN_TITLES[1:]), [max(widths[0], len(name)), *widths[1:]]
-        )
-        for _, row in group:
-            yield _format_gas_table_row(row, [max(widths[0], len(name)), *widths[1:]])
-        yield ""
+    table: list[Sequence[str]] = []
+    for name, keys in groupby(rows, lambda key: key[0]):
+        table.append((name, *GAS_COLUMN_TITLES[1:]))
+        table += [(*key[1:], *_gas_statistics(gas[key])) for key in keys]
+        table.append([""])
+    yield from format_table_lines(table, text_columns=2)
 
 
 def _gas_statistics(histogram: Counter[int]) -> tuple[str, ...]:
@@ -525,17 +518,6 @@ def _gas_statistics(histogram: Counter[int]) -> tuple[str, ...]:
         samples[-1],
     )
     return (f"{len(samples):,}", *(f"{stat:,.0f}" for stat in stats))
-
-
-def _format_gas_table_row(cells: Sequence[str], widths: Sequence[int]) -> str:
-    """Format a table row, left-aligning the first two columns."""
-    texts = [
-        cell.ljust(width) for cell, width in zip(cells[:2], widths[:2], strict=True)
-    ]
-    numbers = [
-        cell.rjust(width) for cell, width in zip(cells[2:], widths[2:], strict=True)
-    ]
-    return "  ".join([*texts, *numbers])
 
 
 def line_hit_counts(

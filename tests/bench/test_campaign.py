@@ -179,7 +179,7 @@ def test_terminal_shows_a_progress_bar_and_one_line_per_result(tmp_path: Path) -
     trial, sweep = (line for line in lines if "synthetic" in line)
     assert mentions(trial, "p50", "lost")
     assert mentions(sweep, "load sweep", "at least")
-    assert re.search(r"\|#*-+\|", stream.getvalue())
+    assert "━" in stream.getvalue()
 
 
 def test_resumed_run_keeps_finished_trials_and_runs_the_rest(

@@ -37,3 +37,12 @@ def test_remaining_time_decreases_during_a_trial(
     for line, start, end in zip(lines, starts, ends, strict=True):
         assert line.startswith(start)
         assert line.endswith(end)
+
+
+def test_status_line_is_plain_text_that_fits_the_terminal(monkeypatch) -> None:
+    monkeypatch.setenv("TERM", "xterm")
+    monkeypatch.setenv("COLUMNS", "31")
+    stream = io.StringIO()
+    stream.isatty = lambda: True
+    Terminal(stream)("[bold]" + "燭" * 40)
+    assert stream.getvalue().endswith("] [bold]" + "燭" * 8 + " ")
