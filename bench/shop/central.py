@@ -19,13 +19,14 @@ import asyncio
 import ipaddress
 import secrets
 import time
-from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
+
+from cachetools import FIFOCache
 
 from chandlery.bench.clients.failover import RECONNECT_TIMEOUT_S
 from chandlery.bench.clients.http import JsonResponse, RequestFailed
@@ -342,7 +343,7 @@ class CentralShopWorkload(ServiceWorkload):
     def __init__(self, logins: CustomerLogins) -> None:
         self.logins = logins
         self.candle_designs: list[CandleDesign] = []
-        self._last_write_time_by_session: OrderedDict[int, str] = OrderedDict()
+        self._last_write_time_by_session = FIFOCache[int, str](SESSIONS_WITH_WRITES_MAX)
 
     @read
     async def browse(self, user: ServiceUser) -> None:
@@ -443,11 +444,7 @@ class CentralShopWorkload(ServiceWorkload):
         }
         reply = await user.send(method, path, body, headers)
         if written := reply.header(LAST_WRITE_TIME_HEADER):
-            write_times = self._last_write_time_by_session
-            write_times[session.number] = written
-            write_times.move_to_end(session.number)
-            if len(write_times) > SESSIONS_WITH_WRITES_MAX:
-                write_times.popitem(last=False)
+            self._last_write_time_by_session[session.number] = written
         return reply
 
     def _last_write_headers(self, user: ServiceUser) -> dict[str, str]:

@@ -36,7 +36,7 @@ import logging
 import math
 import socket
 import time
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import (
     AsyncIterator,
     Awaitable,
@@ -52,6 +52,7 @@ from functools import wraps
 from typing import Any, Generic, ParamSpec, Protocol, TypeAlias, TypeVar
 
 import asyncpg
+from cachetools import FIFOCache
 
 from chandlery.central_baseline.db.connector import MultiHostConnector
 from chandlery.central_baseline.dsn import Dsn
@@ -887,7 +888,9 @@ class ReadRouter:
         self._fallback_nodes: list[Database] = []
         self._position_queries: dict[Database, asyncio.Task[Row | None]] = {}
         self._round_robin_index = 0
-        self._last_write_time_by_account: OrderedDict[int, float] = OrderedDict()
+        self._last_write_time_by_account = FIFOCache[int, float](
+            MAX_ACCOUNTS_WITH_TRACKED_WRITES
+        )
 
     @property
     def has_replicas(self) -> bool:
@@ -951,9 +954,6 @@ class ReadRouter:
         primary and see the write.
         """
         self._last_write_time_by_account[account_id] = time.monotonic()
-        self._last_write_time_by_account.move_to_end(account_id)
-        while len(self._last_write_time_by_account) > MAX_ACCOUNTS_WITH_TRACKED_WRITES:
-            self._last_write_time_by_account.popitem(last=False)
 
     def choose_reader(
         self, account_id: int, written_ago_s: float | None = None

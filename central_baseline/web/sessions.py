@@ -28,6 +28,7 @@ from typing import TypeVar
 from aiohttp import web
 from argon2 import PasswordHasher
 from argon2.exceptions import InvalidHashError, VerificationError
+from cachetools import FIFOCache
 
 from chandlery.central_baseline.db import accounts
 from chandlery.central_baseline.db.accounts import Account
@@ -269,8 +270,8 @@ class PasswordVerifier:
             HASHING_THREADS, thread_name_prefix="argon2"
         )
         self._pending_hash_count = 0
-        self._login_failures_by_name: OrderedDict[str, tuple[float, int]] = (
-            OrderedDict()
+        self._login_failures_by_name = FIFOCache[str, tuple[float, int]](
+            MAX_TRACKED_LOGIN_NAMES
         )
         # A login with an unknown name is checked against this hash, so that timing does
         # not reveal whether an account exists.
@@ -352,5 +353,3 @@ class PasswordVerifier:
     def _record_login_failure(self, name: str) -> None:
         start_s, count = self._login_failures_by_name.get(name, (time.monotonic(), 0))
         self._login_failures_by_name[name] = (start_s, count + 1)
-        while len(self._login_failures_by_name) > MAX_TRACKED_LOGIN_NAMES:
-            self._login_failures_by_name.popitem(last=False)

@@ -10,6 +10,8 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any
 
+from cachetools import FIFOCache
+
 from chandlery.contract_testing.devchain.chain import MiningChain
 from chandlery.contract_testing.devchain.fork_executor import LazyForkExecutor
 from chandlery.contract_testing.devchain.fork_origin import UpstreamChain
@@ -233,7 +235,7 @@ class PreForkRequestRouter:
 
     def __init__(self, chain: MiningChain, dispatcher: Dispatcher) -> None:
         self._chain = chain
-        self._log_criteria_by_filter_id: dict[str, Mapping[str, Any]] = {}
+        self._log_criteria_by_filter_id = FIFOCache[str, Mapping[str, Any]](MAX_FILTERS)
         chain.before_close_callbacks.append(self._cancel_upstream_requests)
         handlers = dispatcher.handlers(dispatcher.method_names)
         dispatcher.add_handlers(
@@ -275,10 +277,6 @@ class PreForkRequestRouter:
         logs from before the fork.
         """
         self._log_criteria_by_filter_id[filter_id] = request
-        if len(self._log_criteria_by_filter_id) > MAX_FILTERS:
-            del self._log_criteria_by_filter_id[
-                next(iter(self._log_criteria_by_filter_id))
-            ]
 
     # -- requests about blocks from before the fork
 

@@ -2,8 +2,9 @@
 query the reason.
 """
 
-from collections import OrderedDict
 from collections.abc import Iterable
+
+from cachetools import FIFOCache
 
 from chandlery.node.primitives.types import Hash32
 from chandlery.node.txpool.queues import DroppedTransaction
@@ -21,7 +22,7 @@ class RecentDrops:
     """
 
     def __init__(self) -> None:
-        self._drops: OrderedDict[Hash32, DroppedTransaction] = OrderedDict()
+        self._drops = FIFOCache[Hash32, DroppedTransaction](MAX_RECENT_DROPS)
 
     def __len__(self) -> int:
         return len(self._drops)
@@ -41,6 +42,3 @@ class RecentDrops:
             self._drops[drop.hash] = DroppedTransaction(
                 drop.hash, drop.reason, drop.detail
             )
-            self._drops.move_to_end(drop.hash)
-            if len(self._drops) > MAX_RECENT_DROPS:
-                self._drops.popitem(last=False)

@@ -31,6 +31,8 @@ from hashlib import blake2b
 from typing import Any, NamedTuple
 from zlib import crc32
 
+from cachetools import FIFOCache
+
 from chandlery.node.chain.block import Block, Header, compute_bloom_mask
 from chandlery.node.chain.changes import SETTINGS_CONTRACT_ADDRESS, ChainSettingsChange
 from chandlery.node.chain.contracts import settings_contract_code
@@ -231,27 +233,13 @@ class CachedBlockExecution:
     cpu_ms: int = 0
 
 
-@dataclass(slots=True)
-class ExecutionCache:
-    """A cache of the results of the latest MAX_CACHED_EXECUTIONS valid blocks."""
+class ExecutionCache(FIFOCache[bytes, CachedBlockExecution]):
+    """The results of the latest valid blocks, by encoded block. A result applies only
+    if its parent state equals the caller's own.
+    """
 
-    _executions_by_block: dict[bytes, CachedBlockExecution] = field(
-        default_factory=dict
-    )
-
-    def get(self, block: bytes) -> CachedBlockExecution | None:
-        """Return the cached result of executing `block`, or None.
-
-        Before using the result, the caller must check that `result.parent_state` equals
-        the caller's own parent state.
-        """
-        return self._executions_by_block.get(block)
-
-    def put(self, block: bytes, execution: CachedBlockExecution) -> None:
-        """Cache a result, evicting the oldest one at the limit."""
-        self._executions_by_block[block] = execution
-        if len(self._executions_by_block) > MAX_CACHED_EXECUTIONS:
-            del self._executions_by_block[next(iter(self._executions_by_block))]
+    def __init__(self) -> None:
+        super().__init__(MAX_CACHED_EXECUTIONS)
 
 
 @dataclass(slots=True)
@@ -388,9 +376,7 @@ class LedgerExecutor:
         transition = self._apply_transactions(state, included_txs)
         sealed = _assemble_block(parent, env, transition, included_txs)
         block = sealed.encode()
-        self._execution_cache.put(
-            block, _make_block_execution(state, sealed, transition)
-        )
+        self._execution_cache[block] = _make_block_execution(state, sealed, transition)
         result = self._execute_with_cache(block)
         return BuiltBlock(block, result, tuple(included), tuple(refused))
 
@@ -419,7 +405,7 @@ class LedgerExecutor:
             except BlockInvalid:
                 self.on_block_rejected(decoded)
                 raise
-            self._execution_cache.put(block, execution)
+            self._execution_cache[block] = execution
         pending = self._uncommitted_executions.get(execution.execution_result.digest)
         if pending is not None:
             return pending.execution_result

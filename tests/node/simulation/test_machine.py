@@ -197,7 +197,7 @@ def test_execution_cache_evicts_the_oldest_result() -> None:
     found = shared.get(made.block)
     assert isinstance(found, CachedBlockExecution)
     for number in range(MAX_CACHED_EXECUTIONS):
-        shared.put(b"%d" % number, found)
+        shared[b"%d" % number] = found
     assert shared.get(made.block) is None
     assert shared.get(b"0") is found
 
