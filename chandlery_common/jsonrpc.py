@@ -83,13 +83,13 @@ def call(
     method: str,
     *params: Any,
     timeout_s: float = REQUEST_TIMEOUT_S,
-    most_bytes: int = MAX_RESPONSE_BYTES,
+    max_bytes: int = MAX_RESPONSE_BYTES,
     depth: int = MAX_NESTING_DEPTH,
     token: str | None = None,
 ) -> Any:
     """Call a JSON-RPC method and return its result.
 
-    `most_bytes` and `depth` limit the size and nesting of the response.
+    `max_bytes` and `depth` limit the size and nesting of the response.
 
     `token` is the bearer token configured in the node's `[rpc]` settings. Without this
     argument, the token comes from the environment variable CHANDLERY_RPC_TOKEN. A token
@@ -107,7 +107,7 @@ def call(
             url,
             json.dumps(body).encode(),
             timeout_s=timeout_s,
-            max_bytes=most_bytes,
+            max_bytes=max_bytes,
             token=_auth_token_for_url(url) if token is None else token,
         )
     except ResponseTooLargeError as error:

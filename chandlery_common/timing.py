@@ -43,7 +43,7 @@ def wait_until(
 class TokenBucket:
     """A token bucket that starts full and refills at `per_s` tokens per second.
 
-    The parameter `most` is the bucket's capacity, and defaults to one second's worth of
+    The bucket's `capacity` defaults to one second's worth of
     tokens. `clock` returns the time in seconds, and defaults to `time.monotonic`.
     """
 
@@ -58,12 +58,12 @@ class TokenBucket:
     def __init__(
         self,
         per_s: float,
-        most: float | None = None,
+        capacity: float | None = None,
         clock: Callable[[], float] | None = None,
     ) -> None:
         self._clock = clock
         self._refill_rate_per_s = per_s
-        self._capacity = float(per_s if most is None else most)
+        self._capacity = float(per_s if capacity is None else capacity)
         self._available_tokens = self._capacity
         self._refilled_at_s = time.monotonic() if clock is None else clock()
 
@@ -97,14 +97,15 @@ class TokenBucket:
 class TokenBucketMap(dict[str, TokenBucket]):
     """A dict that creates a token bucket for each key on first use.
 
-    The parameter `kept` is the maximum number of buckets. When that number is reached,
-    the oldest bucket is evicted.
+    Beyond `max_buckets`, the oldest bucket is evicted.
     """
 
-    def __init__(self, kept: int, per_s: float, most: float | None = None) -> None:
-        self._max_buckets = kept
+    def __init__(
+        self, max_buckets: int, per_s: float, capacity: float | None = None
+    ) -> None:
+        self._max_buckets = max_buckets
         self._refill_rate_per_s = per_s
-        self._bucket_capacity = most
+        self._bucket_capacity = capacity
 
     def __missing__(self, name: str) -> TokenBucket:
         if len(self) >= self._max_buckets:

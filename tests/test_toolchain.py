@@ -193,15 +193,15 @@ def test_native_command_gives_pip_the_downloaded_rust(tools, monkeypatch, capfd)
     assert f"installing ./source with cargo {RECENT}" in capfd.readouterr().out
 
 
-def test_native_command_installs_every_package_that_a_download_needs(
+def test_native_command_installs_the_package_that_a_download_needs(
     tools, monkeypatch, capfd
 ):
-    """A plain installation has neither package."""
+    """A plain installation lacks it."""
     put(tools, {"pip": 'echo "pip $*"'})
     monkeypatch.setattr(native, "install_command", lambda: ["pip"])
     monkeypatch.setattr(native, "find_spec", lambda module: None)
     native.install_downloader()
-    assert mentions(capfd.readouterr().out.splitlines()[-1], "py-rattler", "pyyaml")
+    assert mentions(capfd.readouterr().out.splitlines()[-1], "py-rattler")
 
 
 def test_native_command_names_an_installer_that_is_missing(tools, monkeypatch, capsys):

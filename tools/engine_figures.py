@@ -25,7 +25,7 @@ from collections.abc import Iterator, Sequence
 from importlib.util import find_spec
 from math import inf
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 import psutil
 
@@ -46,22 +46,6 @@ from chandlery.node.primitives.types import Hash32
 from tools.sample_orders import BLOCK_GAS_LIMIT, OrderGenerator, make_test_genesis
 
 BLOCK_PROCESSING_PHASES = ("recover", "execute", "roots", "persist")
-
-
-class ProfiledExecutor(Protocol):
-    """An executor that reports the CPU time of its phases."""
-
-    wrapped_executor: Executor
-
-    def phase_cpu_ns(self) -> dict[str, int]:
-        """Return the CPU nanoseconds spent so far in each phase of block processing
-        (see `BLOCK_PROCESSING_PHASES`).
-        """
-        ...
-
-    def flush_state_to_disk(self) -> None:
-        """Flush all committed state to disk."""
-        ...
 
 
 class ProfiledNativeExecutor:

@@ -75,18 +75,17 @@ def payload_of_list(data: bytes) -> bytes:
     return data[start:]
 
 
-def split_list(data: bytes, most: int | None = None) -> list[bytes]:
+def split_list(data: bytes, max_items: int | None = None) -> list[bytes]:
     """Split an RLP-encoded list into its items, leaving each item encoded.
 
-    The parameter `most` is an optional maximum number of items. Raises RlpError if the
-    list is malformed or has too many items.
+    Raises RlpError if the list is malformed or has more than `max_items` items.
     """
     start = _list_payload_start(data)
     end = len(data)
     items: list[bytes] = []
     while start < end:
-        if len(items) == most:
-            raise RlpError(f"more than {most} items")
+        if len(items) == max_items:
+            raise RlpError(f"more than {max_items} items")
         size = data[start] - 0x80
         stop = start + 1 + size
         if size < 0:  # The item is a single byte.

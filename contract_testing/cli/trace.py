@@ -132,7 +132,7 @@ def _fetch_trace(url: str, tx_hash: str, tracer: Mapping[str, Any]) -> Any:
             tx_hash,
             tracer,
             timeout_s=TRACE_TIMEOUT_S,
-            most_bytes=MAX_TRACE_RESPONSE_BYTES,
+            max_bytes=MAX_TRACE_RESPONSE_BYTES,
             depth=MAX_JSON_DEPTH,
         )
     except RpcResponseError as error:

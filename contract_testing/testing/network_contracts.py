@@ -74,7 +74,7 @@ class NetworkContractApiMixin(ContractApiMixin):
                 method,
                 *params_to_json(method, params),
                 timeout_s=DEADLINE_S,
-                most_bytes=MAX_TRACE_BYTES,
+                max_bytes=MAX_TRACE_BYTES,
                 depth=MAX_TRACE_DEPTH,
             )
         except RpcResponseError as rpc_error:

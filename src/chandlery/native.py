@@ -27,19 +27,16 @@ from chandlery.toolchain import (
     why_download_is_off,
 )
 
-DOWNLOADER_BY_MODULE = {"rattler": "py-rattler", "yaml": "pyyaml"}
-"""The packages that download build tools. Only the extra `central` installs them."""
+DOWNLOADER = "py-rattler"
+"""The package that downloads build tools. Only the extra `central` installs it."""
 
 
 def install_downloader() -> None:
-    """Install the missing packages that a download of build tools needs."""
-    names = tuple(
-        name for module, name in DOWNLOADER_BY_MODULE.items() if not find_spec(module)
-    )
+    """Install the package that downloads build tools, if it is missing."""
     offered = extra_requirements("central")
-    requirements = [text for text in offered if text.lower().startswith(names)]
-    if requirements:
-        print(f"installing {' and '.join(names)} to download build tools", flush=True)
+    requirements = [text for text in offered if text.startswith(DOWNLOADER)]
+    if requirements and not find_spec("rattler"):
+        print(f"installing {DOWNLOADER} to download build tools", flush=True)
         subprocess.run([*install_command(), "--quiet", *requirements], check=True)
         invalidate_caches()
 
