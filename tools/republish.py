@@ -13,11 +13,13 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from chandlery.bench.analysis.findings import findings_of
 from chandlery.bench.analysis.latency.findings import analyse_latency
 from chandlery.bench.analysis.method import find_rerun_of_trial
 from chandlery.bench.analysis.published import read_run
 from chandlery.bench.analysis.run import RunResult
 from chandlery.bench.analysis.setups import run_setup
+from chandlery.bench.commands.runs import publish_report
 from chandlery.bench.errors import BenchError
 from chandlery.bench.report.bars import bar_canvas
 from chandlery.bench.report.caveats import all_caveats
@@ -28,7 +30,6 @@ from chandlery.bench.report.page import (
     html_report,
     machine_label,
     markdown_report,
-    publish_report,
     release_label,
 )
 from chandlery.bench.report.plot import SOFT_TEXT_OPACITY, SVG_WIDTH_PX
@@ -89,11 +90,11 @@ def render_pages(runs: RunsByScenario) -> dict[Path, str]:
     caveats = caveats_shared_by_runs(runs)
     return {
         **{
-            run.folder / "README.md": markdown_report(run, caveats)
+            run.folder / "README.md": markdown_report(findings_of(run), caveats)
             for run in runs.values()
         },
         **pages_with_output(standard),
-        standard.folder / SAMPLE_REPORT_FILE: html_report(standard),
+        standard.folder / SAMPLE_REPORT_FILE: html_report(findings_of(standard)),
         RESULTS_DIR / FINDINGS_SVG: findings_picture(standard),
         RESULTS_DIR / "README.md": render_index_page(runs),
         readme: _replace_block(
@@ -125,7 +126,7 @@ def caveats_shared_by_runs(runs: RunsByScenario) -> dict[str, list[str]]:
     """Return each caveat that applies to several runs, with the names of those runs."""
     names: dict[str, list[str]] = {}
     for name, run in runs.items():
-        for line in all_caveats(run):
+        for line in all_caveats(findings_of(run)):
             names.setdefault(line, []).append(name)
     return {line: run_names for line, run_names in names.items() if len(run_names) > 1}
 
@@ -206,7 +207,7 @@ def _invalid_trial_count_text(run: RunResult) -> str:
 def findings_picture(run: RunResult) -> str:
     """Return an SVG file with the bars of each finding."""
     canvases = []
-    for finding in build_overview(run).findings:
+    for finding in build_overview(findings_of(run)).findings:
         canvas = bar_canvas(finding.bars, finding.measure, SVG_WIDTH_PX)
         note = f"{finding.spread_note} {finding.note} {finding.caveat}".strip()
         canvas.append_text(note, opacity=SOFT_TEXT_OPACITY)

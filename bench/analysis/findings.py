@@ -3,8 +3,8 @@
     findings = findings_of(analyse_run(folder))
     findings.failures.faults[0].outcomes
 
-Each part covers one topic. It is computed once, has the differences between the stored
-formats resolved, and is all that the topic's module in `bench.report` gets to see.
+Each part covers one topic. It is computed once, and is all that the topic's module in
+`bench.report` gets to see.
 """
 
 from dataclasses import dataclass
@@ -53,12 +53,8 @@ class RunFindings:
     measurements: Measurements
 
 
-def findings_of(result: RunResult | RunFindings) -> RunFindings:
-    """Return a run's findings. Findings that are already computed are returned as they
-    are, so that several formats can share them.
-    """
-    if isinstance(result, RunFindings):
-        return result
+def findings_of(result: RunResult) -> RunFindings:
+    """Compute a run's findings."""
     run = run_setup(result)
     return RunFindings(
         run=run,

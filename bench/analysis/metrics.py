@@ -18,8 +18,6 @@ from chandlery.bench.analysis.comparing.comparison import ASSUMED_DEVIATION, Fig
 from chandlery.bench.analysis.comparing.statistics import (
     LatencyHistogram,
     LatencySummary,
-    MedianInterval,
-    median_interval,
     summarize_latency,
 )
 from chandlery.bench.analysis.terms import (
@@ -173,9 +171,6 @@ def _operation_metrics(workload: WorkloadProfile) -> list[Metric]:
 
 METRICS_BY_NAME = {metric.name: metric for metric in workload_metrics(SHOP_WORKLOAD)}
 """The shop's metrics. `RunResult.metrics` has those of any workload."""
-COMPARED_METRICS = tuple(
-    metric for metric in METRICS_BY_NAME.values() if metric.is_compared_across_targets
-)
 RESOURCE_METRICS = tuple(
     metric
     for metric in METRICS_BY_NAME.values()
@@ -202,15 +197,6 @@ def figure_of_metric(metric: Metric, values: Sequence[float]) -> Figure:
     # Tail latencies scatter far more between trials than is assumed of other figures.
     deviation = math.inf if metric.is_tail_latency else ASSUMED_DEVIATION
     return Figure(values, metric.more_is_better, assumed_deviation=deviation)
-
-
-def metric_median_interval(
-    trials: Sequence[TrialResult], metric: Metric
-) -> MedianInterval | None:
-    """Return a metric's median over the trials, with its confidence interval. Return
-    None if fewer than six trials have a value.
-    """
-    return median_interval(metric_values(trials, metric))
 
 
 def pooled_latency(trials: Sequence[TrialResult], operation: str) -> LatencySummary:

@@ -294,17 +294,6 @@ class TargetResult:
         known_shares = [share for share in shares if share is not None]
         return median(known_shares) if known_shares else None
 
-    @property
-    def probe_at_max_sustained_rate(self) -> ProbeResult | None:
-        """The first successful load sweep measurement at the maximum sustained rate."""
-        for probe in self.probes:
-            if (
-                probe.sustained
-                and probe.sessions_per_s == self.max_sustained_sessions_per_s
-            ):
-                return probe
-        return None
-
 
 @dataclass(frozen=True, slots=True)
 class RunResult:
@@ -571,14 +560,6 @@ def _drop_resource_totals(trial: TrialResult) -> TrialResult:
         machine_load=replace(trial.machine_load, cores_used_by_target=None),
         raw_metadata={**trial.raw_metadata, "provisioning": provisioning},
     )
-
-
-def read_trials(
-    folder: RunFolder, name: str, scenario: Scenario
-) -> tuple[list[TrialResult], list[ProbeResult]]:
-    """Return the results of a target's completed trials and open-loop steps."""
-    trials = _completed_trials(folder, name, scenario)
-    return trials, read_sweep_loads(folder, name, scenario).probes
 
 
 def _completed_trials(

@@ -96,11 +96,6 @@ class RunSetup:
         return is_ranked and len(self.deployments) > SIDE_BY_SIDE_TARGETS_MAX
 
 
-def setup_of(run: RunResult | RunSetup) -> RunSetup:
-    """Return a run's setup, unless `run` is one already."""
-    return run if isinstance(run, RunSetup) else run_setup(run)
-
-
 def run_setup(result: RunResult) -> RunSetup:
     """Describe a run's settings and targets."""
     manifest = result.typed_manifest

@@ -70,9 +70,8 @@ from chandlery.bench.workload.scenario import (
     PhaseDurations,
     Scenario,
 )
-from chandlery.bench.workload.shop import SHOP_WORDING, SHOP_WORKLOAD
+from chandlery.bench.workload.shop import SHOP_WORKLOAD
 
-BUYER_SESSION_LABEL = SHOP_WORDING.session_label
 VERIFIED_READS_MODE = "proof"
 """The `read_verification_method` of clients that verify the nodes' responses."""
 

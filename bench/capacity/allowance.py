@@ -102,13 +102,6 @@ def machine_cores() -> float:
     return read_machine_cpu(CPU_TOPOLOGY_DIR).capacity_cores
 
 
-def physical_cores() -> list[int]:
-    """Return one usable hardware thread of each physical core. Two threads of one core
-    slow each other down, so they cannot serve as separate machines.
-    """
-    return [core[0] for core in read_machine_cpu(CPU_TOPOLOGY_DIR).cores]
-
-
 class CpuLimiter:
     """Holds the servers of one running target to an allowance. `size` is the size of
     these servers, as a multiple of the standard size. `fault_cgroups` is the folder of

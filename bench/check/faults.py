@@ -5,15 +5,15 @@ from collections.abc import Sequence
 from contextlib import suppress
 from time import monotonic
 
-from chandlery.bench.analysis.checklist import (
+from chandlery.bench.analysis.failures.faults import DATABASE_BACK_EVENT
+from chandlery.bench.check.database import count_listeners, watched_standbys
+from chandlery.bench.check.judging import (
     ErrorKind,
     Observation,
     Step,
     StepResult,
     error_of,
 )
-from chandlery.bench.analysis.failures.faults import DATABASE_BACK_EVENT
-from chandlery.bench.check.database import count_listeners, watched_standbys
 from chandlery.bench.check.restarts import tell_supervisor
 from chandlery.bench.check.session import CheckSession
 from chandlery.bench.check.steps import NO_WRITE_REASON

@@ -9,17 +9,17 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from time import monotonic
 
-from chandlery.bench.analysis.checklist import (
+from chandlery.bench.check.database import (
+    TableLocks,
+    count_rows,
+    locked_tables,
+)
+from chandlery.bench.check.judging import (
     Problem,
     ProblemKind,
     Step,
     StepResult,
     error_of,
-)
-from chandlery.bench.check.database import (
-    TableLocks,
-    count_rows,
-    locked_tables,
 )
 from chandlery.bench.check.session import CheckSession, background
 from chandlery.bench.check.steps import EXCUSED_WITHOUT_FAULT

@@ -16,7 +16,10 @@ from dataclasses import dataclass, replace
 from itertools import count
 from pathlib import Path
 
-from chandlery.bench.analysis.checklist import (
+from chandlery.bench.check import faults as check_faults
+from chandlery.bench.check import restarts as check_restarts
+from chandlery.bench.check import steps as check_steps
+from chandlery.bench.check.judging import (
     ErrorKind,
     Problem,
     ProblemKind,
@@ -24,9 +27,6 @@ from chandlery.bench.analysis.checklist import (
     StepResult,
     classify_error,
 )
-from chandlery.bench.check import faults as check_faults
-from chandlery.bench.check import restarts as check_restarts
-from chandlery.bench.check import steps as check_steps
 from chandlery.bench.check.session import CheckSession
 from chandlery.bench.clients.interface import RequestError
 from chandlery.bench.errors import BenchError, StorageError

@@ -15,7 +15,7 @@ from itertools import chain, zip_longest
 from time import monotonic
 from typing import Literal
 
-from chandlery.bench.analysis.checklist import BUSY_STATUSES
+from chandlery.bench.analysis.judging.second_server import BUSY_STATUSES
 from chandlery.bench.check.differences import (
     VOLATILE_WORD,
     WORD_PATTERN,

@@ -16,7 +16,8 @@ from typing import Any, TypeVar
 
 from chandlery.bench.analysis.audit.answers import FAILED_ASSERT_PATTERN
 from chandlery.bench.analysis.audit.orders import check_invariant, check_writes
-from chandlery.bench.analysis.checklist import (
+from chandlery.bench.analysis.logs import LoggedError, count_errors, log_source
+from chandlery.bench.check.judging import (
     ErrorKind,
     ExcusedError,
     Problem,
@@ -28,7 +29,6 @@ from chandlery.bench.analysis.checklist import (
     error_of,
     http_status_of,
 )
-from chandlery.bench.analysis.logs import LoggedError, count_errors, log_source
 from chandlery.bench.check.servers import compare_servers, patience_for
 from chandlery.bench.harness.repeats import WriteRepeater
 from chandlery.bench.harness.routing import Pattern, Plan, RequestRouter

@@ -10,7 +10,8 @@ from dataclasses import replace
 from itertools import pairwise
 from random import Random
 
-from chandlery.bench.analysis.checklist import (
+from chandlery.bench.check.database import locked_tables
+from chandlery.bench.check.judging import (
     ErrorKind,
     Observation,
     Problem,
@@ -19,7 +20,6 @@ from chandlery.bench.analysis.checklist import (
     classify_error,
     error_of,
 )
-from chandlery.bench.check.database import locked_tables
 from chandlery.bench.check.session import CheckSession, background
 from chandlery.bench.errors import BenchError
 from chandlery.bench.harness.repeats import RepeatedWrite

@@ -383,22 +383,23 @@ class InFlightRequestLimiter:
 
 
 class HttpClient:
-    """An HTTP client that uses the endpoints of one target in rotation. `client`
-    selects the HTTP library: "aiohttp" or "httptools". `headers` are sent with every
-    request. With `is_plain`, neither library follows redirects or keeps cookies.
+    """An HTTP client that uses the endpoints of one target in rotation.
+    `transport_name` selects the HTTP library: "aiohttp" or "httptools". `headers` are
+    sent with every request. With `ignores_redirects_and_cookies`, neither library
+    follows redirects or keeps cookies.
     """
 
     def __init__(
         self,
         urls: list[str],
-        client: str = "aiohttp",
+        transport_name: str = "aiohttp",
         headers: Mapping[str, str] | None = None,
-        is_plain: bool = False,
+        ignores_redirects_and_cookies: bool = False,
     ) -> None:
-        self._ignores_redirects_and_cookies = is_plain
+        self._ignores_redirects_and_cookies = ignores_redirects_and_cookies
         self._urls = cycle(urls)
         self._default_headers = dict(headers or {})
-        self._transport_name = client
+        self._transport_name = transport_name
         self._transport: Transport | None = None
         self._connection_limit = InFlightRequestLimiter()
 

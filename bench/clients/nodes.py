@@ -77,16 +77,18 @@ class PreparedBatch(list[tuple[str, tuple[Any, ...]]]):
     """
 
     def __init__(
-        self, calls: Sequence[tuple[str, tuple[Any, ...]]], most: int = BATCH_CALLS_MAX
+        self,
+        calls: Sequence[tuple[str, tuple[Any, ...]]],
+        calls_max: int = BATCH_CALLS_MAX,
     ) -> None:
-        """Split the calls into requests of at most `most` calls each."""
+        """Split the calls into requests of at most `calls_max` calls each."""
         super().__init__(calls)
         self.request_bodies = [
             [
                 _build_rpc_request(n, *call)
-                for n, call in enumerate(self[start : start + most])
+                for n, call in enumerate(self[start : start + calls_max])
             ]
-            for start in range(0, len(self), most)
+            for start in range(0, len(self), calls_max)
         ]
 
 
@@ -96,7 +98,7 @@ class NodeClient(FailoverEndpoints):
     def __init__(
         self,
         urls: Sequence[str],
-        client: str = HTTP_CLIENT_LIBRARIES[0],
+        transport_name: str = HTTP_CLIENT_LIBRARIES[0],
         limits: DeclaredNodeLimits | None = None,
     ) -> None:
         super().__init__(urls)
@@ -109,8 +111,8 @@ class NodeClient(FailoverEndpoints):
         """Seconds before an unanswered request fails, or None to wait forever."""
         self.throttled_at_s: dict[int, float] = {}
         """The monotonic time at which each node last reported its rate limit."""
-        self._transport_name = client
-        self._http = HttpClient(list(urls), client)
+        self._transport_name = transport_name
+        self._http = HttpClient(list(urls), transport_name)
         self._allowed_nodes: Sequence[int] = range(len(self.urls))
 
     def restricted_to_node_groups(self, *groups: Sequence[int]) -> "NodeClient":

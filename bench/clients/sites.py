@@ -29,14 +29,16 @@ class MultiSiteClient:
     """A composite client for customers at several geographic sites.
 
     Each site has its own adapter, and customers are assigned to sites round-robin by
-    customer number. A further adapter, `auditor`, has no emulated network delay. It is
-    used for the benchmark's own reads, such as checking the stored writes.
+    customer number. A further adapter, `audit_adapter`, has no emulated network delay.
+    It is used for the benchmark's own reads, such as checking the stored writes.
     """
 
-    def __init__(self, auditor: TargetAdapter, places: Sequence[TargetAdapter]) -> None:
-        self._audit_adapter = auditor
-        self._site_adapters = places
-        self.reads = auditor.reads
+    def __init__(
+        self, audit_adapter: TargetAdapter, site_adapters: Sequence[TargetAdapter]
+    ) -> None:
+        self._audit_adapter = audit_adapter
+        self._site_adapters = site_adapters
+        self.reads = audit_adapter.reads
 
     async def open(self) -> None:
         """Open the client of every site, and the client that checks stored writes."""

@@ -59,9 +59,9 @@ class SignedTransaction:
 class Account:
     """One key pair and its address."""
 
-    def __init__(self, secret: bytes) -> None:
-        self._private_key = secret
-        self.address_bytes = keccak256(secp256k1.public_key(secret)[1:])[-20:]
+    def __init__(self, private_key: bytes) -> None:
+        self._private_key = private_key
+        self.address_bytes = keccak256(secp256k1.public_key(private_key)[1:])[-20:]
         self.address = "0x" + self.address_bytes.hex()
 
     @classmethod

@@ -25,7 +25,6 @@ from chandlery.bench.faults.effects import drop_packets
 from chandlery.bench.load.actors import Actor, import_distributed
 from chandlery.bench.results.machine import collect_machine_info, package_versions
 from chandlery.bench.targets.application import (
-    BYTES_SAVED_PER_LOG_MAX,
     pack_service,
     parse_service_start_error,
     read_log_end,
@@ -65,7 +64,6 @@ TARGET_FOLDER_PLACEHOLDER = "{folder}"
 """A placeholder for the target's folder in `LaunchRequest.arguments`."""
 SERVICE_FOLDER_PLACEHOLDER = "{service folder}"
 """A placeholder for the folder where `LaunchRequest.service_archive` is unpacked."""
-LOG_BYTES_MAX = BYTES_SAVED_PER_LOG_MAX
 CONNECT_TIMEOUT_S = 3.0
 RTT_SAMPLES = 9
 LISTEN_BACKLOG = 4096

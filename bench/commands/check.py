@@ -5,7 +5,14 @@ import json
 import signal
 from pathlib import Path
 
-from chandlery.bench.analysis.checklist import judge_steps
+from chandlery.bench.check.checklist import (
+    WordedChecklist,
+    checklist_html,
+    checklist_lines,
+    load_checklist,
+    word_checklist,
+)
+from chandlery.bench.check.judging import judge_steps
 from chandlery.bench.check.run import STAGES, ApplicationCheck
 from chandlery.bench.commands.workload_options import (
     WorkloadOptions,
@@ -14,15 +21,12 @@ from chandlery.bench.commands.workload_options import (
 )
 from chandlery.bench.errors import BenchError, StorageError
 from chandlery.bench.progress import Terminal
-from chandlery.bench.report.checklist import (
+from chandlery.bench.results.folder import (
     CHECKLIST_FILE,
-    WordedChecklist,
-    checklist_html,
-    checklist_lines,
-    load_checklist,
-    word_checklist,
+    RunFolder,
+    to_json_data,
+    write_json,
 )
-from chandlery.bench.results.folder import RunFolder, to_json_data, write_json
 from chandlery.bench.running.session import run_event_loop
 from chandlery.bench.targets.programs import check_platform
 from chandlery.bench.targets.spec import parse_target

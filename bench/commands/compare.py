@@ -860,14 +860,6 @@ def _unknown_component_errors(
                 )
 
 
-def validate_scenario_faults(
-    scenario: Scenario, specs: Sequence[TargetSpec], where: str
-) -> None:
-    """Raise BenchError for faults that apply to none of the targets; `where` names the
-    scenario's file."""
-    _scenario_fault_errors(scenario, specs, where, is_whole=True).raise_all()
-
-
 def _scenario_fault_errors(
     scenario: Scenario, specs: Sequence[TargetSpec], file_name: str, is_whole: bool
 ) -> ScenarioErrorCollector:

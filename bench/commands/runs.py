@@ -15,23 +15,27 @@ from chandlery.bench.analysis.comparing.changes import (
     FigureChange,
 )
 from chandlery.bench.analysis.findings import findings_of
+from chandlery.bench.analysis.judging.findings import analyse_verdict
 from chandlery.bench.analysis.measurements import worst_figures_as_json
-from chandlery.bench.analysis.published import is_published, read_run
+from chandlery.bench.analysis.published import is_published, publish_data, read_run
 from chandlery.bench.analysis.run import RunResult, TargetResult, analyse_run
 from chandlery.bench.errors import BenchError, StorageError
 from chandlery.bench.report.changes import change_as_json, change_table_lines
-from chandlery.bench.report.checklist import CHECKLIST_FILE
+from chandlery.bench.report.charts import PUBLISHED_SVGS
 from chandlery.bench.report.condition import gate_exit_code
 from chandlery.bench.report.difference import (
     fault_differences,
 )
-from chandlery.bench.report.figures import run_as_json
+from chandlery.bench.report.figures import medians_as_json, run_as_json
 from chandlery.bench.report.fitting import unequal_rate_advice
-from chandlery.bench.report.gate import evaluate_gate_conditions
-from chandlery.bench.report.page import publish_report as publish_page
-from chandlery.bench.report.page import summary_lines, write_html_report
+from chandlery.bench.report.gate import gate_conditions
+from chandlery.bench.report.page import (
+    summary_lines,
+    write_html_report,
+    write_published_page,
+)
 from chandlery.bench.report.regression import describe_change, skipped_comparisons
-from chandlery.bench.results.folder import RunFolder, write_json
+from chandlery.bench.results.folder import CHECKLIST_FILE, RunFolder, write_json
 from chandlery.bench.workload.variants import VARIANT_SEPARATOR, variant_name
 from chandlery.bench.workload.wording import replace_control_characters
 from chandlery.common.commands import ExitCode
@@ -87,7 +91,7 @@ def update_report(path: Path) -> str:
         return f"to update the page, run: chandlery bench publish {path} --to {path}"
     page = path / "report.html"
     try:
-        write_html_report(analyse_run(RunFolder.open(path)), page)
+        write_html_report(findings_of(analyse_run(RunFolder.open(path))), page)
     except OSError as error:
         raise StorageError(page, error) from None
     return f"report: {page.resolve()}"
@@ -200,12 +204,12 @@ def gate(arguments: argparse.Namespace) -> int:
     result = read_run_or_variant(arguments.folder)
     against = arguments.against
     baseline = None if against is None else read_run_or_variant(against)
-    gate_conditions = evaluate_gate_conditions(
-        result, baseline, getattr(arguments, "allow_unaudited", False), max_downtime_s
-    )
-    comparison = baseline and compare_runs(baseline, result)
+    allow_unaudited = getattr(arguments, "allow_unaudited", False)
+    judged = analyse_verdict(result, allow_unaudited, max_downtime_s)
+    comparison = None if baseline is None else compare_runs(baseline, result)
+    conditions = gate_conditions(judged, comparison)
     skipped = skipped_comparisons(comparison) if comparison else []
-    code = gate_exit_code(gate_conditions)
+    code = gate_exit_code(conditions)
     if arguments.json:
         rows = [
             {
@@ -214,7 +218,7 @@ def gate(arguments: argparse.Namespace) -> int:
                 "detail": c.detail,
                 "failure": int(c.failure),
             }
-            for c in gate_conditions
+            for c in conditions
         ]
         document = {"passes": code is ExitCode.OK, "conditions": rows}
         if comparison:
@@ -222,22 +226,35 @@ def gate(arguments: argparse.Namespace) -> int:
             document["not_compared"] = skipped
         print(json.dumps(document, indent=2))
         return int(code)
-    for condition in gate_conditions:
+    for condition in conditions:
         label = {True: "holds ", False: "FAILS ", None: "UNDECIDED"}[condition.holds]
         print(f"{label} {condition.name}: {condition.detail}")
     for line in skipped:
         print(f"NOT COMPARED {replace_control_characters(line)}")
     has_passed = code is ExitCode.OK
     print("the gate is open" if has_passed else f"the gate is shut ({int(code)})")
-    if any(condition.needs_more_trials for condition in gate_conditions):
+    if any(condition.needs_more_trials for condition in conditions):
         print("more trials: 'count' below [trials] in the scenario, in both runs")
     return int(code)
 
 
 def publish(arguments: argparse.Namespace) -> int:
     """Write a run as a page of documentation."""
-    print(publish_page(read_run_result(arguments.folder), arguments.to))
+    print(publish_report(read_run_result(arguments.folder), arguments.to))
     return ExitCode.OK
+
+
+def publish_report(result: RunResult, folder: Path) -> Path:
+    """Publish a run in `folder`, and return the path of its Markdown page. The data
+    files are written first, and the page and its charts are generated from them.
+    """
+    had_page = is_published(folder)
+    figures = None if result.has_only_medians else medians_as_json(findings_of(result))
+    publish_data(result, figures, folder)
+    published = findings_of(read_run_result(folder))
+    for name in PUBLISHED_SVGS if had_page else ():
+        (folder / name).unlink(missing_ok=True)
+    return write_published_page(published, folder)
 
 
 def read_run_result(path: Path) -> RunResult:

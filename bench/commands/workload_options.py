@@ -10,7 +10,6 @@ import hashlib
 import os
 import shlex
 import shutil
-import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -193,9 +192,6 @@ def load_chosen_workload(options: WorkloadOptions) -> ChosenWorkload | None:
     application = UserApplication(file.source.path.parent)
     if (service := file.service_workload_class) is not None:
         declared = read_declarations(service)
-        for warning in declared.notices:
-            location = file.user_code.location_of_definition(service)
-            print(f"warning: {location}: {warning}", file=sys.stderr)
         command = _split_command(options.service_command or service.command)
         application = replace(
             application,

@@ -41,14 +41,15 @@ if the fault does not affect the link.
 
 class LinkRelays:
     """The TCP proxies on a target's network links, and the faults that they apply. If
-    `wires` is given, links between sites delay real packets instead of the byte stream.
+    `emulated_packet_links` is given, links between sites delay real packets instead of
+    the byte stream.
     """
 
     delay_method = LINKS_DELAYED_BY_RELAY
 
-    def __init__(self, wires: "EmulatedNetwork | None" = None) -> None:
-        self._emulated_packet_links = wires
-        if wires is not None:
+    def __init__(self, emulated_packet_links: "EmulatedNetwork | None" = None) -> None:
+        self._emulated_packet_links = emulated_packet_links
+        if emulated_packet_links is not None:
             self.delay_method = LINKS_DELAYED_PER_PACKET
         self._relay_by_link: dict[tuple[str, str], TcpRelay] = {}
         self._active_link_faults: list[tuple[object, LinkFaultFunction]] = []

@@ -62,14 +62,14 @@ class FaultInjector:
 
     def __init__(
         self,
-        control: SupervisorClient,
+        supervisor_client: SupervisorClient,
         descriptor: TargetDescriptor,
-        equipment: FaultTools,
+        fault_tools: FaultTools,
         no_links: str = "nothing was put into the links",
     ) -> None:
-        self._supervisor_client = control
+        self._supervisor_client = supervisor_client
         self._target_descriptor = descriptor
-        self._fault_tools = equipment
+        self._fault_tools = fault_tools
         self._no_network_faults_reason = no_links
         self._active_fault: FaultInjection | None = None
         self.report = FaultReport()
@@ -80,8 +80,6 @@ class FaultInjector:
         FaultUnavailable.
         """
         return self._select_injection_tool(kind).value
-
-    method = injection_method_for  # An earlier release documented this name.
 
     async def begin(
         self,
@@ -327,7 +325,3 @@ def run(arguments: argparse.Namespace) -> int:
     else:
         print("\n".join(format_capabilities()))
     return ExitCode.OK
-
-
-# Earlier releases documented this name.
-NotRun = FaultUnavailable

@@ -37,7 +37,6 @@ from chandlery.bench.harness.adapter import (
 from chandlery.bench.harness.database import expect_database_use
 from chandlery.bench.harness.definition import Workload
 from chandlery.bench.harness.deletions import name_deleted_by, record_name
-from chandlery.bench.harness.guesses import REFUSED_COOKIE_STATUSES, expects_refusal
 from chandlery.bench.harness.http import (
     REDIRECTS_AFTER_WRITE,
     REDIRECTS_MAX,
@@ -142,7 +141,7 @@ class _ServiceRequests(Requests):
         client = adapter.client
         state = self._client_state
         for _ in range(REDIRECTS_MAX):
-            response = await self._exchange(request, rules, is_write, entrance)
+            response = await self._exchange(request, is_write, entrance)
             has_moved = response.status in REDIRECTS_OF_REQUEST
             if not (has_moved and rules.follows_redirects):
                 break
@@ -167,43 +166,17 @@ class _ServiceRequests(Requests):
         raise error
 
     async def _exchange(
-        self, request: WebRequest, rules: RequestRules, is_write: bool, entrance: int
+        self, request: WebRequest, is_write: bool, entrance: int
     ) -> Response:
-        """Send a request with or without cookies. Unless the workload chooses, a
-        refusal before the load decides (see `guesses`).
-        """
+        """Send a request, with the user's cookies if the workload keeps them."""
         adapter = self._adapter
-        workload = adapter.workload
         send: WebSender = adapter.client.web_client.send
         if adapter.router is not None:
             send = partial(adapter.router.send, self._routed_run)
         state = self._client_state
-        if workload.keeps_cookies is False:
-            return await send(request, ClientState(state.headers), is_write, entrance)
-        may_drop_cookies = (
-            adapter.is_setting_up
-            and workload.keeps_cookies is None
-            and not self._has_ended  # The check's repeat of a write may be refused.
-            and rules == RequestRules()
-            and len(state.jar) > 0
-        )
-        response = await send(request, state, is_write, entrance)
-        if not may_drop_cookies or response.status not in REFUSED_COOKIE_STATUSES:
-            return response
-        has_token = "authorization" in map(str.lower, request.headers)
-        if expects_refusal(adapter.code) and not has_token:
-            # The workload expects refusals, and would be another user without cookies.
-            return response
-        second = await send(request, ClientState(state.headers), is_write, entrance)
-        if second.status >= 300:
-            return response
-        if workload.keeps_cookies is None:
-            workload.keeps_cookies = False
-            adapter.notices.append(
-                f"{describe_route(request)} succeeds only without cookies, so none are "
-                "kept; set `keeps_cookies` in the workload to choose for yourself"
-            )
-        return second
+        if not adapter.workload.keeps_cookies:
+            state = ClientState(state.headers)
+        return await send(request, state, is_write, entrance)
 
     def _redirect_path(self, request: WebRequest, response: Response) -> str:
         shared = self._adapter.apply_workload_headers()
@@ -522,7 +495,7 @@ class ServiceWorkload(Workload[Service, ServiceUser]):
     """The path of the health checks. Any status below 500 counts as healthy."""
     headers: Mapping[str, str] = {}
     """Headers for every request of every user. `setup` may add some."""
-    keeps_cookies: bool | None = None
+    keeps_cookies: bool = True
     """Set this to False for an API that refuses requests with a session cookie."""
     read_back: Any
     """An SQL query with one column, or an `async def read_back(self, service)`. It
@@ -571,7 +544,6 @@ class ServiceWorkloadAdapter(WorkloadAdapter):
         self._setup_headers: dict[str, str] = {}
         self._is_in_workload_setup = False
         self.may_read_one_page = not has_query(workload)
-        self.is_setting_up = False
         self.client = client
         self.entrance_count = len(client.endpoints.urls)
         self.is_private = bool(database_dsn)
@@ -619,15 +591,10 @@ class ServiceWorkloadAdapter(WorkloadAdapter):
             # A missing database is reported before anything is written.
             with self.code.add_location_to_errors(self.workload.read_back):
                 await self._query("SELECT 1")
-        self.is_setting_up = True
-        try:
-            async with self._files.shown_in_folder() if self._files else nullcontext():
-                return await super().setup(users, progress, earlier)
-        finally:
-            self.is_setting_up = False
+        async with self._files.shown_in_folder() if self._files else nullcontext():
+            return await super().setup(users, progress, earlier)
 
     async def _run_workload_setup(self) -> None:
-        self.notices += self._declared.notices
         self._is_in_workload_setup = True
         await super()._run_workload_setup()
         self.apply_workload_headers()

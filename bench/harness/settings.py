@@ -1,7 +1,7 @@
 """Reads what a `ServiceWorkload` declares about its application.
 
-A declaration is used, or refused by name. The only exception is an attribute that the
-workload uses for a purpose of its own: a method, or a constant (see `guesses`).
+A declaration is used, or refused by name. A method declares nothing, so an operation
+may have the name of a setting.
 """
 
 import math
@@ -11,7 +11,6 @@ from dataclasses import dataclass, field
 from decimal import Decimal
 from typing import Any
 
-from chandlery.bench.harness.guesses import is_own_constant, is_read_by_own_function
 from chandlery.bench.harness.invariants import (
     EXPECTED_INVARIANTS_FORMAT,
     are_valid_invariants,
@@ -43,7 +42,7 @@ CHECK_BY_SERVICE_SETTING: dict[str, tuple[str, Callable[[Any], bool]]] = {
     "shared_folders": ('a list of paths, such as ["uploads"]', _are_paths),
     "write_delay_s": ("a number of seconds", is_duration),
     "invariants": (EXPECTED_INVARIANTS_FORMAT, are_valid_invariants),
-    "keeps_cookies": ("True or False", lambda value: isinstance(value, bool | None)),
+    "keeps_cookies": ("True or False", lambda value: isinstance(value, bool)),
 }
 """What each setting must be, and the test for that."""
 COMMAND_SETTINGS = ("prepare", "worker")
@@ -56,8 +55,6 @@ class Declarations:
     values: dict[str, Any] = field(default_factory=dict)
     errors: list[str] = field(default_factory=list)
     """Why a declaration is refused."""
-    notices: list[str] = field(default_factory=list)
-    """Which attributes were taken for the workload's own constants."""
 
 
 def read_declarations(service: type) -> Declarations:
@@ -66,15 +63,8 @@ def read_declarations(service: type) -> Declarations:
     """
     declared = Declarations()
 
-    def leave_out(name: str, label: str, expected: str) -> None:
-        label = f"{service.__name__}.{label}"
-        if is_own_constant(service, name):
-            declared.notices.append(
-                f"{label} is not used as a setting, because the workload's own code "
-                f"reads it; a setting must be {expected}"
-            )
-        else:
-            declared.errors.append(f"{label} must be {expected}")
+    def refuse(label: str, expected: str) -> None:
+        declared.errors.append(f"{service.__name__}.{label} must be {expected}")
 
     for name, (expected, is_valid) in CHECK_BY_SERVICE_SETTING.items():
         value = getattr(service, name)
@@ -83,13 +73,7 @@ def read_declarations(service: type) -> Declarations:
         if value is None and name != "keeps_cookies":
             continue
         if not is_valid(value):
-            leave_out(name, name, expected)
-        elif _is_bare_word(name, value) and is_own_constant(service, name):
-            leave_out(name, name, "a path, or a command with arguments")
-        elif name == "invariants" and value and is_read_by_own_function(service, name):
-            leave_out(name, name, "a dict of queries that no method reads")
-        elif name == "shared_folders" and is_read_by_own_function(service, name):
-            leave_out(name, name, "a list of paths that no method reads")
+            refuse(name, expected)
         elif name == "shared_folders":
             declared.values[name] = tuple(map(os.fsdecode, value))
         else:
@@ -100,17 +84,13 @@ def read_declarations(service: type) -> Declarations:
         if not are_valid_variables({variable: ""}):
             # What follows an equals sign is a value.
             start = "".join(str(variable).partition("=")[:2])
-            leave_out("env", f"env[{start!r}]", "named with letters, digits and _")
+            refuse(f"env[{start!r}]", "named with letters, digits and _")
         elif not are_valid_variables({variable: text}):
-            leave_out("env", f"env[{variable!r}]", "a string, a number or a path")
+            refuse(f"env[{variable!r}]", "a string, a number or a path")
         else:
             variables[variable] = text
     declared.values["env"] = variables
     return declared
-
-
-def _is_bare_word(name: str, value: str) -> bool:
-    return name in COMMAND_SETTINGS and len(value.split()) == 1 and "/" not in value
 
 
 def _as_text(value: object) -> object:

@@ -107,15 +107,15 @@ class DeploymentObserver:
         self,
         descriptor: Mapping[str, Any],
         cgroups: Path | None = None,
-        split: NetworkPartitioner | None = None,
+        partition_callback: NetworkPartitioner | None = None,
         failures: BackgroundErrors | None = None,
     ) -> None:
         """Create an observer for a running deployment.
 
-        To simulate network partitions, pass either `cgroups` or `split`. `cgroups` is
-        the folder of the components' Linux cgroups; a partition then blocks all of a
-        component's traffic. `split` is a function that blocks only the traffic between
-        components, so customers can still connect.
+        To simulate network partitions, pass either `cgroups` or `partition_callback`.
+        `cgroups` is the folder of the components' Linux cgroups; a partition then
+        blocks all of a component's traffic. `partition_callback` is a function that
+        blocks only the traffic between components, so customers can still connect.
 
         Slow actions continue in the background. Their errors are recorded in
         `failures`.
@@ -133,7 +133,7 @@ class DeploymentObserver:
         self._fault_tools = FaultTools(cgroups=self._cgroups)
         self._process_faults: dict[str, FaultInjection] = {}
         self._partition_fault_by_component: dict[str, FaultInjection] = {}
-        self._partition_callback = split
+        self._partition_callback = partition_callback
         self._isolated_components: set[str] = set()
         self._component_by_address = component_names_by_address(descriptor)
         self._traffic_meter = TrafficMeter(

@@ -27,16 +27,18 @@ class TrafficMeter:
     """Measures the message rates on TCP connections to a set of listening addresses."""
 
     def __init__(
-        self, listeners: Mapping[SocketAddress, str], others: str = ""
+        self,
+        component_by_address: Mapping[SocketAddress, str],
+        fallback_component_name: str = "",
     ) -> None:
         """Create a traffic monitor.
 
-        `listeners` maps each listening address to a component's name. Some processes
-        belong to no component. The argument `others` is the name under which their
-        traffic is reported.
+        `component_by_address` maps each listening address to a component's name. Some
+        processes belong to no component. The argument `fallback_component_name` is the
+        name under which their traffic is reported.
         """
-        self._component_by_address = listeners
-        self._fallback_component_name = others
+        self._component_by_address = component_by_address
+        self._fallback_component_name = fallback_component_name
         self._component_by_socket_inode: dict[int, str] = {}
         self._connections: list[TcpConnection] = []
         self._message_rates: dict[SenderReceiverPair, float] = {}

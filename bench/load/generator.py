@@ -400,16 +400,17 @@ class LoadGenerator:
         self,
         scenario: Scenario,
         adapter: TargetAdapter,
-        visits: Sequence[Session],
-        comes: Callable[[], bool] = lambda: True,
+        scheduled_sessions: Sequence[Session],
+        should_start_session: Callable[[], bool] = lambda: True,
     ) -> None:
-        """Prepare to run the client sessions in `visits`. The callback `comes` is
-        called when each session is due, and returns False to skip that session.
+        """Prepare to run the client sessions in `scheduled_sessions`. The callback
+        `should_start_session` is called when each session is due, and returns False to
+        skip that session.
         """
-        self._should_start_session = comes
+        self._should_start_session = should_start_session
         self._scenario = scenario
         self._adapter = adapter
-        self._scheduled_sessions = visits
+        self._scheduled_sessions = scheduled_sessions
         self._clock: LoadClock
         self._history_writer: LineWriter
         self._active_session_tasks: set[asyncio.Task[bool]] = set()

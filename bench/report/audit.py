@@ -10,7 +10,6 @@ from chandlery.bench.analysis.audit.orders import (
 )
 from chandlery.bench.analysis.terms import unaudited_write_names, why_not_audited
 from chandlery.bench.report.cells import error_count_cell
-from chandlery.bench.report.checklist_advice import UNDECLARED_DELETION_NOTE
 from chandlery.bench.results.document import (
     CollapsedDetails,
     Paragraph,
@@ -26,6 +25,11 @@ from chandlery.bench.results.document import (
 from chandlery.bench.results.samples import NS_PER_S, AuditedWrite
 from chandlery.bench.workload.shop import SHOP_WORDING
 from chandlery.bench.workload.wording import WorkloadWording, replace_control_characters
+
+UNDECLARED_DELETION_NOTE = (
+    "A record also counts as lost if the read-back leaves it out, or if it was "
+    "deleted. If an operation deletes it, call user.will_delete() before that request."
+)
 
 ANOMALIES_LISTED_MAX = 200
 ANOMALY_PHRASES = {

@@ -12,7 +12,7 @@ from chandlery.bench.analysis.comparing.statistics import (
     CONFIDENCE_INTERVAL_TRIALS_MIN,
 )
 from chandlery.bench.analysis.failures.findings import FailureFindings
-from chandlery.bench.analysis.findings import RunFindings, findings_of
+from chandlery.bench.analysis.findings import RunFindings
 from chandlery.bench.analysis.judging.conditions import (
     EXECUTOR_LABELS,
     PY_EVM_LABEL,
@@ -21,7 +21,6 @@ from chandlery.bench.analysis.judging.conditions import (
 from chandlery.bench.analysis.judging.validity import MachineLoad
 from chandlery.bench.analysis.run import (
     EXTERNAL_DATABASE_LABEL,
-    RunResult,
 )
 from chandlery.bench.analysis.setups import RunSetup
 from chandlery.bench.report.audit import warnings_before_load
@@ -55,14 +54,13 @@ from chandlery.bench.workload.wording import replace_control_characters
 MAIN_CAVEATS_MAX = 5
 
 
-def main_caveats(run: RunResult | RunFindings) -> list[str]:
+def main_caveats(findings: RunFindings) -> list[str]:
     """Return the most serious caveats, at most `MAIN_CAVEATS_MAX` of them."""
-    return list(_serious_caveats(findings_of(run)))[:MAIN_CAVEATS_MAX]
+    return list(_serious_caveats(findings))[:MAIN_CAVEATS_MAX]
 
 
-def all_caveats(run: RunResult | RunFindings) -> list[str]:
+def all_caveats(findings: RunFindings) -> list[str]:
     """Return all caveats of the run, the most serious first."""
-    findings = findings_of(run)
     lines = [
         *_serious_caveats(findings),
         *_skipped_trial_caveats(findings.run),
@@ -242,13 +240,12 @@ def _shared_machine_caveat(run: RunSetup) -> str:
     return f"{'; '.join(parts)}."
 
 
-def measurement_precision_caveat(result: RunResult | RunFindings) -> str:
+def measurement_precision_caveat(findings: RunFindings) -> str:
     """Return a caveat about the precision of the results, or "" if there is none.
 
     It is limited by too few trials, by short steps of the load sweep, and by drift in
     the machine's speed.
     """
-    findings = findings_of(result)
     run, throughput = findings.run, findings.throughput
     min_trials = findings.conditions.fewest_valid_trials
     sentences = []

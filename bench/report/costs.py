@@ -2,7 +2,6 @@
 
 from collections import defaultdict
 from collections.abc import Sequence
-from pathlib import Path
 
 from chandlery.bench.analysis.costs.demand import (
     DAILY_ORDER_VOLUMES,
@@ -11,7 +10,6 @@ from chandlery.bench.analysis.costs.demand import (
     Prices,
     TargetResourceDemand,
     compute_order_cost,
-    load_run_costs,
 )
 from chandlery.bench.analysis.costs.findings import CostFindings
 from chandlery.bench.analysis.costs.resources import ComponentResourceUsage
@@ -42,7 +40,7 @@ from chandlery.bench.results.document import (
     join_with_and,
     number_cell,
 )
-from chandlery.bench.workload.shop import SHOP_WORDING, SHOP_WORKLOAD
+from chandlery.bench.workload.shop import SHOP_WORKLOAD
 from chandlery.bench.workload.wording import WorkloadWording
 
 AVAILABLE_CPU_CORES_KEY = "cores"
@@ -78,8 +76,6 @@ def _wording(result: CostResult) -> WorkloadWording:
     return workload_wording(result.workload or SHOP_WORKLOAD)
 
 
-COST_TABLE_HEADER = _table_header(SHOP_WORDING)
-METHODOLOGY_NOTE = _methodology_note(SHOP_WORDING)
 PRICE_SOURCE_NOTE = (
     "Prices come from an example price list, unless one was given. The price by the "
     "hour assumes one machine for each component."
@@ -211,16 +207,6 @@ def _cost_bar(
         is_lower_bound=bool(unmetered),
         note=" + ".join(shares) if len(shares) > 1 else "",
     )
-
-
-def cost_report_blocks(run_folder: Path) -> list[ReportBlock]:
-    """Return the tables of the costs that are stored in a folder."""
-    return _component_blocks(*load_run_costs(run_folder))
-
-
-def price_report_blocks(run_folder: Path) -> list[ReportBlock]:
-    """Return the table of the prices that are stored in a folder."""
-    return _price_blocks(*load_run_costs(run_folder))
 
 
 def _component_blocks(

@@ -2,14 +2,12 @@
 
 from dataclasses import dataclass
 
-from chandlery.bench.analysis.comparing.baseline import RunComparison, compare_runs
+from chandlery.bench.analysis.comparing.baseline import RunComparison
 from chandlery.bench.analysis.comparing.statistics import (
-    ComparisonOutcome,
     MedianComparison,
 )
 from chandlery.bench.analysis.failures.failover import WorstFigures
 from chandlery.bench.analysis.metrics import Metric
-from chandlery.bench.analysis.run import RunResult
 from chandlery.bench.report.failures.cells import (
     downtime_cell,
     downtime_label,
@@ -27,42 +25,6 @@ from chandlery.bench.results.document import (
 from chandlery.bench.workload.profile import WorkloadProfile
 
 
-@dataclass(frozen=True, slots=True)
-class MetricDifference:
-    """The comparison of two runs, a and b, for one metric, target and load. The ratio
-    in `verdict` is b divided by a.
-    """
-
-    target: str
-    load_name: str
-    metric: Metric
-    verdict: MedianComparison
-    min_trial_count: int = 0  # the smaller of the two runs' trial counts
-    metric_label: str = ""
-    """The metric's label in a user's workload. The shop's metrics go by their names."""
-
-    @property
-    def is_worse(self) -> bool:
-        """Whether the second run (b) is significantly worse than the first (a)."""
-        worse = (
-            ComparisonOutcome.LOWER
-            if self.metric.more_is_better
-            else ComparisonOutcome.HIGHER
-        )
-        return self.verdict.outcome is worse
-
-    @property
-    def summary_sentence(self) -> str:
-        """A one-line description of the comparison."""
-        label = self.metric_label or self.metric.name.replace("_", " ")
-        return f"{self.target}, {self.load_name} load, {label}: {self.verdict_text}"
-
-    @property
-    def verdict_text(self) -> str:
-        """The ratio, its confidence interval and what they show."""
-        return ratio_text(self.verdict, self.is_worse)
-
-
 def ratio_text(verdict: MedianComparison, is_worse: bool) -> str:
     """Word a ratio between two runs, its confidence interval and what they show."""
     text = f"{format_number(verdict.ratio)} times"
@@ -76,26 +38,6 @@ def ratio_text(verdict: MedianComparison, is_worse: bool) -> str:
     return (
         f"{text}; ratio in {format_confidence_interval(interval)}" if interval else text
     )
-
-
-def metric_differences(a: RunResult, b: RunResult) -> list[MetricDifference]:
-    """Return the ratio b/a of each metric that both runs measured under the same
-    conditions.
-    """
-    comparison = compare_runs(a, b)
-    workload = comparison.after.workload
-    return [
-        MetricDifference(
-            change.target,
-            change.load_name,
-            change.metric,
-            change.ratio,
-            change.trial_count,
-            metric_label(workload, change.metric),
-        )
-        for change in comparison.changes
-        if change.metric and change.ratio
-    ]
 
 
 def metric_label(workload: WorkloadProfile, metric: Metric) -> str:

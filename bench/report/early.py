@@ -7,6 +7,7 @@ written when the run has ended or has been stopped.
 import time
 from pathlib import Path
 
+from chandlery.bench.analysis.findings import findings_of
 from chandlery.bench.analysis.run import analyse_unfinished_run
 from chandlery.bench.report.page import html_report
 from chandlery.bench.results.folder import RunFolder
@@ -15,12 +16,12 @@ from chandlery.common.durable_files import write_durably
 
 def write_early_report(folder: RunFolder) -> Path:
     """Write report.html from the measurements so far, and return its path."""
-    result = analyse_unfinished_run(folder)
+    findings = findings_of(analyse_unfinished_run(folder))
     notice = (
         f"The run was still going on when this page was written, at "
         f"{time.strftime('%H:%M %Z')}. Some figures are missing, and others may "
         "change. Reload the page when the run has ended."
     )
     page = folder.path / "report.html"
-    write_durably(page, html_report(result, progress_notice=notice))
+    write_durably(page, html_report(findings, progress_notice=notice))
     return page

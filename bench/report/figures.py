@@ -10,7 +10,7 @@ from chandlery.bench.analysis.audit.promises import (
     has_unknown_validators,
 )
 from chandlery.bench.analysis.failures.disasters import DisasterFindings
-from chandlery.bench.analysis.findings import RunFindings, findings_of
+from chandlery.bench.analysis.findings import RunFindings
 from chandlery.bench.analysis.judging.conditions import TargetConditions
 from chandlery.bench.analysis.judging.findings import VerdictFindings
 from chandlery.bench.analysis.latency.findings import MetricMedian, TargetComparison
@@ -18,7 +18,6 @@ from chandlery.bench.analysis.measurements import worst_figures_as_json
 from chandlery.bench.analysis.metrics import (
     RESOURCE_TOTAL_METRIC_NAMES,
 )
-from chandlery.bench.analysis.run import RunResult
 from chandlery.bench.analysis.setups import Deployment
 from chandlery.bench.analysis.throughput.findings import latency_limits_ms
 from chandlery.bench.analysis.throughput.sweep import MaxSustainedThroughput
@@ -33,9 +32,8 @@ CLUSTER_MANIFEST_KEYS = ("cluster", "lost_workers")
 TRIAL_SUMMARY_JSON_KEYS = ("trial", "load", "repetition", "seed", "valid")
 
 
-def run_as_json(result: RunResult | RunFindings) -> dict[str, Any]:
+def run_as_json(findings: RunFindings) -> dict[str, Any]:
     """Return all results of a run as JSON data, by target and trial."""
-    findings = findings_of(result)
     run = findings.run
     manifest = findings.measurements.manifest
     return {
@@ -92,9 +90,9 @@ def _workload_json(verdict: VerdictFindings) -> dict[str, Any]:
     }
 
 
-def medians_as_json(result: RunResult | RunFindings) -> dict[str, Any]:
+def medians_as_json(findings: RunFindings) -> dict[str, Any]:
     """Return the data of `run_as_json` without the results of individual trials."""
-    figures = run_as_json(result)
+    figures = run_as_json(findings)
     for target in figures["targets"]:
         target["trials"] = [
             {name: trial[name] for name in TRIAL_SUMMARY_JSON_KEYS}

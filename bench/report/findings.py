@@ -1,6 +1,6 @@
 """States how a run's setups compare on throughput, latency and failure tolerance.
 
-    for finding in findings(result):
+    for finding in finding_statements(findings):
         print(finding.sentence)
 
 Throughput is ranked only if the servers had equal CPU allowances, and latency only at
@@ -8,8 +8,7 @@ an equal load on a machine that was at most half busy. A setup that failed the a
 gets no credit for its figures.
 """
 
-from chandlery.bench.analysis.findings import RunFindings, findings_of
-from chandlery.bench.analysis.run import RunResult
+from chandlery.bench.analysis.findings import RunFindings
 from chandlery.bench.report.failures.finding import failure_finding
 from chandlery.bench.report.latency import latency_finding
 from chandlery.bench.report.scaling import scaling_finding
@@ -17,11 +16,6 @@ from chandlery.bench.report.standings import Finding
 from chandlery.bench.report.throughput import (
     throughput_finding,
 )
-
-
-def findings(result: RunResult) -> list[Finding]:
-    """Analyse a run, and return its `finding_statements`."""
-    return finding_statements(findings_of(result))
 
 
 def finding_statements(findings: RunFindings) -> list[Finding]:

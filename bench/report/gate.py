@@ -1,13 +1,12 @@
 """Words a run's verdict as the conditions of `chandlery bench gate`, a check for CI.
 
-`analysis/verdict.py` decides the conditions on the run itself. `regression.py` adds
-those against a baseline. If the data cannot decide a condition, the exit code is 5, and
-the output states what is missing.
+`analysis.judging` decides the conditions on the run itself. `regression.py` adds those
+against a baseline. If the data cannot decide a condition, the exit code is 5, and the
+output states what is missing.
 """
 
-from chandlery.bench.analysis.comparing.baseline import compare_runs
-from chandlery.bench.analysis.judging.findings import analyse_verdict
-from chandlery.bench.analysis.run import RunResult
+from chandlery.bench.analysis.comparing.baseline import RunComparison
+from chandlery.bench.analysis.judging.findings import VerdictFindings
 from chandlery.bench.report.condition import (
     PassFailCondition,
 )
@@ -17,14 +16,10 @@ from chandlery.bench.report.verdict import describe_finding
 from chandlery.common.commands import ExitCode
 
 
-def evaluate_gate_conditions(
-    result: RunResult,
-    earlier: RunResult | None,
-    allow_unaudited: bool = False,
-    max_downtime_s: float | None = None,
+def gate_conditions(
+    judged: VerdictFindings, comparison: RunComparison | None
 ) -> list[PassFailCondition]:
-    """Evaluate the pass/fail conditions of `chandlery bench gate` for a run."""
-    judged = analyse_verdict(result, allow_unaudited, max_downtime_s)
+    """Return the conditions on a run, and on its comparison with a baseline."""
     conditions = []
     for finding in judged.verdict.findings:
         subject, detail = describe_finding(judged, finding)
@@ -38,6 +33,6 @@ def evaluate_gate_conditions(
     if lowered := describe_load_fit(judged.run.manifest.load_fit, judged.run.workload):
         detail = f"{lowered} The other conditions apply only to that load."
         conditions.append(PassFailCondition("load", True, detail, ExitCode.OK))
-    if earlier is not None:
-        conditions += regression_conditions(compare_runs(earlier, result))
+    if comparison is not None:
+        conditions += regression_conditions(comparison)
     return conditions

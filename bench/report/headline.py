@@ -3,14 +3,8 @@ tolerance, with one column per deployment. The HTML, Markdown and terminal repor
 show this table.
 """
 
-from chandlery.bench.analysis.findings import RunFindings, findings_of
-from chandlery.bench.analysis.run import (
-    RunResult,
-)
+from chandlery.bench.analysis.findings import RunFindings
 from chandlery.bench.report.cells import figure_row, rows_under_heading
-from chandlery.bench.report.failures.cells import (
-    FAULT_LABEL_BY_KIND,
-)
 from chandlery.bench.report.failures.tables import failure_summary_rows
 from chandlery.bench.report.latency import latency_rows
 from chandlery.bench.report.throughput import (
@@ -22,11 +16,10 @@ from chandlery.bench.results.document import (
 )
 
 
-def headline_table(run: RunResult | RunFindings) -> ReportTable:
+def headline_table(findings: RunFindings) -> ReportTable:
     """Return the report's main table. A row is omitted if no deployment has a value for
     it.
     """
-    findings = findings_of(run)
     rows = [
         *throughput_rows(findings.throughput),
         *latency_rows(findings.latency),
@@ -47,7 +40,3 @@ def headline_table(run: RunResult | RunFindings) -> ReportTable:
     )
     header = ["", *(target.name for target in targets)]
     return ReportTable(header, rows, is_sortable=False, has_numeric_columns=True)
-
-
-# Earlier releases documented this name.
-FAULT_NAMES = FAULT_LABEL_BY_KIND

@@ -11,9 +11,8 @@ from chandlery.bench.analysis.audit.promises import (
     has_unknown_validators,
     validator_count,
 )
-from chandlery.bench.analysis.findings import RunFindings, findings_of
+from chandlery.bench.analysis.findings import RunFindings
 from chandlery.bench.analysis.latency.findings import Latency
-from chandlery.bench.analysis.run import RunResult
 from chandlery.bench.analysis.setups import Deployment
 from chandlery.bench.report.audit import audit_summary
 from chandlery.bench.report.caveats import (
@@ -80,9 +79,8 @@ class Overview:
     """Why a setup or its load may not be what the reader expects."""
 
 
-def build_overview(run: RunResult | RunFindings, is_running: bool = False) -> Overview:
+def build_overview(findings: RunFindings, is_running: bool = False) -> Overview:
     """Return the opening of a run's report."""
-    findings = findings_of(run)
     has_checks = not findings.run.has_only_medians
     return Overview(
         title=report_title(findings),
@@ -114,9 +112,9 @@ def _without_repeated_notes(findings: Sequence[Finding]) -> list[Finding]:
     return shortened
 
 
-def report_title(result: RunResult | RunFindings) -> str:
+def report_title(findings: RunFindings) -> str:
     """Return a title that names the backends that were compared, and the workload."""
-    run = findings_of(result).run
+    run = findings.run
     setups = describe_setups(run)
     described = [setup for setup in setups if setup.description]
     external = run.manifest.external_targets

@@ -1,8 +1,8 @@
 """Writes a run's report for a browser, as a Markdown page, and for a terminal.
 
-    write_html_report(result, run.path / "report.html")
-    publish_report(result, Path("results"))
-    print("\\n".join(summary_lines(result)))
+    write_html_report(findings, run.path / "report.html")
+    write_published_page(findings, Path("results"))
+    print("\\n".join(summary_lines(findings)))
 
 All three formats open with the same overview, table and caveats. The HTML page loads
 no external resources. The Markdown page is generated only from the results, scenario
@@ -17,30 +17,24 @@ from pathlib import Path
 from typing import Any
 
 from chandlery.bench.analysis.costs.demand import COST_FILE
-from chandlery.bench.analysis.findings import RunFindings, findings_of
+from chandlery.bench.analysis.findings import RunFindings
 from chandlery.bench.analysis.judging.advice import Advice
 from chandlery.bench.analysis.published import (
     FIGURES_FILE,
     RESULTS_FILE,
-    is_published,
-    publish_data,
-    read_run,
 )
-from chandlery.bench.analysis.run import RunResult
 from chandlery.bench.analysis.setups import SIDE_BY_SIDE_TARGETS_MAX
 from chandlery.bench.analysis.throughput.findings import Throughput
 from chandlery.bench.report.bars import bar_drawing
 from chandlery.bench.report.caveats import main_caveats
 from chandlery.bench.report.chapters import Chapter
 from chandlery.bench.report.charts import (
-    PUBLISHED_SVGS,
     daily_load_chart,
     latency_chart,
     load_sweep_chart,
 )
 from chandlery.bench.report.disasters import disaster_overview
 from chandlery.bench.report.failures.charts import main_fault_chart
-from chandlery.bench.report.figures import medians_as_json
 from chandlery.bench.report.headline import headline_table
 from chandlery.bench.report.hosts import hardware_summary
 from chandlery.bench.report.logs import log_lines
@@ -77,7 +71,6 @@ from chandlery.bench.results.document import (
 )
 from chandlery.bench.results.folder import (
     MANIFEST_FILE,
-    RunFolder,
     from_json_data,
 )
 from chandlery.bench.results.records import MachineInfo
@@ -101,11 +94,10 @@ DETAIL_ROW_LABELS = (
 """The beginnings of the rows of the key figures that a terminal leaves out."""
 
 
-def headline_charts(run: RunResult | RunFindings) -> list[Chart]:
+def headline_charts(findings: RunFindings) -> list[Chart]:
     """Return the charts of the published page. Each is also available as a
     standalone image, through its `svg` and `svg_file_name` attributes.
     """
-    findings = findings_of(run)
     first = _leading_scaling_chart(findings.throughput)
     first = (
         first
@@ -124,9 +116,8 @@ def _leading_scaling_chart(throughput: Throughput) -> Chart | None:
     return scaling_chart(throughput) if throughput.run.is_scaling_run else None
 
 
-def summary_table(run: RunResult | RunFindings) -> ReportTable:
+def summary_table(findings: RunFindings) -> ReportTable:
     """Return the table of key figures."""
-    findings = findings_of(run)
     if findings.run.is_scaling_run:
         return scaling_table(findings.throughput)
     return headline_table(findings)
@@ -199,11 +190,10 @@ def _key_figures_note(throughput: Throughput) -> str:
     )
 
 
-def html_report(run: RunResult | RunFindings, progress_notice: str = "") -> str:
+def html_report(findings: RunFindings, progress_notice: str = "") -> str:
     """Return the report as one HTML page that works offline. A `progress_notice` marks
     it as the report of a run that is still going on.
     """
-    findings = findings_of(run)
     overview = build_overview(findings, is_running=bool(progress_notice))
     key_figures = _key_figures_section(findings)
     chapters = [Chapter(key_figures.title, key_figures), *detail_chapters(findings)]
@@ -229,9 +219,9 @@ def html_report(run: RunResult | RunFindings, progress_notice: str = "") -> str:
     )
 
 
-def write_html_report(result: RunResult | RunFindings, path: Path) -> Path:
+def write_html_report(findings: RunFindings, path: Path) -> Path:
     """Write the report for a browser and return its path."""
-    write_durably(path, html_report(result))
+    write_durably(path, html_report(findings))
     return path
 
 
@@ -248,34 +238,22 @@ def _recommendation_attributes(advice: Advice | None) -> dict[str, str]:
     }
 
 
-def publish_report(result: RunResult, folder: Path) -> Path:
-    """Publish a benchmark run in `folder`, and return the path of its Markdown page.
-
-    The data files are written first. The page and its charts are then generated from
-    those files.
-    """
-    had_page = is_published(folder)
-    findings = findings_of(result)
-    figures = None if findings.run.has_only_medians else medians_as_json(findings)
-    publish_data(result, figures, folder)
-    published = findings_of(read_run(RunFolder.open(folder)))
-    for name in PUBLISHED_SVGS if had_page else ():
-        (folder / name).unlink(missing_ok=True)
-    for chart in headline_charts(published):
+def write_published_page(findings: RunFindings, folder: Path) -> Path:
+    """Write the Markdown page and its charts, and return the page's path."""
+    for chart in headline_charts(findings):
         write_durably(folder / chart.svg_file_name, chart.svg)
     page = folder / "README.md"
-    write_durably(page, markdown_report(published))
+    write_durably(page, markdown_report(findings))
     return page
 
 
-def markdown_report(run: RunResult | RunFindings, shared: Collection[str] = ()) -> str:
+def markdown_report(findings: RunFindings, shared: Collection[str] = ()) -> str:
     """Return the report as Markdown.
 
     If several runs are published together, `shared` holds the caveats that their index
     page lists. The report then links to that page for these caveats and for the trust
     assumptions.
     """
-    findings = findings_of(run)
     overview = build_overview(findings)
     names = [MANIFEST_FILE, "scenario.toml", FIGURES_FILE]
     if not findings.run.has_only_medians:
@@ -327,9 +305,8 @@ def _markdown_findings(findings: RunFindings, overview: Overview) -> Section:
     return Section("Findings", [BulletList(lines), *rest])
 
 
-def summary_lines(result: RunResult | RunFindings) -> list[str]:
+def summary_lines(findings: RunFindings) -> list[str]:
     """Return the lines that a terminal shows at the end of a run."""
-    findings = findings_of(result)
     overview = build_overview(findings)
     lines = [f"{one.title}: {one.sentence} {one.caveat}" for one in overview.findings]
     opening = [

@@ -1,15 +1,10 @@
 """Words the ratios between two targets' metrics at an equal load."""
 
-from collections.abc import Iterator
-
 from chandlery.bench.analysis.comparing.statistics import (
     ComparisonOutcome,
     MedianInterval,
 )
-from chandlery.bench.analysis.findings import RunFindings, findings_of
-from chandlery.bench.analysis.latency.findings import Latency, TargetComparison
-from chandlery.bench.analysis.metrics import Metric
-from chandlery.bench.analysis.run import RunResult
+from chandlery.bench.analysis.latency.findings import Latency
 from chandlery.bench.results.document import (
     NOT_AVAILABLE,
     ReportCell,
@@ -83,16 +78,3 @@ def ratio_sentence(latency: Latency, sides: tuple[str, str]) -> str:
     if not all(load.targets[name].is_metered for name in sides):
         text += " Their CPU ratio was not measured."
     return text
-
-
-def pairwise_comparisons(run: RunResult | RunFindings) -> Iterator[TargetComparison]:
-    """Yield the ratio of each metric for every pair of targets at an equal load."""
-    return iter(findings_of(run).latency.ratios)
-
-
-def compare_targets(
-    run: RunResult | RunFindings, load: str, metric: Metric, sides: tuple[str, str]
-) -> TargetComparison:
-    """Compare one metric of the two targets named in `sides`."""
-    latency = findings_of(run).latency
-    return latency.compare(latency.loads[load], metric, sides)

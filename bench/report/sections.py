@@ -2,8 +2,7 @@
 
 from collections.abc import Collection
 
-from chandlery.bench.analysis.findings import RunFindings, findings_of
-from chandlery.bench.analysis.run import RunResult
+from chandlery.bench.analysis.findings import RunFindings
 from chandlery.bench.report import charts
 from chandlery.bench.report.audit import audit_section
 from chandlery.bench.report.caveats import (
@@ -39,12 +38,11 @@ from chandlery.bench.results.document import (
 
 
 def detail_sections(
-    run: RunResult | RunFindings, shared: Collection[str] = ()
+    findings: RunFindings, shared: Collection[str] = ()
 ) -> list[Section]:
     """Return the report's detail sections, in reading order. `page.markdown_report`
     explains `shared`.
     """
-    findings = findings_of(run)
     return [
         section
         for chapter in detail_chapters(findings, shared)

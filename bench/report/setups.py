@@ -1,6 +1,6 @@
 """Says what each measured setup is, in plain words and in a small diagram.
 
-    for setup in describe_setups(result):
+    for setup in describe_setups(findings.run):
         print(setup.title, setup.description)
 
 Both come from the target's descriptor. Of a target that was given only by URL, nothing
@@ -13,8 +13,7 @@ from collections import Counter
 from dataclasses import dataclass
 from itertools import combinations, pairwise, product
 
-from chandlery.bench.analysis.run import RunResult
-from chandlery.bench.analysis.setups import Deployment, RunSetup, setup_of
+from chandlery.bench.analysis.setups import Deployment, RunSetup
 from chandlery.bench.report.colours import target_colours
 from chandlery.bench.report.drawing import Drawing
 from chandlery.bench.report.plot import (
@@ -82,9 +81,8 @@ class Setup:
     audit_failure: str = ""
 
 
-def describe_setups(result: RunResult | RunSetup) -> list[Setup]:
+def describe_setups(run: RunSetup) -> list[Setup]:
     """Describe each target of a run. One without a descriptor has only its name."""
-    run = setup_of(result)
     titles = setup_names(run)
     colours = target_colours(run)
     setups = []

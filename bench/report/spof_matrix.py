@@ -2,7 +2,6 @@
 
 from collections import Counter
 from collections.abc import Sequence
-from pathlib import Path
 
 from chandlery.bench.analysis.audit.answers import is_wrong_answers_reason
 from chandlery.bench.analysis.failures.spof import (
@@ -11,7 +10,6 @@ from chandlery.bench.analysis.failures.spof import (
     OperationImpact,
     OperationVerdict,
     SpofMatrix,
-    load_run_matrices,
 )
 from chandlery.bench.analysis.terms import operation_label, workload_wording
 from chandlery.bench.report.cells import error_count_cell
@@ -32,7 +30,7 @@ from chandlery.bench.results.document import (
 )
 from chandlery.bench.results.samples import BROWSER_ACTION_KINDS
 from chandlery.bench.workload.profile import WorkloadProfile
-from chandlery.bench.workload.shop import SHOP_WORDING, SHOP_WORKLOAD
+from chandlery.bench.workload.shop import SHOP_WORKLOAD
 from chandlery.bench.workload.wording import WorkloadWording
 
 CELL_STYLE_BY_IMPACT = {
@@ -68,9 +66,7 @@ def _wording(matrix: SpofMatrix) -> WorkloadWording:
     return workload_wording(matrix.workload or SHOP_WORKLOAD)
 
 
-METHODOLOGY_NOTE = _methodology_note(SHOP_WORDING)
 FAULT_COLUMNS = ("component", "fault")
-ORDER_OUTAGE_COLUMNS = _outage_columns(SHOP_WORDING)
 BROWSER_IMPACT_COLUMNS = (
     "purchase delay",
     "browsing delay",
@@ -116,13 +112,6 @@ def spof_blocks(
     for matrix in matrices:
         blocks += [Heading(matrix.target), *_matrix_report_blocks(matrix)]
     return [*blocks, Paragraph(VERDICT_NOTE, "soft")]
-
-
-def spof_report_blocks(
-    run_folder: Path, workload: WorkloadProfile | None = None
-) -> list[ReportBlock]:
-    """Return `spof_blocks` for the results in a folder."""
-    return spof_blocks(load_run_matrices(run_folder), workload)
 
 
 def _matrix_report_blocks(matrix: SpofMatrix) -> list[ReportBlock]:

@@ -6,7 +6,7 @@ ratio between two deployments is quoted only with its confidence interval, and o
 the two figures are distinguished.
 """
 
-from chandlery.bench.analysis.findings import RunFindings, findings_of
+from chandlery.bench.analysis.findings import RunFindings
 from chandlery.bench.analysis.judging.advice import (
     Advice,
     AdviceKind,
@@ -16,7 +16,6 @@ from chandlery.bench.analysis.judging.recommendation import (
     Recommendation,
 )
 from chandlery.bench.analysis.latency.objective import judged_load_names
-from chandlery.bench.analysis.run import RunResult
 from chandlery.bench.analysis.setups import RunSetup
 from chandlery.bench.report.audit import audit_summary
 from chandlery.bench.report.failures.finding import failure_finding
@@ -48,9 +47,8 @@ def conclusion_sentence(findings: RunFindings) -> str:
     return _recommendation_sentence(findings, advice)
 
 
-def opening_summary(run: RunResult | RunFindings) -> tuple[str, str]:
+def opening_summary(findings: RunFindings) -> tuple[str, str]:
     """Return the run's result in one sentence, and the figures that support it."""
-    findings = findings_of(run)
     headline = conclusion_sentence(findings)
     if (advice := findings.recommendation.advice) is None:
         return headline, ""

@@ -20,7 +20,6 @@ from chandlery.bench.analysis.judging.verdict import (
 from chandlery.bench.analysis.latency.objective import SuccessAndLatencyStats
 from chandlery.bench.analysis.setups import RunSetup
 from chandlery.bench.analysis.terms import unaudited_write_names, why_not_audited
-from chandlery.bench.report.checklist_advice import two_server_advice
 from chandlery.bench.report.failures.cells import not_judged_remark
 from chandlery.bench.report.machine import memory_filesystems
 from chandlery.bench.results.document import (
@@ -35,6 +34,18 @@ from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.scenario import OperationThreshold
 from chandlery.bench.workload.wording import replace_control_characters
 from chandlery.common.commands import ExitCode
+
+SIGNED_OUT_STATUSES = (302, 303, 401, 403, 419)
+SESSIONS_ADVICE = (
+    "Guess: the web servers do not share their sessions, because each keeps them in "
+    "memory or signs them with a key of its own.",
+    "Usual remedy: keep sessions in the database, and give all servers the same key.",
+)
+LOCAL_STATE_ADVICE = (
+    "Guess: each web server keeps some state in memory, such as sessions or a cache, "
+    "or needs a port or a lock for itself.",
+    "Usual remedy: keep all state that outlives a request in the database.",
+)
 
 
 class Badge(NamedTuple):
@@ -158,6 +169,11 @@ def _target_problems(judged: VerdictFindings, target: TargetEvidence) -> Iterato
             yield f"{label} was interrupted and is incomplete."
         elif trial.is_unrepeated:
             yield f"{label} is INVALID: {'; '.join(trial.invalid_reasons)}."
+
+
+def two_server_advice(http_status: int | None) -> tuple[str, ...]:
+    """Return the likely cause and remedy of an error that needs two web servers."""
+    return SESSIONS_ADVICE if http_status in SIGNED_OUT_STATUSES else LOCAL_STATE_ADVICE
 
 
 def _slo_miss_sentence(verdict: RunVerdict, target: TargetEvidence) -> str:

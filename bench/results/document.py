@@ -214,11 +214,6 @@ def is_shown(block: ReportBlock) -> bool:
     return True
 
 
-def as_html(blocks: Iterable[ReportBlock]) -> str:
-    """Render blocks as HTML."""
-    return render_template("results/templates/fragment.html", blocks=blocks).strip()
-
-
 def render_template(name: str, **values: object) -> str:
     """Render a Jinja2 template, named by its path in `chandlery.bench`. Values are
     escaped, and an undefined one is an error.

@@ -68,6 +68,7 @@ from chandlery.common.durable_files import (
 from chandlery.common.redaction import format_redacted_error
 
 MANIFEST_FILE = "manifest.json"
+CHECKLIST_FILE = "checklist.json"  # the folder of a check has this instead
 # The files of one trial:
 HISTORY_FILE = "history.jsonl"
 GENERATOR_LAG_FILE = "lag.jsonl"

@@ -211,9 +211,9 @@ _ColumnBackedRecord: Callable[[_RecordColumns, int], OperationRecord] = type(
 class History(Sequence[OperationRecord]):
     """A sequence of operation records, stored in columns to save memory."""
 
-    def __init__(self, columns: _RecordColumns, places: Sequence[int]) -> None:
+    def __init__(self, columns: _RecordColumns, row_indices: Sequence[int]) -> None:
         self._columns = columns
-        self._row_indices = places
+        self._row_indices = row_indices
 
     @classmethod
     def from_records(cls, records: Iterator[OperationRecord]) -> "History":

@@ -204,7 +204,7 @@ class BrowserUser:
     def __init__(
         self,
         url: str,
-        enter: SignInFunction,
+        sign_in: SignInFunction,
         clock: Callable[[], float] = time.monotonic,
         driver: Chrome | None = None,
     ) -> None:
@@ -212,7 +212,7 @@ class BrowserUser:
         not close a browser that the caller passed.
         """
         self.url = url
-        self._sign_in = enter
+        self._sign_in = sign_in
         self._clock = clock
         self.driver = driver or open_chromium()
         self._is_driver_borrowed = driver is not None

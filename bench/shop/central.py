@@ -111,11 +111,11 @@ class CustomerLogins:
 
     def __init__(
         self,
-        ask: AccountProvisioner,
+        provision_accounts: AccountProvisioner,
         has_address: Callable[[str], Awaitable[bool]] | None = None,
     ) -> None:
         """`has_address` says whether an account has a delivery address."""
-        self._provision_accounts = ask
+        self._provision_accounts = provision_accounts
         self._has_address = has_address
         self._account_name_prefix = f"shopper-{secrets.token_hex(4)}-"
         self._auth_headers: list[Mapping[str, str]] = []

@@ -10,7 +10,6 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from chandlery.bench.clients.chain import ChainClient, Gateway
-from chandlery.bench.clients.funds import FundingAccounts
 from chandlery.bench.clients.interface import (
     AttemptResult,
     CustomerShard,
@@ -33,7 +32,6 @@ from chandlery.bench.clients.transactions import (
 )
 from chandlery.bench.clients.wallets import (
     Account,
-    Fees,
     SignedTransaction,
     UnsignedTransaction,
     Wallets,
@@ -317,20 +315,6 @@ class CustomerSetupContext:
     node_client: NodeClient
     block_watcher: BlockWatcher
     shop: ShopContract
-
-
-async def fund_customers(
-    chain: CustomerSetupContext,
-    funders: list[Account],
-    wallets: Wallets,
-    fees: Fees,
-    progress: ProgressCallback,
-) -> None:
-    """Send money to every customer, from the funded accounts in turn."""
-    budgets = dict.fromkeys(wallets.accounts, USER_BALANCE_WEI)
-    await FundingAccounts(chain.node_client, chain.block_watcher, funders).top_up(
-        budgets, fees, progress
-    )
 
 
 async def set_customer_delivery_addresses(

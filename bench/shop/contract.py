@@ -17,7 +17,6 @@ from chandlery.bench.clients.chain import ViewFunctionCall
 from chandlery.bench.clients.nodes import (
     NodeClient,
     PreparedBatch,
-    newest_height,
 )
 from chandlery.bench.clients.state import read_block_hashes, read_logs
 from chandlery.bench.clients.wallets import UnsignedTransaction
@@ -196,11 +195,6 @@ def order_status_name(number: int) -> str:
     """Return the name of an order status."""
     status = ORDER_STATUS_BY_INDEX[number]
     return "none" if status is None else status.value
-
-
-async def read_highest_block_number(nodes: NodeClient, seen: int = 0) -> int:
-    """Return the highest height that any node reports, and at least `seen`."""
-    return await newest_height(nodes, seen)
 
 
 async def read_orders(

@@ -171,7 +171,7 @@ class Launcher:
         self,
         name: str | TargetSpec,
         log_folder: Path,
-        truth: str | None = None,
+        synthetic_settings: str | None = None,
         faults: Collection[str] = (),
         has_cgroups: bool | None = None,
         sites: "Sequence[Site]" = (),
@@ -183,7 +183,7 @@ class Launcher:
         self._sites = sites
         self._site_network: SiteNetwork | None = None
         # The configuration of a synthetic target, as JSON.
-        self._synthetic_settings = truth
+        self._synthetic_settings = synthetic_settings
         self._temp_folder = make_temp_folder_for_sockets(
             f"chandlery-{self.spec.text[:12]}-"
         )

@@ -96,9 +96,9 @@ class SyntheticSettings:
 class LatencySequence:
     """A seeded sequence of random latencies in milliseconds."""
 
-    def __init__(self, truth: SyntheticSettings) -> None:
-        self._settings = truth
-        self._random = Random(truth.seed)
+    def __init__(self, settings: SyntheticSettings) -> None:
+        self._settings = settings
+        self._random = Random(settings.seed)
 
     def next_ms(self) -> float:
         """Return the next latency, or 0 if none is configured."""
@@ -148,22 +148,24 @@ class OrderQueue:
 class FakeShop:
     """The fake shop's orders, kept in memory and on disk, with deliberate errors."""
 
-    def __init__(self, folder: Path, truth: SyntheticSettings) -> None:
-        self._settings = truth
-        self._latency_sequence = LatencySequence(truth)
+    def __init__(self, folder: Path, settings: SyntheticSettings) -> None:
+        self._settings = settings
+        self._latency_sequence = LatencySequence(settings)
         self._orders_path = folder / "orders.jsonl"
         self.orders: list[dict[str, Any]] = []
         self._accepts_one_in = 1
         self._is_accepted_by_idempotency_key: dict[str, bool] = {}
         if self._orders_path.exists():
-            self._accepts_one_in = truth.accepts_one_in_after_restart
-            truth = replace(truth, batch_s=truth.batch_after_restart_s or truth.batch_s)
+            self._accepts_one_in = settings.accepts_one_in_after_restart
+            settings = replace(
+                settings, batch_s=settings.batch_after_restart_s or settings.batch_s
+            )
             lines = self._orders_path.read_text().splitlines()
             self.orders = [json.loads(line) for line in lines]
         self._response_by_idempotency_key = {o["reference"]: o for o in self.orders}
         self._anomaly_by_idempotency_key: dict[str, str] = {}
         self._distinct_order_count = 0
-        self._queue = OrderQueue(truth)
+        self._queue = OrderQueue(settings)
         self._orders_file: IO[str] = self._orders_path.open("a")
         self._ground_truth_log: IO[str] = (folder / "truth.jsonl").open("a")
 

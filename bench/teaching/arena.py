@@ -78,8 +78,8 @@ class RandomSessionFilter:
     instances use the same random seed, so every target gets the same sessions.
     """
 
-    def __init__(self, share: float) -> None:
-        self.admitted_fraction = share
+    def __init__(self, admitted_fraction: float) -> None:
+        self.admitted_fraction = admitted_fraction
         self._random = random.Random(0)
 
     def __call__(self) -> bool:

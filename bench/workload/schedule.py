@@ -62,8 +62,8 @@ class LazySchedule(Sequence[Session]):
     would not fit into memory.
     """
 
-    def __init__(self, make: Callable[[], Iterator[Session]]) -> None:
-        self._generate_sessions = make
+    def __init__(self, generate_sessions: Callable[[], Iterator[Session]]) -> None:
+        self._generate_sessions = generate_sessions
 
     def __iter__(self) -> Iterator[Session]:
         return self._generate_sessions()

@@ -37,7 +37,6 @@ SHOP_WORKLOAD = WorkloadProfile(
     compares_values=True,
 )
 SHOP_OPERATION_NAMES = SHOP_WORKLOAD.operation_names
-SHOP_WRITE_OPERATION_NAMES = SHOP_WORKLOAD.write_operation_names
 SHOP_WORDING = WorkloadWording(
     singular_noun=SHOP_WORKLOAD.noun,
     plural_noun=SHOP_WORKLOAD.plural,

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from chandlery.bench.analysis.findings import findings_of
 from chandlery.bench.analysis.judging import validity
 from chandlery.bench.analysis.run import RunResult, analyse_run
 from chandlery.bench.commands.compare import RunRequest, measure_all_targets, resume
@@ -125,7 +126,7 @@ def test_campaign_runs_load_sweep_and_trials_and_writes_report(tmp_path: Path) -
     assert all(trial.resource_usage is not None for trial in target.trials)
     assert result.is_valid
     assert result.passes_all_checks
-    page = write_html_report(result, tmp_path / "report.html").read_text()
+    page = write_html_report(findings_of(result), tmp_path / "report.html").read_text()
     assert "Peak throughput" in page
 
 
@@ -238,7 +239,7 @@ def test_interrupted_trial_is_reported_and_kept_on_resume(
     )
     assert result.passes_all_checks, part.correctness_checks
     assert not result.is_valid
-    told = "\n".join(summary_lines(result))
+    told = "\n".join(summary_lines(findings_of(result)))
     assert mentions(told, "was interrupted")
     assert "came late" not in told
     assert "interruptions was" not in told
@@ -276,7 +277,7 @@ def test_run_started_by_an_older_release_resumes_with_a_version_warning(
     tmp_path: Path,
 ) -> None:
     result = campaign(tiny(baseline_s="0.3"), tmp_path)
-    assert "began with chandlery" not in " ".join(all_caveats(result))
+    assert "began with chandlery" not in " ".join(all_caveats(findings_of(result)))
     path = result.folder / "manifest.json"
     manifest = read_json(path)
     manifest["packages"] |= {"chandlery": "0.1.0", "aiohttp": "0.0.1"}
@@ -285,7 +286,7 @@ def test_run_started_by_an_older_release_resumes_with_a_version_warning(
     run_event_loop(resume(result.folder, Terminal(io.StringIO())))
     result = analyse_run(RunFolder.open(result.folder))
     assert [trial.number for trial in result.targets[0].trials] == [2]
-    assert mentions(" ".join(all_caveats(result)), "chandlery 0.1.0")
+    assert mentions(" ".join(all_caveats(findings_of(result))), "chandlery 0.1.0")
 
 
 @pytest.fixture
@@ -305,7 +306,7 @@ def test_invalid_trial_is_rerun_up_to_the_limit_and_reported(
     (target,) = result.targets
     assert [t.number for t in target.trials] == [1, 2, 3]
     assert not result.is_valid
-    page = write_html_report(result, tmp_path / "report.html").read_text()
+    page = write_html_report(findings_of(result), tmp_path / "report.html").read_text()
     assert page.count("INVALID: generator lag p99") >= 3
 
 
@@ -332,7 +333,7 @@ def test_trials_beyond_the_time_budget_are_skipped_and_listed(
     assert len(target.trials) == 1, "the first trial of a load is always made"
     left_out = result.manifest["left_out"]
     assert [cell["repetition"] for cell in left_out] == [2, 3]
-    page = write_html_report(result, tmp_path / "report.html").read_text()
+    page = write_html_report(findings_of(result), tmp_path / "report.html").read_text()
     assert mentions(page, "skipped 2 trials", "time budget")
 
 
@@ -485,7 +486,7 @@ def test_report_includes_dedicated_fault_trials_and_read_only_loads(tmp_path) ->
     assert (low.faults, crashed.load_name) == ([], "server")
     assert [fault.not_injected_reason for fault in crashed.faults] == [None]
     assert result.is_valid
-    page = write_html_report(result, tmp_path / "report.html").read_text()
+    page = write_html_report(findings_of(result), tmp_path / "report.html").read_text()
     assert mentions(page, "reads: 30 sessions/s", "Downtime")
 
 

@@ -10,6 +10,7 @@ import pytest
 
 from chandlery.bench.commands.compare import (
     SCENARIO_FILE,
+    _scenario_fault_errors,
     new_manifest,
     reopen_run,
     save_target_secrets,
@@ -17,7 +18,6 @@ from chandlery.bench.commands.compare import (
     stored_target_arguments,
     stored_target_specs,
     target_and_fault_errors,
-    validate_scenario_faults,
 )
 from chandlery.bench.errors import BenchError, BenchFieldReader
 from chandlery.bench.results.folder import MANIFEST_FILE, RunFolder, write_json
@@ -99,9 +99,9 @@ FAULT = "[[fault]]\nkind = 'kill'\nduration_s = 3\n"
 
 def check(faults: str, targets: str) -> None:
     scenario = parse_scenario(QUICK.replace(FIRST, faults), "mine.toml")
-    validate_scenario_faults(
-        scenario, parse_targets(tuple(targets.split())), "mine.toml"
-    )
+    _scenario_fault_errors(
+        scenario, parse_targets(tuple(targets.split())), "mine.toml", True
+    ).raise_all()
 
 
 @pytest.mark.parametrize(
@@ -109,7 +109,9 @@ def check(faults: str, targets: str) -> None:
 )
 def test_faults_of_every_shipped_scenario_match_its_targets(path) -> None:  # type: ignore[no-untyped-def]
     scenario = load_scenario(path)
-    validate_scenario_faults(scenario, parse_targets(scenario.targets), path.name)
+    _scenario_fault_errors(
+        scenario, parse_targets(scenario.targets), path.name, True
+    ).raise_all()
 
 
 @pytest.mark.parametrize(

@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import pytest
 
+from chandlery.bench.analysis.findings import findings_of
 from chandlery.bench.analysis.judging.advice import (
     Disqualification,
     disqualification_of,
@@ -79,7 +80,7 @@ def test_run_is_complete_without_the_skipped_measurements():
     assert run.is_fully_measured(proven)
     assert disqualification_of(run, proven) is None
     assert run.is_complete
-    for text in (html_report(run), markdown_report(run)):
+    for text in (html_report(findings_of(run)), markdown_report(findings_of(run))):
         assert PROVEN in text
         assert "sweep was not run" not in text
     unlimited = replace(run, scenario=replace(run.scenario, first_load_only=()))
@@ -95,11 +96,11 @@ def test_summaries_do_not_dwell_on_the_skipped_measurements():
     unlimited = replace(run, scenario=replace(run.scenario, first_load_only=()))
 
     def findings_with_proven(run):
-        findings = build_overview(run).findings
+        findings = build_overview(findings_of(run)).findings
         return [f.key for f in findings if PROVEN in {bar.target for bar in f.bars}]
 
     def has_column(run):
-        return any(line.strip() == PROVEN for line in summary_lines(run))
+        return any(line.strip() == PROVEN for line in summary_lines(findings_of(run)))
 
     assert findings_with_proven(run) == ["latency"]
     assert len(findings_with_proven(unlimited)) == 3
@@ -115,7 +116,11 @@ def test_faults_under_load_are_reported_beside_a_target_that_skips_them():
     chain = replace(chain, trials=first_load, peak_rounds=[], sweep_audits=[])
     scenario = replace(run.scenario, first_load_only=(chain.name,))
     run = replace(run, scenario=scenario, targets=[database, chain])
-    terminal = summary_lines(run)
-    for text in (html_report(run), markdown_report(run), "\n".join(terminal)):
+    terminal = summary_lines(findings_of(run))
+    for text in (
+        html_report(findings_of(run)),
+        markdown_report(findings_of(run)),
+        "\n".join(terminal),
+    ):
         assert "Failure under load" in text
     assert [database.name, chain.name] in [line.split() for line in terminal]

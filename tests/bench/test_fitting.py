@@ -33,7 +33,6 @@ from chandlery.bench.report.condition import gate_exit_code
 from chandlery.bench.report.costs import cost_section
 from chandlery.bench.report.failures.finding import database_recovery_sentence
 from chandlery.bench.report.fitting import describe_load_fit, small_allowance_advice
-from chandlery.bench.report.gate import evaluate_gate_conditions
 from chandlery.bench.report.page import summary_lines
 from chandlery.bench.report.regression import regression_conditions
 from chandlery.bench.report.spof_matrix import spof_blocks
@@ -65,6 +64,7 @@ from chandlery.common.install_info import rust_extension_install_hint
 from tests.bench.harness.files import saved
 from tests.bench.made_run import attempted
 from tests.bench.report.test_workloads import TOKENS, stored_run
+from tests.bench.reporting import evaluate_gate_conditions
 from tests.commands import called
 
 QUICK = load_scenario(find_scenario("quick"), workload=TOKENS)
@@ -162,7 +162,7 @@ def test_lighter_load_is_reported_and_cannot_open_the_gate(run, tmp_path):
     fit = to_json_data(LoadFit((), 3.5, True, 11.0, "single"))
     write_json(later.folder / MANIFEST_FILE, later.manifest | {LOAD_FIT_KEY: fit})
     later = analyse_run(RunFolder.open(later.folder))
-    assert "lowered to 3.5 sessions/s" in " ".join(summary_lines(later))
+    assert "lowered to 3.5 sessions/s" in " ".join(summary_lines(findings_of(later)))
     assert "lowered to 3.5" in evaluate_gate_conditions(later, None)[-1].detail
     conditions = [
         c

@@ -20,7 +20,6 @@ from chandlery.bench.progress import Terminal
 from chandlery.bench.report.charts import client_ladder_chart
 from chandlery.bench.report.condition import gate_exit_code
 from chandlery.bench.report.figures import run_as_json
-from chandlery.bench.report.gate import evaluate_gate_conditions
 from chandlery.bench.report.page import html_report, summary_lines
 from chandlery.bench.report.throughput import peak_text
 from chandlery.bench.results.folder import MANIFEST_FILE, RunFolder, read_json
@@ -33,6 +32,7 @@ from chandlery.bench.running.target_runner import TargetRunner
 from chandlery.bench.targets.launch import Launcher
 from chandlery.bench.targets.synthetic_target import SyntheticSettings
 from chandlery.bench.workload.reading import parse_scenario
+from tests.bench.reporting import evaluate_gate_conditions
 from tests.bench.test_campaign import ORDER_FIRST, campaign, tiny
 from tests.common.wording import mentions
 
@@ -98,13 +98,16 @@ def test_every_acknowledged_order_of_the_run_is_audited(result):
         for path in result.folder.glob("targets/*/*/trial.json")
         for record in read_trial(path.parent).records
     )
-    assert f"None of {acknowledged:,} " in run_as_json(result)["answer"]["reason"]
+    assert (
+        f"None of {acknowledged:,} "
+        in run_as_json(findings_of(result))["answer"]["reason"]
+    )
     assert result.passes_all_checks
 
 
 @pytest.mark.slow
 def test_json_has_a_peak_for_each_mix_and_the_machine_drift(result):
-    figures = run_as_json(result)
+    figures = run_as_json(findings_of(result))
     own = figures["targets"][0]["peak"]
     browsing = figures["targets"][0]["peak_by_mix"]["browsing"]
     assert own["orders_per_s_min"] <= own["orders_per_s"] <= own["orders_per_s_max"]
@@ -133,13 +136,15 @@ def test_target_that_loses_orders_in_a_later_round_gets_no_figure(
     scenario = tiny(SWEEP, steps=ORDER_FIRST, attempts_max="1", reruns_max="0")
     result = campaign(scenario, tmp_path)
     assert result.targets[0].trials[0].passes_all_checks
-    figures = run_as_json(result)
+    figures = run_as_json(findings_of(result))
     (target,) = figures["targets"]
     assert not figures["checks_pass"]
     assert target["peak"] is target["knee_sessions_per_s"] is None
     assert {row["orders_per_s"] for row in target["throughput"]} == {None}
     assert gate_exit_code(evaluate_gate_conditions(result, None)) == 1
-    assert mentions(" ".join(summary_lines(result)), "FAILED", "lost writes")
+    assert mentions(
+        " ".join(summary_lines(findings_of(result))), "FAILED", "lost writes"
+    )
 
 
 @pytest.mark.slow

@@ -12,6 +12,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from chandlery.bench.analysis.findings import findings_of
 from chandlery.bench.analysis.run import analyse_run
 from chandlery.bench.clients.interface import AttemptResult
 from chandlery.bench.commands.compare import RunRequest, measure_all_targets
@@ -144,12 +145,14 @@ def test_run_reports_the_planted_peak_of_each_target(
     result = analyse_run(folder)
     assert result.is_valid
     assert result.passes_all_checks
-    peaks = {row["name"]: row["peak"] for row in run_as_json(result)["targets"]}
+    peaks = {
+        row["name"]: row["peak"] for row in run_as_json(findings_of(result))["targets"]
+    }
     for name, truth in TRUTH_BY_TARGET.items():
         peak = peaks[name]
         assert peak["orders_per_s"] == pytest.approx(truth.orders_per_s_max, rel=0.05)
         assert not peak["is_lower_bound"]
         assert len(peak["rounds"]) == scenario.knee.rounds
-    summary = " ".join(summary_lines(result))
+    summary = " ".join(summary_lines(findings_of(result)))
     for target in result.targets:
         assert peak_text(target.peak()) in summary

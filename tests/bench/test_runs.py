@@ -7,12 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from chandlery.bench.analysis.comparing.comparison import Outcome
 from chandlery.bench.analysis.comparing.setting_changes import manifest_differences
-from chandlery.bench.analysis.comparing.statistics import (
-    ComparisonOutcome,
-    MedianComparison,
-    MedianInterval,
-)
 from chandlery.bench.analysis.costs.demand import (
     COST_FILE,
     CostResult,
@@ -20,16 +16,15 @@ from chandlery.bench.analysis.costs.demand import (
     save_costs,
 )
 from chandlery.bench.analysis.failures.spof import SpofMatrix
-from chandlery.bench.analysis.metrics import METRICS_BY_NAME
 from chandlery.bench.analysis.run import RunResult, analyse_run
 from chandlery.bench.report.condition import gate_exit_code
-from chandlery.bench.report.difference import MetricDifference, metric_differences
-from chandlery.bench.report.gate import evaluate_gate_conditions
+from chandlery.bench.report.difference import ratio_text
 from chandlery.bench.results.folder import RunFolder, read_json, write_json
 from chandlery.common.commands import ExitCode
 from tests.bench.analysis.test_cost import demand
 from tests.bench.made_run import make_run, make_series
 from tests.bench.report.test_workloads import main
+from tests.bench.reporting import evaluate_gate_conditions, metric_changes
 from tests.bench.test_cli import bench
 from tests.common.wording import mentions
 
@@ -42,14 +37,14 @@ def series(root: Path, **waits_ms: list[float]) -> RunResult:
 
 
 def found(a: RunResult, b: RunResult, metric: str) -> str:
-    (difference,) = [d for d in metric_differences(a, b) if d.metric.name == metric]
-    return difference.summary_sentence
+    (difference,) = [d for d in metric_changes(a, b) if d.metric.name == metric]
+    return ratio_text(difference.ratio, difference.outcome is Outcome.WORSE)
 
 
 def test_run_compared_with_itself_shows_no_difference(tmp_path: Path) -> None:
     run = series(tmp_path, single=STEADY)
     assert manifest_differences(run.manifest, run.manifest) == []
-    assert not any(d.verdict.is_significant for d in metric_differences(run, run))
+    assert not any(d.ratio.is_significant for d in metric_changes(run, run))
 
 
 @pytest.mark.slow
@@ -67,27 +62,6 @@ def test_diff_labels_higher_latency_as_worse_only_if_statistically_significant(
     assert found(before, few, metric).endswith("worse")
     assert "too few trials" in found(few, few, metric)
     assert "equivalent" in found(before, slower, "goodput_orders_per_s")
-
-
-@pytest.mark.parametrize(
-    ("metric", "finding", "worse"),
-    [
-        ("order_latency_ms_p50", ComparisonOutcome.HIGHER, True),
-        ("order_latency_ms_p50", ComparisonOutcome.LOWER, False),
-        ("goodput_orders_per_s", ComparisonOutcome.LOWER, True),
-        ("goodput_orders_per_s", ComparisonOutcome.HIGHER, False),
-        ("goodput_orders_per_s", ComparisonOutcome.NOT_SIGNIFICANT, False),
-        ("cpu_ms_per_order", ComparisonOutcome.TOO_FEW_TRIALS, False),
-    ],
-)
-def test_higher_latency_and_lower_goodput_count_as_regressions(
-    metric: str, finding: ComparisonOutcome, worse: bool
-) -> None:
-    verdict = MedianComparison(finding, 2.0, MedianInterval(2.0, 1.5, 2.5, 0.93))
-    assert (
-        MetricDifference("single", "low", METRICS_BY_NAME[metric], verdict).is_worse
-        is worse
-    )
 
 
 def test_run_diff_lists_changed_seed_package_version_and_core_count(

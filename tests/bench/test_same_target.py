@@ -55,7 +55,9 @@ def test_target_compared_with_itself_rarely_shows_a_significant_difference(
     findings = []
 
     async def compare_with_itself() -> None:
-        launcher = Launcher("synthetic", tmp_path, truth=json.dumps(vars_of(truth)))
+        launcher = Launcher(
+            "synthetic", tmp_path, synthetic_settings=json.dumps(vars_of(truth))
+        )
         try:
             running = await launcher.start()
             for run in range(RUNS):

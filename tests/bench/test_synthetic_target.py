@@ -15,7 +15,6 @@ from typing import Any
 
 import pytest
 
-from chandlery.bench.analysis.latency.objective import generator_stalls
 from chandlery.bench.analysis.trial import TrialResult, analyse_trial
 from chandlery.bench.results.descriptor import TargetDescriptor
 from chandlery.bench.results.history import RawTrial, read_trial
@@ -76,7 +75,9 @@ async def measure(
     plan: Scenario, truth: SyntheticSettings, folder: Path, is_probe: bool = False
 ) -> list[dict[str, Any]]:
     """Run one trial against the synthetic target and return the target's own log."""
-    launcher = Launcher("synthetic", folder, truth=json.dumps(vars_of(truth)))
+    launcher = Launcher(
+        "synthetic", folder, synthetic_settings=json.dumps(vars_of(truth))
+    )
     try:
         running = await launcher.start()
         trial = TrialPlan(plan, 11, running, folder, lambda text: None)
@@ -99,9 +100,12 @@ def pauses_ns(raw: RawTrial, log: list[dict[str, Any]]) -> list[tuple[float, flo
     """Return the intervals in which the generator or the target detected its
     own stall.
     """
-    found: list[tuple[float, float]] = [
-        *generator_stalls(raw.generator_lag_samples, PAUSE_MS)
-    ]
+    found: list[tuple[float, float]] = []
+    for sample in raw.generator_lag_samples:
+        # The end of the generator's stall is known only to the second.
+        if (longest_us := max(sample["lags_us"], default=0)) >= PAUSE_MS * 1000:
+            second_ns = int(sample["second"]) * 1e9
+            found.append((second_ns - longest_us * 1000, second_ns + 1e9))
     for line in log:
         if "kind" in line and line["waited_ms"] - line["delay_ms"] >= PAUSE_MS:
             at_ns = line["at"] - raw.metadata["started_ns"]

@@ -21,7 +21,6 @@ from chandlery.bench.report.condition import gate_exit_code
 from chandlery.bench.report.difference import fault_differences
 from chandlery.bench.report.failures.tables import failure_summary_rows
 from chandlery.bench.report.figures import run_as_json
-from chandlery.bench.report.gate import evaluate_gate_conditions
 from chandlery.bench.report.overview import build_overview
 from chandlery.bench.results.folder import RunFolder, read_json, write_json
 from chandlery.bench.results.history import read_trial
@@ -34,6 +33,7 @@ from chandlery.bench.results.samples import (
 from chandlery.bench.workload.reading import parse_scenario
 from tests.bench.made_run import KILL_S, attempted
 from tests.bench.report.test_workloads import TOKENS, UNAUDITED, main, stored_run
+from tests.bench.reporting import evaluate_gate_conditions
 from tests.common.wording import mentions
 
 
@@ -244,9 +244,9 @@ def test_errors_that_retries_hide_are_counted_and_reported(sound):
     trial = analyse_trial(replace(raw, records=records), sound.scenario, 1)
     result = with_target(sound, trials=[trial])
     assert trial.slo_verdict.is_met
-    rates = run_as_json(result)["targets"][0]["error_rate_percent"]
+    rates = run_as_json(findings_of(result))["targets"][0]["error_rate_percent"]
     assert rates == {"declared": 25}
-    assert any("25 %" in line for line in build_overview(result).warnings)
+    assert any("25 %" in line for line in build_overview(findings_of(result)).warnings)
 
 
 def test_generator_that_stalls_after_the_fault_invalidates_the_trial(sound):
@@ -276,7 +276,7 @@ def test_each_figure_is_the_worst_of_its_own(sound):
         sound, pauses(8), refuses(0, 2), lambda at_s: (4 if at_s >= 0 else 0.01, "ok")
     )
     assert list(summary(result).values())[:4] == ["8 s", "20 of 360", "360 of 360", "0"]
-    (worst,) = run_as_json(result)["targets"][0]["worst_outages"]
+    (worst,) = run_as_json(findings_of(result))["targets"][0]["worst_outages"]
     assert (round(worst["downtime_s"]), worst["left"], worst["slow"]) == (8, 20, 360)
     (experiment,) = group_fault_experiments(result)
     assert experiment.downtimes_s("single") == pytest.approx([8, 2, 4], abs=0.1)
@@ -289,7 +289,7 @@ def test_each_figure_is_the_worst_of_its_own(sound):
 def test_no_recovery_is_said_and_fails_any_downtime_limit(sound, target):
     result = with_trials(sound, pauses(20), target)
     assert summary(result)["Downtime"] == "no recovery within 36 s"
-    (worst,) = run_as_json(result)["targets"][0]["worst_outages"]
+    (worst,) = run_as_json(findings_of(result))["targets"][0]["worst_outages"]
     assert (worst["downtime_s"], worst["recovered"]) == (None, False)
     assert downtime_gate(result, 1000) == 1
 
@@ -340,5 +340,8 @@ def test_published_results_claim_downtime_only_if_they_stored_it(sound, tmp_path
     earlier = read_run(RunFolder(tmp_path))
     assert "Downtime" not in summary(earlier)
     assert summary(earlier)["Longest stall"] == "5.9 s"
-    assert run_as_json(earlier)["targets"][0]["outages"][0]["downtime_s"] is None
+    assert (
+        run_as_json(findings_of(earlier))["targets"][0]["outages"][0]["downtime_s"]
+        is None
+    )
     assert downtime_gate(earlier, 10) == 5

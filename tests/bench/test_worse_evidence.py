@@ -12,7 +12,6 @@ from chandlery.bench.analysis.judging.verdict import judge_run
 from chandlery.bench.analysis.run import analyse_run
 from chandlery.bench.analysis.trial import analyse_trial
 from chandlery.bench.report.condition import gate_exit_code
-from chandlery.bench.report.gate import evaluate_gate_conditions
 from chandlery.bench.results.folder import RunFolder
 from chandlery.bench.results.history import read_trial
 from chandlery.bench.results.samples import NS_PER_S, AuditSnapshot, RequestAttempt
@@ -21,6 +20,7 @@ from chandlery.common.commands import ExitCode
 from tests.bench.made_run import attempted, make_run
 from tests.bench.report.test_regression import RunGenerator
 from tests.bench.report.test_workloads import TOKENS, stored_run
+from tests.bench.reporting import evaluate_gate_conditions
 from tests.bench.test_verdict import with_scenario, with_target
 
 pytestmark = pytest.mark.slow

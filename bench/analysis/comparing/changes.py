@@ -106,11 +106,6 @@ class FigureChange:
         return self.comparison.outcome
 
     @property
-    def is_worse_at_face_value(self) -> bool:
-        """Whether `after` would be worse if it were exact."""
-        return self.doubt is Doubt.INEXACT
-
-    @property
     def has_unlimited_error(self) -> bool:
         """Whether the measurements could not have shown a change of any size."""
         return (

@@ -593,11 +593,3 @@ def _hits_all_components_of_role(
     return [component.role for component in descriptor.components].count(
         fault.role
     ) == 1
-
-
-fixed_rate_trials = judged_trials
-
-
-def fixed_rate_load_names(result: RunResult) -> list[str]:
-    """Return `judged_load_names` of a run's scenario, as earlier releases offered."""
-    return judged_load_names(result.scenario)

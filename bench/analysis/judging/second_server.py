@@ -5,10 +5,11 @@ several. That is a finding about the application, and not a faulty measurement.
 import re
 from dataclasses import dataclass
 
-from chandlery.bench.analysis.checklist import BUSY_STATUSES
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.workload.variants import variant_name
 
+BUSY_STATUSES = (408, 429, 502, 503, 504)
+"""The HTTP statuses that ask a client to try again."""
 REFUSAL_PATTERN = re.compile(
     r"(?:.+\.py:\d+: in \w+: (?:[A-Z]+ \S+ returned )?)?"
     r"(?:HTTP status ([34]\d\d)|AssertionError)"

@@ -310,30 +310,6 @@ def _judge_steps(
     return SloVerdict(not misses, order_stats, session_stats, tuple(misses))
 
 
-def generator_stalls(
-    lag: Sequence[Mapping[str, Any]], pause_ms: float
-) -> list[tuple[int, int]]:
-    """Return the periods in which the load generator stalled for at least `pause_ms`.
-
-    The periods are sorted, disjoint (start, end) pairs in nanoseconds. The end of a
-    stall is known only to the second, so each period is widened to include that whole
-    second.
-    """
-    stalls: list[tuple[int, int]] = []
-    for sample in lag:
-        longest_us = max(sample["lags_us"], default=0)
-        if longest_us >= pause_ms * 1000:
-            second_ns = int(sample["second"]) * NS_PER_S
-            stalls.append((second_ns - longest_us * 1000, second_ns + NS_PER_S))
-    merged: list[tuple[int, int]] = []
-    for from_ns, until_ns in sorted(stalls):
-        if merged and from_ns <= merged[-1][1]:
-            from_ns, previous_end_ns = merged.pop()
-            until_ns = max(until_ns, previous_end_ns)
-        merged.append((from_ns, until_ns))
-    return merged
-
-
 class _StepResult(NamedTuple):
     """The combined result of one or more steps of a client session.
 

@@ -27,15 +27,6 @@ from dataclasses import dataclass
 from chandlery.bench.live.customer_stats import LiveCustomerStats
 
 OUTCOMES_LEAVING_SHOP_OPEN = ("unharmed", "harmed", "recovered")
-OUTCOMES_A_CHAPTER_MAY_EXPECT = (
-    "unharmed",
-    "recovered",
-    "repaired",
-    "one-order",
-    "fooled",
-    "caught",
-)
-"""The outcomes that a chapter may declare as the expected result of an experiment."""
 
 
 @dataclass(slots=True)

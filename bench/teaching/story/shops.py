@@ -133,7 +133,7 @@ class RunningShop:
         self,
         session: SteadyLoadSession,
         observer: DeploymentObserver,
-        page: StorefrontAccess,
+        storefront: StorefrontAccess,
         failures: BackgroundErrors | None = None,
     ) -> None:
         self.descriptor = session.descriptor
@@ -141,7 +141,7 @@ class RunningShop:
         self._session = session
         self._deployment_observer = observer
         self._customer_stats = LiveCustomerStats(session.folder)
-        self._storefront = page
+        self._storefront = storefront
         self._order_trace: OrderTrace | None = None
         self._last_order_traced_at_s = -TRACE_INTERVAL_S
         self._last_action: PresenterAction | None = None
@@ -442,7 +442,9 @@ async def open_shop(
         open_steady_load_session(load, progress) as session,
         DeploymentObserver(
             session.descriptor.as_json(),
-            split=session.partition_components if "split" in load.fault_kinds else None,
+            partition_callback=session.partition_components
+            if "split" in load.fault_kinds
+            else None,
             failures=failures,
         ) as observer,
     ):

@@ -34,9 +34,9 @@ class Story:
     """
 
     def __init__(
-        self, book: TourContent, folder: Path, progress: ProgressCallback
+        self, tour_content: TourContent, folder: Path, progress: ProgressCallback
     ) -> None:
-        self.tour_content = book
+        self.tour_content = tour_content
         self.chapter_index = 0
         self.page_state: dict[str, Any] = {}
         self.background_errors = BackgroundErrors()

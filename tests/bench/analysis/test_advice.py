@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from chandlery.bench.analysis.findings import findings_of
 from chandlery.bench.analysis.judging.advice import (
     Advice,
     AdviceKind,
@@ -134,4 +135,4 @@ def test_no_target_is_recommended_if_the_only_fault_injection_trial_is_invalid(
     result = analyse_run(run)
     advice = recommend_targets(result)
     assert (advice.kind, advice.unmeasured_targets) == (AdviceKind.UNTOLD, ("single",))
-    assert mentions(opening_summary(result)[0], "valid trials of single")
+    assert mentions(opening_summary(findings_of(result))[0], "valid trials of single")

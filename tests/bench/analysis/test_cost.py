@@ -16,13 +16,14 @@ from chandlery.bench.analysis.costs.demand import (
     cost_as_json,
     load_costs,
     load_prices,
+    load_run_costs,
     parse_prices,
     save_costs,
     usage_between,
 )
 from chandlery.bench.errors import BenchError
-from chandlery.bench.report.costs import cost_report_blocks, format_costs
-from chandlery.bench.results.document import as_html
+from chandlery.bench.report.costs import _component_blocks, format_costs
+from tests.bench.reporting import as_html
 from tests.common.wording import mentions
 
 PRICES = Prices("EUR", {"default": 0.36, "database": 0.72}, 0.36, 2.0, 4.0, 2, "")
@@ -218,14 +219,14 @@ def test_cost_output_says_why_a_target_could_not_be_benchmarked() -> None:
 
 
 def test_report_shows_the_costs_stored_in_the_run_folder(tmp_path: Path) -> None:
-    assert as_html(cost_report_blocks(tmp_path)) == ""
+    assert as_html(_component_blocks(*load_run_costs(tmp_path))) == ""
     prices = load_prices(None)
     save_costs(
         tmp_path / COST_FILE,
         [result(target="<x>"), result(resource_demand=None)],
         prices.toml_text,
     )
-    html = as_html(cost_report_blocks(tmp_path))
+    html = as_html(_component_blocks(*load_run_costs(tmp_path)))
     assert "&lt;x&gt;" in html
     assert "<x>" not in html
     assert "example price list" in html
@@ -237,10 +238,10 @@ def test_cost_report_is_recomputed_when_the_stored_price_list_changes(
 ) -> None:
     prices = load_prices(None)
     save_costs(tmp_path / COST_FILE, [result()], prices.toml_text)
-    before = as_html(cost_report_blocks(tmp_path))
+    before = as_html(_component_blocks(*load_run_costs(tmp_path)))
     dear = prices.toml_text.replace("database = 0.12", "database = 12")
     save_costs(tmp_path / COST_FILE, [result()], dear)
-    assert as_html(cost_report_blocks(tmp_path)) != before
+    assert as_html(_component_blocks(*load_run_costs(tmp_path))) != before
 
 
 def test_loading_a_cost_file_without_results_raises_an_error(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ from chandlery.bench.analysis.failures.disasters import analyse_disasters
 from chandlery.bench.analysis.judging.verdict import judge_run
 from chandlery.bench.analysis.published import read_run
 from chandlery.bench.analysis.run import analyse_run
-from chandlery.bench.report.page import publish_report
+from chandlery.bench.commands.runs import publish_report
 from chandlery.bench.results.folder import (
     MANIFEST_FILE,
     RunFolder,

@@ -10,7 +10,6 @@ from chandlery.bench.analysis.latency.objective import (
     count_failures,
     evaluate_slo,
     failure_reason,
-    generator_stalls,
     is_generator_failure,
 )
 from chandlery.bench.clients.http import NotConnected, RequestFailed
@@ -128,22 +127,6 @@ def test_refusing_a_slow_order_does_not_meet_the_slo() -> None:
     records += [record(number, 10.0) for number in range(100, 102)]
     found = evaluate_slo(ASKED, records, QUIET)
     assert found.reasons_not_met[0] == "96 of 102 orders served in time"
-
-
-def test_adjacent_generator_stalls_are_merged() -> None:
-    stood = [
-        {"second": second, "lags_us": [late_us]}
-        for second, late_us in (
-            (9, 500_000),
-            (3, 400_000),
-            (4, 2_000_000),
-            (20, 99_000),
-        )
-    ]
-    assert generator_stalls(stood, 100.0) == [
-        (2 * 10**9, 5 * 10**9),
-        (85 * 10**8, 10**10),
-    ]
 
 
 def test_slo_verdict_is_inconclusive_without_sessions() -> None:

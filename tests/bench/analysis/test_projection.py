@@ -18,11 +18,11 @@ from chandlery.bench.analysis.throughput.projection import (
 )
 from chandlery.bench.analysis.throughput.scaling import DAILY_VISITS_TO_PEAK_RATE_FACTOR
 from chandlery.bench.analysis.throughput.sweep import ServerLoad
+from chandlery.bench.commands.runs import publish_report
 from chandlery.bench.report.caveats import main_caveats
 from chandlery.bench.report.figures import run_as_json
-from chandlery.bench.report.page import publish_report, summary_lines
+from chandlery.bench.report.page import summary_lines
 from chandlery.bench.report.projection import capacity_projection_section
-from chandlery.bench.report.ratios import pairwise_comparisons
 from chandlery.bench.report.scaling import (
     scaling_chart,
     scaling_finding,
@@ -85,7 +85,7 @@ def changed(result, name, **changes):
 
 
 def projected_targets(result):
-    setups = run_as_json(result)["projection"]["setups"]
+    setups = run_as_json(findings_of(result))["projection"]["setups"]
     return [setup["target"] for setup in setups if setup["visits_per_day_max"]]
 
 
@@ -139,7 +139,10 @@ def test_server_size_that_was_not_measured_is_not_projected(result):
 def test_architecture_that_one_setup_refutes_has_only_null_values(result, changes):
     refuted = changed(result, "horizontal-web-4", **changes)
     assert projected_targets(refuted) == ["validators-4", "validators-7"]
-    setups = {s["target"]: s for s in run_as_json(refuted)["projection"]["setups"]}
+    setups = {
+        s["target"]: s
+        for s in run_as_json(findings_of(refuted))["projection"]["setups"]
+    }
     assert setups["horizontal-web-4"].keys() == setups["validators-4"].keys()
     assert set(setups["horizontal-web-4"]["servers"].values()) == {None}
     assert "horizontal-web" not in as_markdown(
@@ -189,7 +192,7 @@ def test_scaling_table_shows_servers_bottleneck_and_gain_of_each_step(result):
 
 
 def test_each_step_has_its_visits_per_day_and_every_servers_utilization(result):
-    step = run_as_json(result)["scaling"][1]
+    step = run_as_json(findings_of(result))["scaling"][1]
     busiest_hour = max(HOLIDAY_LOAD_CURVE) / mean(HOLIDAY_LOAD_CURVE)
     assert step["visits_per_day"] == pytest.approx(200 * 86_400 / busiest_hour)
     assert [*step["utilization"].values()] == pytest.approx([0.8, 0.25, 1, 1])
@@ -290,7 +293,7 @@ def test_report_marks_projected_throughput_as_such_and_gives_prediction_errors(
     text = as_markdown([capacity_projection_section(findings_of(result).throughput)])
     assert "is a projection" in text
     assert "25 %" in text
-    assert len(run_as_json(result)["projection"]["errors"]) == 8
+    assert len(run_as_json(findings_of(result))["projection"]["errors"]) == 8
     publish_report(result, tmp_path)
     assert (
         setup_names(run_setup(result))["validators-7"]
@@ -300,20 +303,27 @@ def test_report_marks_projected_throughput_as_such_and_gives_prediction_errors(
 
 def test_targets_are_ranked_by_throughput_only_under_equal_cpu_limits(result):
     result = changed(result, "replicated-web-4", speed=0.8)
-    assert "grew 2.5-fold" in opening_summary(result)[1]
+    assert "grew 2.5-fold" in opening_summary(findings_of(result))[1]
     manifest = result.manifest | {
         CPU_ALLOWANCE_KEY: as_json_dict(CpuAllowance(reason_not_limited="no root"))
     }
     shared = dataclasses.replace(result, manifest=manifest)
-    assert not re.search("highest (peak )?throughput|grew", opening_summary(shared)[1])
-    assert "not ranked" in " ".join(summary_lines(shared))
+    assert not re.search(
+        "highest (peak )?throughput|grew", opening_summary(findings_of(shared))[1]
+    )
+    assert "not ranked" in " ".join(summary_lines(findings_of(shared)))
 
 
 def test_aborted_load_sweep_makes_the_run_invalid(result):
     first = dataclasses.replace(result.targets[0], is_sweep_aborted=True)
     aborted = dataclasses.replace(result, targets=[first, *result.targets[1:]])
     assert (result.is_valid, aborted.is_valid) == (True, False)
-    assert run_as_json(aborted)["targets"][0]["throughput"][-1]["orders_per_s"] is None
+    assert (
+        run_as_json(findings_of(aborted))["targets"][0]["throughput"][-1][
+            "orders_per_s"
+        ]
+        is None
+    )
     assert any(
         "was aborted" in line
         for line in describe_run_problems(analyse_verdict(aborted))
@@ -336,7 +346,7 @@ def test_latency_is_not_compared_if_over_half_of_the_host_cpu_was_busy(
         result.targets[0], trials=[dataclasses.replace(trial, machine_load=busy)]
     )
     loaded = dataclasses.replace(result, targets=[first, *result.targets[1:]])
-    metrics = {pair.metric.name for pair in pairwise_comparisons(loaded)}
+    metrics = {pair.metric.name for pair in findings_of(loaded).latency.ratios}
     assert ("order_latency_ms_p50" in metrics) == is_compared
     assert "cpu_ms_per_order" in metrics
 
@@ -346,7 +356,7 @@ def test_scaling_run_has_no_main_caveat_about_its_short_trials(result, monkeypat
         "chandlery.bench.analysis.judging.validity.MachineLoad.is_busy", True
     )
     monkeypatch.setattr(type(result), "is_machine_busy", lambda *_: True)
-    caveats = " ".join(main_caveats(result)).lower()
+    caveats = " ".join(main_caveats(findings_of(result))).lower()
     assert "shared one machine" in caveats
     assert "latenc" not in caveats
     assert "confidence interval" not in caveats

@@ -20,6 +20,7 @@ from chandlery.bench.analysis.failures.spof import (
     baseline_p99s_ms,
     browser_impact,
     count_duplicated_and_lost_orders,
+    load_run_matrices,
     load_spof_matrices,
     mark_data_loss_in_verdicts,
     operation_verdict,
@@ -28,13 +29,13 @@ from chandlery.bench.analysis.failures.spof import (
 )
 from chandlery.bench.commands.spof import add_operation_verdicts
 from chandlery.bench.errors import BenchError
-from chandlery.bench.report.spof_matrix import format_spof_matrix, spof_report_blocks
-from chandlery.bench.results.document import as_html
+from chandlery.bench.report.spof_matrix import format_spof_matrix, spof_blocks
 from chandlery.bench.results.samples import (
     BrowserAction,
     OperationRecord,
     RequestAttempt,
 )
+from tests.bench.reporting import as_html
 from tests.common.wording import mentions
 
 
@@ -147,7 +148,7 @@ def test_spof_table_shows_the_fault_impact_measured_in_a_browser(
     ]
     assert row.split()[-6:] == ["2.3", "s", "0", "s", "1", "0"]
     assert mentions("\n".join(rest), "0 confirmed orders lost", "twice")
-    assert "purchase delay" in as_html(spof_report_blocks(tmp_path))
+    assert "purchase delay" in as_html(spof_blocks(load_run_matrices(tmp_path)))
     assert not killed.has_lost_or_duplicated_orders
     assert replace(
         killed, browser_impact=replace(seen, orders_duplicated=1)
@@ -187,12 +188,12 @@ def test_spof_table_says_why_a_target_could_not_be_benchmarked() -> None:
 
 
 def test_report_shows_the_spof_table_stored_in_the_run_folder(tmp_path: Path) -> None:
-    assert as_html(spof_report_blocks(tmp_path)) == ""
+    assert as_html(spof_blocks(load_run_matrices(tmp_path))) == ""
     save_spof_matrices(
         tmp_path / SPOF_FILE,
         [matrix(cell("<db>", OperationImpact.WORKS, OperationImpact.DEGRADED))],
     )
-    html = as_html(spof_report_blocks(tmp_path))
+    html = as_html(spof_blocks(load_run_matrices(tmp_path)))
     assert "&lt;db&gt;" in html
     assert "<db>" not in html
     assert "degraded (down 19.3 s)" in html

@@ -143,7 +143,8 @@ def test_the_cgroups_of_a_killed_benchmark_are_removed(hierarchy):
 
 
 def test_server_and_benchmark_are_temporarily_pinned_to_separate_cores(server):
-    cores, before = allowance.physical_cores(), os.sched_getaffinity(0)
+    machine = allowance.read_machine_cpu(allowance.CPU_TOPOLOGY_DIR)
+    cores, before = [core[0] for core in machine.cores], os.sched_getaffinity(0)
     if len(cores) < 2:
         pytest.skip("this needs two physical cores")
     with CpuLimiter(CpuAllowance(CPU_LIMITED_BY_AFFINITY, 1.0)) as limiter:

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.bench.analysis.checklist import Step
 from chandlery.bench.check import restarts as check_restarts
 from chandlery.bench.check import run as check
+from chandlery.bench.check.judging import Step
 from chandlery.bench.cli import configure_compare, configure_spof
 from chandlery.bench.errors import BenchError
 

@@ -6,7 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.bench.analysis.checklist import (
+from chandlery.bench.check.checklist import (
+    checklist_html,
+    checklist_lines,
+    line_details,
+    word_checklist,
+)
+from chandlery.bench.check.judging import (
     Answer,
     ErrorKind,
     ExcusedError,
@@ -22,12 +28,6 @@ from chandlery.bench.analysis.checklist import (
 )
 from chandlery.bench.commands.runs import report
 from chandlery.bench.errors import BenchError
-from chandlery.bench.report.checklist import (
-    checklist_html,
-    checklist_lines,
-    line_details,
-    word_checklist,
-)
 from chandlery.bench.results.exchanges import RequestRecord
 from chandlery.bench.results.folder import to_json_data
 from tools.reference.checklist import load_descriptions

@@ -17,6 +17,7 @@ from chandlery.bench.clients.interface import AttemptResult, Operation
 from chandlery.bench.clients.nodes import (
     NodeClient,
     RpcRefusal,
+    newest_height,
     wait_for_height_on_all_nodes,
 )
 from chandlery.bench.clients.state import largest_agreeing_node_group, read_logs
@@ -34,7 +35,6 @@ from chandlery.bench.shop.contract import (
     ShopContract,
     decode_order_placed,
     order_from_logs,
-    read_highest_block_number,
     read_node_states,
 )
 from chandlery.bench.shop.data import CandleDesign
@@ -131,7 +131,7 @@ async def test_audit_waits_for_a_restarted_node_to_catch_up(
 ) -> None:
     monkeypatch.setattr(heights, "SLOW_HEIGHT_POLL_INTERVAL_S", 0)
     nodes = Catching(now=[3, 9, 8], last=[9, 9, 9])
-    height = await read_highest_block_number(nodes)
+    height = await newest_height(nodes)
     assert height == 9
     told = await read_node_states(nodes, SHOP, NAMES, height)
     assert {(w.order_count, w.replication_position, w.digest) for w in told} == {
@@ -159,10 +159,10 @@ async def test_audit_waits_a_limited_time_for_a_restarted_node_to_listen(
 async def test_chain_height_is_never_below_the_height_seen_on_a_now_dead_node() -> None:
     nodes = Catching(now=[5, 5, 7], last=[7, 7, 7])
     nodes.dead.add(2)
-    assert await read_highest_block_number(nodes, seen=7) == 7
+    assert await newest_height(nodes, seen=7) == 7
     nodes.dead |= {0, 1}
     with pytest.raises(BenchError, match=r"no node .*height.*Connection"):
-        await read_highest_block_number(nodes, seen=7)
+        await newest_height(nodes, seen=7)
 
 
 @pytest.mark.usefixtures("impatient")

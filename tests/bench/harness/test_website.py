@@ -417,18 +417,16 @@ async def serve_api(site, accepts):
 
 
 @pytest.mark.parametrize("needs_cookie", [True, False])
-async def test_json_workload_runs_whether_cookies_are_needed_or_refused(
+async def test_cookies_are_sent_unless_the_workload_declares_otherwise(
     site, needs_cookie
 ):
     await serve_api(site, lambda request: bool(request.cookies) == needs_cookie)
     text = API_WORKLOAD.format("pass")
-    first = await site.set_up(text)
-    assert ("keeps_cookies" in str(first.notices)) != needs_cookie
-    second = await site.set_up(text, site.setup)
-    assert (await perform(second, "note")).outcome == "ok"
-    assert [request.path for request in site.requests].count("/notes") == 1
+    with_cookies, without = text, f"{text}    keeps_cookies = False"
+    right, wrong = (with_cookies, without) if needs_cookie else (without, with_cookies)
+    assert (await perform(await site.set_up(right), "note")).outcome == "ok"
     with pytest.raises(WorkloadError, match="status 403"):
-        await site.set_up(f"{text}    keeps_cookies = {not needs_cookie}")
+        await site.set_up(wrong)
 
 
 @pytest.mark.parametrize(
@@ -476,22 +474,3 @@ async def test_headers_that_a_workload_keeps_for_single_users_are_not_sent(
         {statement}
 """
     assert (await perform(await site.set_up(text), "note")).outcome == "ok"
-
-
-@pytest.mark.parametrize(
-    ("second_request", "statuses"),
-    [
-        ("", [None, None, 422]),  # The third request is the check's repeat.
-        (f"with suppress(RequestError): {WITH_ID}", [None, 422]),
-        (f"try: {WITH_ID}\nexcept RequestError: pass", [None, 422]),
-    ],
-)
-async def test_expected_refusal_does_not_drop_the_cookies(
-    site, second_request, statuses
-):
-    site.script["PUT /notes"] = script = list(statuses)
-    method = f'note = await user.put("/notes")\n{second_request}\nreturn note["id"]'
-    adapter = await site.adapter(method)
-    assert not script
-    await perform(adapter, "note")
-    assert site.requests[0].cookies

@@ -81,7 +81,7 @@ async def measure(
 ) -> list[dict[str, Any]]:
     """Run one trial with a worker pool and return the target's own log."""
     truth = json.dumps(vars_of(SyntheticSettings(plants=True)))
-    launcher = Launcher("synthetic", folder, truth=truth, sites=plan.sites)
+    launcher = Launcher("synthetic", folder, synthetic_settings=truth, sites=plan.sites)
     pool = WorkerPool(members)
     try:
         running = await launcher.start()

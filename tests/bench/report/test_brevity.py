@@ -63,7 +63,7 @@ def test_each_caveat_appears_once_on_the_page(scenario):
     [("recovery", "more than half"), ("world", "timeouts(, which)? differ")],
 )
 def test_caveats_do_not_repeat_why_a_finding_has_no_ranking(scenario, words):
-    assert len(re.findall(words, html_report(released_run(scenario)))) == 1
+    assert len(re.findall(words, html_report(findings_of(released_run(scenario))))) == 1
 
 
 @pytest.mark.parametrize("scenario", ["standard", "world"])

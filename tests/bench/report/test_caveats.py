@@ -74,23 +74,31 @@ def test_report_names_the_block_executor_of_each_chain(
 ) -> None:
     executed_by(run, client)
     result = analyse_run(run)
-    lines = [*build_overview(result).warnings, *all_caveats(result)]
+    lines = [
+        *build_overview(findings_of(result)).warnings,
+        *all_caveats(findings_of(result)),
+    ]
     for name in executor.split(" and "):
         assert any(mentions(line, name, "validators-4") for line in lines)
-    assert " and ".join(run_as_json(result)["targets"][1]["executors"]) == executor
+    assert (
+        " and ".join(run_as_json(findings_of(result))["targets"][1]["executors"])
+        == executor
+    )
 
 
 @pytest.mark.parametrize("form", ["compiled", "interpreted", "compiled or interpreted"])
 def test_report_states_whether_nodes_were_compiled(form: str, run: RunFolder) -> None:
-    assert "compile" not in " ".join(all_caveats(analyse_run(run)))
+    assert "compile" not in " ".join(all_caveats(findings_of(analyse_run(run))))
     executed_by(run, "chandlery/v0.1.0/native", node=form)
-    said = " ".join(all_caveats(analyse_run(run)))
+    said = " ".join(all_caveats(findings_of(analyse_run(run))))
     assert ("was compiled" in said) == (form == "compiled")
     assert ("chandlery compile" in said) == (form != "compiled")
 
 
 def test_tls_caveat_names_only_connections_that_the_run_had(run):
-    (line,) = [line for line in all_caveats(analyse_run(run)) if "TLS" in line]
+    (line,) = [
+        line for line in all_caveats(findings_of(analyse_run(run))) if "TLS" in line
+    ]
     assert "Validators used TLS" in line
     assert "replication" not in line
     assert "plain" not in line
@@ -108,9 +116,14 @@ def test_caveat_reports_cpu_used_by_other_programs(
     others_take(run, "targets/single/trial-1", 0.9)
     said = told(run)
     assert mentions(said, "busy", "single", "programs used 0.9")
-    assert said in all_caveats(analyse_run(run))
-    assert any(mentions(x, "busy", "single") for x in summary_lines(analyse_run(run)))
-    machine = run_as_json(analyse_run(run))["targets"][0]["trials"][0]["machine"]
+    assert said in all_caveats(findings_of(analyse_run(run)))
+    assert any(
+        mentions(x, "busy", "single")
+        for x in summary_lines(findings_of(analyse_run(run)))
+    )
+    machine = run_as_json(findings_of(analyse_run(run)))["targets"][0]["trials"][0][
+        "machine"
+    ]
     assert machine["other_cores"] == pytest.approx(0.9)
 
 
@@ -135,7 +148,9 @@ def test_disturbed_peak_round_is_reported_and_stays_in_the_median(run):
     shares = [one.competing_cpu_fraction for one in result.targets[0].peak().rounds]
     assert shares == pytest.approx([0, 0.15, 0.45], abs=0.001)
     assert mentions(
-        " ".join(main_caveats(result)), "1 of 3 rounds on single", "programs"
+        " ".join(main_caveats(findings_of(result))),
+        "1 of 3 rounds on single",
+        "programs",
     )
 
 
@@ -155,25 +170,33 @@ def test_generator_cpu_is_prorated_at_the_edges_of_a_count(run, start_s, seconds
 def test_external_database_is_not_taken_for_a_disturbance_of_the_peak(run, monkeypatch):
     result = with_peak_rounds(run, 0.9)
     monkeypatch.setattr(TargetDescriptor, "has_external_database", True)
-    assert not any(mentions(line, "other programs") for line in all_caveats(result))
+    assert not any(
+        mentions(line, "other programs") for line in all_caveats(findings_of(result))
+    )
 
 
 def test_generator_saturated_after_a_fault_produces_a_caveat(run: RunFolder) -> None:
-    before = all_caveats(analyse_run(run))
+    before = all_caveats(findings_of(analyse_run(run)))
     path = run.path / "targets/single/trial-1/lag.jsonl"
     lines = [json.loads(line) for line in path.read_text().splitlines()]
     at = int(SCENARIO.phases.fault_at_s)
     for line in lines[at - 1 : at + 3]:
         line["generator_cpu_ms"] = 950
     path.write_text("".join(json.dumps(line) + "\n" for line in lines))
-    [added] = [line for line in all_caveats(analyse_run(run)) if line not in before]
+    [added] = [
+        line
+        for line in all_caveats(findings_of(analyse_run(run)))
+        if line not in before
+    ]
     assert mentions(added, "single", "trial 1", "load generator", "limit", "3 s")
 
 
 def test_report_warns_of_py_evm_on_its_first_screen(run: RunFolder) -> None:
     executed_by(run, "chandlery/v0.1.0/pyevm")
     assert mentions(
-        build_overview(analyse_run(run)).warnings[0], "validators-4", "py-evm"
+        build_overview(findings_of(analyse_run(run))).warnings[0],
+        "validators-4",
+        "py-evm",
     )
 
 
@@ -195,7 +218,9 @@ def test_quick_run_on_a_busy_machine_stays_valid_with_a_caveat(
 
 def test_too_few_trials_for_an_interval_produce_a_caveat(run: RunFolder) -> None:
     assert mentions(
-        measurement_precision_caveat(analyse_run(run)), "confidence", "1 valid trial"
+        measurement_precision_caveat(findings_of(analyse_run(run))),
+        "confidence",
+        "1 valid trial",
     )
 
 
@@ -233,9 +258,11 @@ def test_first_screen_describes_the_cpu_and_flags_data_in_memory(run, filesystem
     )
     path.write_text(json.dumps(manifest))
     result = analyse_run(run)
-    page = write_html_report(result, run.path / "report.html").read_text()
+    page = write_html_report(findings_of(result), run.path / "report.html").read_text()
     top = page.partition('class="lead"')[0]
     assert mentions(top, "10 cores", "2 fast", "12 threads", "limit 1.5")
     assert ('data-badge="memory"' in top) == (filesystem == "tmpfs")
-    assert ("in memory" in main_caveats(result)[0]) == (filesystem == "tmpfs")
-    assert any("slow cores" in line for line in all_caveats(result))
+    assert ("in memory" in main_caveats(findings_of(result))[0]) == (
+        filesystem == "tmpfs"
+    )
+    assert any("slow cores" in line for line in all_caveats(findings_of(result)))

@@ -2,10 +2,12 @@
 
 from pathlib import Path
 
+from chandlery.bench.analysis.findings import findings_of
 from chandlery.bench.analysis.run import analyse_run
 from chandlery.bench.report.page import write_html_report
-from chandlery.bench.results.document import GroupHeading, ReportTable, as_html
+from chandlery.bench.results.document import GroupHeading, ReportTable
 from tests.bench.made_run import make_run
+from tests.bench.reporting import as_html
 from tests.browser import PHONE, Chromium, set_size
 from tests.shop_contract.storefront.conftest import (
     chromium,  # noqa: F401 - a fixture
@@ -39,7 +41,7 @@ def test_html_report_renders_all_charts_without_overflow_on_a_phone_screen(
     tmp_path: Path,
 ) -> None:
     run = make_run(tmp_path / "runs")
-    page = write_html_report(analyse_run(run), tmp_path / "report.html")
+    page = write_html_report(findings_of(analyse_run(run)), tmp_path / "report.html")
     window = chromium.open_window()
     driver = chromium.at(window)
     set_size(driver, PHONE)
@@ -62,7 +64,9 @@ def test_click_on_a_column_sorts_each_group_of_rows_by_value(
     chromium: Chromium,  # noqa: F811
     tmp_path: Path,
 ) -> None:
-    page = write_html_report(analyse_run(make_run(tmp_path)), tmp_path / "report.html")
+    page = write_html_report(
+        findings_of(analyse_run(make_run(tmp_path))), tmp_path / "report.html"
+    )
     rows = [["n/a"], ["1.2 s"], ["900 ms"], GroupHeading("More"), ["1,000"], ["20"]]
     table = as_html([ReportTable(["figure"], rows)])
     page.write_text(page.read_text().replace("<main>", f"<main>{table}"))

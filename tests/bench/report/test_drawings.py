@@ -27,14 +27,15 @@ BLUE = BACKEND_COLOURS["centralized"]
 PRINT_LATENCY_CHART = """
 import sys
 from pathlib import Path
+from chandlery.bench.analysis.findings import findings_of
 from chandlery.bench.analysis.run import analyse_run
 from chandlery.bench.report.charts import percentile_chart
 from chandlery.bench.report.page import markdown_report, summary_lines
 from chandlery.bench.results.folder import RunFolder
 
 result = analyse_run(RunFolder.open(Path(sys.argv[1])))
-summary_lines(result)
-markdown_report(result)
+summary_lines(findings_of(result))
+markdown_report(findings_of(result))
 assert "matplotlib" not in sys.modules
 from chandlery.bench.analysis.findings import findings_of
 latency = findings_of(result).latency

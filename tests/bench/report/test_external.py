@@ -6,14 +6,15 @@ from typing import Any
 
 import pytest
 
+from chandlery.bench.analysis.findings import findings_of
 from chandlery.bench.analysis.judging.advice import AdviceKind
 from chandlery.bench.analysis.judging.recommendation import recommend_targets
 from chandlery.bench.analysis.published import read_run
 from chandlery.bench.analysis.run import RunResult, analyse_run
+from chandlery.bench.commands.runs import publish_report
 from chandlery.bench.report.figures import run_as_json
 from chandlery.bench.report.page import (
     markdown_report,
-    publish_report,
     summary_lines,
     write_html_report,
 )
@@ -49,7 +50,9 @@ def external(
 
 
 def target_of(result: RunResult, name: str) -> dict[str, Any]:
-    return next(t for t in run_as_json(result)["targets"] if t["name"] == name)
+    return next(
+        t for t in run_as_json(findings_of(result))["targets"] if t["name"] == name
+    )
 
 
 @pytest.mark.parametrize(
@@ -74,7 +77,7 @@ def test_external_chain_counts_as_bft_only_with_four_or_more_bft_validators(
         or advice.best_if_operator_trusted.winner_names == ("single",)
     )
     assert cell(result, "Byzantine", CHAIN) == tolerated
-    assert ("unknown" in opening_summary(result)[0]) == (consensus is None)
+    assert ("unknown" in opening_summary(findings_of(result))[0]) == (consensus is None)
 
 
 @pytest.mark.parametrize(
@@ -99,9 +102,15 @@ def test_cpu_and_disk_totals_are_shown_as_not_measured_if_components_lack_data(
         figures = target_of(shown, name)
         assert figures["not_measured"]["cpu_ms_per_order"] == part
         assert figures["medians"]["low"]["cpu_ms_per_order"]["median"] is None
-        assert "cpu_ms_per_order" not in json.dumps(run_as_json(shown)["ratios"])
-    page = write_html_report(result, tmp_path / "report.html").read_text()
-    for text in (page, markdown_report(result), "\n".join(summary_lines(result))):
+        assert "cpu_ms_per_order" not in json.dumps(
+            run_as_json(findings_of(shown))["ratios"]
+        )
+    page = write_html_report(findings_of(result), tmp_path / "report.html").read_text()
+    for text in (
+        page,
+        markdown_report(findings_of(result)),
+        "\n".join(summary_lines(findings_of(result))),
+    ):
         assert "CPU and disk were not measured" in text
 
 
@@ -111,4 +120,4 @@ def test_rate_limit_hits_of_all_load_generators_are_summed(tmp_path) -> None:
     (run.trial_folder(CHAIN, 1) / "observations.jsonl").write_text(f"{line}\n{line}\n")
     result = analyse_run(run)
     assert [hit["requests"] for hit in target_of(result, CHAIN)["limits_hit"]] == [6]
-    assert "rate limit 6 times" in " ".join(summary_lines(result))
+    assert "rate limit 6 times" in " ".join(summary_lines(findings_of(result)))

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from chandlery.bench.analysis.findings import findings_of
 from chandlery.bench.analysis.observations import BlockStatistics, LimitHitCount
 from chandlery.bench.analysis.published import read_run
 from chandlery.bench.analysis.run import SweepAudit, analyse_run
@@ -35,7 +36,7 @@ scaling_run = test_projection.result
 
 
 def figures_of(result):
-    return json.loads(json.dumps(run_as_json(result), allow_nan=False))
+    return json.loads(json.dumps(run_as_json(findings_of(result)), allow_nan=False))
 
 
 def check_against_reference(value, type_text="run", path=""):

@@ -12,10 +12,11 @@ from chandlery.bench.analysis.findings import findings_of
 from chandlery.bench.analysis.judging.conditions import PY_EVM_LABEL
 from chandlery.bench.analysis.published import read_run
 from chandlery.bench.analysis.run import RunResult, analyse_run
+from chandlery.bench.analysis.setups import run_setup
 from chandlery.bench.analysis.throughput.peak import PeakRound
 from chandlery.bench.analysis.throughput.sweep import ServerLoad
 from chandlery.bench.report.failures.finding import failure_finding
-from chandlery.bench.report.findings import findings as statements_of
+from chandlery.bench.report.findings import finding_statements
 from chandlery.bench.report.latency import latency_finding
 from chandlery.bench.report.markdown import escape_markdown
 from chandlery.bench.report.overview import build_overview
@@ -75,7 +76,9 @@ def with_peaks(result, *rates, method=CPU_LIMITED_BY_QUOTA):
 
 
 def test_each_finding_puts_the_best_setup_first(result):
-    throughput, latency, failure = build_overview(with_peaks(result, 100, 200)).findings
+    throughput, latency, failure = build_overview(
+        findings_of(with_peaks(result, 100, 200))
+    ).findings
     assert labels(throughput) == labels(failure) == [f"1st: {CHAIN}", f"2nd: {SERVER}"]
     assert labels(latency) == [f"1st: {SERVER}", f"2nd: {CHAIN}"]
     assert throughput.bars[0].spread == pytest.approx((168, 239), abs=0.5)
@@ -89,21 +92,21 @@ def test_each_finding_puts_the_best_setup_first(result):
 
 def test_all_formats_open_with_the_same_sentences_in_the_same_order(result):
     result = with_peaks(result, 100, 200)
-    overview = build_overview(result)
+    overview = build_overview(findings_of(result))
     assert mentions(overview.title, "PostgreSQL", "blockchain", "candle shop")
     parts = [overview.title, "One trial", "the node that you ask"]
     parts += [finding.sentence for finding in overview.findings]
     parts += [overview.conclusion, overview.audit]
-    terminal = summary_lines(result)
+    terminal = summary_lines(findings_of(result))
     assert max(map(len, terminal)) <= 100
-    html = first_screen_of(html_report(result))
-    for text in (html, markdown_report(result), " ".join(terminal)):
+    html = first_screen_of(html_report(findings_of(result)))
+    for text in (html, markdown_report(findings_of(result)), " ".join(terminal)):
         positions = [" ".join(text.split()).index(part) for part in parts]
         assert positions == sorted(positions)
 
 
 def test_price_states_the_cpu_at_the_fixed_load_and_at_the_peak(result):
-    [setup] = build_overview(with_peaks(result, 100)).setups
+    [setup] = build_overview(findings_of(with_peaks(result, 100))).setups
     assert mentions(setup.prices["CPU per order"], "10 ms at 10/s", "2 ms at peak")
 
 
@@ -147,9 +150,15 @@ def test_sentence_without_room_for_every_remark_keeps_the_first(ranked_count):
 
 
 def test_examples_of_earlier_releases_still_take_a_run(result):
-    sentences = [finding.sentence for finding in build_overview(result).findings]
-    assert [finding.sentence for finding in statements_of(result)] == sentences
-    assert {SERVER, CHAIN} <= {setup.title for setup in describe_setups(result)}
+    sentences = [
+        finding.sentence for finding in build_overview(findings_of(result)).findings
+    ]
+    assert [
+        finding.sentence for finding in finding_statements(findings_of(result))
+    ] == sentences
+    assert {SERVER, CHAIN} <= {
+        setup.title for setup in describe_setups(run_setup(result))
+    }
 
 
 def test_close_peaks_of_two_rounds_tie(result):
@@ -183,11 +192,11 @@ def test_report_says_that_the_cpu_limit_does_not_apply_to_latency():
         "without faults or CPU limits"
         in latency_finding(findings_of(result).latency).note
     )
-    assert "; workers sized for" in markdown_report(result)
+    assert "; workers sized for" in markdown_report(findings_of(result))
 
 
 def test_slo_is_not_claimed_for_the_peaks_of_a_scaling_run():
-    overview = build_overview(released_run("scaling"))
+    overview = build_overview(findings_of(released_run("scaling")))
     assert overview.conclusion.startswith("Outside the throughput measurement")
 
 
@@ -210,25 +219,27 @@ def test_latency_at_different_loads_is_not_ranked(result):
 
 
 def test_only_setup_gets_figures_but_no_place(result):
-    for finding in build_overview(with_peaks(result, 100)).findings:
+    for finding in build_overview(findings_of(with_peaks(result, 100))).findings:
         assert labels(finding) == [SERVER]
         assert finding.bars[0].text in finding.sentence
         assert not re.search("highest|lowest", finding.sentence)
 
 
 def test_missing_setup_is_named_and_missing_measurement_is_left_out(result):
-    assert [finding.key for finding in build_overview(result).findings] == [
+    assert [
+        finding.key for finding in build_overview(findings_of(result)).findings
+    ] == [
         "latency",
         "failure",
     ]
-    for finding in build_overview(result).findings:
+    for finding in build_overview(findings_of(result)).findings:
         assert places(finding) == ["1st", "2nd", ""]
         assert mentions(finding.sentence, "cdn", "not measured")
 
 
 def test_setups_of_which_only_neighbours_overlap_are_not_called_tied(tmp_path):
     run = make_series(tmp_path, {"a": [10.0], "b": [14.0], "c": [19.0]})
-    [finding] = build_overview(analyse_run(run)).findings
+    [finding] = build_overview(findings_of(analyse_run(run))).findings
     assert places(finding) == ["1st to 3rd"] * 3
     assert not mentions(finding.sentence, "tie")
 
@@ -375,7 +386,7 @@ def test_setup_that_lost_an_order_gets_no_credit_under_equal_timeouts(tmp_path):
 
 def test_cpu_limit_and_equal_timeouts_are_as_prominent_as_the_rankings():
     result = released_run("standard")
-    bold = " ".join(re.findall("<b>(.*?)</b>", html_report(result)))
+    bold = " ".join(re.findall("<b>(.*?)</b>", html_report(findings_of(result))))
     assert mentions(bold, "core per server", "with equal", "timeouts")
 
 
@@ -408,14 +419,20 @@ def with_first_audit(result, **changes):
 
 
 def openings(result):
-    html = first_screen_of(html_report(result))
-    texts = (html, markdown_report(result), " ".join(summary_lines(result)))
+    html = first_screen_of(html_report(findings_of(result)))
+    texts = (
+        html,
+        markdown_report(findings_of(result)),
+        " ".join(summary_lines(findings_of(result))),
+    )
     return [" ".join(text.split()) for text in texts]
 
 
 @pytest.mark.parametrize("anomaly", ["duplicated", "altered", "unexpected"])
 def test_setup_that_stores_wrong_data_takes_no_place(result, anomaly):
-    overview = build_overview(with_first_audit(result, **{anomaly: ("order",)}))
+    overview = build_overview(
+        findings_of(with_first_audit(result, **{anomaly: ("order",)}))
+    )
     assert "1 was" in overview.audit
     for finding in overview.findings:
         assert f"Not ranked: {SERVER}" in labels(finding)
@@ -465,7 +482,7 @@ def test_external_targets_keep_their_names_and_nothing_is_guessed(result, monkey
     names = ["mysql-app", "besu-plain"]
     monkeypatch.setattr(type(result.typed_manifest), "external_targets", names)
     targets = [replace(t, name=n) for t, n in zip(result.targets, names, strict=False)]
-    overview = build_overview(replace(result, targets=targets))
+    overview = build_overview(findings_of(replace(result, targets=targets)))
     texts = [f"{one.sentence} {labels(one)}" for one in overview.findings]
     for text in (overview.title, *texts):
         assert all(name in text for name in names)

@@ -25,7 +25,7 @@ TRIAL = "targets/single/trial-1"
 
 def cell(result: RunResult, label: str, target: str) -> str | None:
     """Return the target's cell in the first row that starts with the label, or None."""
-    table = headline_table(result)
+    table = headline_table(findings_of(result))
     for row in table.rows:
         if len(row) > 1 and row[0].startswith(label):
             found = row[table.header.index(target)]
@@ -73,7 +73,7 @@ def test_summary_table_shows_the_measured_latency_cost_and_outage_per_target(
     assert slo_details(result, "single")[:2] == ["5.91 s", "after 5.91 s"]
     assert slo_details(result, "validators-4") == ["0 s", "none", "100 ms", "900 ms"]
     assert cell(result, "Valid trials", "cdn") == "not measured"
-    lines = as_terminal_lines([headline_table(result)])
+    lines = as_terminal_lines([headline_table(findings_of(result))])
     assert len({len(line) for line in lines if line.startswith(" ")}) == 1
 
 
@@ -133,7 +133,7 @@ def test_outage_and_lost_orders_are_reported_separately_for_each_of_two_faults(
     assert (crash.failed_request_count, kill.failed_request_count) == (120, 320)
     assert crash.last_request_failure_at_s < KILL_S + 6.1
     assert (crash.accepts_orders_at_end, kill.accepts_orders_at_end) == (True, False)
-    outages = run_as_json(two_faults)["targets"][0]["outages"]
+    outages = run_as_json(findings_of(two_faults))["targets"][0]["outages"]
     assert [(o["outage_s"], o["observed_s"], o["orders_lost"]) for o in outages] == [
         (pytest.approx(5.91), 20, 1),
         (None, 16, 2),
@@ -234,7 +234,7 @@ def test_simultaneous_faults_are_reported_with_the_same_outage_duration(
 
     rewrite(run.path / TRIAL / "events.jsonl", with_second_fault)
     result = analyse_run(run)
-    outages = run_as_json(result)["targets"][0]["outages"]
+    outages = run_as_json(findings_of(result))["targets"][0]["outages"]
     assert [(o["outage_s"], o["observed_s"]) for o in outages] == [
         (pytest.approx(5.91), 36)
     ] * 2

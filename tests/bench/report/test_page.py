@@ -46,7 +46,9 @@ def run(tmp_path: Path) -> RunFolder:
 
 
 def page_of(run: RunFolder) -> str:
-    return write_html_report(analyse_run(run), run.path / "report.html").read_text()
+    return write_html_report(
+        findings_of(analyse_run(run)), run.path / "report.html"
+    ).read_text()
 
 
 def words_of(page: str) -> str:
@@ -78,7 +80,7 @@ def charts_with_tables(page: str) -> int:
 
 
 def test_report_figures_match_the_raw_samples(run: RunFolder) -> None:
-    single, chain, missing = run_as_json(analyse_run(run))["targets"]
+    single, chain, missing = run_as_json(findings_of(analyse_run(run)))["targets"]
     trial = single["trials"][0]
     orders = trial["operations"]["place_order"]
     assert orders["latency_ms"]["p50"] == pytest.approx(10.0, rel=0.001)
@@ -135,7 +137,7 @@ def test_orders_are_reported_as_unverified_if_the_audit_cannot_read_them(
     assert not result.passes_all_checks
     said = audit_summary(findings_of(result).audit)
     assert mentions(said, "none of 760", "1 trial", "read back")
-    assert run_as_json(result)["targets"][0]["trials"][0]["orders"] is None
+    assert run_as_json(findings_of(result))["targets"][0]["trials"][0]["orders"] is None
     page = page_of(run)
     assert "not read back" in words_of(page)
     assert "orders read back" in words_of(page)
@@ -153,7 +155,10 @@ def test_acknowledged_order_missing_from_the_audit_file_is_reported_as_lost(
     assert len(result.targets[0].trials[0].order_verdict.lost) == 1
     assert mentions(audit_summary(findings_of(result).audit), "1 of 1,460", "lost")
     assert badges_on(page_of(run)) & {"passed", "failed"} == {"failed"}
-    assert any(mentions(line, "FAILED", "order lost") for line in summary_lines(result))
+    assert any(
+        mentions(line, "FAILED", "order lost")
+        for line in summary_lines(findings_of(result))
+    )
 
 
 def test_a_missing_audit_is_a_failed_check_not_a_pass(run: RunFolder) -> None:
@@ -185,7 +190,10 @@ def test_report_and_summary_say_why_a_target_could_not_be_benchmarked(
     words = words_of(page_of(run))
     assert mentions(words, "cdn", "not measured", "nginx said &lt;no&gt;")
     assert not result.is_valid
-    assert any(mentions(x, "cdn", "nginx said <no>") for x in summary_lines(result))
+    assert any(
+        mentions(x, "cdn", "nginx said <no>")
+        for x in summary_lines(findings_of(result))
+    )
 
 
 def test_every_fault_kind_has_a_report_label() -> None:
@@ -232,7 +240,9 @@ def test_html_report_is_well_formed_and_loads_no_external_resources(
 def test_every_chart_in_the_html_report_has_a_data_table(run: RunFolder) -> None:
     page = page_of(run)
     blocks = [
-        block for part in detail_sections(analyse_run(run)) for block in part.blocks
+        block
+        for part in detail_sections(findings_of(analyse_run(run)))
+        for block in part.blocks
     ]
     titles = [block.title for block in blocks if isinstance(block, Chart)]
     for words in (("order", "latency"), ("CPU",)):
@@ -256,7 +266,7 @@ def test_report_says_an_external_target_ran_on_unknown_hardware(
     run: RunFolder,
 ) -> None:
     def told() -> str:
-        return " ".join(all_caveats(analyse_run(run)))
+        return " ".join(all_caveats(findings_of(analyse_run(run))))
 
     assert mentions(told(), "generator shared", "2 cores", "no network delay")
     path = run.path / "manifest.json"
@@ -274,7 +284,7 @@ def test_navigation_links_to_each_section_that_applies(run) -> None:
     assert re.findall(r'<a href="#(.*?)"', page) == ["summary", *sections]
     assert sections[:4] == ["key-figures", "limits", "latency", "failures"]
     assert not {"throughput", "regions"} & set(sections)
-    limits = main_caveats(analyse_run(run))
+    limits = main_caveats(findings_of(analyse_run(run)))
     assert all(line in unescape(page) for line in limits)
     assert 3 <= len(limits) <= 5
 
@@ -283,10 +293,10 @@ def test_terminal_summary_ends_with_the_results_table_and_three_caveats(
     run: RunFolder,
 ) -> None:
     result = analyse_run(run)
-    limits = [f"- {line}" for line in main_caveats(result)[:3]]
-    end = [*as_terminal_lines([headline_table(result)])[-2:], "", *limits]
+    limits = [f"- {line}" for line in main_caveats(findings_of(result))[:3]]
+    end = [*as_terminal_lines([headline_table(findings_of(result))])[-2:], "", *limits]
     words = " ".join(end).split()
-    assert " ".join(summary_lines(result)).split()[-len(words) :] == words
+    assert " ".join(summary_lines(findings_of(result))).split()[-len(words) :] == words
 
 
 @pytest.mark.slow

@@ -11,16 +11,12 @@ import pytest
 from chandlery.bench.analysis.findings import findings_of
 from chandlery.bench.analysis.published import FIGURES_FILE, RESULTS_FILE, read_run
 from chandlery.bench.analysis.run import analyse_run
+from chandlery.bench.commands.runs import publish_report
 from chandlery.bench.report.caveats import all_caveats
 from chandlery.bench.report.charts import daily_load_chart
 from chandlery.bench.report.figures import medians_as_json
 from chandlery.bench.report.markdown import escape_markdown
-from chandlery.bench.report.page import (
-    headline_charts,
-    html_report,
-    markdown_report,
-    publish_report,
-)
+from chandlery.bench.report.page import headline_charts, html_report, markdown_report
 from chandlery.bench.report.summary import MEDIANS_ONLY_NOTE
 from chandlery.bench.results.folder import RunFolder, read_json
 from tests.bench.made_run import ORDERS_PER_S, make_run, make_series
@@ -45,9 +41,12 @@ def test_published_reports_match_those_regenerated_from_stored_results(runs) -> 
         assert path.read_text() == text, "run `make republish`"
     for run in runs.values():
         assert not run.has_only_medians
-        medians = json.loads(json.dumps(medians_as_json(run)))
+        medians = json.loads(json.dumps(medians_as_json(findings_of(run))))
         assert read_json(run.folder / FIGURES_FILE) == medians
-        charts = {chart.svg_file_name: chart.svg for chart in headline_charts(run)}
+        charts = {
+            chart.svg_file_name: chart.svg
+            for chart in headline_charts(findings_of(run))
+        }
         assert charts
         assert {svg.name: svg.read_text() for svg in run.folder.glob("*.svg")} == charts
 
@@ -81,7 +80,7 @@ def test_each_caveat_of_a_published_run_appears_once(runs) -> None:
     index = pages[republish.RESULTS_DIR / "README.md"]
     for run in runs.values():
         both = index + pages[run.folder / "README.md"]
-        lines = map(escape_markdown, all_caveats(run))
+        lines = map(escape_markdown, all_caveats(findings_of(run)))
         assert {both.count(f"\n- {line}") for line in lines} == {1}
 
 
@@ -133,7 +132,7 @@ def test_report_lists_each_invalid_trial_with_the_trial_that_replaced_it(
         path.write_text(json.dumps(facts))
     result = analyse_run(run)
     rows = re.findall(
-        r"\| single \| (\d) \| low \|.*\| (.*) \|", markdown_report(result)
+        r"\| single \| (\d) \| low \|.*\| (.*) \|", markdown_report(findings_of(result))
     )
     assert rows == [("1", "as trial 2"), ("3", "no")]
     assert "| 2 of 3; 1 repeated |" in republish.render_index_page({"series": result})
@@ -159,10 +158,10 @@ def test_published_report_is_regenerated_identically_without_the_raw_samples(
         run = make_series(tmp_path / "runs", waits)
     result = analyse_run(run)
     page = publish_report(result, tmp_path / "page")
-    assert page.read_text() == markdown_report(result)
+    assert page.read_text() == markdown_report(findings_of(result))
     assert (tmp_path / "page" / RESULTS_FILE).stat().st_size < 100_000
     again = publish_report(read_run(RunFolder.open(page.parent)), page.parent)
-    assert again.read_text() == markdown_report(result)
+    assert again.read_text() == markdown_report(findings_of(result))
 
 
 @pytest.mark.slow
@@ -183,11 +182,14 @@ def test_released_results_keep_their_sustained_rates_and_longest_stalls(tmp_path
     """The archive holds the data of docs/results/standard at the release b02a520."""
     shutil.unpack_archive(Path(__file__).with_name("released_results.zip"), tmp_path)
     result = read_run(RunFolder.open(tmp_path))
-    for page in (markdown_report(result), html_report(result)):
+    for page in (
+        markdown_report(findings_of(result)),
+        html_report(findings_of(result)),
+    ):
         for text in ("Maximum sustained", "90.1 to 100", "Longest stall", "22.5 s"):
             assert text in page
     stalls = "| Longest stall | no recovery within 42 s | 22.5 s | 0.6 s |"
-    assert stalls in markdown_report(result)
+    assert stalls in markdown_report(findings_of(result))
     assert bench("gate", str(tmp_path)).returncode == 0
 
 
@@ -202,13 +204,15 @@ def test_results_of_format_3_keep_their_peaks_and_downtimes(tmp_path, name, figu
     """The archive holds the data of these runs at the release f9683ab."""
     shutil.unpack_archive(Path(__file__).with_name("released_results_v3.zip"), tmp_path)
     assert read_json(tmp_path / name / RESULTS_FILE)["schema"] == 3
-    assert figures in markdown_report(read_run(RunFolder.open(tmp_path / name)))
+    assert figures in markdown_report(
+        findings_of(read_run(RunFolder.open(tmp_path / name)))
+    )
 
 
 def test_results_of_format_5_keep_their_peaks_and_downtimes():
     result = released_run("standard")
     assert read_json(result.folder / RESULTS_FILE)["schema"] == 5
-    page = markdown_report(result)
+    page = markdown_report(findings_of(result))
     assert "| 71.3 (63 to 83) | 148 (120 to 170) | 66.4 (57 to 75) |" in page
     assert "| 22.5 s, 206 not served | n/a | 0.5 s |" in page
 
@@ -216,8 +220,8 @@ def test_results_of_format_5_keep_their_peaks_and_downtimes():
 @pytest.mark.lint
 def test_brief_trials_of_a_scaling_run_report_no_disk_writes(runs):
     """One state checkpoint in a trial of three seconds doubles a chain's figure."""
-    assert "Disk writes" not in markdown_report(runs["scaling"])
-    assert "Disk writes" in markdown_report(runs["standard"])
+    assert "Disk writes" not in markdown_report(findings_of(runs["scaling"]))
+    assert "Disk writes" in markdown_report(findings_of(runs["standard"]))
 
 
 @pytest.mark.slow
@@ -245,7 +249,7 @@ def test_publishing_removes_stale_files_of_another_run(
     publish_report(published, page)
     names = {path.name for path in STANDARD.iterdir() if path.is_file()}
     assert {path.name for path in page.iterdir()} == names - {"report.html"}
-    assert (page / "README.md").read_text() == markdown_report(published)
+    assert (page / "README.md").read_text() == markdown_report(findings_of(published))
 
 
 def test_regenerated_page_shows_a_value_edited_in_the_results_file(
@@ -259,6 +263,6 @@ def test_regenerated_page_shows_a_value_edited_in_the_results_file(
         "quantiles_ms"
     ]["0.5"] = 4321.0
     path.write_text(json.dumps(data))
-    after = markdown_report(read_run(RunFolder.open(page.parent)))
+    after = markdown_report(findings_of(read_run(RunFolder.open(page.parent))))
     assert "4,321" in after
     assert "4,321" not in before

@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from chandlery.bench.analysis.findings import findings_of
 from chandlery.bench.analysis.judging.advice import AdviceKind, RankingCriterion
 from chandlery.bench.analysis.judging.recommendation import recommend_targets
 from chandlery.bench.analysis.run import RunResult, analyse_run
@@ -459,7 +460,9 @@ def test_shop_that_serves_reads_but_no_orders_counts_as_down(tmp_path: Path) -> 
     }
     result = make(tmp_path, shops)
     assert best_of(result) == CHAIN_FOR_ALL
-    assert mentions(opening_summary(result)[0], "PostgreSQL", "did not recover")
+    assert mentions(
+        opening_summary(findings_of(result))[0], "PostgreSQL", "did not recover"
+    )
 
 
 @pytest.mark.parametrize(
@@ -480,7 +483,8 @@ def test_summary_describes_how_the_shop_survived_a_component_failure(
     result = make(tmp_path, shops)
     assert best_of(result) == no_chain("replicated")
     assert mentions(
-        opening_summary(result)[0], f"replicated PostgreSQL had a {words[0]}"
+        opening_summary(findings_of(result))[0],
+        f"replicated PostgreSQL had a {words[0]}",
     )
 
 
@@ -493,7 +497,7 @@ def test_report_command_prints_the_recommendation_and_exits_1_on_slo_miss(
     assert ran.returncode == 1
     assert best_of(result) == CHAIN_FOR_ALL
     output = " ".join(ran.stdout.split())
-    assert opening_summary(result)[0] in output
+    assert opening_summary(findings_of(result))[0] in output
     assert mentions(output, "0 of 300 orders", "0 of 300 sessions", "(paused)")
 
 
@@ -523,11 +527,11 @@ def test_summary_recommends_the_same_targets_in_any_target_order(
     for target in result.targets:
         if len(target.trials) == 1:
             target.trials.append(replace(target.trials[0], repetition=2))
-    told, (case, names) = opening_summary(result), best
+    told, (case, names) = opening_summary(findings_of(result)), best
     assert mentions(told[0], *HEADLINE_WORDS.get(case, ()))
     assert named_in(told[0], result) == names
     for turned in permutations(result.targets):
-        assert opening_summary(replace(result, targets=[*turned])) == told
+        assert opening_summary(findings_of(replace(result, targets=[*turned]))) == told
 
 
 @pytest.mark.slow
@@ -548,7 +552,10 @@ def test_recommendation_records_latency_as_the_reason_to_reject_a_slower_chain(
     ).best_if_operator_untrusted.eliminated_by_criterion == (
         (RankingCriterion.LATENCY, ("validators-7",)),
     )
-    assert named_in(opening_summary(result)[0], result) == ("validators-1", *tied)
+    assert named_in(opening_summary(findings_of(result))[0], result) == (
+        "validators-1",
+        *tied,
+    )
 
 
 @pytest.mark.parametrize("clients_verify", [False, True])
@@ -557,8 +564,8 @@ def test_trust_is_claimed_only_for_verifying_clients_and_with_their_latency(
 ) -> None:
     chain = Shop((80.0, 80.0), validators=4, clients_verify=clients_verify)
     result = make(tmp_path, {"single": Shop((10.0, 10.0)), "v": chain})
-    headline = opening_summary(result)[0]
-    report = markdown_report(result)
+    headline = opening_summary(findings_of(result))[0]
+    report = markdown_report(findings_of(result))
     if clients_verify:
         assert mentions(headline, "without one", "(v)", "80.1 ms")
         assert "any 3 of 4 operators, at a median latency of 80.1 ms" in report

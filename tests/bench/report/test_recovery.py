@@ -39,7 +39,6 @@ from chandlery.bench.report.failures.charts import main_fault_chart
 from chandlery.bench.report.failures.finding import failure_finding
 from chandlery.bench.report.failures.tables import failure_summary_rows
 from chandlery.bench.report.figures import run_as_json
-from chandlery.bench.report.gate import evaluate_gate_conditions
 from chandlery.bench.report.latency import latency_finding
 from chandlery.bench.report.overview import build_overview
 from chandlery.bench.report.page import summary_lines
@@ -50,6 +49,7 @@ from chandlery.bench.workload.scenario import LoadLevel, OperationThreshold, Tra
 from tests.bench.live.test_customer_stats import written
 from tests.bench.made_run import KILL_S, SCENARIO, attempted, make_run
 from tests.bench.report.test_figures import check_against_reference
+from tests.bench.reporting import evaluate_gate_conditions
 from tests.common.wording import mentions
 
 FAST = 0.01, "ok"
@@ -189,7 +189,9 @@ def test_collapsed_target_is_never_normal_although_orders_complete(simulate):
     assert outage_of(result).served_share == pytest.approx(0.3, abs=0.03)
     finding = failure_finding(findings_of(result).failures)
     assert mentions(finding.sentence, "70 %", "did not recover")
-    assert mentions(" ".join(summary_lines(result)), "Still failing", "place order")
+    assert mentions(
+        " ".join(summary_lines(findings_of(result))), "Still failing", "place order"
+    )
     assert gate(result, max_downtime_s=1000) == 1
 
 
@@ -210,8 +212,10 @@ def test_operation_that_keeps_failing_is_named_everywhere(
     result = simulate(target(), of_peak=of_peak)
     assert summary(result)["Still failing"] == "track"
     assert "did not recover" in failure_finding(findings_of(result).failures).sentence
-    assert re.search("Still failing +track", "\n".join(summary_lines(result)))
-    (outage,) = run_as_json(result)["targets"][0]["outages"]
+    assert re.search(
+        "Still failing +track", "\n".join(summary_lines(findings_of(result)))
+    )
+    (outage,) = run_as_json(findings_of(result))["targets"][0]["outages"]
     assert (outage["recovered"], outage["failing_operations"]) == (False, ["track"])
     assert gate(result, max_downtime_s=1000) == 1
 
@@ -330,7 +334,7 @@ def test_slo_does_not_apply_to_a_load_above_the_peak(simulate, factor, is_overlo
     trace = TracePoint(0, 1), TracePoint(5, factor)
     load = LoadLevel(name, None, None, with_fault=True, of_peak=0.5, trace=trace)
     result = replace(result, scenario=replace(result.scenario, loads=(load,)))
-    overview = build_overview(result)
+    overview = build_overview(findings_of(result))
     text = " ".join([*overview.problems, *overview.warnings])
     assert mentions(text, "200 % of the peak", "of the sessions") is is_overload
     assert mentions(text, "error rate") is not is_overload
@@ -380,7 +384,8 @@ def test_every_load_below_the_peak_is_judged(
     assert verdict.exit_code == (0 if holds else 1)
     assert gate_exit_code(evaluate_gate_conditions(result, None)) == verdict.exit_code
     assert (
-        mentions(" ".join(build_overview(result).problems), "SLO", "busy") is not holds
+        mentions(" ".join(build_overview(findings_of(result)).problems), "SLO", "busy")
+        is not holds
     )
 
 
@@ -439,7 +444,7 @@ def test_chart_and_figures_survive_publishing(simulate, tmp_path):
     assert failure_finding(findings_of(published).failures) == failure_finding(
         findings_of(result).failures
     )
-    check_against_reference(json.loads(json.dumps(run_as_json(published))))
+    check_against_reference(json.loads(json.dumps(run_as_json(findings_of(published)))))
     rows = [
         row
         for row in main_fault_chart(findings_of(published).failures).data_table.rows

@@ -20,7 +20,7 @@ from chandlery.bench.report.regions import (
     regions_table,
 )
 from chandlery.bench.report.summary import opening_summary
-from chandlery.bench.results.document import Chart, as_html
+from chandlery.bench.results.document import Chart
 from chandlery.bench.results.folder import (
     LINKS_DELAYED_BY_RELAY,
     LINKS_DELAYED_PER_PACKET,
@@ -29,6 +29,7 @@ from chandlery.bench.workload.reading import load_scenario
 from chandlery.bench.workload.sites import parse_sites_option, site_toml_for_cities
 from tests.bench.made_run import QUICK, attempted, make_run
 from tests.bench.report.test_recommendation import Shop, make
+from tests.bench.reporting import as_html
 from tests.common.wording import mentions
 
 
@@ -121,4 +122,4 @@ def test_shop_is_down_during_the_outage_of_its_only_region(
     ]
     result = replace(result, scenario=replace(result.scenario, sites=sites))
     assert worst_failure_severity(result, target) is death
-    assert mentions(opening_summary(result)[0], "region outage")
+    assert mentions(opening_summary(findings_of(result))[0], "region outage")

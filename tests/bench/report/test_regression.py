@@ -18,7 +18,6 @@ from chandlery.bench.analysis.throughput.peak import PeakRound
 from chandlery.bench.commands.runs import read_run_result
 from chandlery.bench.errors import BenchError
 from chandlery.bench.report.condition import gate_exit_code
-from chandlery.bench.report.gate import evaluate_gate_conditions
 from chandlery.bench.report.regression import skipped_comparisons
 from chandlery.bench.running.planning import plan_fault_trials, plan_trials
 from chandlery.bench.targets.service_record import record_service
@@ -29,6 +28,7 @@ from chandlery.bench.workload.scenario import PRIMARY_METRICS, ArrivalRatePoint
 from chandlery.common.commands import ExitCode
 from tests.bench.made_run import make_run, make_series
 from tests.bench.report.test_workloads import main
+from tests.bench.reporting import evaluate_gate_conditions
 
 PUBLISHED = Path(__file__).parents[3] / "docs/results"
 QUICK = load_scenario(find_scenario("quick"))

@@ -11,9 +11,9 @@ from chandlery.bench.analysis.latency.objective import FailureCount
 from chandlery.bench.analysis.run import analyse_run
 from chandlery.bench.report.audit import audit_summary
 from chandlery.bench.report.condition import gate_exit_code
-from chandlery.bench.report.gate import evaluate_gate_conditions
 from chandlery.bench.report.verdict import describe_run_problems, status_badges
 from tests.bench.report.test_workloads import TOKENS, stored_run
+from tests.bench.reporting import evaluate_gate_conditions
 
 SETUP_ERROR = "workload.py:9: in transfer: POST /transfers returned HTTP status {}"
 

@@ -7,17 +7,18 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.bench.analysis.comparing.statistics import ComparisonOutcome
+from chandlery.bench.analysis.comparing.statistics import (
+    ComparisonOutcome,
+    median_interval,
+)
 from chandlery.bench.analysis.findings import findings_of
 from chandlery.bench.analysis.judging.validity import ValidityCheck
 from chandlery.bench.analysis.metrics import (
     METRICS_BY_NAME,
-    metric_median_interval,
     metric_values,
     pooled_latency,
 )
 from chandlery.bench.analysis.run import RunResult, analyse_run
-from chandlery.bench.report.difference import metric_differences
 from chandlery.bench.report.failures import total_failures
 from chandlery.bench.report.figures import run_as_json
 from chandlery.bench.report.latency import latency_finding
@@ -26,7 +27,6 @@ from chandlery.bench.report.page import (
     summary_lines,
     write_html_report,
 )
-from chandlery.bench.report.ratios import compare_targets
 from chandlery.bench.report.summary import opening_summary
 from chandlery.bench.report.trust import (
     count_colluders_to_halt_and_fork,
@@ -39,6 +39,7 @@ from chandlery.bench.workload.scenario import LoadLevel
 from chandlery.node.chain.validators import quorum as quorum_of_nodes
 from tests.bench.made_run import descriptor, make_run, make_series
 from tests.bench.report.test_page import Loads, charts_with_tables, words_of
+from tests.bench.reporting import metric_changes
 from tests.common.wording import figures_in, mentions
 
 CENTRAL = [10.0, 10.2, 9.9, 10.1, 10.3, 9.8]
@@ -56,7 +57,9 @@ def result(tmp_path_factory: pytest.TempPathFactory) -> RunResult:
 
 def test_median_comes_with_a_rank_based_confidence_interval(result: RunResult) -> None:
     trials = result.targets[1].valid_trials_at("low")
-    found = metric_median_interval(trials, METRICS_BY_NAME["order_latency_ms_p50"])
+    found = median_interval(
+        metric_values(trials, METRICS_BY_NAME["order_latency_ms_p50"])
+    )
     assert found is not None
     assert found.median == pytest.approx(91.5, rel=0.001)
     assert found.low == pytest.approx(88.0, rel=0.001)
@@ -65,17 +68,17 @@ def test_median_comes_with_a_rank_based_confidence_interval(result: RunResult) -
 
 
 def test_the_summary_gives_significant_ratios_with_their_intervals(result) -> None:
-    headline, reason = opening_summary(result)
+    headline, reason = opening_summary(findings_of(result))
     assert mentions(headline, "(single)", "no chain with verifying clients")
     assert mentions(reason, "10 orders/s", "9.1 times", "[8.55, 9.89]", "4 times")
 
 
 def test_summary_of_a_single_trial_run_recommends_no_target(tmp_path: Path) -> None:
     result = analyse_run(make_run(tmp_path))
-    assert summary_lines(result)[1].startswith("One trial per target")
+    assert summary_lines(findings_of(result))[1].startswith("One trial per target")
     smoke = replace(result, scenario=replace(result.scenario, name="smoke"))
-    assert summary_lines(smoke)[1].startswith("Smoke run")
-    headline, reason = opening_summary(result)
+    assert summary_lines(findings_of(smoke))[1].startswith("Smoke run")
+    headline, reason = opening_summary(findings_of(result))
     assert mentions(headline, "blockchain had the lowest downtime")
     assert not re.search(r"\buse\b|times", headline + reason)
 
@@ -95,20 +98,23 @@ def test_a_ratio_without_significance_or_interval_stays_out_of_the_summary(
 ) -> None:
     result = result_of(tmp_path, CENTRAL, chain)
     metric, sides = METRICS_BY_NAME["order_latency_ms_p50"], ("validators-4", "single")
-    assert compare_targets(result, "low", metric, sides).verdict.outcome is finding
-    assert "latency" not in opening_summary(result)[1]
+    latency = findings_of(result).latency
+    assert (
+        latency.compare(latency.loads["low"], metric, sides).verdict.outcome is finding
+    )
+    assert "latency" not in opening_summary(findings_of(result))[1]
 
 
 def test_targets_measured_at_different_loads_are_not_compared_by_ratio(
     result: RunResult,
 ) -> None:
-    assert run_as_json(result)["ratios"]
+    assert run_as_json(findings_of(result))["ratios"]
     own = replace(
         result.scenario, loads=(LoadLevel("low", None, 0.5, with_fault=False),)
     )
     unequal = replace(result, scenario=own)
-    assert run_as_json(unequal)["ratios"] == []
-    assert "times" not in opening_summary(unequal)[1]
+    assert run_as_json(findings_of(unequal))["ratios"] == []
+    assert "times" not in opening_summary(findings_of(unequal))[1]
 
 
 @pytest.mark.slow
@@ -123,11 +129,13 @@ def test_invalid_trial_is_listed_with_its_reason_but_excluded_from_results(
     path.write_text("".join(json.dumps(line) + "\n" for line in lines))
     result = analyse_run(run)
     assert len(result.targets[0].valid_trials_at("low")) == 5
-    page = words_of(write_html_report(result, run.path / "r.html").read_text())
+    page = words_of(
+        write_html_report(findings_of(result), run.path / "r.html").read_text()
+    )
     assert mentions(page, "INVALID: generator lag", "p99 30 ms")
-    assert "times" not in opening_summary(result)[1]
-    assert "| Valid trials | 5 | 6 |" in markdown_report(result)
-    assert "| single | 2 | low | generator lag" in markdown_report(result)
+    assert "times" not in opening_summary(findings_of(result))[1]
+    assert "| Valid trials | 5 | 6 |" in markdown_report(findings_of(result))
+    assert "| single | 2 | low | generator lag" in markdown_report(findings_of(result))
 
 
 @pytest.mark.slow
@@ -135,14 +143,14 @@ def test_latency_ratio_in_the_summary_is_recomputed_when_raw_samples_change(
     tmp_path: Path,
 ) -> None:
     run = make_series(tmp_path, {"single": CENTRAL, "validators-4": CHAIN})
-    before = opening_summary(analyse_run(run))[1]
+    before = opening_summary(findings_of(analyse_run(run)))[1]
     for number in range(1, 7):
         path = run.path / f"targets/validators-4/trial-{number}/history.jsonl"
         data = [json.loads(line) for line in path.read_text().splitlines()]
         for item in data:
             item["final_ns"] += 100_000_000
         path.write_text("".join(json.dumps(item) + "\n" for item in data))
-    after = opening_summary(analyse_run(run))[1]
+    after = opening_summary(findings_of(analyse_run(run)))[1]
     assert "9.1" in before
     assert mentions(after, "19.1 times")
 
@@ -153,7 +161,7 @@ def test_reported_latency_percentiles_match_a_recomputation_from_raw_samples(
     """The recomputation uses only the raw files and the definition, not
     benchmark code.
     """
-    for target in run_as_json(result)["targets"]:
+    for target in run_as_json(findings_of(result))["targets"]:
         for trial in target["trials"]:
             folder = result.folder / "targets" / target["name"]
             path = folder / f"trial-{trial['trial']}" / "history.jsonl"
@@ -180,7 +188,7 @@ def test_latency_pooled_across_trials_includes_every_sample(result: RunResult) -
 
 
 def test_report_is_self_contained_and_each_chart_has_a_table(result: RunResult) -> None:
-    page = write_html_report(result, result.folder / "r.html").read_text()
+    page = write_html_report(findings_of(result), result.folder / "r.html").read_text()
     parser = Loads()
     parser.feed(page)
     assert parser.fetched == []
@@ -261,9 +269,13 @@ def test_ranking_ratio_and_diff_agree_on_whether_two_latencies_differ(
     result = result_of(tmp_path, CENTRAL[: len(chain)], chain)
     metric = "order_latency_ms_p50"
     first_bar = latency_finding(findings_of(result).latency).bars[0]
-    [ratio] = [one for one in run_as_json(result)["ratios"] if one["metric"] == metric]
+    [ratio] = [
+        one
+        for one in run_as_json(findings_of(result))["ratios"]
+        if one["metric"] == metric
+    ]
     variants = [replace(result, targets=[target]) for target in result.targets]
-    [change] = [d for d in metric_differences(*variants) if d.metric.name == metric]
+    [change] = [d for d in metric_changes(*variants) if d.metric.name == metric]
     assert first_bar.label.startswith("1st:") is is_ranked
     assert (ratio["finding"] == "higher") is is_ranked
-    assert change.verdict.outcome == ratio["finding"]
+    assert change.ratio.outcome == ratio["finding"]

@@ -19,17 +19,15 @@ from chandlery.bench.analysis.findings import findings_of
 from chandlery.bench.analysis.published import read_run
 from chandlery.bench.analysis.run import RunResult, analyse_run
 from chandlery.bench.cli import configure
+from chandlery.bench.commands.runs import publish_report
 from chandlery.bench.errors import BenchError
 from chandlery.bench.live.server import WatchedTarget
 from chandlery.bench.report.audit import audit_section, audit_summary
 from chandlery.bench.report.condition import gate_exit_code
-from chandlery.bench.report.difference import metric_differences
 from chandlery.bench.report.figures import run_as_json
-from chandlery.bench.report.gate import evaluate_gate_conditions
 from chandlery.bench.report.markdown import escape_markdown
 from chandlery.bench.report.page import (
     markdown_report,
-    publish_report,
     summary_lines,
     write_html_report,
 )
@@ -52,6 +50,7 @@ from chandlery.bench.workload.reading import parse_scenario
 from chandlery.common.commands import ExitCode
 from tests.bench import made_run
 from tests.bench.report.test_findings import with_peaks
+from tests.bench.reporting import evaluate_gate_conditions, metric_changes
 
 TOKENS = WorkloadProfile(
     name="tokens",
@@ -159,13 +158,15 @@ def main(words: list[str]) -> int:
 
 def outputs_of(result: RunResult) -> dict[str, str]:
     """Return the text that a reader sees in each format."""
-    page = write_html_report(result, result.folder / "report.html").read_text()
+    page = write_html_report(
+        findings_of(result), result.folder / "report.html"
+    ).read_text()
     hidden = r"<(script|style|pre)\b.*?</\1>|<[^>]*>"
     gate = evaluate_gate_conditions(result, result)
     return {
         "html": re.sub(hidden, " ", page, flags=re.DOTALL),
-        "markdown": markdown_report(result),
-        "terminal": " ".join(summary_lines(result)),
+        "markdown": markdown_report(findings_of(result)),
+        "terminal": " ".join(summary_lines(findings_of(result))),
         "progress": trial_progress_line(result.targets[0].trials[0]),
         "gate": " ".join(f"{one.name}: {one.detail}" for one in gate),
     }
@@ -190,9 +191,7 @@ def test_reports_of_a_custom_workload_contain_no_shop_terminology(
         assert SHOP_WORDS.findall(text) == [], name
         assert workload.plural in text, name
         assert ("not audited" in text) is (not workload.audited), name
-    outputs["diff"] = " ".join(
-        one.summary_sentence for one in metric_differences(result, result)
-    )
+    outputs["diff"] = " ".join(one.label for one in metric_changes(result, result))
     for name in ("html", "markdown", "terminal", "diff"):
         assert all(
             operation in outputs[name] for operation in workload.operation_names
@@ -243,7 +242,9 @@ def test_workload_without_writes_has_no_audit_section(tmp_path):
 def test_overall_throughput_and_latency_combine_both_operations_of_a_workload(
     tmp_path: Path, kind: str
 ) -> None:
-    figures = run_as_json(analyse_run(stored_run(tmp_path, profile(kind, "a", "b"))))
+    figures = run_as_json(
+        findings_of(analyse_run(stored_run(tmp_path, profile(kind, "a", "b"))))
+    )
     (target,) = figures["targets"]
     medians = {
         name: one["median"] for name, one in target["medians"]["declared"].items()
@@ -269,7 +270,7 @@ def test_audit_detects_lost_duplicated_and_unexpected_writes_by_key(
 ) -> None:
     run = stored_run(tmp_path, profile("write", "mint", "burn"), read_back)
     result = analyse_run(run)
-    counts = run_as_json(result)["targets"][0]["trials"][0]["orders"]
+    counts = run_as_json(findings_of(result))["targets"][0]["trials"][0]["orders"]
     wrong = {name: counts[name] for name in ("lost", "duplicated", "unexpected")}
     assert wrong == dict.fromkeys(wrong, 0) | {kind: 2}
     assert counts["altered"] is None
@@ -287,7 +288,7 @@ def test_report_of_an_unaudited_workload_makes_no_claim_about_lost_writes(
         assert not re.search(
             r"was lost|\b0 of \S+ transfers lost|\bpass(ed)?\b(?! --)", text
         ), name
-    figures = run_as_json(result)
+    figures = run_as_json(findings_of(result))
     (target,) = figures["targets"]
     assert figures["audited"] is False
     assert target["outages"][0]["orders_lost"] is None
@@ -376,14 +377,14 @@ def test_markup_in_workload_names_is_escaped_in_every_report_format(
         plural=f"{markup}s\x1b",
     )
     result = analyse_run(stored_run(tmp_path, workload))
-    page = write_html_report(result, tmp_path / "report.html").read_text()
+    page = write_html_report(findings_of(result), tmp_path / "report.html").read_text()
     assert "<img" not in page
     assert escape(markup) in page
     markdown = publish_report(result, tmp_path / "page").read_text()
     assert escape_markdown(markup) == r"\<img src=x\>\[a\](b)&#124;\*c\*"
     assert escape_markdown(markup) in markdown
     assert not re.search(r"(?<!\\)<img|\|\*c", markdown)
-    assert "\x1b" not in "".join(summary_lines(result))
+    assert "\x1b" not in "".join(summary_lines(findings_of(result)))
     images = [ElementTree.parse(path) for path in (tmp_path / "page").glob("*.svg")]
     assert any(markup in "".join(image.getroot().itertext()) for image in images)
 
@@ -394,7 +395,7 @@ def test_publishing_keeps_the_summary_if_operation_and_field_names_collide(
     result = analyse_run(stored_run(tmp_path, profile("write", "curve", "workload")))
     publish_report(result, tmp_path / "page")
     published = read_run(RunFolder.open(tmp_path / "page"))
-    assert summary_lines(published) == summary_lines(result)
+    assert summary_lines(findings_of(published)) == summary_lines(findings_of(result))
 
 
 def test_published_run_does_not_reveal_the_local_path_of_the_workload_file(
@@ -436,7 +437,7 @@ def test_runs_can_be_compared_after_the_workloads_code_changed(tmp_path: Path) -
 def test_runs_of_different_workloads_are_not_compared(tmp_path: Path) -> None:
     tokens = analyse_run(stored_run(tmp_path, TOKENS))
     shop = analyse_run(made_run.make_run(tmp_path))
-    assert metric_differences(shop, tokens) == metric_differences(tokens, shop) == []
+    assert metric_changes(shop, tokens) == metric_changes(tokens, shop) == []
     assert "workload name: candle shop and tokens" in manifest_differences(
         shop.manifest, tokens.manifest
     )

@@ -14,11 +14,11 @@ from chandlery.bench.results.document import (
     Paragraph,
     ReportCell,
     ReportTable,
-    as_html,
     as_terminal_lines,
     number_cell,
     render_template,
 )
+from tests.bench.reporting import as_html
 
 
 def test_markup_and_template_syntax_stay_text_in_every_block():
@@ -43,7 +43,7 @@ def test_blocks_without_content_are_left_out():
 
 def test_undefined_template_value_is_an_error():
     with pytest.raises(UndefinedError):
-        render_template("results/templates/fragment.html")
+        render_template("report/templates/page.html")
 
 
 @pytest.mark.parametrize(

@@ -4,10 +4,11 @@ import pytest
 
 from chandlery.bench.targets.spec import parse_target, target_roles_by_component
 from chandlery.bench.teaching.story.chapters import Chapter, load_tour_content
-from chandlery.bench.teaching.story.event import OUTCOMES_A_CHAPTER_MAY_EXPECT
 from chandlery.central_baseline.servers.patroni import LEADER_LEASE_S
 from chandlery.node.networks.calibration import MIN_ROUND_TIMEOUT_MS
 from tests.common.wording import figures_in
+
+OUTCOMES = ("unharmed", "recovered", "repaired", "one-order", "fooled", "caught")
 
 BOOK = load_tour_content()
 CHAPTERS = BOOK.chapter
@@ -24,7 +25,7 @@ def test_tutorial_experiments_refer_only_to_existing_components_and_actions(
         assert {trial.part, *trial.also} <= {*parts[trial.shop]}
         assert trial.right < len(trial.guesses)
         assert trial.action in ACTIONS
-        assert trial.expect in OUTCOMES_A_CHAPTER_MAY_EXPECT
+        assert trial.expect in OUTCOMES
 
 
 def test_finale_shows_each_shops_default_detection_timeout_in_its_title() -> None:

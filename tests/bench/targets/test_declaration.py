@@ -92,6 +92,7 @@ def test_numbers_and_paths_in_env_become_text(tmp_path: Path) -> None:
         ("env = {}; env['TOKEN'] = ['marked']", "env['TOKEN']"),
         ("env = {'A=marked': ''}", "env['A=']"),
         ("env = 'marked'", "env"),
+        ("env = 'marked'\n    def url(self): return self.env", "env"),
         ("worker = ['a']", "worker"),
         ("invariants = ['SELECT 1']", "invariants"),
         ("prepare_timeout_s = 0", "prepare_timeout_s"),
@@ -111,24 +112,9 @@ def test_invariants_that_no_audit_would_check_are_refused(tmp_path: Path) -> Non
         declare(tmp_path, "invariants = {'none': 'SELECT 1'}")
 
 
-@pytest.mark.parametrize(
-    "line",
-    [
-        "env = 'staging'\n    def url(self): return self.env",
-        "env = {'hosts': ['a']}\n    def url(self): return self.env['hosts']",
-        "worker = 'gevent'; options = f'-k {worker}'",
-    ],
-)
-def test_constant_that_the_workload_reads_is_no_declaration(
-    tmp_path: Path, line: str, capsys: pytest.CaptureFixture[str]
-) -> None:
-    assert declare(tmp_path, line).application == declare(tmp_path).application
-    [warning] = capsys.readouterr().err.splitlines()
-    assert f"Site.{line.split()[0]}" in warning
-
-
 def test_worker_may_be_a_single_word(tmp_path: Path) -> None:
-    assert declare(tmp_path, "worker = 'sidekiq'").application.worker == ("sidekiq",)
+    chosen = declare(tmp_path, "worker = 'sidekiq'", "label = f'with {worker}'")
+    assert chosen.application.worker == ("sidekiq",)
 
 
 def test_methods_may_have_the_names_of_settings(tmp_path: Path) -> None:

@@ -33,7 +33,7 @@ async def test_target_serves_after_start_and_leaves_nothing_after_stop(
 
 
 async def test_failed_start_error_includes_the_process_output(tmp_path: Path) -> None:
-    launcher = Launcher("synthetic", tmp_path, truth='{"nonsense": 1}')
+    launcher = Launcher("synthetic", tmp_path, synthetic_settings='{"nonsense": 1}')
     try:
         with pytest.raises(TargetError, match=r"exit code 1; output: .*nonsense"):
             await launcher.start()

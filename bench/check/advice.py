@@ -5,7 +5,7 @@ A guess is offered only with evidence, which it names. A remedy needs none.
 
 import re
 
-from chandlery.bench.analysis.checklist import (
+from chandlery.bench.check.judging import (
     ChecklistLine,
     Observation,
     Problem,
@@ -13,24 +13,11 @@ from chandlery.bench.analysis.checklist import (
     Step,
     StepResult,
 )
+from chandlery.bench.report.audit import UNDECLARED_DELETION_NOTE
+from chandlery.bench.report.verdict import SESSIONS_ADVICE, SIGNED_OUT_STATUSES
 
-SIGNED_OUT_STATUSES = (302, 303, 401, 403, 419)
 CONFLICT_PATTERN = re.compile("deadlock detected|could not serialize|duplicate key")
 CREATED_TWICE_PATTERN = re.compile("already exists|duplicate key|deadlock detected")
-SESSIONS_ADVICE = (
-    "Guess: the web servers do not share their sessions, because each keeps them in "
-    "memory or signs them with a key of its own.",
-    "Usual remedy: keep sessions in the database, and give all servers the same key.",
-)
-LOCAL_STATE_ADVICE = (
-    "Guess: each web server keeps some state in memory, such as sessions or a cache, "
-    "or needs a port or a lock for itself.",
-    "Usual remedy: keep all state that outlives a request in the database.",
-)
-UNDECLARED_DELETION_NOTE = (
-    "A record also counts as lost if the read-back leaves it out, or if it was "
-    "deleted. If an operation deletes it, call user.will_delete() before that request."
-)
 NO_KEY_ADVICE = (
     "This is only a warning, because the workload sends no idempotency key, or "
     "declares the write with idempotent=False.",
@@ -78,11 +65,6 @@ REMEDY_BY_STEP = {
     ),
 }
 FAULT_STEPS = (Step.WEB_SERVER_LOSS, Step.FAILOVER)
-
-
-def two_server_advice(http_status: int | None) -> tuple[str, ...]:
-    """Return the likely cause and remedy of an error that needs two web servers."""
-    return SESSIONS_ADVICE if http_status in SIGNED_OUT_STATUSES else LOCAL_STATE_ADVICE
 
 
 def advice_for(line: ChecklistLine, problem: Problem) -> tuple[str, ...]:

@@ -11,12 +11,12 @@ from dataclasses import dataclass, field
 from enum import Enum, StrEnum, auto
 
 from chandlery.bench.analysis.audit.answers import FAILED_ASSERT_PATTERN
+from chandlery.bench.analysis.judging.second_server import BUSY_STATUSES
 from chandlery.bench.analysis.logs import LoggedError
 from chandlery.bench.results.exchanges import RequestRecord
 from chandlery.bench.results.samples import WORKLOAD_ERROR_PREFIX, OperationRecord
 from chandlery.common.commands import ExitCode
 
-BUSY_STATUSES = (408, 429, 502, 503, 504)
 STATUS_PATTERN = re.compile(r"http_(\d+)")
 NO_RESPONSE_PATTERN = re.compile(rf"timeout$|(?!{WORKLOAD_ERROR_PREFIX})\w+: ")
 """Matches the error of a request without a response, such as `ClientOSError: ...`."""

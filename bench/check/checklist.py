@@ -9,7 +9,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from urllib.parse import quote
 
-from chandlery.bench.analysis.checklist import (
+from chandlery.bench.analysis.logs import log_source
+from chandlery.bench.check.advice import (
+    advice_for,
+)
+from chandlery.bench.check.judging import (
     Answer,
     Checklist,
     ChecklistLine,
@@ -19,18 +23,13 @@ from chandlery.bench.analysis.checklist import (
     Status,
     Step,
 )
-from chandlery.bench.analysis.logs import log_source
 from chandlery.bench.errors import BenchError
-from chandlery.bench.report.checklist_advice import (
-    advice_for,
-)
 from chandlery.bench.report.logs import quote_errors
 from chandlery.bench.results.document import format_count, render_template
 from chandlery.bench.results.folder import convert_json_or_raise, read_json
 from chandlery.bench.results.terminal_text import wrap_line
 from chandlery.common.commands import ExitCode
 
-CHECKLIST_FILE = "checklist.json"
 CHECKLIST_FORMAT_VERSION = 2
 ERRORS_QUOTED_PER_LOG = 1
 REQUESTS_IN_TERMINAL_MAX = 6
@@ -259,7 +258,7 @@ def _terminal_details(line: WordedLine, run: Path) -> Iterator[tuple[str, str]]:
 def checklist_html(document: WordedChecklist) -> str:
     """Return the checklist as a page that works offline, in the run's folder."""
     return render_template(
-        "report/templates/checklist.html",
+        "check/checklist.html",
         title=_question(document),
         answer=_answer(document),
         answer_tone=TONE_BY_ANSWER[document.answer],

@@ -1,0 +1,31 @@
+"""Shortcuts from a run's results to the parts of its report."""
+
+from collections.abc import Iterable
+
+from chandlery.bench.analysis.comparing.baseline import compare_runs
+from chandlery.bench.analysis.comparing.changes import FigureChange
+from chandlery.bench.analysis.judging.findings import analyse_verdict
+from chandlery.bench.analysis.run import RunResult
+from chandlery.bench.report.condition import PassFailCondition
+from chandlery.bench.report.gate import gate_conditions
+from chandlery.bench.results.document import ReportBlock, _template_environment
+
+
+def as_html(blocks: Iterable[ReportBlock]) -> str:
+    template = _template_environment().get_template("results/templates/blocks.html")
+    return str(template.module.render_blocks(blocks)).strip()
+
+
+def evaluate_gate_conditions(
+    result: RunResult,
+    earlier: RunResult | None,
+    allow_unaudited: bool = False,
+    max_downtime_s: float | None = None,
+) -> list[PassFailCondition]:
+    judged = analyse_verdict(result, allow_unaudited, max_downtime_s)
+    return gate_conditions(judged, earlier and compare_runs(earlier, result))
+
+
+def metric_changes(before: RunResult, after: RunResult) -> list[FigureChange]:
+    """Return the metrics that both runs measured under the same conditions."""
+    return [c for c in compare_runs(before, after).changes if c.metric and c.ratio]
