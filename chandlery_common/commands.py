@@ -151,28 +151,16 @@ def print_table(titles: Sequence[object], rows: Sequence[Sequence[object]]) -> N
 
 
 def format_table_lines(
-    rows: Sequence[Sequence[object]],
-    text_columns: int | None = None,
-    widths: Sequence[int] | None = None,
+    rows: Sequence[Sequence[object]], text_columns: int = sys.maxsize
 ) -> list[str]:
-    """Format rows as lines of plain text with aligned columns.
-
-    The columns after the first `text_columns` are aligned to the right. With `widths`,
-    longer cells are wrapped.
+    """Format rows as lines with aligned columns, without wrapping. The columns after
+    the first `text_columns` are aligned to the right.
     """
-    # The import takes 25 ms, and most commands print no table.
-    from rich.console import Console
-    from rich.table import Table
-    from rich.text import Text
-
-    table = Table.grid(padding=(0, 2, 0, 0))
-    for index in range(len(rows[0])):
-        table.add_column(
-            justify="left" if text_columns is None or index < text_columns else "right",
-            width=widths[index] if widths else None,
-            overflow="fold",
-        )
-    for row in rows:
-        table.add_row(*(Text(str(cell)) for cell in row))
-    lines = Console(width=sys.maxsize, height=1).render_lines(table, pad=False)
-    return ["".join(part.text for part in line).rstrip() for line in lines]
+    # Importing rich would add a tenth to the time of `status`, which scripts poll.
+    cells = [[str(cell) for cell in row] for row in rows]
+    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
+    formats = [
+        f"{'<' if index < text_columns else '>'}{width}"
+        for index, width in enumerate(widths)
+    ]
+    return ["  ".join(map(format, row, formats)).rstrip() for row in cells]

@@ -43,8 +43,8 @@ def wait_until(
 class TokenBucket:
     """A token bucket that starts full and refills at `per_s` tokens per second.
 
-    The bucket's `capacity` defaults to one second's worth of
-    tokens. `clock` returns the time in seconds, and defaults to `time.monotonic`.
+    The bucket's `capacity` defaults to one second's worth of tokens. `clock` returns
+    the time in seconds, and defaults to `time.monotonic`.
     """
 
     __slots__ = (

@@ -4,7 +4,6 @@ from collections.abc import Sequence
 from textwrap import wrap
 
 from chandlery.bench.workload.wording import replace_control_characters
-from chandlery.common.commands import format_table_lines
 
 TERMINAL_WIDTH = 100
 COLUMN_GAP = "  "
@@ -57,5 +56,18 @@ def _line_width(widths: Sequence[int]) -> int:
 def _row_lines(row: Sequence[str], widths: Sequence[int]) -> list[str]:
     if len(row) == 1:
         return wrap_line(row[0])
-    cells = [replace_control_characters(text) for text in row[: len(widths)]]
-    return [COLUMN_GAP + line for line in format_table_lines([cells], 1, widths)]
+    # The import takes 25 ms, and most commands print no table of figures.
+    from rich.console import Console
+    from rich.table import Table
+    from rich.text import Text
+
+    table = Table.grid(padding=(0, len(COLUMN_GAP), 0, 0))
+    for index, width in enumerate(widths):
+        table.add_column(
+            justify="right" if index else "left", width=width, overflow="fold"
+        )
+    table.add_row(
+        *(Text(replace_control_characters(text)) for text in row[: len(widths)])
+    )
+    lines = Console(width=TERMINAL_WIDTH, height=1).render_lines(table, pad=False)
+    return [COLUMN_GAP + "".join(part.text for part in line).rstrip() for line in lines]

@@ -505,7 +505,7 @@ def gas_report_lines(gas: Mapping[GasReportRowKey, Counter[int]]) -> Iterator[st
     for name, keys in groupby(rows, lambda key: key[0]):
         table.append((name, *GAS_COLUMN_TITLES[1:]))
         table += [(*key[1:], *_gas_statistics(gas[key])) for key in keys]
-        table.append([""])
+        table.append([""] * len(GAS_COLUMN_TITLES))
     yield from format_table_lines(table, text_columns=2)
 
 

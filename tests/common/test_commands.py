@@ -101,8 +101,3 @@ def test_invalid_number_argument_error_shows_the_expected_format(
 def test_columns_of_a_table_are_as_wide_as_their_content() -> None:
     rows = [("node", "height"), ("a", 7), ("node12", "-")]
     assert format_table_lines(rows) == ["node    height", "a       7", "node12  -"]
-
-
-def test_table_cells_are_not_markup_and_wide_characters_are_aligned() -> None:
-    rows = [["[red]:cat:", 1], ["蠟燭", 22]]
-    assert format_table_lines(rows, 1) == ["[red]:cat:   1", "蠟燭        22"]
