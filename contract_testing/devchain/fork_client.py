@@ -8,7 +8,6 @@ background thread; do not block on it from a thread that runs an event loop.
 """
 
 import asyncio
-import ipaddress
 import logging
 import re
 import threading
@@ -17,9 +16,6 @@ from collections.abc import Sequence
 from concurrent.futures import CancelledError
 from itertools import count
 from typing import Any
-from urllib.parse import urlsplit
-
-import psutil
 
 from chandlery.contract_testing.devchain.fork_settings import ForkSettings
 from chandlery.node.execution.dev import RemoteChainError
@@ -177,38 +173,3 @@ class ForkClient(UpstreamClient):
             self._logged_at_s = time.monotonic()
             total = self._response_count
             log.info("fork: received %d responses from %s", total, self.masked_url)
-
-
-def has_local_server_restarted(url: str, since_s: float) -> bool:
-    """Return whether the local server at `url` started after the Unix time `since_s`.
-
-    A restarted dev chain is a new chain on the same port, so responses cached before
-    the restart would be wrong. Special cases:
-
-    - A remote server gives False, because it is assumed to always serve the same chain.
-    - A port without a listener gives False.
-    - Another user's server gives True, because its start time is unknown.
-    """
-    parts = urlsplit(url)
-    if not _is_loopback(parts.hostname or ""):
-        return False
-    port = parts.port or DEFAULT_PORTS[parts.scheme]
-    try:
-        listener_pids = [
-            connection.pid
-            for connection in psutil.net_connections("tcp")
-            if connection.status == psutil.CONN_LISTEN and connection.laddr.port == port
-        ]
-        return any(
-            pid is None or psutil.Process(pid).create_time() > since_s
-            for pid in listener_pids
-        )
-    except psutil.Error:
-        return True
-
-
-def _is_loopback(host: str) -> bool:
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost" or host.endswith(".localhost")

@@ -4,8 +4,10 @@
     origin = UpstreamChain.open(ForkClient(settings))
     known = origin.fetch_missing_state(missing)
 
-Responses about the forked block and earlier blocks are cached on disk, so that the next
-run needs no network. Methods block on network I/O, so call them on a worker thread.
+Responses about the forked block and earlier blocks are cached on disk under the forked
+block's hash. A run asks the upstream node only which block it has at that height, and
+works without it if it is offline. Methods block on network I/O, so call them on a
+worker thread.
 """
 
 import contextlib
@@ -16,7 +18,7 @@ import threading
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import orjson
 
@@ -25,7 +27,6 @@ from chandlery.common.ethereum import rlp
 from chandlery.contract_testing.devchain.blocks import SealedBlock
 from chandlery.contract_testing.devchain.fork_client import (
     ForkClient,
-    has_local_server_restarted,
 )
 from chandlery.contract_testing.devchain.history import remine_block
 from chandlery.node.chain.block import Header
@@ -59,7 +60,13 @@ CREATE TABLE IF NOT EXISTS answers (
   block INTEGER, question TEXT, answer TEXT NOT NULL, PRIMARY KEY (block, question)
 ) WITHOUT ROWID;
 """
+CACHE_FORMAT_VERSION = 1
 SQLITE_LOCK_TIMEOUT_S = 10.0
+
+CacheScope = Hash32 | int
+"""What a response is cached under. A block's hash holds responses that can never
+change. A height holds the block that was last seen there, for use while offline.
+"""
 
 log = logging.getLogger("chandlery.dev")
 
@@ -87,15 +94,8 @@ class ForkCache:
         self._lock = threading.Lock()
         self._db: sqlite3.Connection | None = None
         self.path = path
-        self.file_modified_at_s = 0.0
-        """The file's modification time before it was opened; 0 if it did not exist."""
         if path is None:
             return
-        for file in (path, path.with_name(path.name + "-wal")):
-            if file.exists():
-                self.file_modified_at_s = max(
-                    self.file_modified_at_s, file.stat().st_mtime
-                )
         try:
             self._db = _open_database(path)
         except sqlite3.DatabaseError as error:
@@ -115,7 +115,7 @@ class ForkCache:
             self._db = None
 
     def get_results(
-        self, block: int, questions: Sequence[RpcRequest]
+        self, block: CacheScope, questions: Sequence[RpcRequest]
     ) -> list[bytes | None]:
         """Return each request's cached result as JSON, or None if it is not cached."""
         query = "SELECT answer FROM answers WHERE block = ? AND question = ?"
@@ -126,7 +126,7 @@ class ForkCache:
         return responses
 
     def put_results(
-        self, block: int, answers: Iterable[tuple[RpcRequest, Any]]
+        self, block: CacheScope, answers: Iterable[tuple[RpcRequest, Any]]
     ) -> None:
         """Cache pairs of a request and its result under `block`."""
         rows = [
@@ -144,7 +144,7 @@ class ForkCache:
                 self._disable_cache(error)
 
     def cached_results_for_block(
-        self, block: int, methods: Iterable[str]
+        self, block: Hash32, methods: Iterable[str]
     ) -> Iterator[tuple[RpcRequest, Any]]:
         """Yield the requests and results of `methods` that are cached for `block`."""
         query = (
@@ -159,22 +159,28 @@ class ForkCache:
                 method, params = orjson.loads(request)
                 yield (method, params), orjson.loads(result)
 
-    def has_accounts_for_block(self, block: int) -> bool:
+    def has_accounts_for_block(self, block: Hash32) -> bool:
         """Return whether any account is cached for `block`."""
         query = "SELECT 1 FROM answers WHERE block = ? AND question LIKE ? LIMIT 1"
         return bool(self._query_rows(query, (block, '["eth_getBalance"%')))
 
     def highest_block_number(self) -> int | None:
         """Return the highest block number with a cache entry, or None."""
-        [(block,)] = self._query_rows("SELECT max(block) FROM answers", ()) or [(None,)]
-        return block if block is not None and block >= 0 else None
+        query = "SELECT max(block) FROM answers WHERE block BETWEEN 0 AND ?"
+        [(block,)] = self._query_rows(query, (2**63 - 1,)) or [(None,)]
+        return cast("int | None", block)
 
-    def clear(self) -> None:
-        """Delete all cache entries."""
+    def forget_block(self, digest: Hash32) -> None:
+        """Delete the responses about a block that its chain has replaced."""
         with self._lock:
             if self._db is not None:
-                with self._db:
-                    self._db.execute("DELETE FROM answers")
+                try:
+                    with self._db:
+                        self._db.execute(
+                            "DELETE FROM answers WHERE block = ?", (digest,)
+                        )
+                except sqlite3.Error as error:
+                    self._disable_cache(error)
 
     def _query_rows(self, query: str, values: tuple[Any, ...]) -> list[Any]:
         with self._lock:
@@ -200,10 +206,31 @@ def _open_database(path: Path) -> sqlite3.Connection:
         db.execute("PRAGMA journal_mode = WAL")
         db.execute("PRAGMA synchronous = NORMAL")
         db.executescript(CACHE_SCHEMA_SQL)
+        if db.execute("PRAGMA user_version").fetchone()[0] < CACHE_FORMAT_VERSION:
+            _move_responses_from_heights_to_hashes(db)
     except sqlite3.Error:
         db.close()
         raise
     return db
+
+
+def _move_responses_from_heights_to_hashes(db: sqlite3.Connection) -> None:
+    """Upgrade a file of format 0, which keeps all responses under the block's height,
+    and may hold nulls for state that the node had pruned.
+    """
+    query = "SELECT answer FROM answers WHERE block = ? AND question = ?"
+    with db:
+        db.execute("DELETE FROM answers WHERE answer = 'null'")
+        heights = "SELECT DISTINCT block FROM answers WHERE typeof(block) = 'integer'"
+        for (height,) in db.execute(heights).fetchall():
+            key = _cache_key(_make_block_request(height))
+            for (block,) in db.execute(query, (height, key)).fetchall():
+                if (digest := _hash_of_block(orjson.loads(block))) is None:
+                    continue
+                move = "UPDATE OR REPLACE answers SET block = ? WHERE block = ?"
+                db.execute(move, (digest, height))
+                db.execute("INSERT INTO answers VALUES (?, ?, ?)", (height, key, block))
+        db.execute(f"PRAGMA user_version = {CACHE_FORMAT_VERSION}")
 
 
 def _cache_key(request: RpcRequest) -> str:
@@ -390,9 +417,9 @@ class UpstreamChain:
     def __init__(self, client: ForkClient, cache: ForkCache) -> None:
         self.client = client
         self._cache = cache
-        self._is_block_hash_confirmed = False
-        """Whether the upstream node has confirmed the forked block's hash in this run.
-        """
+        self._is_block_hash_unconfirmed = False
+        """Whether only the cache vouches for the forked block."""
+        self._was_offline_at_start = False
         self._partial_block_replay: PartialBlockReplay | None = None
         self.chain_id = self.l1_block_number_offset = 0
         self.fork_block_header = header_from_json({"hash": "0x" + "00" * 32})
@@ -409,11 +436,11 @@ class UpstreamChain:
                 number = upstream._prepare_partial_block_replay(
                     settings.transaction_hash
                 )
-            elif number is None:
-                number = upstream._latest_block_number()
-            elif upstream._may_have_stale_cache():
-                upstream._refetch_block(number)
-            upstream.fork_block_header = upstream._load_fork_block(number)
+            if number is None:
+                number, block = upstream._latest_block()
+            else:
+                block = upstream._request_current(_make_block_request(number), number)
+            upstream._adopt_fork_block(number, block)
             upstream.chain_id = settings.chain_id or upstream._find_chain_id()
         except BaseException:
             upstream.close()
@@ -430,64 +457,47 @@ class UpstreamChain:
         """The height of the forked block."""
         return self.fork_block_header.number
 
-    def _latest_block_number(self) -> int:
-        """Return the upstream head's number, or the latest cached one if offline."""
+    def _latest_block(self) -> tuple[int, Any]:
+        """Return the upstream head's number and the head, or the latest cached block if
+        the node is offline.
+        """
         try:
             [block] = self.client.request_batch(
                 [("eth_getBlockByNumber", [LATEST_BLOCK_TAG, False])]
             )
         except NodeUnreachable as error:
-            cached_newest = self._cache.highest_block_number()
-            if cached_newest is None:
+            number = self._cache.highest_block_number()
+            if number is None:
                 raise
-            log.warning(
-                "fork: %s; continuing offline at block %d", error, cached_newest
-            )
-            return cached_newest
-        if isinstance(block, RpcFailure) or not isinstance(block, Mapping):
+            log.warning("fork: %s; continuing offline at block %d", error, number)
+            self._was_offline_at_start = True
+            return number, self._request_current(_make_block_request(number), number)
+        if not isinstance(block, Mapping):
             raise self._bad_response_error("eth_getBlockByNumber", block)
         with self._translate_parse_errors("eth_getBlockByNumber", block):
-            number = int(block["number"], 16)
-        self._is_block_hash_confirmed = True
-        self._cache_block(number, block)
-        return number
+            return int(block["number"], 16), block
 
-    def _may_have_stale_cache(self) -> bool:
-        """Return whether the upstream node may now serve a different chain than the
-        cached one.
-
-        The result is True for a node on this machine that was restarted after the cache
-        was written.
+    def _request_current(self, request: RpcRequest, scope: CacheScope) -> Any:
+        """Return a result that a reset of the upstream chain would change. The cache
+        supplies it only if the node cannot. Raises RemoteChainError.
         """
-        since_s = self._cache.file_modified_at_s
-        return since_s > 0 and has_local_server_restarted(
-            self.client.settings.url, since_s
-        )
+        [cached] = self._cache.get_results(scope, [request])
+        if cached and self._was_offline_at_start:
+            return orjson.loads(cached)
+        try:
+            [result] = self.client.request_batch([request])
+        except NodeUnreachable as error:
+            if not cached:
+                raise
+            log.warning("fork: %s; continuing offline", error)
+            self._was_offline_at_start = True
+            return orjson.loads(cached)
+        if cached and isinstance(result, RpcFailure):
+            return orjson.loads(cached)  # The node may have pruned it.
+        return result
 
-    def _refetch_block(self, number: int) -> None:
-        """Fetch block `number` again, and clear the cache if the chain has changed."""
-        with contextlib.suppress(NodeUnreachable):
-            [block] = self.client.request_batch([_make_block_request(number)])
-            if isinstance(block, Mapping):
-                with self._translate_parse_errors("eth_getBlockByNumber", block):
-                    self._cache_block(number, block)
-                self._is_block_hash_confirmed = True
-            else:
-                self._cache.clear()
-
-    def _cache_block(self, number: int, block: Mapping[str, Any]) -> None:
-        """Cache a block. If a different block is cached at the same height, the chain
-        has changed, so clear the whole cache first.
-        """
-        request = _make_block_request(number)
-        [cached] = self._cache.get_results(number, [request])
-        if cached is not None and block["hash"].encode() not in cached:
-            self._cache.clear()
-        self._cache.put_results(number, [(request, block)])
-
-    def _load_fork_block(self, number: int) -> Header:
-        request = _make_block_request(number)
-        [block] = self.request_batch_with_cache([request], number)
+    def _adopt_fork_block(self, number: int, block: Any) -> None:
+        """Make `block` the forked block, and cache it as the one at its height."""
         if block is None:
             raise RemoteChainError(
                 f"the chain at {self.client.masked_url} has no block {number}: pass an "
@@ -498,7 +508,15 @@ class UpstreamChain:
         with self._translate_parse_errors("eth_getBlockByNumber", block):
             if self._partial_block_replay is None:
                 self.l1_block_number_offset = _l1_block_number_offset(block)
-            return header_from_json(block)
+            self.fork_block_header = header_from_json(block)
+        self._is_block_hash_unconfirmed = self._was_offline_at_start
+        request, digest = _make_block_request(number), self.fork_block_header.digest
+        [cached] = self._cache.get_results(number, [request])
+        replaced = _hash_of_block(orjson.loads(cached)) if cached else None
+        if replaced is not None and replaced != digest:
+            self._cache.forget_block(replaced)
+        for scope in (digest, number):
+            self._cache.put_results(scope, [(request, block)])
 
     def _prepare_partial_block_replay(self, tx_hash: str) -> int:
         """Prepare a fork that starts right after `tx_hash`.
@@ -506,13 +524,8 @@ class UpstreamChain:
         Fetch the transactions that must be replayed from its block. Return the number
         of that block's parent.
         """
-        if self._may_have_stale_cache():
-            self._cache.clear()
         request: RpcRequest = "eth_getTransactionByHash", [tx_hash]
-        [cached] = self._cache.get_results(PLACEHOLDER_BLOCK_NUMBER, [request])
-        [tx_json] = (
-            [orjson.loads(cached)] if cached else self.client.request_batch([request])
-        )
+        tx_json = self._request_current(request, PLACEHOLDER_BLOCK_NUMBER)
         if isinstance(tx_json, RpcFailure):
             raise self._bad_response_error(request[0], tx_json)
         if tx_json is None or tx_json.get("blockHash") is None:
@@ -550,7 +563,6 @@ class UpstreamChain:
             self._partial_block_replay.header.parent_hash
             != self.fork_block_header.digest
         ):
-            self._cache.clear()
             raise RemoteChainError(
                 f"the chain at {self.client.masked_url} has replaced the block of the "
                 "transaction to fork at: start the fork again"
@@ -571,20 +583,21 @@ class UpstreamChain:
             "eth_call",
             [{"data": BYTECODE_TO_DETECT_CLZ_OPCODE}, hex(self.fork_block_number)],
         )
-        [cached] = self._cache.get_results(self.fork_block_number, [request])
+        [cached] = self._cache.get_results(self.fork_block_header.digest, [request])
         result = None if cached is None else orjson.loads(cached)
         if cached is None and not self._cache.has_accounts_for_block(
-            self.fork_block_number
+            self.fork_block_header.digest
         ):
             [result] = self.request_batch_with_cache([request])
         return Hardfork.OSAKA if result == f"0x{255:064x}" else Hardfork.PRAGUE
 
     def _find_chain_id(self) -> int:
-        [result] = self.request_batch_with_cache(
-            [("eth_chainId", [])], PLACEHOLDER_BLOCK_NUMBER
-        )
+        request: RpcRequest = "eth_chainId", []
+        result = self._request_current(request, PLACEHOLDER_BLOCK_NUMBER)
         with self._translate_parse_errors("eth_chainId", result):
-            return int(result, 16)
+            chain_id = int(result, 16)
+        self._cache.put_results(PLACEHOLDER_BLOCK_NUMBER, [(request, result)])
+        return chain_id
 
     def request_batch_with_cache(
         self, questions: Sequence[RpcRequest], block: int | None = None
@@ -594,45 +607,36 @@ class UpstreamChain:
         All requests must be about immutable blocks. Failures and null results are not
         cached. Raises RemoteChainError.
         """
-        block_number = self.fork_block_number if block is None else block
-        # Treat a cached null as a cache miss. Cache files from earlier releases may
-        # contain nulls, which only mean that the node had pruned the state.
-        cache_hits = self._cache.get_results(block_number, questions)
-        usable_hits = [None if hit == b"null" else hit for hit in cache_hits]
-        uncached = [
-            r for r, hit in zip(questions, usable_hits, strict=True) if hit is None
-        ]
+        scope = self.fork_block_header.digest if block is None else block
+        hits = self._cache.get_results(scope, questions)
+        uncached = [r for r, hit in zip(questions, hits, strict=True) if hit is None]
         if not uncached:
-            return [orjson.loads(hit or b"") for hit in usable_hits]
+            return [orjson.loads(hit or b"") for hit in hits]
         results = self._request_upstream(uncached)
         new_entries = zip(uncached, results, strict=True)
         self._cache.put_results(
-            block_number, [pair for pair in new_entries if _is_cacheable(pair[1])]
+            scope, [pair for pair in new_entries if _is_cacheable(pair[1])]
         )
         new_results = iter(results)
-        return [
-            next(new_results) if hit is None else orjson.loads(hit)
-            for hit in usable_hits
-        ]
+        return [next(new_results) if hit is None else orjson.loads(hit) for hit in hits]
 
     def _request_upstream(self, requests: Sequence[RpcRequest]) -> list[Any]:
-        """Send requests to the upstream node. The first batch also verifies that the
-        node's hash of the forked block matches the cached one.
+        """Send requests to the upstream node. If the fork began offline, the first
+        batch also verifies that the node has the forked block.
         """
-        if self._is_block_hash_confirmed or not self.fork_block_number:
+        if not self._is_block_hash_unconfirmed:
             return self.client.request_batch(requests)
         block, *results = self.client.request_batch(
             [_make_block_request(self.fork_block_number), *requests]
         )
         digest = "0x" + self.fork_block_header.digest.hex()
         if isinstance(block, Mapping) and block.get("hash") != digest:
-            self._cache.clear()
             raise RemoteChainError(
                 f"the chain at {self.client.masked_url} is not the one in the disk "
-                f"cache: its block {self.fork_block_number} has a different hash. The "
-                "cache has been cleared: start the fork again"
+                f"cache: its block {self.fork_block_number} has a different hash. "
+                "Start the fork again"
             )
-        self._is_block_hash_confirmed = True
+        self._is_block_hash_unconfirmed = False
         return results
 
     # -- state
@@ -663,7 +667,7 @@ class UpstreamChain:
         """Return the part of the forked block's state that is in the disk cache."""
         return self._to_remote_state(
             self._cache.cached_results_for_block(
-                self.fork_block_number, STATE_FETCH_RPC_METHODS
+                self.fork_block_header.digest, STATE_FETCH_RPC_METHODS
             )
         )
 
@@ -755,6 +759,13 @@ def _parse_address(text: str) -> Address:
 def _parse_quantity(text: str) -> int:
     """Parse a hex quantity. Some nodes write zero as "0x"."""
     return 0 if text == "0x" else int(text, 16)
+
+
+def _hash_of_block(block: Any) -> Hash32 | None:
+    """Return the hash of a JSON block, or None if the value is not a block."""
+    with contextlib.suppress(KeyError, TypeError, ValueError):
+        return _parse_hash(block["hash"])
+    return None
 
 
 def _parse_hash(text: str) -> Hash32:

@@ -78,7 +78,7 @@ async def test_second_fork_of_a_block_serves_repeated_requests_from_the_cache(
             told.append((await count(ask, counter), found, len(logs)))
     assert told[0] == told[1]
     assert told[0][2] == 2
-    assert not door.asked
+    assert door.asked == {"eth_getBlockByNumber": 1, "eth_chainId": 1}
 
 
 async def test_fork_serves_cached_state_while_upstream_is_offline(

@@ -2,8 +2,8 @@
 
 import asyncio
 import logging
-import os
 import re
+import sqlite3
 from base64 import b64encode
 from collections.abc import Callable
 from contextlib import closing
@@ -11,7 +11,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import psutil
 import pytest
 from aiohttp import web
 
@@ -176,7 +175,7 @@ async def test_forking_a_nonexistent_block_is_rejected(door: Door) -> None:
 
 
 async def test_uncached_state_read_fails_after_upstream_reorgs_the_forked_block(
-    origin: Asker, door: Door, monkeypatch: pytest.MonkeyPatch
+    origin: Asker, door: Door
 ) -> None:
     await origin("anvil_mine", "0x2")
     async with dev_chain(fork=quick(door, block=1)):
@@ -184,8 +183,9 @@ async def test_uncached_state_read_fails_after_upstream_reorgs_the_forked_block(
     await origin("anvil_rollback", 2)
     await origin("evm_increaseTime", 100)
     await origin("anvil_mine", "0x2")
-    monkeypatch.setattr(psutil, "net_connections", lambda _: [])
+    door.instead = status(503)
     async with dev_chain(fork=quick(door, block=1)) as ask:
+        door.instead = None
         with pytest.raises(Asked, match="block 1 has a different hash"):
             await ask.balance(STRANGER)
     async with dev_chain(fork=quick(door, block=1)) as ask:
@@ -260,13 +260,11 @@ async def test_closing_the_chain_does_not_wait_for_upstream(
 
 
 async def test_cache_is_refreshed_after_upstream_chain_is_reset(
-    origin: Asker, door: Door, caches: Path
+    origin: Asker, door: Door
 ) -> None:
     counter = await deployed(origin, code(1, 0, "SSTORE"))
     async with dev_chain(fork=quick(door, block=1)) as ask:
         await ask.send(to=counter)
-    for file in caches.rglob("*.sqlite*"):  # Make the cache files look older.
-        os.utime(file, (1, 1))
     await origin("anvil_rollback", 1)
     await origin("evm_increaseTime", 100)
     assert await deployed(origin, code(2, 0, "SSTORE")) == counter
@@ -274,6 +272,36 @@ async def test_cache_is_refreshed_after_upstream_chain_is_reset(
         assert await ask.block() == await origin.block()
         await ask.send(to=counter)
         assert await ask.number("eth_getStorageAt", counter, "0x0", "latest") == 2
+    await origin("anvil_rollback", 1)
+    with pytest.raises(RemoteChainError, match="has no block 1"):
+        async with dev_chain(fork=quick(door, block=1)):
+            pass
+
+
+async def test_cached_fork_follows_a_new_chain_id_of_its_upstream(
+    origin: Asker, door: Door
+) -> None:
+    for chain_id in (5, 6):
+        await origin("anvil_setChainId", chain_id)
+        async with dev_chain(fork=quick(door, block=0)) as ask:
+            assert await ask.number("eth_chainId") == chain_id
+
+
+async def test_cache_of_format_0_answers_offline(
+    origin: Asker, door: Door, caches: Path
+) -> None:
+    await origin.send(to=STRANGER, value="0x7")
+    async with dev_chain(fork=quick(door, block=1)) as ask:
+        await ask.balance(STRANGER)
+    [file] = caches.rglob("*.sqlite")
+    with closing(sqlite3.connect(file)) as db:
+        db.executescript(
+            "UPDATE OR REPLACE answers SET block = 1 WHERE typeof(block) = 'blob';"
+            "PRAGMA user_version = 0"
+        )
+    await door.close()
+    async with dev_chain(fork=quick(door, block=1)) as ask:
+        assert await ask.balance(STRANGER) == 7
 
 
 @pytest.mark.parametrize(

@@ -113,7 +113,7 @@ async def test_chain_forked_at_a_transaction_can_mine_reset_and_roll_back(
         assert (await count(ask, counter), await ask.height()) == (0, 1)
 
 
-async def test_second_fork_at_transaction_sends_no_upstream_requests(
+async def test_second_fork_at_transaction_only_confirms_the_chain(
     origin: Asker, door: Door
 ) -> None:
     counter = await deployed(origin, COUNTER)
@@ -122,7 +122,11 @@ async def test_second_fork_at_transaction_sends_no_upstream_requests(
         door.asked.clear()
         async with dev_chain(fork=at(door, third)) as ask:
             assert await count(ask, counter) == 3
-    assert not door.asked
+    assert door.asked == {
+        "eth_getTransactionByHash": 1,
+        "eth_getBlockByNumber": 1,
+        "eth_chainId": 1,
+    }
 
 
 async def test_anvil_reset_forks_the_upstream_chain_at_a_given_transaction_hash(
