@@ -74,6 +74,7 @@ CONDA = {
     "judges": ("kubernetes-server=1.34.3", "etcd=3.4.16", "docker-compose=5.5.1"),
     "firefox": ("firefox=157.0", "geckodriver=0.37.1"),
     "postgres14": ("postgresql=14.23",),
+    "sqlite": ("sqlite=3.32",),
 }
 """Packages from conda-forge."""
 MICROMAMBA_LOCK = threading.RLock()
@@ -220,6 +221,12 @@ def postgres14() -> Path:
     """Return the folder of the oldest supported PostgreSQL, or skip the test."""
     folder = FOLDER / "postgres14/bin"
     return folder if (folder / "postgres").exists() else lacking("PostgreSQL 14")
+
+
+def oldest_sqlite() -> Path:
+    """Return the library of the oldest supported SQLite, or skip the test."""
+    library = FOLDER / "sqlite/lib/libsqlite3.so.0"
+    return library if library.exists() else lacking("SQLite 3.32")
 
 
 def firefox() -> tuple[str, str]:

@@ -63,6 +63,16 @@ class StorageFileCorrupt(StorageFailed, DataDamaged):
     """A file's content is corrupt, as opposed to the disk having failed."""
 
 
+MIN_SQLITE_VERSION = (3, 32)
+"""The oldest version that the tests run."""
+
+
+class SqliteTooOld(Exception):
+    """Python's SQLite library is older than MIN_SQLITE_VERSION."""
+
+    exit_code = 2
+
+
 def connect_sqlite(path: Path, synchronous: str) -> sqlite3.Connection:
     """Open an SQLite database in WAL mode.
 
@@ -72,7 +82,16 @@ def connect_sqlite(path: Path, synchronous: str) -> sqlite3.Connection:
     A write that fails on a full disk is rolled back, so the caller can retry it once
     there is space. After any other write error, it is unknown what reached the disk, so
     the write must not be retried.
+
+    Raises SqliteTooOld.
     """
+    if sqlite3.sqlite_version_info < MIN_SQLITE_VERSION:
+        needed = ".".join(map(str, MIN_SQLITE_VERSION))
+        raise SqliteTooOld(
+            f"a node needs SQLite {needed} or newer, but this Python uses "
+            f"{sqlite3.sqlite_version}: upgrade the library, or use a Python from uv "
+            "or conda-forge"
+        )
     with translate_sqlite_errors(path), ExitStack() as exit_stack:
         connection = sqlite3.connect(
             path,
@@ -286,7 +305,7 @@ statement. The rows are sorted so that no database page is written twice.
 MAX_SQL_PARAMETERS = 999
 POSITION_BITS = 20
 SUM_TRANSACTION_LOCATIONS_SQL = """
-SELECT CAST(group_concat(hash, '') AS BLOB), sum(height), sum(position),
+SELECT group_concat(hex(hash), ''), sum(height), sum(position),
     sum(typeof(hash) = 'blob')
 FROM transactions WHERE
 """
@@ -313,7 +332,7 @@ def _stored_locations(
     """Return the concatenated hashes of some index entries, and their checksum."""
     query = SUM_TRANSACTION_LOCATIONS_SQL + condition
     hashes, *sums = connection.execute(query, arguments).fetchone()
-    hashes = hashes or b""
+    hashes = bytes.fromhex(hashes or "")
     return hashes, _sum_of_locations(hashes, *(int(value or 0) for value in sums))
 
 

@@ -44,8 +44,9 @@ class HashBuckets:
 
     def __init__(self, fetch_rows: FetchRows, table: str, column: str) -> None:
         self._fetch_rows = fetch_rows
+        # Before version 3.37, group_concat cuts off a blob at its first zero byte.
         self._query = (
-            f"SELECT CAST(group_concat({column}, '') AS BLOB) FROM {table} "
+            f"SELECT group_concat(hex({column}), '') FROM {table} "
             f"WHERE {column} BETWEEN ? AND ?"
         )
         self._checksums = array("Q", bytes(8 * HASH_BUCKET_COUNT))
@@ -99,7 +100,7 @@ class HashBuckets:
     def _read(self, prefix: bytes) -> bytes:
         last = prefix.ljust(HASH_BYTES, b"\xff")
         [(joined,)] = self._fetch_rows(self._query, prefix, last)
-        return joined or b""
+        return bytes.fromhex(joined or "")
 
     def _add_sorted(self, joined: bytes) -> None:
         def bucket_at(offset: int) -> int:
