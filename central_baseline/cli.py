@@ -67,10 +67,10 @@ def _add_up_command(commands: Subparsers) -> None:
     _add_address_options(up)
     up.add_argument(
         "--dcs",
-        choices=("raft", "etcd3"),
-        help="where Patroni stores its leader lease: raft, its built-in store, "
-        "or etcd3, the etcd cluster named in CHANDLERY_ETCD_HOSTS (default: the shop's "
-        "present store, and raft for a new shop)",
+        choices=("own", "etcd3", "raft"),
+        help="where Patroni stores its leader lease: own (or raft), an etcd that runs "
+        "on the database nodes, or etcd3, the etcd named in CHANDLERY_ETCD_HOSTS "
+        "(default: the shop's present choice, and own for a new shop)",
     )
     up.add_argument(
         "--autoscale",
@@ -210,10 +210,10 @@ def _add_manifests_command(commands: Subparsers) -> None:
     _add_server_count_options(manifests)
     manifests.add_argument(
         "--dcs",
-        choices=("raft", "etcd3"),
-        help="where Patroni stores its leader lease: etcd3 adds three etcd members; "
-        "raft is Patroni's built-in store, which is deprecated upstream (default: the "
-        "store of the manifests in --out, and etcd3 for new ones)",
+        choices=("own", "etcd3", "raft"),
+        help="each value adds three etcd members for Patroni's leader lease, unless "
+        "--etcd is given (default: the choice of the manifests in --out, and own for "
+        "new ones)",
     )
     manifests.add_argument(
         "--etcd",
@@ -252,9 +252,10 @@ def _add_benchmark_host_option(manifests: argparse.ArgumentParser) -> None:
         "--host",
         action="append",
         default=[],
-        help="the address at which the benchmark reaches the deployment, for "
-        "descriptor.json (default: 127.0.0.1); for compose, it also publishes the "
-        "token-protected admin port; for kubernetes, repeat it for each public service",
+        help="the address at which other machines reach the deployment, for "
+        "descriptor.json (default: 127.0.0.1); for compose, it publishes the shop "
+        "beyond loopback, and the token-protected admin port too; for kubernetes, "
+        "repeat it for each public service",
     )
 
 
@@ -436,14 +437,19 @@ def run_up(arguments: argparse.Namespace) -> int:
     from chandlery.central_baseline.composition.detection import (
         derive_detection_timeouts,
     )
-    from chandlery.central_baseline.config import DeploymentSettings, DirectoryLayout
+    from chandlery.central_baseline.config import (
+        EXTERNAL_ETCD,
+        OWN_ETCD,
+        DeploymentSettings,
+        DirectoryLayout,
+    )
     from chandlery.central_baseline.rungs import find_topology
     from chandlery.common.disks import refuse_windows_drive
 
     folder = (arguments.dir or default_deployment_folder(arguments.rung)).absolute()
     refuse_windows_drive(folder)
     has_cluster = find_topology(arguments.rung).replica_count > 0
-    stored_dcs = DirectoryLayout(folder).stored_dcs() if has_cluster else "raft"
+    dcs = arguments.dcs or (has_cluster and DirectoryLayout(folder).stored_dcs())
     settings = DeploymentSettings(
         rung=arguments.rung,
         folder=folder,
@@ -451,7 +457,7 @@ def run_up(arguments: argparse.Namespace) -> int:
         port=arguments.port or None,
         servers=arguments.servers,
         replicas=arguments.replicas,
-        dcs=arguments.dcs or stored_dcs,
+        dcs=EXTERNAL_ETCD if dcs == EXTERNAL_ETCD else OWN_ETCD,
         autoscale=arguments.autoscale,
         database_dsn=arguments.database_dsn,
         detection_s=arguments.detection_s,
@@ -561,7 +567,7 @@ def run_manifests(arguments: argparse.Namespace) -> int:
 
     includes_etcd = None
     if arguments.dcs is not None:
-        includes_etcd = arguments.dcs == "etcd3" and not arguments.etcd
+        includes_etcd = not arguments.etcd
     options = replace(
         build_manifest_options(
             arguments.rung,

@@ -50,6 +50,8 @@ EXISTING_SERVER_TEXT = "committed by the existing PostgreSQL"
 shop's own.
 """
 DIRECTORY_FORMAT_VERSION = 1
+OWN_ETCD = "own"
+EXTERNAL_ETCD = "etcd3"
 SECRET_PATTERN = re.compile(r"[\w.~!$&()*+,;=-]+", re.ASCII)
 """Secrets are put into URLs and configuration files without escaping."""
 
@@ -66,7 +68,7 @@ class DeploymentSettings:
     port: int | None = None
     servers: int | None = None
     replicas: int | None = None
-    dcs: str = "raft"
+    dcs: str = OWN_ETCD
     # Maximum number of app servers that the autoscaler may run. None disables
     # autoscaling.
     autoscale: int | None = None
@@ -96,6 +98,17 @@ class DeploymentSettings:
     def database_names(self) -> DatabaseAndRoleNames:
         """The names of the shop's database and roles."""
         return parse_database_names(self.database_name, self.database_dsn)
+
+    @property
+    def uses_external_etcd(self) -> bool:
+        """Whether the lease is in the user's etcd instead of the shop's own."""
+        return self.dcs == EXTERNAL_ETCD
+
+    @property
+    def database_node_count(self) -> int:
+        """The number of nodes of a database cluster, or 1 for a single server."""
+        default = find_topology(self.rung).replica_count
+        return 1 + (default if self.replicas is None else self.replicas)
 
     def validate(self) -> None:
         """Raise UsageError for a value out of range, or for an option that this
@@ -130,7 +143,7 @@ class DeploymentSettings:
             )
         if self.autoscale is not None and not topology.has_load_balancer:
             raise UsageError(f"--autoscale: {topology.name} has no load balancer")
-        if self.dcs != "raft" and not topology.replica_count:
+        if self.uses_external_etcd and not topology.replica_count:
             raise UsageError(
                 f"--dcs: {topology.name} has no database cluster, so it needs no lease"
             )
@@ -312,13 +325,18 @@ class DirectoryLayout:
         return stored_name
 
     def stored_dcs(self) -> str:
-        """Return the lease store of the last start, or "raft" for a new shop."""
+        """Return whose etcd the shop has used, which is its own for a new shop."""
         configs = map(read_json_object, self.folder.glob("db*/patroni.json"))
         if (config := next(configs, None)) is not None:
-            return "etcd3" if "etcd3" in config else "raft"
-        return str(
-            (read_json_if_exists(self.admin_config_file) or {}).get("dcs", "raft")
-        )
+            is_own = config.get("chandlery", {}).get("has_own_etcd")
+            is_external = "etcd3" in config and not is_own
+        else:
+            is_external = self.dcs_of_last_start() == EXTERNAL_ETCD
+        return EXTERNAL_ETCD if is_external else OWN_ETCD
+
+    def dcs_of_last_start(self) -> object:
+        """Return the lease store with which the shop was last up, or None."""
+        return (read_json_if_exists(self.admin_config_file) or {}).get("dcs")
 
     def has_run_own_database(self) -> bool:
         """Return whether the shop has been up, and not on an existing PostgreSQL."""

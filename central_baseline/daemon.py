@@ -196,6 +196,7 @@ async def run_deployment_until_shutdown(
     from chandlery.central_baseline.composition.compose import build_deployment_plan
     from chandlery.central_baseline.composition.databases import ETCD_HOSTS_ENV_VAR
     from chandlery.central_baseline.servers.first_start import (
+        discard_unusable_lease_store,
         refuse_lost_database,
         reset_unfinished_databases,
     )
@@ -212,10 +213,12 @@ async def run_deployment_until_shutdown(
         kill_leftover_processes(layout.folder)
         etcd_hosts = os.environ.get(ETCD_HOSTS_ENV_VAR, "")
         reset_unfinished_databases(
-            layout, etcd_hosts if settings.dcs == "etcd3" else None
+            layout, etcd_hosts if settings.uses_external_etcd else None
         )
-        meter = ResourceMeter(str(layout.folder))
         plan = build_deployment_plan(settings, layout)
+        if load_multi_host_placement() is None:
+            discard_unusable_lease_store(layout, settings)
+        meter = ResourceMeter(str(layout.folder))
         was_up = False
 
         def publish() -> None:

@@ -129,7 +129,7 @@ def deployment_status(folder: Path) -> dict[str, Any]:
         components,
         replication,
         leader_lease_s=admin_config.get("leader_lease_s", LEADER_LEASE_S),
-        dcs=admin_config.get("dcs", "raft"),
+        dcs=admin_config.get("dcs", "own"),
     )
     return {**status, "meaning": meaning}
 
@@ -162,13 +162,13 @@ def describe_outage_impact(
     copies: ReplicationStatus | None = None,
     *,
     leader_lease_s: int = LEADER_LEASE_S,
-    dcs: str = "raft",
+    dcs: str = "own",
 ) -> list[str]:
     """Describe the impact of the current outages, as sentences for the operator.
 
     The sentences cover stopped servers and missing standby databases. `components`
     lists the servers and their states, as reported by the process supervisor. `dcs`
-    names the store that holds the leader lease: "raft" or "etcd3".
+    names the store that holds the leader lease: "own" or "etcd3".
     """
     roles: dict[str, dict[str, bool]] = defaultdict(dict)
     for entry in components:
@@ -233,12 +233,12 @@ def _describe_cluster_health(
 ) -> list[str]:
     """Return sentences that explain whether the database cluster can accept orders.
 
-    Accepting orders requires a primary and one synchronous standby. With Raft, holding
-    the leader lease also requires a majority of the nodes. An external etcd does not.
+    Accepting orders requires a primary and one synchronous standby. The shop's own etcd
+    also requires a majority of the nodes. An external etcd does not.
     """
     alive = [name for name, is_up in nodes.items() if is_up]
     majority = len(nodes) // 2 + 1
-    quorum = majority if dcs == "raft" else 2
+    quorum = majority if dcs == "own" else 2
     if len(alive) < quorum:
         return [
             f"{len(alive)} of {len(nodes)} database nodes are running, but orders "

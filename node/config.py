@@ -58,6 +58,7 @@ NON_CONFIG_ENV_VAR_HELP = {
     "HAPROXY_BIN": "The HAProxy program to use, or its directory.",
     "NGINX_BIN": "The nginx program to use, or its directory.",
     "VALKEY_BIN": "The Valkey program to use, or its directory.",
+    "ETCD_BIN": "The etcd program to use, or its directory.",
     "CONDA_MIRROR": "The URL of a conda-forge mirror, from which missing server "
     "programs and build tools are installed.",
     "NO_TOOLCHAIN_DOWNLOAD": "If 1, the native executor's missing build tools are not "

@@ -40,7 +40,7 @@ NOT_LASTING = re.compile(
     r"(^|/)(logs/|run/|LOCK$|pool\.journal$|supervisor\.(log|pid)$)|targets/.*\.log$"
 )
 # A test shows that these survive by starting their server again.
-DATABASE_FILES = re.compile(r"(^|/)(blocks|state|data|raft)/")
+DATABASE_FILES = re.compile(r"(^|/)(blocks|state|data|lease-store)/")
 SCENARIO = """
 extends = "smoke"
 targets = ["synthetic"]

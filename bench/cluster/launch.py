@@ -424,7 +424,7 @@ class ClusterLauncher:
         placement = self._placement
         path = self._target_folder / name / "node.toml"
         host = placement.hosts[name]
-        (rpc, p2p, metrics) = placement.reserved_ports(name)
+        (rpc, p2p, metrics) = placement.reserved_ports(name)[:3]
         others = (node for node in nodes if node.name != name)
         peers = [
             f"{node.address}@{self._component_address(node.name, 1)}" for node in others

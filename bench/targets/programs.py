@@ -39,8 +39,9 @@ def programs_of_target(spec: TargetSpec) -> set[str]:
     """Return the names of the server programs that a target runs."""
     if spec.kind != "central":
         return set()
-    roles = target_roles_by_component(spec).values()
-    return {PROGRAM_BY_ROLE[role] for role in roles if role in PROGRAM_BY_ROLE}
+    roles = list(target_roles_by_component(spec).values())
+    programs = {PROGRAM_BY_ROLE[role] for role in roles if role in PROGRAM_BY_ROLE}
+    return programs | {"etcd"} if roles.count("database") > 1 else programs
 
 
 async def provide_programs(names: Collection[str]) -> dict[str, dict[str, str]]:

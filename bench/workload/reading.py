@@ -215,7 +215,7 @@ class TopLevelScenarioSettings:
     """
     first_port: Annotated[int, NumberRange(1024, 65_000)] = DEFAULT_CLUSTER_BASE_PORT
     """With `--cluster`: the first TCP port that components listen on. Each component of
-    a target takes the next three ports.
+    a target takes the next four ports.
     """
 
 

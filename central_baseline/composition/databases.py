@@ -44,6 +44,12 @@ from chandlery.central_baseline.dsn import (
 )
 from chandlery.central_baseline.errors import UsageError
 from chandlery.central_baseline.rungs import Topology
+from chandlery.central_baseline.servers.etcd import (
+    STORE_FOLDER,
+    EtcdServer,
+    Member,
+    MemberConfig,
+)
 from chandlery.central_baseline.servers.haproxy import DatabaseProxy
 from chandlery.central_baseline.servers.lost_data import may_start_empty
 from chandlery.central_baseline.servers.patroni import (
@@ -175,14 +181,14 @@ def build_patroni_cluster(
     where: ListenAddresses = LOOPBACK_ADDRESSES,
 ) -> DatabaseTier:
     """Build a Patroni cluster with standbys, and a proxy for each app server."""
-    replicas = rung.replica_count if settings.replicas is None else settings.replicas
-    nodes = _build_database_node_configs(layout, replicas + 1, where)
+    nodes, members = _place_nodes(layout, settings.database_node_count, where)
     cluster = PatroniClusterConfig(
         nodes,
         secrets,
         rung.database_sizing,
-        _etcd_hosts(settings.dcs),
-        raft_password=where.password_if_multi_host("raft"),
+        etcd_members=() if settings.uses_external_etcd else tuple(members.values()),
+        external_etcd_hosts=_etcd_hosts() if settings.uses_external_etcd else (),
+        is_on_one_machine=where.cluster_placement is None,
         allowed_client_cidr=where.allowed_database_clients,
         leader_lease_s=detection.leader_lease_duration_s,
         replication_timeout_s=detection.replication_timeout_s,
@@ -214,18 +220,32 @@ def build_patroni_cluster(
         replica_dsn = f"{origin}:{standby_port}/{database}" if standby_port else ""
         return DatabaseConnectionSetup(dsn, [proxy], replica_dsn)
 
-    def make_server(node: DatabaseNodeConfig) -> PatroniServer:
-        return PatroniServer(node, cluster, partial(setup.after_start_of, node), layout)
+    def make_servers(node: DatabaseNodeConfig) -> list[ServerProcess]:
+        agent = PatroniServer(
+            node, cluster, partial(setup.after_start_of, node), layout
+        )
+        if not cluster.etcd_members:
+            return [agent]
+        config = MemberConfig(
+            members[node.name],
+            cluster.etcd_members,
+            node.host,
+            node.state_dir / STORE_FOLDER,
+            node.state_dir,
+            spans_regions=bool(rung.web_regions),
+        )
+        log = layout.log_file(f"{node.name}-etcd")
+        return [EtcdServer(config, log, agent.prepare), agent]
 
     return DatabaseTier(
         servers=[],
         components=[
-            Component(node.name, "database", [make_server(node)]) for node in nodes
+            Component(node.name, "database", make_servers(node)) for node in nodes
         ],
         address_by_component={node.name: node.postgres_address for node in nodes},
         audit_dsn=_multi_host_dsn(nodes, *_auditor_credentials(rung, secrets), database)
         + "?target_session_attrs=read-write",
-        durability_text=REPLICATED_DURABILITY_TEXT.format(n=replicas),
+        durability_text=REPLICATED_DURABILITY_TEXT.format(n=len(nodes) - 1),
         connection_setup_for_app_server=make_access,
         replica_dsns=tuple(
             _multi_host_dsn([node], "shop", secrets.shop) for node in nodes
@@ -295,34 +315,28 @@ class PatroniClusterInitializer:
         self._is_done = True
 
 
-def _build_database_node_configs(
+def _place_nodes(
     layout: DirectoryLayout, count: int, addressing: ListenAddresses
-) -> list[DatabaseNodeConfig]:
-    locations = []
+) -> tuple[list[DatabaseNodeConfig], dict[str, Member]]:
+    """Return the nodes, and the etcd member of each by its name."""
+    nodes, members = [], {}
     for number in range(1, count + 1):
         name = f"db{number}"
-        # Reuse the same ports on every start, because Patroni saves the port numbers in
-        # the cluster's persistent state.
-        ports = (
-            addressing.allocate_ports(name, 3)
-            if addressing.cluster_placement
-            else layout.load_or_allocate_ports(name, 3)
-        )
-        postgres, rest, raft = ports
+        if addressing.cluster_placement:
+            postgres, rest, client, peer = addressing.allocate_ports(name, 4)
+        else:
+            # Every start uses the same ports, because Patroni and etcd store them.
+            postgres, rest, client = layout.load_or_allocate_ports(name, 3)
+            [peer] = layout.load_or_allocate_ports(f"{name}-etcd-peer", 1)
         folder = layout.folder / name
         log = layout.log_file(name)
         host = addressing.private_address(name)
-        locations.append(
-            DatabaseNodeConfig(name, folder, log, host, postgres, rest, raft)
-        )
-    return locations
+        nodes.append(DatabaseNodeConfig(name, folder, log, host, postgres, rest))
+        members[name] = Member(name, host, client, peer)
+    return nodes, members
 
 
-def _etcd_hosts(dcs: str) -> tuple[str, ...]:
-    if dcs == "raft":
-        return ()
-    if dcs != "etcd3":
-        raise UsageError(f"--dcs must be raft or etcd3, not '{dcs}'")
+def _etcd_hosts() -> tuple[str, ...]:
     hosts = tuple(filter(None, os.environ.get(ETCD_HOSTS_ENV_VAR, "").split(",")))
     if not hosts:
         raise UsageError(

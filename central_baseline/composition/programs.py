@@ -3,13 +3,13 @@
 from chandlery.central_baseline.config import DeploymentSettings
 from chandlery.central_baseline.rungs import find_topology
 from chandlery.central_baseline.servers.binaries import (
+    ETCD,
     HAPROXY,
     NGINX,
     POSTGRES,
     VALKEY,
     find_executable,
     postgres_data_folders,
-    prefer_complete_postgres,
     read_executable_version,
 )
 
@@ -20,9 +20,9 @@ def provide_programs(settings: DeploymentSettings) -> dict[str, str]:
     paths = {}
     if settings.database_dsn is None:
         data = postgres_data_folders(settings.folder)
-        if settings.service is not None:
-            prefer_complete_postgres(data)
         paths["postgresql"] = find_executable(POSTGRES, data)
+    if topology.replica_count and not settings.uses_external_etcd:
+        paths["etcd"] = find_executable(ETCD)
     if topology.has_cache:
         paths["valkey"] = find_executable(VALKEY)
     if topology.edge_regions:

@@ -65,6 +65,7 @@ from chandlery.central_baseline.servers.caches import (
     edge_start_script,
     static_cache_config,
 )
+from chandlery.central_baseline.servers.etcd import Member
 from chandlery.central_baseline.servers.haproxy import (
     BalancerServer,
     BalancerSettings,
@@ -87,6 +88,7 @@ from chandlery.common.containers import probe_command
 
 STATE_DIR = "/var/lib/chandlery"  # A container's persistent volume is mounted here.
 CONFIG_DIR = "/etc/chandlery"  # A container's configuration files are mounted here.
+LEASE_STORE_ID_FILE = "lease-store-id"
 # Directory for a container's temporary files. It is held in memory, so its contents are
 # lost when the container stops.
 SCRATCH_DIR = "/run/chandlery"
@@ -252,6 +254,12 @@ class DeploymentModel:
         members = [unit for unit in self.units if unit.role in ("database", "etcd")]
         return members if len(members) > 1 else []
 
+    @property
+    def lease_store_id(self) -> str:
+        """The digest that all `cluster_members` have in `LEASE_STORE_ID_FILE`."""
+        files = self.cluster_members[0].containers[0].files
+        return next(file.text for file in files if file.name == LEASE_STORE_ID_FILE)
+
     def egress_rules_of(self, name: str) -> Sequence[FirewallRule]:
         return [rule for rule in self.firewall_rules if rule.source == name]
 
@@ -365,22 +373,15 @@ def parse_etcd_hosts(given: list[str]) -> tuple[str, ...]:
 class ManifestSecrets:
     """The secrets of a container deployment.
 
-    Besides the shop's usual passwords and tokens, these include passwords for Patroni's
-    Raft traffic and for the cache. The two extra passwords are needed because the
-    servers may run on separate machines.
+    The cache needs a password of its own, because it may run on a separate machine.
     """
 
     rung: DeploymentSecrets
-    raft: str
     cache: str
 
     @classmethod
     def generate(cls) -> "ManifestSecrets":
-        return cls(
-            DeploymentSecrets.generate(),
-            secrets.token_urlsafe(24),
-            secrets.token_urlsafe(24),
-        )
+        return cls(DeploymentSecrets.generate(), secrets.token_urlsafe(24))
 
 
 def parse_region_addresses(given: list[str]) -> dict[str, str]:
@@ -407,7 +408,6 @@ DATABASE_PROXY_PORT = 6432
 PROXY_HEALTH_PORT = 6433
 POSTGRES_PORT = 5432
 PATRONI_API_PORT = 8008
-RAFT_PORT = 2222
 CACHE_PORT = 6379
 DNS_PORT = 5353
 PUBLIC_WEB_PORT = 80
@@ -528,7 +528,7 @@ def database_node_deployment_unit(
     """Return the deployment unit for one database cluster node. Its container runs
     Patroni, which in turn starts PostgreSQL.
     """
-    settings = patroni_config(place, cluster, POSTGRES_BIN_DIR)
+    settings = patroni_config(place, cluster, POSTGRES_BIN_DIR, Path(CONFIG_DIR))
     config = json.dumps(settings, indent=2)
     patroni = Container(
         "patroni",
@@ -539,20 +539,28 @@ def database_node_deployment_unit(
             f"{CONFIG_DIR}/patroni.json",
         ),
         HealthProbe("http", PATRONI_API_PORT, "/liveness"),
-        (ConfigFile("patroni.json", config, secret=True),),
+        (ConfigFile("patroni.json", config, secret=True), *_lease_store_files(cluster)),
         has_persistent_volume=True,
         memory_mb=database_memory_mb(size) + 128,
         stop_grace_period_s=60,
         # /liveness also succeeds while PostgreSQL is stopped or is being cloned.
         readiness_probe=HealthProbe("http", PATRONI_API_PORT, "/readiness"),
     )
-    ports: tuple[ContainerPort, ...] = (
+    ports = (
         ContainerPort("postgres", POSTGRES_PORT),
         ContainerPort("agent", PATRONI_API_PORT),
     )
-    if not cluster.etcd_hosts:
-        ports += (ContainerPort("raft", RAFT_PORT),)
     return DeploymentUnit(place.name, "database", (patroni,), ports)
+
+
+def _lease_store_files(cluster: PatroniClusterConfig) -> list[ConfigFile]:
+    """Return the certificate for etcd, and a digest of how the store is reached. Nodes
+    with different digests cannot work together, so upgrade.sh restarts them at once.
+    """
+    identity = cluster.etcd_identity_files
+    files = [ConfigFile(name, text, secret=True) for name, text in identity.items()]
+    hosts = ConfigFile("hosts", ",".join(sorted(cluster.external_etcd_hosts)))
+    return [*files, ConfigFile(LEASE_STORE_ID_FILE, _digest_of_files([*files, hosts]))]
 
 
 def database_node_configs(count: int) -> list[DatabaseNodeConfig]:
@@ -565,7 +573,6 @@ def database_node_configs(count: int) -> list[DatabaseNodeConfig]:
             name,
             POSTGRES_PORT,
             PATRONI_API_PORT,
-            RAFT_PORT,
             listen_host=WILDCARD_HOST,
         )
         for name in (f"db{number}" for number in range(1, count + 1))
@@ -574,43 +581,43 @@ def database_node_configs(count: int) -> list[DatabaseNodeConfig]:
 
 ETCD_CLIENT_PORT = 2379
 ETCD_PEER_PORT = 2380
+ETCD_HEALTH_PORT = 2381
 ETCD_MEMBER_NAMES = ("etcd1", "etcd2", "etcd3")
+ETCD_MEMBERS = tuple(
+    Member(name, name, ETCD_CLIENT_PORT, ETCD_PEER_PORT) for name in ETCD_MEMBER_NAMES
+)
 # A two-region deployment places one database node and one etcd member in this third
 # region. A majority then survives the loss of any one region.
 TIEBREAKER_REGION = "ap"
 
 
-def etcd_deployment_unit(name: str) -> DeploymentUnit:
+def etcd_deployment_unit(name: str, cluster: PatroniClusterConfig) -> DeploymentUnit:
     """Return the deployment unit for one member of the etcd cluster in which Patroni
     stores its leader lease.
     """
-    peers = ",".join(
-        f"{peer}=http://{peer}:{ETCD_PEER_PORT}" for peer in ETCD_MEMBER_NAMES
-    )
-    command = (
+    settings = {
+        "etcd": name,
+        "members": list(map(asdict, cluster.etcd_members)),
+        "listen": WILDCARD_HOST,
+        "folder": STATE_DIR,
+        "health_port": ETCD_HEALTH_PORT,
+        "spans_regions": bool(cluster.web_region_count),
+    }
+    etcd = Container(
         "etcd",
-        f"--name={name}",
-        f"--data-dir={STATE_DIR}/etcd",
-        f"--listen-client-urls=http://{WILDCARD_HOST}:{ETCD_CLIENT_PORT}",
-        f"--advertise-client-urls=http://{name}:{ETCD_CLIENT_PORT}",
-        f"--listen-peer-urls=http://{WILDCARD_HOST}:{ETCD_PEER_PORT}",
-        f"--initial-advertise-peer-urls=http://{name}:{ETCD_PEER_PORT}",
-        f"--initial-cluster={peers}",
-        # Patroni writes every second, so etcd would reach its storage quota without
-        # compaction.
-        "--auto-compaction-retention=1h",
+        (*CONTAINER_HELPER_COMMAND, f"{CONFIG_DIR}/etcd.json"),
+        HealthProbe("http", ETCD_HEALTH_PORT, "/health"),
+        (
+            ConfigFile("etcd.json", json.dumps(settings, indent=2)),
+            *_lease_store_files(cluster),
+        ),
+        has_persistent_volume=True,
     )
-    probe = HealthProbe("http", ETCD_CLIENT_PORT, "/health")
     ports = (
         ContainerPort("clients", ETCD_CLIENT_PORT),
         ContainerPort("peers", ETCD_PEER_PORT),
     )
-    return DeploymentUnit(
-        name,
-        "etcd",
-        (Container("etcd", command, probe, has_persistent_volume=True),),
-        ports,
-    )
+    return DeploymentUnit(name, "etcd", (etcd,), ports)
 
 
 def cache_deployment_unit(password: str) -> DeploymentUnit:
@@ -841,15 +848,12 @@ class _DeploymentModelBuilder:
                 for node in self._database_nodes
             ]
             names = self._unit_names_with_role("database")
-            peer_ports = (
-                (POSTGRES_PORT, PATRONI_API_PORT)
-                if cluster.etcd_hosts
-                else (POSTGRES_PORT, PATRONI_API_PORT, RAFT_PORT)
+            self._add_firewall_allow_rules(
+                names, names, POSTGRES_PORT, PATRONI_API_PORT
             )
-            self._add_firewall_allow_rules(names, names, *peer_ports)
             if self._options.includes_etcd:
                 members = list(ETCD_MEMBER_NAMES)
-                self._units += map(etcd_deployment_unit, members)
+                self._units += [etcd_deployment_unit(name, cluster) for name in members]
                 self._add_firewall_allow_rules(members, members, ETCD_PEER_PORT)
                 self._add_firewall_allow_rules(names, members, ETCD_CLIENT_PORT)
         elif (
@@ -1009,13 +1013,13 @@ class _DeploymentModelBuilder:
         )
 
     def _cluster_config(self) -> PatroniClusterConfig:
-        bundled_etcd = tuple(f"{name}:{ETCD_CLIENT_PORT}" for name in ETCD_MEMBER_NAMES)
         return PatroniClusterConfig(
             self._database_nodes,
             self._secrets.rung,
             self._topology.database_sizing,
-            bundled_etcd if self._options.includes_etcd else self._options.etcd_hosts,
-            self._secrets.raft,
+            ETCD_MEMBERS if self._options.includes_etcd else (),
+            self._options.etcd_hosts,
+            is_on_one_machine=False,
             allowed_client_cidr="all",
             web_region_count=len(self._topology.web_regions),
         )

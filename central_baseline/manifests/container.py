@@ -3,7 +3,7 @@
     python -m chandlery.central_baseline.manifests.container FILE
     python -m chandlery.central_baseline.manifests.container KIND HOST PORT [SUBJECT]
 
-The first form does one of two things, depending on the keys in the JSON file:
+The first form does one of three things, depending on the keys in the JSON file:
 
 - {"folder", "listen", "port", "size": {...}, "passwords": {...}}: It initializes the
   data directory if needed, writes the configuration, and execs PostgreSQL, so that
@@ -12,6 +12,8 @@ The first form does one of two things, depending on the keys in the JSON file:
   superuser URL `dsn`, waits for a server that accepts writes, and installs the shop
   there (see db/installation.py). With the key "patroni", it also updates the cluster's
   stored settings, which Patroni reads from its own file only at the first start.
+- {"etcd", "members", "listen", "folder", "health_port", "spans_regions"}: It waits
+  until the member named in `etcd` may start (see servers/etcd.py), and execs etcd.
 
 The second form runs one of the health checks of `chandlery.common.containers`, which
 manifests call directly.
@@ -33,8 +35,8 @@ if TYPE_CHECKING:
 
 
 def main(path: Path) -> int:
-    """Install the shop's database or exec PostgreSQL, depending on which keys the JSON
-    settings file at `path` contains.
+    """Install the shop's database, or exec PostgreSQL or etcd, depending on which keys
+    the JSON settings file at `path` contains.
     """
     from chandlery.central_baseline.errors import StorageError
 
@@ -42,6 +44,8 @@ def main(path: Path) -> int:
         config = read_json(path)
         if "dsn" in config:
             return create_database(config)
+        if "etcd" in config:
+            return exec_etcd(config, path.parent)
         command = asyncio.run(prepare_data_directory(load_postgres_server(path)))
     except StorageError as error:
         print(f"database: {error}", file=sys.stderr)
@@ -52,6 +56,31 @@ def main(path: Path) -> int:
         sys.exit(f"database: {path} has missing or invalid settings: {error}")
     argv = [*command.os_account.switch_user_argv, *command.argv]
     os.execvpe(argv[0], argv, {**os.environ, **command.env})
+
+
+def exec_etcd(config: dict[str, Any], identity_dir: Path) -> int:
+    """Replace this process by an etcd member, or return an exit code."""
+    from chandlery.central_baseline.servers import etcd
+    from chandlery.common.processes.children import ProcessStartError
+
+    members = {one["name"]: etcd.Member(**one) for one in config["members"]}
+    member = etcd.MemberConfig(
+        members[config["etcd"]],
+        tuple(members.values()),
+        config["listen"],
+        Path(config["folder"], etcd.STORE_FOLDER),
+        identity_dir,
+        config["spans_regions"],
+    )
+    try:
+        cluster_options = asyncio.run(etcd.Membership(member).wait_for_place())
+    except ProcessStartError as error:
+        print(f"etcd: {error}", file=sys.stderr)
+        return error.exit_code
+    # This port serves only /health and /metrics.
+    health = f"--listen-metrics-urls=http://{config['listen']}:{config['health_port']}"
+    argv = ["etcd", *member.options(), *cluster_options, health]
+    os.execvpe(argv[0], argv, {**os.environ, **etcd.ENVIRONMENT})
 
 
 def load_postgres_server(path: Path) -> "PostgresServer":

@@ -34,8 +34,8 @@ def image_tag() -> str:
     return f"chandlery:{version('chandlery')}"
 
 
-# etcd is not available as a Python wheel, so the Dockerfile copies its static binary
-# from the official etcd image.
+# conda-forge's etcd is old and only for x86-64, so the Dockerfile copies the static
+# binary from the official image.
 DOCKERFILE_LINE_TO_INSTALL_ETCD = (
     "COPY --from=quay.io/coreos/etcd:v3.5.21 /usr/local/bin/etcd /usr/local/bin/\n"
 )
@@ -92,8 +92,9 @@ def symlink_executables(programs: Path, folders: Path) -> None:
     for program in SERVER_PROGRAMS:
         source = find_executable(program).resolve()
         target = programs / program.name
-        target.unlink(missing_ok=True)
-        target.symlink_to(source)
+        if target != source:
+            target.unlink(missing_ok=True)
+            target.symlink_to(source)
     folders.mkdir(parents=True, exist_ok=True)
     (folders / "postgres").symlink_to(find_executable(POSTGRES).resolve().parent)
 

@@ -1,7 +1,6 @@
 """Chooses where a deployment's Patroni keeps its leader lease, if no option says so.
 
-New deployments get etcd. An existing one keeps its store, because nodes with different
-stores could each elect a primary during a rolling upgrade.
+A deployment gets its own etcd, unless it already uses one that the user provides.
 """
 
 from base64 import b64decode
@@ -40,8 +39,8 @@ def with_lease_store(
     if not _may_have_cluster(folder):
         return replace(options, includes_etcd=True)
     match _read_patroni_config(form, folder):
-        case {"raft": _}:
-            return replace(options, includes_etcd=False)
+        case {"raft": _} | {"chandlery": {"has_own_etcd": True}}:
+            return replace(options, includes_etcd=True)
         case {"etcd3": {"hosts": list(hosts)}}:
             if hosts == [
                 f"{name}:{ETCD_CLIENT_PORT}" for name in ETCD_MEMBER_NAMES
@@ -50,7 +49,7 @@ def with_lease_store(
             return replace(options, etcd_hosts=parse_etcd_hosts(list(map(str, hosts))))
     raise UnsafeOperationError(
         f"{folder / PATRONI_FILE_BY_FORMAT[form]} does not show where this deployment "
-        "stores its leader lease; say so with --dcs raft, --dcs etcd3 or --etcd"
+        "stores its leader lease; say so with --dcs own or --etcd"
     )
 
 

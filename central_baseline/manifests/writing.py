@@ -32,6 +32,7 @@ from chandlery.central_baseline.manifests.blueprint import (
     ADMIN_PORT,
     COMPOSE_SUBNET_PREFIX,
     CONFIG_DIR,
+    LEASE_STORE_ID_FILE,
     LOOPBACK_HOST,
     PATRONI_API_PORT,
     SCRATCH_DIR,
@@ -126,6 +127,7 @@ JINJA_ENVIRONMENT.globals |= {
     "IDLE": SLEEP_FOREVER_CONTAINER,
     "INIT": INIT_COMMAND,
     "IS_PRIMARY": HealthProbe("http", PATRONI_API_PORT, "/primary"),
+    "LEASE_STORE_ID_FILE": LEASE_STORE_ID_FILE,
     "PERMISSIONS": PERMISSIONS_CONTAINER,
     "PROBE_TIMEOUT_S": PROBE_TIMEOUT_S,
     "SCRATCH": SCRATCH_DIR,
@@ -268,8 +270,8 @@ class ComposeNetworks:
         self._units = blueprint.units
         self.has_fixed_addresses = any(map(self.has_fixed_address, self._units))
         self.admin_ports = admin_ports(blueprint) if blueprint.admin_host else {}
-        # The address to which Docker binds the admin ports; None means every address.
-        self.admin_ip = LOOPBACK_IP_BY_HOST.get(blueprint.admin_host or "")
+        # The address to which Docker binds all ports; None means every address.
+        self.host_ip = LOOPBACK_IP_BY_HOST.get(blueprint.admin_host or LOOPBACK_HOST)
 
     def all_network_names(self) -> list[str]:
         return sorted(
@@ -297,6 +299,16 @@ class ComposeNetworks:
         return unit.fixed_ip is not None and unit.fixed_ip.startswith(
             COMPOSE_SUBNET_PREFIX
         )
+
+    def host_ip_of_public_ports(self) -> str | None:
+        """Return the address on which the public ports are published. A user who
+        gives the name servers public addresses has asked for every address.
+        """
+        is_announced = any(
+            other.fixed_ip and not self.has_fixed_address(other)
+            for other in self._units
+        )
+        return None if is_announced else self.host_ip
 
     def published_host_port(self, unit: DeploymentUnit, port: ContainerPort) -> int:
         """Return the host port to which Docker maps a container's public port.
@@ -397,6 +409,5 @@ def _load_or_create_secrets(folder: Path) -> ManifestSecrets:
     document = read_json_object(path)
     return ManifestSecrets(
         DeploymentSecrets.from_document(document.get("rung"), path),
-        read_secret(document, "raft", path),
         read_secret(document, "cache", path),
     )

@@ -14,9 +14,9 @@ they may belong to a user's service.
 OWN_DATABASE_VARIABLES = {"PGSSLMODE": "disable"}
 """In any other mode, clients would load the certificates in ~/.postgresql."""
 SERVER_VARIABLES = re.compile(
-    r"PG.*|PATRONI_.*|HAPROXY_.*|NGINX|NOTIFY_SOCKET|LANG|LANGUAGE|LC_.*|TZ"
+    r"PG.*|PATRONI_.*|ETCD_.*|HAPROXY_.*|NGINX|NOTIFY_SOCKET|LANG|LANGUAGE|LC_.*|TZ"
 )
-"""PostgreSQL, Patroni, HAProxy, nginx or Valkey read these."""
+"""PostgreSQL, Patroni, etcd, HAProxy, nginx or Valkey read these."""
 ETCD_LOGIN_VARIABLES = re.compile(
     r"PATRONI_ETCD3_(PROTOCOL|USERNAME|PASSWORD|CACERT|CERT|KEY)"
 )

@@ -6,17 +6,24 @@ reset: the rest of its setup is repeated at every start.
 """
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
 from pathlib import Path
 
-from chandlery.central_baseline.config import DirectoryLayout, read_json_object
+from chandlery.central_baseline.config import (
+    OWN_ETCD,
+    DeploymentSettings,
+    DirectoryLayout,
+    read_json_object,
+)
 from chandlery.central_baseline.servers.binaries import postgres_data_folders
 from chandlery.central_baseline.servers.environment import (
     ETCD_LOGIN_VARIABLES,
     exported,
 )
+from chandlery.central_baseline.servers.etcd import STORE_FOLDER, has_member_data
 from chandlery.central_baseline.servers.lost_data import (
     mark_if_shop_has_run,
     refuse_if_all_data_is_lost,
@@ -30,6 +37,7 @@ from chandlery.central_baseline.servers.unfinished import (
     paths_to_set_aside,
     read_system_id,
 )
+from chandlery.common.durable_files import rename_durably
 from chandlery.common.install_info import PYTHON_MODULE_COMMAND
 from chandlery.common.processes.children import ProcessStartError
 from chandlery.common.redaction import redact_urls_in_text
@@ -41,8 +49,8 @@ ETCD_TIMEOUT_S = 30
 
 def reset_unfinished_databases(layout: DirectoryLayout, etcd_hosts: str | None) -> None:
     """Set aside what an interrupted first start has left. The caller must hold the
-    directory's lock. `etcd_hosts` is a comma-separated list, or None for a shop without
-    etcd. Raises ProcessStartError if etcd cannot be reset.
+    directory's lock. `etcd_hosts` is a comma-separated list, or None unless the user
+    provides etcd. Raises ProcessStartError if etcd cannot be reset.
     """
     if layout.deployment_descriptor_file.exists():
         return
@@ -54,9 +62,32 @@ def reset_unfinished_databases(layout: DirectoryLayout, etcd_hosts: str | None) 
     # The data goes last, because it proves that the keys in etcd are this shop's.
     if etcd_hosts is not None:
         _run_etcd_reset(layout.folder, etcd_hosts)
-    folders = [node / name for name in ("raft", "data") for node in nodes]
+    folders = [node / name for name in (STORE_FOLDER, "data") for node in nodes]
     paths = [path for folder in folders for path in paths_to_set_aside(folder)]
     set_aside(layout.folder, paths)
+
+
+def discard_unusable_lease_store(
+    layout: DirectoryLayout, settings: DeploymentSettings
+) -> None:
+    """Delete the data of the etcd members on this machine that cannot continue.
+
+    The store continues if the shop was last up with it, and a majority of its members
+    has data. Otherwise all members begin empty, which loses no order. After an
+    interruption, the same condition holds again.
+    """
+    count = settings.database_node_count
+    wanted = [layout.folder / f"db{n}" / STORE_FOLDER for n in range(1, count + 1)]
+    continues = (
+        settings.dcs == layout.dcs_of_last_start() == OWN_ETCD
+        and 2 * sum(map(has_member_data, wanted)) > count
+    )
+    for folder in layout.folder.glob(f"db[0-9]/{STORE_FOLDER}"):
+        if not (continues and folder in wanted):
+            # Without its log, a member deletes the rest.
+            for log in folder.glob("member/wal"):
+                rename_durably(log, log.with_name("discarded"))
+            shutil.rmtree(folder)
 
 
 def refuse_lost_database(layout: DirectoryLayout) -> None:

@@ -6,9 +6,8 @@ A write is acknowledged once the primary and one standby have it on disk
 starts, promotes and rewinds PostgreSQL, and chandlery's supervisor keeps Patroni
 running.
 
-The leader lease is stored either in etcd or in Patroni's built-in Raft, which needs no
-extra server but is deprecated upstream. The code calls a node's Patroni process its
-"agent".
+The leader lease is stored in etcd. Unless the user provides one, each node runs a
+member of it (see `etcd`). The code calls a node's Patroni process its "agent".
 
 A failover takes longer than the lease, especially between regions. Patroni first waits
 2 s for the silent primary. Commits then wait dozens of round trips, while one standby
@@ -26,7 +25,7 @@ import re
 import signal
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from http import HTTPStatus
 from pathlib import Path
 from typing import Any
@@ -46,6 +45,12 @@ from chandlery.central_baseline.servers.environment import (
     ETCD_LOGIN_VARIABLES,
     SERVER_VARIABLES,
     exported,
+)
+from chandlery.central_baseline.servers.etcd import Member
+from chandlery.central_baseline.servers.etcd_identity import (
+    CERTIFICATE_FILE,
+    KEY_FILE,
+    derive_identity_files,
 )
 from chandlery.central_baseline.servers.lost_data import (
     mark_if_shop_has_run,
@@ -117,14 +122,9 @@ class DatabaseNodeConfig:
     host: str
     postgres_port: int
     rest_port: int
-    raft_port: int
     # IP address to listen on. An empty string means the address in the `host` field,
     # which other nodes use to connect to this node.
     listen_host: str = ""
-
-    @property
-    def raft_address(self) -> str:
-        return f"{self.host}:{self.raft_port}"
 
     @property
     def bind_host(self) -> str:
@@ -142,11 +142,10 @@ class PatroniClusterConfig:
     nodes: Sequence[DatabaseNodeConfig]
     secrets: DeploymentSecrets
     database_sizing: DatabaseServerSizing
-    # Without etcd hosts, the nodes use Patroni's built-in Raft.
-    etcd_hosts: tuple[str, ...] = ()
-    # Password that encrypts Patroni's Raft traffic. If it is empty, the replication
-    # password is used.
-    raft_password: str = field(default="", repr=False)
+    # The members of the shop's own etcd, or else the HOST:PORT of the user's.
+    etcd_members: tuple[Member, ...] = ()
+    external_etcd_hosts: tuple[str, ...] = ()
+    is_on_one_machine: bool = True
     allowed_client_cidr: str = (
         # Clients may connect from these addresses (in pg_hba.conf syntax).
         "127.0.0.0/8"
@@ -164,9 +163,10 @@ class PatroniClusterConfig:
         )
 
     @property
-    def is_on_one_machine(self) -> bool:
-        """Whether all nodes keep their data on this machine."""
-        return not self.raft_password
+    def etcd_identity_files(self) -> dict[str, str]:
+        """The files that open the shop's own etcd, if it has one."""
+        hosts = [member.host for member in self.etcd_members]
+        return derive_identity_files(self.secrets.superuser, hosts) if hosts else {}
 
     @property
     def data_folders(self) -> list[Path]:
@@ -273,11 +273,12 @@ class PatroniServer(ThirdPartyServer):
 
     def config_files(self) -> dict[str, str]:
         config = patroni_config(self._node_config, self._cluster_config)
-        return {"patroni.json": json.dumps(config, indent=2)}
+        identity = self._cluster_config.etcd_identity_files
+        return {"patroni.json": json.dumps(config, indent=2), **identity}
 
     def command(self) -> Command:
         hidden = exported(SERVER_VARIABLES)
-        if self._cluster_config.etcd_hosts:
+        if self._cluster_config.external_etcd_hosts:
             hidden -= exported(ETCD_LOGIN_VARIABLES)
         return Command(
             (*PATRONI_COMMAND, str(self.state_dir / "patroni.json")),
@@ -372,10 +373,14 @@ def _postgres_parameters(cluster: PatroniClusterConfig) -> dict[str, Any]:
 
 
 def patroni_config(
-    place: DatabaseNodeConfig, cluster: PatroniClusterConfig, bin_dir: str | None = None
+    place: DatabaseNodeConfig,
+    cluster: PatroniClusterConfig,
+    bin_dir: str | None = None,
+    identity_dir: Path | None = None,
 ) -> dict[str, Any]:
     """Return one node's Patroni configuration. It is saved as JSON, which is valid
-    YAML. Without `bin_dir`, PostgreSQL is found or installed on this machine.
+    YAML. Without `bin_dir`, PostgreSQL is found or installed on this machine. Without
+    `identity_dir`, the certificate for etcd is in the node's directory.
     """
     if bin_dir is None:
         bin_dir = str(find_executable(POSTGRES, cluster.data_folders).resolve().parent)
@@ -395,7 +400,12 @@ def patroni_config(
                 "password": secrets.admin_token,
             },
         },
-        **_dcs_config(place, cluster),
+        "etcd3": _etcd_config(place, cluster, identity_dir or place.state_dir),
+        # Patroni ignores this section.
+        "chandlery": {
+            "node_count": len(cluster.nodes),
+            "has_own_etcd": bool(cluster.etcd_members),
+        },
         # Patroni sets Linux's watchdog device to reboot the machine 5 s before the
         # lease expires. A short lease leaves too little time for that.
         **({"watchdog": {"mode": "off"}} if has_short_lease else {}),
@@ -444,23 +454,23 @@ def _initdb_options(cluster: PatroniClusterConfig) -> list[str | dict[str, str]]
     ]
 
 
-def _dcs_config(
-    local_node: DatabaseNodeConfig, cluster: PatroniClusterConfig
+def _etcd_config(
+    node: DatabaseNodeConfig, cluster: PatroniClusterConfig, identity_dir: Path
 ) -> dict[str, Any]:
-    if cluster.etcd_hosts:
-        return {"etcd3": {"hosts": list(cluster.etcd_hosts)}}
-    partners = [
-        node.raft_address for node in cluster.nodes if node.name != local_node.name
-    ]
-    raft: dict[str, Any] = {
-        "self_addr": local_node.raft_address,
-        "partner_addrs": partners,
-        "data_dir": str(local_node.state_dir / "raft"),
-        # Without `bind_addr`, the port would listen on all addresses.
-        "bind_addr": f"{local_node.bind_host}:{local_node.raft_port}",
-        "password": cluster.raft_password or cluster.secrets.replication,
+    if not cluster.etcd_members:
+        return {"hosts": list(cluster.external_etcd_hosts)}
+    # A node that has a member uses no other, so it never waits for a failed machine.
+    local = [member for member in cluster.etcd_members if member.name == node.name]
+    return {
+        "hosts": [
+            f"{one.host}:{one.client_port}" for one in local or cluster.etcd_members
+        ],
+        "use_proxies": bool(local),
+        "protocol": "https",
+        "cacert": str(identity_dir / CERTIFICATE_FILE),
+        "cert": str(identity_dir / CERTIFICATE_FILE),
+        "key": str(identity_dir / KEY_FILE),
     }
-    return {"raft": raft}
 
 
 def patroni_dynamic_config(cluster: PatroniClusterConfig) -> Mapping[str, Any]:

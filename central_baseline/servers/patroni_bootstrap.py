@@ -2,8 +2,9 @@
 
 Patroni runs initdb if a node has no data and the lease store knows no cluster. The
 lease store may be lost with the same disks as the data, so the node's own marker (see
-`lost_data`) must agree. Conversely, Patroni waits forever and in silence if only the
-lease store has survived. The node then says what to do.
+`lost_data`) must agree, and all other nodes must have reported that they are empty too.
+Conversely, Patroni waits forever and in silence if only the lease store has survived.
+The node then says what to do.
 
 Source: patroni/ha.py (bootstrap).
 """
@@ -29,7 +30,8 @@ CYCLES_BETWEEN_REPORTS = 30
 class BootstrapGuard:
     """Decides whether a node without data may create a cluster."""
 
-    def __init__(self, data_dir: Path) -> None:
+    def __init__(self, data_dir: Path, node_count: int) -> None:
+        self._node_count = node_count
         self._data_dir = data_dir
         self._folder = data_dir.parent
         # The file counts only at a start, after which the shop's schema is installed.
@@ -53,9 +55,13 @@ class BootstrapGuard:
         """Run Patroni's `Ha.bootstrap`, unless that could replace lost data."""
         cluster = ha.cluster
         is_replacement = cluster.initialize or has_had_data(self._folder)
-        if not (cluster.is_unlocked() and is_replacement):
+        if not cluster.is_unlocked():
             self._cycles_without_primary = 0
             return original(ha)
+        if not is_replacement:
+            if self._are_all_others_empty(ha):
+                return original(ha)
+            return "waiting for the other nodes to report whether they have data"
         others_have_data = any(
             member.lsn
             for member in cluster.members
@@ -70,6 +76,14 @@ class BootstrapGuard:
             ha.dcs.delete_cluster()
             return "removing the lost cluster from the lease store"
         return original(ha)
+
+    def _are_all_others_empty(self, ha: Any) -> bool:
+        roles = [
+            member.data.get("role")
+            for member in ha.dcs.get_cluster().members
+            if member.name != ha.state_handler.name
+        ]
+        return roles.count("uninitialized") >= self._node_count - 1
 
     def _report_lost_data(self) -> None:
         self._cycles_without_primary += 1

@@ -47,6 +47,10 @@ from chandlery.central_baseline.servers.disk_stall import (
     WalSample,
 )
 from chandlery.central_baseline.servers.patroni_bootstrap import BootstrapGuard
+from chandlery.central_baseline.servers.patroni_election import (
+    EmptyStoreGuard,
+    patch_elections,
+)
 from chandlery.central_baseline.servers.patroni_patches import (
     PATRONI_MIN_TTL_S,
     apply_patches,
@@ -222,7 +226,7 @@ def replace_primary_on_stall(ha: Any, timeout_s: float) -> None:
 def check_failsafe_topology(ha: Any) -> bool:
     """Return whether the primary may continue although it cannot renew its lease.
 
-    A frozen disk also stops Patroni's Raft journal. Each failsafe call would then make
+    A frozen disk also stops the node's etcd member. Each failsafe call would then make
     the standbys wait for another whole lease, so a stalled primary steps down instead.
     It does so only if they can write, because slow storage that all nodes share also
     stalls etcd. A standby that is unreachable makes the failsafe call fail anyway.
@@ -268,13 +272,17 @@ def main(path: Path) -> None:
         ):
             threading.Thread(target=watch, daemon=True).start()
 
-    guard = BootstrapGuard(Path(server["data_dir"]))
+    data_dir, node_count = Path(server["data_dir"]), config["chandlery"]["node_count"]
+    guard = BootstrapGuard(data_dir, node_count)
+    store_guard = EmptyStoreGuard(data_dir.parent, node_count)
 
     def run_guarded_cycle(ha: Any) -> str:
         guard.record_data_once_present()
+        store_guard.use_up_permission(ha)
         return run_cycle(ha)
 
     apply_patches(lease_s)
+    patch_elections(store_guard)
     Ha.__init__ = init_with_watchdog
     Ha.run_cycle = run_guarded_cycle
     Ha.bootstrap = lambda ha: guard.bootstrap(ha, _ORIGINAL_BOOTSTRAP)

@@ -14,7 +14,7 @@ from pathlib import Path
 from chandlery.common.documents import read_json
 
 PLACEMENT_ENV_VAR = "CHANDLERY_PLACEMENT"
-PORTS_PER_COMPONENT = 3
+PORTS_PER_COMPONENT = 4
 SHOP_ACCESS_KEY_HEADER = "X-Access-Key"
 """The request header that carries the password of a shop that is spread over hosts."""
 

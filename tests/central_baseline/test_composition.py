@@ -182,7 +182,7 @@ def test_failure_detection_time_sets_the_patroni_ttl_and_replication_timeouts(
     tmp_path: Path,
 ) -> None:
     found = derive_detection_timeouts(RUNGS["replicated"], 25.5)
-    node = DatabaseNodeConfig("db1", tmp_path, tmp_path / "log", "127.0.0.1", 1, 2, 3)
+    node = DatabaseNodeConfig("db1", tmp_path, tmp_path / "log", "127.0.0.1", 1, 2)
     cluster = PatroniClusterConfig(
         [node],
         DeploymentSecrets(*"abcdef"),
@@ -209,15 +209,7 @@ def test_failure_detection_time_sets_the_patroni_ttl_and_replication_timeouts(
         6.375,
     ]
     assert plan.admin_config["leader_lease_s"] == 25
-    assert plan.admin_config["dcs"] == "raft"
-
-
-def test_raft_ports_are_bound_to_loopback_and_have_a_password(tmp_path: Path) -> None:
-    secrets = DeploymentSecrets.generate()
-    node = DatabaseNodeConfig("db1", tmp_path, tmp_path / "log", "127.0.0.1", 1, 2, 3)
-    cluster = PatroniClusterConfig([node], secrets, RUNGS["replicated"].database_sizing)
-    raft = patroni_config(node, cluster)["raft"]
-    assert (raft["bind_addr"], raft["password"]) == ("127.0.0.1:3", secrets.replication)
+    assert plan.admin_config["dcs"] == "own"
 
 
 def test_settings_file_from_an_older_release_still_loads(tmp_path: Path) -> None:

@@ -143,7 +143,7 @@ def test_invalid_stored_ports_are_refused_with_their_key(tmp_path, ports):
 
 
 def test_local_shop_remembers_that_it_uses_etcd(tmp_path):
-    assert DirectoryLayout(tmp_path).stored_dcs() == "raft"
+    assert DirectoryLayout(tmp_path).stored_dcs() == "own"
     (tmp_path / "db1").mkdir()
     (tmp_path / "db1/patroni.json").write_text('{"etcd3": {}}')
     assert DirectoryLayout(tmp_path).stored_dcs() == "etcd3"

@@ -1,4 +1,4 @@
-"""Tests that the `redundant` topology, on a real etcd, keeps selling after losing a
+"""Tests that the `redundant` topology, on a user's etcd, keeps selling after losing a
 balancer, an etcd member or its primary.
 """
 
@@ -15,19 +15,12 @@ import pytest
 from chandlery.central_baseline import daemon
 from chandlery.central_baseline.composition.databases import ETCD_HOSTS_ENV_VAR
 from chandlery.central_baseline.config import DeploymentSettings
-from chandlery.central_baseline.manifests.blueprint import (
-    ETCD_CLIENT_PORT,
-    ETCD_MEMBER_NAMES,
-    ETCD_PEER_PORT,
-    STATE_DIR,
-    WILDCARD_HOST,
-    etcd_deployment_unit,
-)
 from chandlery.central_baseline.manifests.container import (
     run_health_check,
     update_patroni_settings,
 )
 from chandlery.central_baseline.operations import deployment_status
+from chandlery.central_baseline.servers.binaries import ETCD, find_executable
 from chandlery.central_baseline.servers.haproxy import HaproxyRuntimeClient
 from chandlery.central_baseline.servers.patroni import LEADER_LEASE_S
 from chandlery.common.ports import LOOPBACK_HOST, find_free_ports
@@ -41,36 +34,35 @@ from tests.central_baseline.test_replicated import (
     until_primary_is_not,
 )
 from tests.central_baseline.users_server import wait_for
-from tests.programs import judge
 
-pytestmark = [pytest.mark.system, pytest.mark.needs("etcd")]
+pytestmark = pytest.mark.system
 Etcd = dict[int, subprocess.Popen]  # member processes by client port
 
 
 @pytest.fixture(scope="module")
 def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Etcd]:
-    """Run three etcd members with the manifests' commands and local addresses."""
-    pytest.importorskip("etcd", reason="Patroni's client for etcd is not installed")
-    program, folder = judge("etcd"), tmp_path_factory.mktemp("etcd")
-    ports = iter(find_free_ports(6))
-    local = {
-        f"{name}:{port}": next(ports)
-        for name in ETCD_MEMBER_NAMES
-        for port in (ETCD_CLIENT_PORT, ETCD_PEER_PORT)
-    }
+    """Run three etcd members."""
+    program, folder = find_executable(ETCD), tmp_path_factory.mktemp("etcd")
+    origin = f"http://{LOOPBACK_HOST}"
+    peers = {port: f"{origin}:{find_free_ports(1)[0]}" for port in find_free_ports(3)}
+    cluster = ",".join(f"{port}={url}" for port, url in peers.items())
     members: Etcd = {}
     with ExitStack() as stack, (folder / "log").open("ab") as log:
-        for name in ETCD_MEMBER_NAMES:
-            text = " ".join(etcd_deployment_unit(name).containers[0].command[1:])
-            text = text.replace(WILDCARD_HOST, name).replace(STATE_DIR, name)
-            for address, port in local.items():
-                text = text.replace(address, f"{LOOPBACK_HOST}:{port}")
+        for port, peer_url in peers.items():
+            options = [
+                f"--name={port}",
+                f"--listen-client-urls={origin}:{port}",
+                f"--advertise-client-urls={origin}:{port}",
+                f"--listen-peer-urls={peer_url}",
+                f"--initial-advertise-peer-urls={peer_url}",
+                f"--initial-cluster={cluster}",
+            ]
             process = subprocess.Popen(
-                [program, *text.split()], cwd=folder, stdout=log, stderr=log
+                [program, *options], cwd=folder, stdout=log, stderr=log
             )
             stack.callback(process.wait)
             stack.callback(process.kill)
-            members[local[f"{name}:{ETCD_CLIENT_PORT}"]] = process
+            members[port] = process
         wait_for(
             lambda: all(
                 run_health_check("http", LOOPBACK_HOST, port, "/health")
@@ -200,7 +192,7 @@ async def test_a_standby_takes_over_through_etcd_with_one_member_down(
     client: Client, etcd: Etcd
 ) -> None:
     rung = client.rung
-    assert not (rung.folder / "db1/raft").exists()
+    assert not (rung.folder / "db1/lease-store").exists()
     async with Shoppers(client, await client.provision(6)) as shoppers:
         await shoppers.until_acknowledged(20)
         next(iter(etcd.values())).kill()

@@ -10,11 +10,15 @@ from urllib.request import ProxyHandler, Request, build_opener
 
 import pytest
 
-from chandlery.central_baseline.manifests.blueprint import PATRONI_API_PORT, WEB_PORT
+from chandlery.central_baseline.manifests.blueprint import (
+    ETCD_MEMBER_NAMES,
+    PATRONI_API_PORT,
+    WEB_PORT,
+)
 from chandlery.central_baseline.manifests.writing import READABLE
 from chandlery.common.timing import wait_until
 from tests.central_baseline.client import ANSWER_TIMEOUT_S, DESIGN, fresh_reference
-from tests.deployment.compose import WAIT_S, ComposeProject
+from tests.deployment.compose import WAIT_S, ComposeProject, docker
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1_200, func_only=True)]
 
@@ -159,6 +163,36 @@ def test_redundant_keeps_orders_through_failover_restart_and_reconfiguration(
     assert after["etcd1"]["Id"] == before["etcd1"]["Id"]
     assert after["db4"]["State"]["Health"]["Status"] == "healthy"
     assert "app3" in before.keys() - after.keys()
+    customer.order_everywhere()
+    customer.find_every_order()
+
+
+def test_replicated_keeps_orders_when_its_lease_store_is_lost(
+    project: ComposeProject,
+) -> None:
+    project.generate("central", "manifests", "replicated")
+    project.up()
+    customer = Customer(project, "balancer")
+    customer.order_everywhere()
+
+    def delete_volumes(*services: str) -> None:
+        containers = project.containers()
+        mounts = [mount for name in services for mount in containers[name]["Mounts"]]
+        project.compose("rm", "--stop", "--force", *services)
+        docker(
+            "volume", "rm", *(one["Name"] for one in mounts if one["Type"] == "volume")
+        )
+
+    # The other members admit a replacement.
+    delete_volumes("etcd2")
+    project.up()
+
+    # db1 misses an order, and then no store remembers that.
+    project.compose("stop", "db1")
+    customer.order_everywhere()
+    project.compose("stop", *DATABASES)
+    delete_volumes(*ETCD_MEMBER_NAMES)
+    project.up()
     customer.order_everywhere()
     customer.find_every_order()
 

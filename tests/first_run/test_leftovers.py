@@ -169,7 +169,12 @@ def test_shop_directory_is_claimed_after_a_crash_at_any_write(tmp_path):
     ],
 )
 def test_cluster_is_reset_only_if_it_was_never_used(tmp_path, evidence, is_reset):
-    files = ("db1/data/PG_VERSION", "db2/data/PG_VERSION", "db1/raft/journal", evidence)
+    files = (
+        "db1/data/PG_VERSION",
+        "db2/data/PG_VERSION",
+        "db1/lease-store/member",
+        evidence,
+    )
     write(tmp_path, *files)
     reset_unfinished_databases(DirectoryLayout(tmp_path), None)
     place = tmp_path / "interrupted/1" if is_reset else tmp_path

@@ -27,8 +27,6 @@ def write(rung: str, form: str, folder: Path) -> Path:
             site: ADDRESSES[site] for site in docker_compose_ip_by_region(options)
         }
         options = replace(options, public_ip_by_region=needed)
-    # One topology uses etcd, so that every check also covers the etcd members.
-    options = replace(options, includes_etcd=rung == "multi-region")
     write_manifests(options, form, folder)
     return folder
 

@@ -13,6 +13,7 @@ import yaml
 from chandlery.central_baseline.composition.compose import build_deployment_plan
 from chandlery.central_baseline.config import DeploymentSettings, DirectoryLayout
 from chandlery.central_baseline.manifests.blueprint import ETCD_MEMBER_NAMES
+from chandlery.central_baseline.rungs import RUNGS
 from tests.programs import judged
 
 Manifests = tuple[str, Path]
@@ -33,7 +34,7 @@ def components(rung: str, folder: Path) -> dict[str, str]:
     layout = DirectoryLayout(folder)
     layout.claim_for_topology(rung)
     plan = build_deployment_plan(DeploymentSettings(rung, folder), layout)
-    etcd = dict.fromkeys(ETCD_MEMBER_NAMES if rung == "multi-region" else (), "etcd")
+    etcd = dict.fromkeys(ETCD_MEMBER_NAMES if RUNGS[rung].replica_count else (), "etcd")
     return {c.name: c.role for stage in plan.startup_stages for c in stage} | etcd
 
 
@@ -232,4 +233,4 @@ def test_referenced_files_exist_and_passwords_appear_only_in_secrets(
 
 def passwords_of(folder: Path) -> list[str]:
     known = yaml.safe_load((folder / "secrets.json").read_text())
-    return [*known["rung"].values(), known["raft"], known["cache"]]
+    return [*known["rung"].values(), known["cache"]]

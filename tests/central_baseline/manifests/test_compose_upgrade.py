@@ -18,15 +18,19 @@ case "$*" in
     "compose ps "*) ls running ;;
     *" db1 "*/primary) ;;
     */primary) exit 1 ;;
-    *" cat "*) cat "running/$4/patroni-patroni.json" ;;
+    *" cat "*) cat "running/$4/"*"-${last##*/}" ;;
+    "compose stop "*) shift 2; echo stop >>replaced; cd running && rm -r "$@" ;;
     "compose exec "*) ! grep -qx "$4" unready ;;
     *" --wait") echo others >>replaced ;;
-    *" db"?)
-        case "$*" in *--force-recreate*) rm -r "running/$last" ;; esac
-        if [ ! -d "running/$last" ]; then
-            cp -r "secrets/$last" running
-            echo "$last" >>replaced
-        fi ;;
+    "compose up "*)
+        for name; do
+            [ -d "config/$name" ] || continue
+            case "$*" in *--force-recreate*) rm -rf "running/$name" ;; esac
+            if [ ! -d "running/$name" ]; then
+                cp -r "secrets/$name" "config/$name" running
+                echo "$name" >>replaced
+            fi
+        done ;;
 esac
 """
 
@@ -64,8 +68,9 @@ def test_upgrade_script_replaces_outdated_databases_in_turn_and_the_primary_last
         (tmp_path / name).chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
     # db1 to db3 run with an older configuration, and db4 is new.
-    for name in ("db1", "db2", "db3"):
+    for name in ("db1", "db2", "db3", "etcd1", "etcd2", "etcd3"):
         running = shutil.copytree(folder / "secrets" / name, folder / "running" / name)
+        shutil.copytree(folder / "config" / name, running, dirs_exist_ok=True)
         (running / "patroni-patroni.json").write_text("{}")
 
     def upgrade(unready: str) -> tuple[int, list[str]]:
@@ -78,3 +83,7 @@ def test_upgrade_script_replaces_outdated_databases_in_turn_and_the_primary_last
     assert upgrade("db2") == (1, ["db2"])
     assert upgrade("") == (0, ["db3", "db1", "others"])
     assert upgrade("") == (0, ["others"])
+
+    (folder / "running/db2/patroni-lease-store-id").unlink()
+    members = ["db1", "db2", "db3", "db4", "etcd1", "etcd2", "etcd3"]
+    assert upgrade("") == (0, ["stop", *members, "others"])

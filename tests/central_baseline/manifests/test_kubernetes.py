@@ -346,11 +346,12 @@ def test_kubernetes_does_not_restart_database_pods_automatically_on_update(
 
 FAKE_KUBECTL = """#!/bin/sh
 case "$*" in
+    *" get pods "*) if [ -f other-store ]; then cat other-store; fi ;;
     *" exec db1-0 "*) ;;
     *" exec "*) exit 1 ;;
     *updateRevision*) echo new ;;
     *revision-hash*) if grep -q "$4" deleted; then echo new; else echo old; fi ;;
-    *" delete "*) echo "$4" >>deleted ;;
+    *" delete "*) shift 3; echo "$*" >>deleted ;;
     *condition=Ready*) ! grep -q "$5" unready ;;
 esac
 """
@@ -372,7 +373,15 @@ def test_upgrade_script_restarts_the_primary_database_pod_last(
 
     assert upgrade("pod/db3-0") == (1, [])
     assert upgrade("pod/db2-0") == (1, ["pod/db2-0"])
-    assert upgrade("") == (0, ["pod/db2-0", "pod/db3-0", "pod/db1-0"])
+    names = ("db2", "db3", "etcd1", "etcd2", "etcd3", "db1")
+    pods = [f"pod/{name}-0" for name in names]
+    assert upgrade("") == (0, pods)
+
+    # Pods with another lease store are deleted by one command.
+    (folder / "other-store").write_text("\n".join(pods))
+    (folder / "deleted").write_text("")
+    assert upgrade("")[0] == 0
+    assert (folder / "deleted").read_text().splitlines() == [" ".join(pods)]
 
 
 def test_passwords_appear_only_in_the_private_secrets_manifest(

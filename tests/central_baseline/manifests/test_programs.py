@@ -89,14 +89,14 @@ def test_patroni_accepts_its_generated_configuration(
     assert settings["postgresql"]["bin_dir"] == "/opt/chandlery/postgres"
     settings["postgresql"]["bin_dir"] = str(tmp_path / "opt" / "postgres")
     settings["postgresql"]["data_dir"] = str(tmp_path / "data")
-    settings["raft"]["data_dir"] = str(tmp_path)
     # Other machines' names do not resolve here, so use unused loopback addresses.
     text = json.dumps(settings)
     for number in (1, 2, 3):
         text = text.replace(f"db{number}:", f"127.0.0.{number + 1}:")
+        text = text.replace(f'"etcd{number}:', f'"127.0.0.{number + 4}:')
     (tmp_path / "patroni.json").write_text(text)
     seen = run(
-        *(sys.executable, "-m", "chandlery.central_baseline.servers.patroni_patches"),
+        *(sys.executable, "-m", "patroni"),
         *("--validate-config", "--ignore-listen-port", tmp_path / "patroni.json"),
     )
     said = (seen.stdout + seen.stderr).splitlines()

@@ -24,7 +24,7 @@ def forwarding_settings(config: str) -> set[str]:
 
 
 def assert_proxies_match_the_local_one(rung: str, texts: list[str]) -> None:
-    node = DatabaseNodeConfig("db1", Path(), Path(), "127.0.0.1", 1, 2, 3)
+    node = DatabaseNodeConfig("db1", Path(), Path(), "127.0.0.1", 1, 2)
     local = forwarding_settings(database_proxy_config((4, 5), [node]))
     assert {"option abortonclose", "tcp-ut 20000ms"} <= local
     configs = [text for text in texts if SECTION in text]

@@ -4,6 +4,7 @@ import json
 from dataclasses import replace
 
 import pytest
+import yaml
 
 from chandlery.central_baseline.errors import StorageError, UnsafeOperationError
 from chandlery.central_baseline.generated import RECORD_FILE
@@ -22,14 +23,13 @@ def test_new_database_cluster_uses_etcd(tmp_path, form, earlier):
     if earlier:
         write_manifests(build_manifest_options(earlier), form, tmp_path)
     write_manifests(REDUNDANT, form, tmp_path)
-    assert "--name=etcd3" in texts(tmp_path)[f"{form}.yaml"]
+    assert "etcd3-etcd" in texts(tmp_path)[f"{form}.yaml"]
 
 
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize(
     "store",
     [
-        {"includes_etcd": False},
         {"includes_etcd": True},
         {"etcd_hosts": ("etcd.example:2379",)},
         {"etcd_hosts": ("etcd1:2379", "etcd2:2379", "etcd3:2379")},
@@ -41,6 +41,33 @@ def test_existing_deployment_keeps_its_store(tmp_path, form, store):
     (tmp_path / RECORD_FILE).unlink()
     write_manifests(REDUNDANT, form, tmp_path)
     assert texts(tmp_path) == before
+
+
+def test_deployment_on_patronis_raft_store_gets_etcd_and_keeps_its_volumes(tmp_path):
+    write_manifests(REDUNDANT, "compose", tmp_path)
+    before = texts(tmp_path)
+    (tmp_path / RECORD_FILE).unlink()
+    config = {"scope": "shop", "raft": {"self_addr": "db1:2222"}}
+    (tmp_path / "secrets/db1/patroni-patroni.json").write_text(json.dumps(config))
+    write_manifests(REDUNDANT, "compose", tmp_path)
+    assert before.items() <= texts(tmp_path).items()
+
+
+@pytest.mark.parametrize(
+    ("options", "address"),
+    [
+        ({}, "127.0.0.1"),
+        ({"benchmark_target_hosts": ("localhost",)}, "127.0.0.1"),
+        ({"benchmark_target_hosts": ("shop.example",)}, None),
+        ({"public_ip_by_region": {"eu": "203.0.113.1", "us": "203.0.113.2"}}, None),
+    ],
+)
+def test_compose_publishes_beyond_loopback_only_on_request(tmp_path, options, address):
+    regions = build_manifest_options("multi-region")
+    write_manifests(replace(regions, **options), "compose", tmp_path)
+    services = yaml.safe_load(texts(tmp_path)["compose.yaml"])["services"].values()
+    ports = [port for service in services for port in service.get("ports", ())]
+    assert {port.get("host_ip") for port in ports} == {address}
 
 
 def test_unknown_store_must_be_named(tmp_path):

@@ -138,7 +138,7 @@ def test_manifests_connect_app_servers_to_an_existing_database(tmp_path: Path) -
     }
 
 
-def test_with_external_etcd_database_egress_allows_etcd_but_not_the_raft_port(
+def test_with_external_etcd_database_egress_allows_etcd(
     tmp_path: Path,
 ) -> None:
     options = replace(
@@ -154,7 +154,6 @@ def test_with_external_etcd_database_egress_allows_etcd_but_not_the_raft_port(
     )
     ports = [p["port"] for rule in policy["spec"]["egress"] for p in rule["ports"]]
     assert 2379 in ports
-    assert 2222 not in ports
     with pytest.raises(UsageError, match="HOST:PORT"):
         parse_etcd_hosts(["etcd"])
 
@@ -223,5 +222,4 @@ def test_no_region_holds_a_cluster_majority_or_all_servers_of_a_role(
     assert "app1:8080 backup" in found["config/balancer2/haproxy-haproxy.cfg"]
     patroni = json.loads(found["secrets/db1/patroni-patroni.json"])
     assert patroni["etcd3"]["hosts"] == ["etcd1:2379", "etcd2:2379", "etcd3:2379"]
-    assert "raft" not in patroni
     assert "/usr/local/bin/etcd" in found["Dockerfile"]

@@ -28,9 +28,7 @@ from chandlery.central_baseline.servers.builds import Build, Package
 pytest.importorskip("rattler")
 pytestmark = pytest.mark.slow
 
-WICK = ServerProgram(
-    "wick", "WICK_BIN", "no_wheel", "", (1,), conda_specs=("wick 2.*", "wick 1.*")
-)
+WICK = ServerProgram("wick", "WICK_BIN", (1,), conda_specs=("wick 2.*", "wick 1.*"))
 
 
 def publish(folder, version):

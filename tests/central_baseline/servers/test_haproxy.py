@@ -63,7 +63,7 @@ def test_database_proxy_config_is_valid_for_any_check_timing(
     tmp_path: Path, checks: HealthCheckTiming
 ) -> None:
     node = DatabaseNodeConfig(
-        "db1", tmp_path, tmp_path / "log", "127.0.0.1", 9001, 9002, 9003
+        "db1", tmp_path, tmp_path / "log", "127.0.0.1", 9001, 9002
     )
     text = database_proxy_config((8081, 8082), [node], checks)
     check(text, tmp_path)

@@ -45,9 +45,9 @@ def is_refused(folder) -> bool:
         ("descriptor.json database/data/PG_VERSION", False),
         ("descriptor.json database/start-empty", False),
         ("database/has-data", False),
-        ("descriptor.json db1/raft/journal db2/raft/journal", True),
-        ("descriptor.json db1/raft/journal db2/data/PG_VERSION", False),
-        ("descriptor.json db1/raft/journal db2/start-empty", False),
+        ("descriptor.json db1/lease-store/member db2/lease-store/member", True),
+        ("descriptor.json db1/lease-store/member db2/data/PG_VERSION", False),
+        ("descriptor.json db1/lease-store/member db2/start-empty", False),
     ],
 )
 def test_shop_is_refused_only_if_it_has_run_and_no_copy_is_left(
@@ -72,17 +72,27 @@ def test_new_shop_accepts_empty_volumes_but_no_foreign_files(tmp_path):
         DirectoryLayout(tmp_path / "used").claim_for_topology("single")
 
 
-def decide(guard, has_primary=False, known_cluster=None, other_lsn=None) -> list[str]:
+def decide(
+    guard,
+    has_primary=False,
+    known_cluster=None,
+    other_lsn=None,
+    other_role="uninitialized",
+) -> list[str]:
     """Return what a node without data does in one cycle."""
     actions = []
+    cluster = SimpleNamespace(
+        is_unlocked=lambda: not has_primary,
+        initialize=known_cluster,
+        members=[SimpleNamespace(name="db2", lsn=other_lsn, data={"role": other_role})],
+    )
     ha = SimpleNamespace(
-        cluster=SimpleNamespace(
-            is_unlocked=lambda: not has_primary,
-            initialize=known_cluster,
-            members=[SimpleNamespace(name="db2", lsn=other_lsn)],
-        ),
+        cluster=cluster,
         state_handler=SimpleNamespace(name="db1"),
-        dcs=SimpleNamespace(delete_cluster=lambda: actions.append("forget cluster")),
+        dcs=SimpleNamespace(
+            get_cluster=lambda: cluster,
+            delete_cluster=lambda: actions.append("forget cluster"),
+        ),
     )
     guard.bootstrap(ha, lambda _: actions.append("bootstrap"))
     return actions
@@ -92,6 +102,7 @@ def decide(guard, has_primary=False, known_cluster=None, other_lsn=None) -> list
     ("files", "cluster", "actions"),
     [
         ((), {}, ["bootstrap"]),
+        ((), {"other_role": "replica"}, []),
         ((HAS_DATA_MARKER,), {}, []),
         ((HAS_DATA_MARKER,), {"has_primary": True}, ["bootstrap"]),
         ((), {"known_cluster": "7"}, []),
@@ -104,12 +115,16 @@ def test_patroni_creates_a_cluster_only_if_new_or_on_request(
     tmp_path, files, cluster, actions
 ):
     create(tmp_path, *files)
-    assert decide(BootstrapGuard(tmp_path / "data"), **cluster) == actions
+    assert decide(BootstrapGuard(tmp_path / "data", 2), **cluster) == actions
+
+
+def test_new_node_creates_no_cluster_while_another_has_not_reported(tmp_path):
+    assert decide(BootstrapGuard(tmp_path / "data", 3)) == []
 
 
 def test_node_that_gets_data_is_protected_again_and_says_why_it_waits(tmp_path, caplog):
     create(tmp_path, START_EMPTY_FILE, "data/PG_VERSION", "data/base/5/1259")
-    guard = BootstrapGuard(tmp_path / "data")
+    guard = BootstrapGuard(tmp_path / "data", 2)
     guard.record_data_once_present()
     assert (tmp_path / START_EMPTY_FILE).exists()
     create(tmp_path, "data/base/16388/1259")

@@ -12,20 +12,19 @@ from types import SimpleNamespace
 import pytest
 from patroni.dcs import Member
 
-from chandlery.central_baseline.servers import patroni_patches
+from chandlery.central_baseline.servers import patroni_election, patroni_patches
 
 MemberStatus = sys.modules[patroni_patches.Ha.__module__]._MemberStatus
 SEEN = """
 import signal
 from chandlery.central_baseline.servers.patroni_patches import (
     on_sigquit, apply_patches, set_synchronous_standbys, run_pg_rewind,
-    shutdown_without_failover, fetch_node_statuses
+    shutdown_without_failover
 )
 apply_patches()
 from patroni.ha import Ha
 from patroni.postgresql.rewind import Rewind
 from patroni.postgresql.sync import SyncHandler
-print(Ha.fetch_nodes_statuses is fetch_node_statuses)
 print(Rewind.pg_rewind is run_pg_rewind)
 print(SyncHandler.set_synchronous_standby_names is set_synchronous_standbys)
 print(Ha.shutdown is not shutdown_without_failover)  # until the cluster ends
@@ -42,7 +41,7 @@ def test_applying_patches_replaces_the_patroni_methods() -> None:
     seen = subprocess.run(
         [sys.executable, "-c", SEEN], capture_output=True, text=True, check=True
     )
-    assert seen.stdout.split() == ["True"] * 5
+    assert seen.stdout.split() == ["True"] * 4
 
 
 @pytest.mark.parametrize("ended", [True, False])
@@ -80,7 +79,9 @@ def test_newer_timeline_outranks_a_higher_wal_position(
     theirs: int, position: int, is_ahead: bool
 ) -> None:
     """The comparison is made by a standby on timeline 3 at position 1000."""
-    seen = patroni_patches.adjust_wal_position_for_timeline(status(theirs, position), 3)
+    seen = patroni_election.adjust_wal_position_for_timeline(
+        status(theirs, position), 3
+    )
     assert (seen.wal_position > 1000) == is_ahead
     assert seen.wal_position > 0, "it runs, and has a vote"
 
@@ -89,13 +90,13 @@ def test_failover_ranking_keeps_wal_position_of_primary_down_and_unknown_nodes()
     None
 ):
     down = status(2, 0)
-    assert patroni_patches.adjust_wal_position_for_timeline(down, 3) is down
+    assert patroni_election.adjust_wal_position_for_timeline(down, 3) is down
     leading = status(2, 0, in_recovery=False)
-    assert patroni_patches.adjust_wal_position_for_timeline(leading, 3) is leading
+    assert patroni_election.adjust_wal_position_for_timeline(leading, 3) is leading
     other = status(2, 70)
-    assert patroni_patches.adjust_wal_position_for_timeline(other, None) is other
+    assert patroni_election.adjust_wal_position_for_timeline(other, None) is other
     unknown = MemberStatus.unknown(other.member)
-    assert patroni_patches.adjust_wal_position_for_timeline(unknown, 3) is unknown
+    assert patroni_election.adjust_wal_position_for_timeline(unknown, 3) is unknown
 
 
 @pytest.mark.parametrize(
@@ -121,17 +122,17 @@ def test_only_standbys_discount_the_wal_position_of_peers_on_an_older_timeline(
 ) -> None:
     other = status(2, 70)
     monkeypatch.setattr(
-        patroni_patches, "_ORIGINAL_FETCH_STATUSES", lambda ha, members: [other]
+        patroni_election, "_ORIGINAL_FETCH_STATUSES", lambda ha, members: [other]
     )
     leads = SimpleNamespace(role="primary", get_replica_timeline=lambda: 3)
     follows = SimpleNamespace(role="replica", get_replica_timeline=lambda: 3)
-    assert patroni_patches.fetch_node_statuses(
+    assert patroni_election.fetch_node_statuses(
         SimpleNamespace(state_handler=leads), []
     ) == [other]
-    [seen] = patroni_patches.fetch_node_statuses(
+    [seen] = patroni_election.fetch_node_statuses(
         SimpleNamespace(state_handler=follows), []
     )
-    assert seen.wal_position == patroni_patches.MIN_WAL_POSITION
+    assert seen.wal_position == patroni_election.MIN_WAL_POSITION
 
 
 def test_patched_shutdown_stops_postgres_without_contacting_other_nodes() -> None:
@@ -174,7 +175,8 @@ NAP_AFTER_CLOCK_STEP = """
 import logging, time, types
 wall = [1e9]
 time.time = lambda: wall[0]
-from chandlery.central_baseline.servers.patroni_patches import apply_patches, program
+from chandlery.central_baseline.servers.patroni_patches import apply_patches
+from patroni import __main__ as program
 apply_patches()
 loop = types.SimpleNamespace(next_run=time.time(), loop_wait=600, watch=print)
 loop.dcs = loop.ha = loop

@@ -60,9 +60,7 @@ async def proxy(
 ) -> AsyncIterator[int]:
     port, own_health, checked = find_free_ports(3)
     if role == "database":
-        node = DatabaseNodeConfig(
-            "db1", folder, folder, LOOPBACK_HOST, behind, checked, 0
-        )
+        node = DatabaseNodeConfig("db1", folder, folder, LOOPBACK_HOST, behind, checked)
         text = database_proxy_config((port, own_health), [node], CHECKS)
     else:
         settings = BalancerSettings(LOOPBACK_HOST, port, folder, folder, CHECKS)
@@ -128,7 +126,7 @@ async def test_standby_port_avoids_starting_nodes_and_falls_back_to_the_primary(
     nodes = [DatabaseNode(role) for role in (b"primary", b"replica", b"starting")]
     port, health_port, standby_port, *node_ports = find_free_ports(6)
     configs = [
-        DatabaseNodeConfig(f"db{n}", tmp_path, tmp_path, LOOPBACK_HOST, n, n, 0)
+        DatabaseNodeConfig(f"db{n}", tmp_path, tmp_path, LOOPBACK_HOST, n, n)
         for n in node_ports
     ]
     text = database_proxy_config(

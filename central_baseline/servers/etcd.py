@@ -1,0 +1,309 @@
+"""Runs one member of the etcd cluster in which Patroni keeps its leader lease.
+
+A member without data has forgotten its votes, so it must not simply start. It asks the
+others first, and meanwhile tells them that it is empty:
+
+- If all members are empty, they found a new store. Patroni then elects the database
+  node with the newest data (see `patroni_election`).
+- If the store has seen this member run, the others remove it and add it as a new one.
+  That needs a majority of them.
+
+Source: etcd documentation, "Runtime reconfiguration"; etcdserver/api/etcdhttp/peer.go.
+"""
+
+import asyncio
+import shutil
+import signal
+import ssl
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+from aiohttp import web
+
+from chandlery.central_baseline.servers.binaries import ETCD, ThirdPartyServer
+from chandlery.central_baseline.servers.etcd_identity import CERTIFICATE_FILE, KEY_FILE
+from chandlery.common.processes.children import Command, ProcessStartError
+from chandlery.common.processes.component import CommandRunner
+
+STORE_FOLDER = "lease-store"
+START_TIMEOUT_S = 90.0
+"""A member is ready only once a majority of the members runs."""
+REQUEST_TIMEOUT_S = 3.0
+POLL_INTERVAL_S = 0.1
+ELECTION_TIMEOUT_MS = 500
+"""A new leader of etcd restarts every lease, so its election prolongs a failover."""
+MULTI_REGION_ELECTION_TIMEOUT_MS = 1000
+ENVIRONMENT = {
+    # A peer proves itself with the key. Its packets may come from another address than
+    # the one in the certificate, as a pod's do.
+    "ETCD_EXPERIMENTAL_PEER_SKIP_CLIENT_SAN_VERIFICATION": "true",
+    "NO_PROXY": "*",
+}
+REQUEST_ERRORS = (aiohttp.ClientError, TimeoutError)
+
+MemberRecord = dict[str, Any]
+"""What the store knows of a member. Only one that has run has `clientURLs`."""
+
+
+@dataclass(frozen=True)
+class Member:
+    """The name and the addresses of one member."""
+
+    name: str
+    host: str
+    client_port: int
+    peer_port: int
+
+    @property
+    def client_url(self) -> str:
+        return f"https://{self.host}:{self.client_port}"
+
+    @property
+    def peer_url(self) -> str:
+        return f"https://{self.host}:{self.peer_port}"
+
+    def find_in(self, records: list[MemberRecord]) -> MemberRecord | None:
+        return next((one for one in records if self.peer_url in one["peerURLs"]), None)
+
+    def has_run_in(self, records: list[MemberRecord]) -> bool:
+        return bool((self.find_in(records) or {}).get("clientURLs"))
+
+
+@dataclass(frozen=True)
+class MemberConfig:
+    """The settings of the member `own`, which is one of `members`."""
+
+    own: Member
+    members: tuple[Member, ...]
+    listen_host: str
+    data_dir: Path
+    identity_dir: Path
+    spans_regions: bool = False
+
+    @property
+    def others(self) -> list[Member]:
+        return [member for member in self.members if member != self.own]
+
+    def options(self) -> list[str]:
+        """Return etcd's options, except for those of `Membership.wait_for_place`."""
+        own = self.own
+        options = {
+            "name": own.name,
+            "data-dir": self.data_dir,
+            "listen-client-urls": f"https://{self.listen_host}:{own.client_port}",
+            "advertise-client-urls": own.client_url,
+            "listen-peer-urls": f"https://{self.listen_host}:{own.peer_port}",
+            "initial-advertise-peer-urls": own.peer_url,
+            "election-timeout": MULTI_REGION_ELECTION_TIMEOUT_MS
+            if self.spans_regions
+            else ELECTION_TIMEOUT_MS,
+            # A member that returns from a partition does not depose the leader.
+            "pre-vote": "true",
+            # The check refuses changes until all members have been connected for 5 s.
+            "strict-reconfig-check": "false",
+            # Patroni writes every second, which would fill the storage quota.
+            "auto-compaction-retention": "1h",
+            "logger": "zap",
+            "log-outputs": "stderr",
+            "log-level": "error",
+        }
+        for prefix in ("", "peer-"):
+            options |= {
+                f"{prefix}client-cert-auth": "true",
+                f"{prefix}trusted-ca-file": self.identity_dir / CERTIFICATE_FILE,
+                f"{prefix}cert-file": self.identity_dir / CERTIFICATE_FILE,
+                f"{prefix}key-file": self.identity_dir / KEY_FILE,
+            }
+        return [f"--{name}={value}" for name, value in options.items()]
+
+
+def has_member_data(data_dir: Path) -> bool:
+    """Return whether a member has a log. etcd creates that atomically."""
+    return any(data_dir.glob("member/wal/*.wal"))
+
+
+class _NotYet(Exception):
+    """The member must wait. The message says for what."""
+
+
+class Membership:
+    """Reads and changes the list of members, on behalf of one of them."""
+
+    def __init__(self, config: MemberConfig) -> None:
+        self._config = config
+        self._client_tls = self._tls_context(ssl.PROTOCOL_TLS_CLIENT)
+
+    def _tls_context(self, protocol: int) -> ssl.SSLContext:
+        folder = self._config.identity_dir
+        context = ssl.SSLContext(protocol)
+        context.verify_mode = ssl.CERT_REQUIRED
+        context.load_verify_locations(folder / CERTIFICATE_FILE)
+        context.load_cert_chain(folder / CERTIFICATE_FILE, folder / KEY_FILE)
+        return context
+
+    async def wait_for_place(self, timeout_s: float = START_TIMEOUT_S) -> list[str]:
+        """Return the options with which the member may start, once it may. Raises
+        ProcessStartError.
+        """
+        data_dir = self._config.data_dir
+        if has_member_data(data_dir):
+            return self._founding_options()  # etcd takes the members from its log.
+        if data_dir.exists():
+            await asyncio.to_thread(shutil.rmtree, data_dir)
+        deadline_s = time.monotonic() + timeout_s
+        async with self._saying_that_it_is_empty():
+            while True:
+                try:
+                    return await self._find_place()
+                except _NotYet as reason:
+                    if time.monotonic() > deadline_s:
+                        raise ProcessStartError(
+                            f"{self._config.own.name} has no copy of the lease store, "
+                            f"and {reason}. If most copies are lost, stop all members, "
+                            f"delete the directory {STORE_FOLDER} of each, and start "
+                            "them again; it holds no orders"
+                        ) from None
+                await asyncio.sleep(POLL_INTERVAL_S)
+
+    @asynccontextmanager
+    async def _saying_that_it_is_empty(self) -> AsyncIterator[None]:
+        async def answer(_: web.BaseRequest) -> web.Response:
+            return web.json_response(None)
+
+        config = self._config
+        runner = web.ServerRunner(web.Server(answer, access_log=None))
+        await runner.setup()
+        try:
+            tls = self._tls_context(ssl.PROTOCOL_TLS_SERVER)
+            port = config.own.peer_port
+            await web.TCPSite(runner, config.listen_host, port, ssl_context=tls).start()
+            yield
+        finally:
+            await runner.cleanup()
+
+    async def _find_place(self) -> list[str]:
+        own, others = self._config.own, self._config.others
+        answers = await asyncio.gather(*map(self._ask_for_members, others))
+        if all(answer is None for answer in answers):
+            return self._founding_options()
+        views = {one: view for one, view in zip(others, answers, strict=True) if view}
+        if not views:
+            raise _NotYet("not all other members respond")
+        records = [own.find_in(view) for view in views.values()]
+        if all(
+            one and one.get("name") and not one.get("clientURLs") for one in records
+        ):
+            return self._founding_options()  # The others have just founded the store.
+        for member, view in views.items():
+            try:
+                return await self._join(member, view)
+            except REQUEST_ERRORS:
+                continue  # Another member may belong to a majority.
+        raise _NotYet("no majority of the members admits it")
+
+    async def _ask_for_members(self, member: Member) -> list[MemberRecord] | None:
+        """Return None if the member is empty, and [] if it does not respond. Unlike the
+        client port, the peer port responds without a majority.
+        """
+        try:
+            records: list[MemberRecord] | None = await self._request(
+                f"{member.peer_url}/members"
+            )
+        except REQUEST_ERRORS:
+            return []
+        return records
+
+    async def _join(self, helper: Member, records: list[MemberRecord]) -> list[str]:
+        own, members = self._config.own, self._config.members
+        # etcd refuses to start if the list has changed since the member was added.
+        for earlier in members[: members.index(own)]:
+            if not earlier.has_run_in(records):
+                raise _NotYet(f"{earlier.name} must join first")
+        if (record := own.find_in(records)) is not None:
+            await self._change(helper, "remove", {"ID": str(record["id"])})
+        added = await self._change(helper, "add", {"peerURLs": [own.peer_url]})
+        names = {member.peer_url: member.name for member in members}
+        ids = {one["peerURLs"][0]: one["ID"] for one in added["members"]}
+        cluster = ",".join(f"{names.get(url, ids[url])}={url}" for url in ids)
+        return [f"--initial-cluster={cluster}", "--initial-cluster-state=existing"]
+
+    def _founding_options(self) -> list[str]:
+        members = self._config.members
+        cluster = ",".join(f"{member.name}={member.peer_url}" for member in members)
+        return [f"--initial-cluster={cluster}"]
+
+    async def is_serving(self) -> bool:
+        """Return whether the member and a majority can answer a request."""
+        try:
+            url = f"{self._config.own.client_url}/v3/kv/range"
+            await self._request(url, {"key": "AA=="})
+        except REQUEST_ERRORS:
+            return False
+        return True
+
+    async def remove_surplus_members(self) -> None:
+        """Remove the members that the shop has given up, which count as failed ones."""
+        own = self._config.own
+        urls = {member.peer_url for member in self._config.members}
+        for record in await self._request(f"{own.peer_url}/members"):
+            if urls.isdisjoint(record["peerURLs"]):
+                await self._change(own, "remove", {"ID": str(record["id"])})
+
+    async def _change(self, helper: Member, action: str, body: object) -> Any:
+        url = f"{helper.client_url}/v3/cluster/member/{action}"
+        return await self._request(url, body)
+
+    async def _request(self, url: str, body: object = None) -> Any:
+        async with aiohttp.request(
+            "GET" if body is None else "POST",
+            url,
+            json=body,
+            ssl=self._client_tls,
+            timeout=aiohttp.ClientTimeout(total=REQUEST_TIMEOUT_S),
+            raise_for_status=True,
+        ) as response:
+            return await response.json()
+
+
+class EtcdServer(ThirdPartyServer):
+    """The member on a database node. It starts before that node's Patroni."""
+
+    name = "etcd"
+    program = ETCD
+    # On SIGTERM, a leader waits for a successor. Whatever it has confirmed is on disk.
+    quit_signal = signal.SIGKILL
+    start_timeout_s = START_TIMEOUT_S
+
+    def __init__(
+        self,
+        config: MemberConfig,
+        log: Path,
+        prepare_node: Callable[[CommandRunner], Awaitable[None]],
+    ) -> None:
+        """`prepare_node` creates the node's directory, with the certificate."""
+        own = config.own
+        super().__init__(config.data_dir, log, f"{own.host}:{own.client_port}")
+        self._config = config
+        self._prepare_node = prepare_node
+        self._cluster_options: list[str] = []
+
+    async def prepare(self, run: CommandRunner) -> None:
+        await self._prepare_node(run)
+        self._membership = Membership(self._config)
+        self._cluster_options = await self._membership.wait_for_place()
+
+    def command(self) -> Command:
+        command = self.build_command(*self._config.options(), *self._cluster_options)
+        return replace(command, env=ENVIRONMENT)
+
+    async def is_ready(self) -> bool:
+        return await self._membership.is_serving()
+
+    async def after_ready(self) -> None:
+        if self._config.own == self._config.members[0]:
+            await self._membership.remove_surplus_members()
