@@ -50,8 +50,8 @@ class DamageLog:
         self._found_counts: Counter[str] = Counter()
         self._repair_counts: Counter[str] = Counter()
         self.completed_scrub_count = 0
-        self.snapshot_requested_at_s: float | None = None
-        """The monotonic time at which the node last stopped to fetch a snapshot."""
+        self.unavailable_heights: frozenset[int] = frozenset()
+        """The damaged blocks of which no peer had a copy when they were last asked."""
 
     def found(self, kind: str, problem: str, height: int | None = None) -> None:
         """Record damage. `problem` says what is damaged and, if the node cannot repair
@@ -79,6 +79,11 @@ class DamageLog:
     def is_damaged(self, kind: str, height: int | None = None) -> bool:
         """Return whether a part awaits repair."""
         return (kind, height) in self._problems
+
+    def damaged_kinds(self) -> frozenset[str]:
+        """Return the kinds of all parts that await repair."""
+        with self._lock:
+            return frozenset(kind for kind, _ in self._problems)
 
     def damaged_heights(self, kind: str) -> list[int]:
         """Return the heights of the unrepaired parts of a kind, in ascending order."""

@@ -123,7 +123,11 @@ ROOMS = {
 }
 CONFIG_ROOMS = ("config", "metrics")
 PURE = ("node/consensus/", "node/txpool/", "node/gossip/")
-PURE_FILES = ("node/transport/frames.py", "node/transport/handshake.py")
+PURE_FILES = (
+    "node/repair/policy.py",
+    "node/transport/frames.py",
+    "node/transport/handshake.py",
+)
 IMPURE = {"asyncio", "time", "random", "os", "socket", "logging", "threading"}
 COMMON = "chandlery_common"  # Every package may import this one.
 SIBLINGS_ALLOWED = {

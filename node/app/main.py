@@ -73,7 +73,6 @@ from chandlery.node.damage import DamageLog
 from chandlery.node.driver.context import DriverPorts, DriverSettings
 from chandlery.node.driver.driver import Driver
 from chandlery.node.driver.loop import ConsensusSafetyHalt
-from chandlery.node.driver.recovery import SnapshotNeeded
 from chandlery.node.execution.executor import CheckedExecutor
 from chandlery.node.execution.select import (
     check_executor_suits_validator,
@@ -87,28 +86,24 @@ from chandlery.node.primitives.keccak import parse_address
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import Address
 from chandlery.node.repair.lost_blocks import (
-    is_refilling,
     prepare_refill_or_refuse,
     refuse_requests_for_chain_data,
-    wait_until_refilled,
 )
 from chandlery.node.repair.peer_snapshots import (
     SnapshotServer,
-    restore_snapshot_from_peer,
 )
+from chandlery.node.repair.policy import BLOCK_STORE
+from chandlery.node.repair.repairer import REPAIRABLE_ERRORS, Repairer
 from chandlery.node.repair.scrub import NodeFiles, Scrub, check_stored_data
 from chandlery.node.repair.state import (
-    StateSetAside,
     closing_state,
     executor_settings,
     open_executor_state,
-    stop_on_damage,
 )
-from chandlery.node.repair.stores import repair_stopped_node, repair_while_running
 from chandlery.node.rpc.cache import ResponseCache
 from chandlery.node.rpc.scheduler import RequestScheduler
 from chandlery.node.rpc.service import RpcService
-from chandlery.node.storage.block_store import SqliteBlockStore, StorageFileCorrupt
+from chandlery.node.storage.block_store import SqliteBlockStore
 from chandlery.node.storage.checked_store import TRANSACTION_INDEX, CheckedBlockStore
 from chandlery.node.storage.directory import (
     StateDirectory,
@@ -232,26 +227,16 @@ def run_node(config: NodeConfig, damage: DamageLog | None = None) -> int:
         genesis = load_or_restore_genesis(config.directory, damage)
         key = load_node_key(config.directory)
         exit_signal = threading.Event()
+        repairer = Repairer(config, genesis, key, damage)
         while not exit_signal.is_set():
-            prepare_refill_or_refuse(config, genesis, key.address, damage)
             try:
+                prepare_refill_or_refuse(config, genesis, key.address, damage)
                 before_restart = uvloop.run(
-                    _run_node_until_stopped(config, genesis, key, exit_signal, damage)
+                    _run_node_until_stopped(config, genesis, key, exit_signal, repairer)
                 )
-            except StateSetAside:
-                continue
-            except StorageFileCorrupt as error:
+            except REPAIRABLE_ERRORS as error:
                 if not exit_signal.is_set():
-                    uvloop.run(repair_stopped_node(config, genesis, key, damage, error))
-                continue
-            except SnapshotNeeded as needed:
-                if exit_signal.is_set():
-                    break
-                uvloop.run(
-                    restore_snapshot_from_peer(
-                        config, genesis, key, exit_signal, needed
-                    )
-                )
+                    uvloop.run(repairer.repair_stopped_node(error, exit_signal))
                 continue
             if before_restart is None:
                 break
@@ -297,7 +282,7 @@ async def _run_node_until_stopped(
     genesis: Genesis,
     key: PrivateKey,
     exit_signal: threading.Event,
-    damage: DamageLog,
+    repairer: Repairer,
 ) -> Callable[[], None] | None:
     """Run the node until it stops.
 
@@ -312,11 +297,10 @@ async def _run_node_until_stopped(
     problem = tls_certificate_problem(
         config.directory, public
     ) or public_port_bind_problem(public)
-    is_empty = is_refilling(config.directory)
-    if problem or is_empty:
+    if problem or repairer.damage.is_damaged(BLOCK_STORE):
         config = replace(config, public=replace(public, port=0))
     retry_tasks: list[asyncio.Task[Callable[[], None]]] = []
-    async with open_node(config, genesis, key, damage) as node:
+    async with open_node(config, genesis, key, repairer) as node:
 
         def on_signal() -> None:
             exit_signal.set()
@@ -335,11 +319,6 @@ async def _run_node_until_stopped(
                     _recover_from_lost_safety_log(node, config, genesis, key)
                 )
             )
-        if is_empty:
-            refill = wait_until_refilled(
-                node.consensus_driver, key.address, config.directory, damage
-            )
-            retry_tasks.append(asyncio.create_task(refill))
         if problem:
             node.chain.public_port_error = problem
             retry_tasks.append(
@@ -387,12 +366,13 @@ async def open_node(
     config: NodeConfig,
     genesis: Genesis,
     key: PrivateKey,
-    damage: DamageLog | None = None,
+    repairer: Repairer | None = None,
 ) -> AsyncIterator[Node]:
     """Open a node's files, recover its state and start its servers. The caller must
     then start the main loop with `node.driver.run()`.
     """
-    damage = damage or DamageLog()
+    repairer = repairer or Repairer(config, genesis, key, DamageLog())
+    damage = repairer.damage
     async with contextlib.AsyncExitStack() as stack:
         ports, mesh, maintenance = _open_node_components(
             stack, config, genesis, key, damage
@@ -402,7 +382,9 @@ async def open_node(
         height = driver.head.header.number
         damage.repaired("state", f"the new state has reached block {height}")
         damage.repaired(TRANSACTION_INDEX, "it was rebuilt from the blocks")
-        scrub = await _start_maintenance(stack, config, maintenance, driver, mesh)
+        scrub = await _start_maintenance(
+            stack, config, maintenance, repairer, driver, mesh
+        )
         disk = DiskSpaceMonitor(config.directory)
         chain = NodeChain(
             genesis,
@@ -425,9 +407,7 @@ async def open_node(
         admin = AdminServer(config.metrics, chain.status, collector, allowed_hosts)
         stack.callback(chain.stop)
         monitor_job = _log_health_periodically(chain, disk, config.directory)
-        assert isinstance(ports.executor, CheckedExecutor)
-        state_job = stop_on_damage(ports.executor, damage, driver.fail)
-        for job in (monitor_job, state_job, release_free_memory()):
+        for job in (monitor_job, release_free_memory()):
             stack.callback(asyncio.create_task(job).cancel)
         snapshots = SnapshotServer(config.directory, genesis, driver, mesh)
         await stack.enter_async_context(snapshots.serving())
@@ -453,6 +433,7 @@ async def _start_maintenance(
     stack: contextlib.AsyncExitStack,
     config: NodeConfig,
     maintenance: BlockHistoryMaintenance,
+    repairer: Repairer,
     driver: Driver,
     mesh: Mesh,
 ) -> Scrub:
@@ -467,9 +448,7 @@ async def _start_maintenance(
     await stack.enter_async_context(
         maintenance.run_in_background(
             driver.fail,
-            repair=partial(
-                repair_while_running, config, driver, store, mesh, disk_thread
-            ),
+            repair=partial(repairer.watch, driver, store, mesh, disk_thread),
             scrub=scrub.run,
         )
     )
@@ -500,7 +479,7 @@ def _create_rpc_service(
         chain, config.rpc, config.directory, config.public, scheduler, private_methods
     )
     rpc.dispatcher.response_cache = ResponseCache(chain, rpc.try_eth_call_inline)
-    if is_refilling(config.directory):
+    if chain.damage.is_damaged(BLOCK_STORE):
         refuse_requests_for_chain_data(rpc.dispatcher)
     return rpc
 
@@ -572,7 +551,7 @@ def _open_node_components(
     executor = open_executor_state(
         state_path, genesis, config.executor, settings, store, damage
     )
-    stack.enter_context(closing_state(executor, state_path, damage))
+    stack.enter_context(closing_state(executor, damage))
     tls_dir = config.directory / "tls"
     if config.p2p.tls and renew_certificate_if_damaged(tls_dir):
         damage.found("TLS certificate", "the TLS certificate was damaged")

@@ -5,16 +5,21 @@ Pruning works in small steps. A step first saves the preimages that its blocks l
 and then records the height of the oldest block to keep. Last, it deletes index entries
 and then blocks. After a crash at any point, all blocks from the recorded height on are
 still complete, and the next start resumes the deletion.
+
+Pruning waits at a damaged block until the peers have been asked for a copy, and then
+continues with what is readable of it. If its receipts are not, the node records that it
+has lost preimages, and reports an error for each unknown one until a snapshot arrives.
 """
 
 import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
+from chandlery.node.chain.block import Block, Header
 from chandlery.node.chain.genesis import Genesis
 from chandlery.node.driver.ports import BlockingWorkRunner, DiskFull, WorkerThreads
 from chandlery.node.execution.executor import Executor
@@ -45,6 +50,15 @@ Job = Callable[[BlockingWorkRunner], Awaitable[None]]
 
 
 @dataclass(slots=True)
+class _BlockParts:
+    """What pruning reads of a block. A damaged part has its default value."""
+
+    header: Header | None = None
+    transaction_hashes: Sequence[Hash32] = ()
+    receipts: Sequence[bytes] | None = None
+
+
+@dataclass(slots=True)
 class _BatchToPrune:
     """The old blocks and index entries that one pruning step deletes. All of them lie
     below the block height `end_height`. The `hash_preimages_to_keep` that the blocks
@@ -56,9 +70,12 @@ class _BatchToPrune:
     transaction_hashes: list[Hash32] = field(default_factory=list)
     log_index_entries: list[int] = field(default_factory=list)
     hash_preimages_to_keep: list[bytes] = field(default_factory=list)
+    has_lost_preimages: bool = False
+    last_header: Header | None = None
+    """The header of the newest block below `end_height`, unless it is damaged."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class BlockHistoryMaintenance:
     """The task that indexes logs and prunes blocks. A `retained_block_count` of 0
     disables pruning.
@@ -70,6 +87,7 @@ class BlockHistoryMaintenance:
     executor: Executor
     worker_threads: WorkerThreads
     retained_block_count: int
+    _last_pruned_header: Header | None = field(default=None, init=False)
 
     @contextlib.asynccontextmanager
     async def run_in_background(
@@ -140,8 +158,6 @@ class BlockHistoryMaintenance:
         towards `retained_block_count`.
         """
         store = self.store
-        if store.damage.is_damaged(PRUNED_HISTORY):
-            return  # The blocks that it must keep are recognized by the kept ones.
         workers = self.worker_threads
         oldest = store.oldest
         if self.retained_block_count:
@@ -153,6 +169,9 @@ class BlockHistoryMaintenance:
             await workers.run_on_disk_thread(
                 partial(store.add_preimages, batch.hash_preimages_to_keep)
             )
+            if batch.has_lost_preimages:
+                store.pruned_history_error()
+                await workers.run_on_disk_thread(store.mark_history_lost)
             if batch.end_height > store.oldest:
                 await workers.run_on_disk_thread(
                     partial(store.set_oldest_height, batch.end_height)
@@ -166,20 +185,24 @@ class BlockHistoryMaintenance:
             await workers.run_on_disk_thread(
                 partial(store.delete_pruned_blocks, batch.heights, batch.end_height)
             )
+            self._last_pruned_header = batch.last_header
 
     def _next_prune_batch(self, oldest: int) -> _BatchToPrune:
         """Return the next batch of blocks and index entries to delete below `oldest`.
 
         Block 1 is never deleted, because stored headers are compressed relative to its
         header. Blocks that change the validator set are never deleted, because finality
-        proofs need them.
+        proofs need them, and neither are those of which damage leaves that unknown.
         """
         store = self.store
         batch = _BatchToPrune(store.blocks_deleted_below_height)
         pinned_heights = {1, *(record.height for record in self.genesis.chain_restarts)}
-        parent = (
-            store.newest_header_at_or_below(batch.end_height - 1) or self.genesis.header
-        )
+        batch.last_header = self._last_pruned_header
+        if not (batch.last_header or store.damage.is_damaged(PRUNED_HISTORY)):
+            with contextlib.suppress(BlockDamaged):
+                batch.last_header = store.newest_header_at_or_below(
+                    batch.end_height - 1
+                )
         end = min(oldest, batch.end_height + MAX_BLOCKS_PER_PRUNE_STEP)
         while (
             batch.end_height < end
@@ -187,13 +210,47 @@ class BlockHistoryMaintenance:
         ):
             height = batch.end_height
             batch.end_height += 1
-            if stored := store.block_and_receipts(height):
-                block, receipts = stored.block, stored.receipts
-                batch.transaction_hashes += block.transaction_hashes()
-                batch.log_index_entries += build_index_entries(height, receipts)
-                batch.hash_preimages_to_keep += extract_preimages(receipts)
-                changes_validators = block.header.extra_data != parent.extra_data
-                if not changes_validators and height not in pinned_heights:
-                    batch.heights.append(height)
-                parent = block.header
+            parts = self._read_block(height)
+            if parts is None:
+                if store.damage.is_damaged(PRUNED_HISTORY):
+                    batch.last_header = None  # A validator change may be lost here.
+                continue
+            header, parent = parts.header, batch.last_header
+            batch.transaction_hashes += parts.transaction_hashes
+            batch.log_index_entries += build_index_entries(height, parts.receipts or ())
+            batch.hash_preimages_to_keep += extract_preimages(parts.receipts or ())
+            if parts.receipts is None and (header is None or any(header.logs_bloom)):
+                batch.has_lost_preimages = True
+            keeps_validators = (
+                header and parent and header.extra_data == parent.extra_data
+            )
+            if keeps_validators and height not in pinned_heights:
+                batch.heights.append(height)
+            batch.last_header = header
         return batch
+
+    def _read_block(self, height: int) -> _BlockParts | None:
+        """Return what is readable of a block, or None if it is not stored. Raises
+        BlockDamaged while a peer may still supply a copy.
+        """
+        store = self.store
+        try:
+            whole = store.block_and_receipts(height)
+        except BlockDamaged:
+            if height not in store.damage.unavailable_heights:
+                raise
+        else:
+            if whole is None:
+                return None
+            block = whole.block
+            return _BlockParts(block.header, block.transaction_hashes(), whole.receipts)
+        parts = _BlockParts()
+        with contextlib.suppress(BlockDamaged):
+            parts.header = store.header_at(height)
+        with contextlib.suppress(BlockDamaged):
+            parts.receipts = store.receipts(height)
+        with contextlib.suppress(BlockDamaged):
+            if stored := store.block_at(height):
+                block = Block.decode(stored.block)
+                parts.transaction_hashes = block.transaction_hashes()
+        return parts

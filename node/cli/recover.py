@@ -136,8 +136,7 @@ def _replace_safety_log(
     from chandlery.node.storage.safety_log import SafetyLogOwner
 
     genesis = load_genesis(directory)
-    starts_anew = discard and sign_above == 0
-    if starts_anew and has_lost_block_store(directory):
+    if discard and sign_above == 0 and has_lost_block_store(directory):
         replace_lost_store(directory, genesis, read_node_key_address(directory))
     with closing(StateDirectory.open(directory)) as state_dir:
         with closing(
@@ -161,7 +160,7 @@ def _replace_safety_log(
         )
         timestamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
         backup_path = state_dir.replace_safety_log(log_owner, state, timestamp)
-        if starts_anew:
+        if discard and node.height == sign_above:
             end_refilling(directory)
     height = (
         max([state.signs_only_above_height, *(other.height for other in others)]) + 1
@@ -181,8 +180,8 @@ def _move_stored_blocks_aside(arguments: argparse.Namespace) -> int:
     """
     from chandlery.node.chain.genesis import load_genesis
     from chandlery.node.config import load_config
+    from chandlery.node.repair.lost_blocks import replace_lost_store
     from chandlery.node.storage.directory import (
-        StateDirectory,
         has_lost_safety_log_marker,
     )
     from chandlery.node.storage.keystore import read_node_key_address
@@ -195,13 +194,9 @@ def _move_stored_blocks_aside(arguments: argparse.Namespace) -> int:
             ExitCode.STORAGE_ERROR,
         )
     genesis = load_genesis(directory)
-    state_dir = StateDirectory.open(directory)
-    try:
-        backup_path = state_dir.reset_block_store(
-            genesis.digest, read_node_key_address(directory)
-        )
-    finally:
-        state_dir.close()
+    backup_path = replace_lost_store(
+        directory, genesis, read_node_key_address(directory)
+    )
     if arguments.json:
         print_json({"old_blocks": str(backup_path) if backup_path else None})
         return 0

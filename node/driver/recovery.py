@@ -27,13 +27,7 @@ BLOCKS_PER_BLOOM_QUERY = 10_000
 
 
 class SnapshotNeeded(StorageFailed):
-    """The node lacks data that only a snapshot can replace. It stops, and asks its
-    peers for one. If `is_optional` is set, it starts again even if no peer sends one.
-    """
-
-    def __init__(self, reason: str, is_optional: bool = False) -> None:
-        super().__init__(reason)
-        self.is_optional = is_optional
+    """The node cannot start, because it lacks data that only a snapshot can replace."""
 
 
 async def recover_state_from_block_log(

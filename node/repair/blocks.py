@@ -143,11 +143,14 @@ class BlockRepairer:
         """
         repaired_count = 0
         self._failure_counts.clear()
-        for height in self._damage.damaged_heights(BLOCK):
+        heights = self._damage.damaged_heights(BLOCK)
+        for height in heights:
             # The block waits for the next round if its parent is damaged too.
             with suppress(BlockDamaged):
                 repaired_count += await self._repair_block(height)
-        if not self._damage.damaged_heights(BLOCK):
+        remaining = self._damage.damaged_heights(BLOCK)
+        self._damage.unavailable_heights = frozenset(heights).intersection(remaining)
+        if not remaining:
             self._has_checked_structure = False
         return repaired_count
 

@@ -1,32 +1,31 @@
-"""Keeps a node that has lost its block store from presenting an empty chain.
+"""Keeps a node that has lost blocks from presenting an old or empty chain.
 
-A node with peers gets a new store and fetches the chain again. Until it has caught up,
-it has the marker file `refilling`, and answers questions about the chain with an error.
-If no peer has the chain either, it stays that way. A node that can tell that it held
-the last copy refuses to start.
+A node has lost blocks if its store is missing, or ends before the votes in its safety
+log. It fetches them from its peers, and answers requests about the chain with an error
+until `node.repair.policy` finds that it has them all. The file `refilling` carries that
+state across restarts. A node that can tell that it held the last copy refuses to start.
 
 The safety log is kept, so the validator never signs below its earlier votes. If that
 log is lost too, the validator waits as `node.app.restarts` describes.
 """
 
-import asyncio
-import time
-from collections.abc import Callable
 from contextlib import closing, suppress
-from functools import partial
+from dataclasses import replace
 from pathlib import Path
 from shlex import quote
 from typing import NoReturn
 
 from chandlery.common.durable_files import remove_durably, write_durably
 from chandlery.node.chain.genesis import Genesis
-from chandlery.node.chain.validators import Secp256k1Verifier, SigningDomain, quorum
+from chandlery.node.chain.validators import Secp256k1Verifier, SigningDomain
 from chandlery.node.config import NodeConfig
+from chandlery.node.consensus.safety import SafetyLogContents
 from chandlery.node.damage import DamageLog, DataDamaged
-from chandlery.node.driver.driver import Driver, DriverStatus
 from chandlery.node.driver.ports import StorageFailed
 from chandlery.node.primitives.types import Address
+from chandlery.node.repair.policy import BLOCK_STORE, has_lost_blocks
 from chandlery.node.rpc.dispatch import Dispatcher
+from chandlery.node.storage.block_store import newest_stored_height
 from chandlery.node.storage.directory import (
     StateDirectory,
     has_lost_block_store,
@@ -34,14 +33,18 @@ from chandlery.node.storage.directory import (
 )
 from chandlery.node.storage.journals import KnownNodesFile
 from chandlery.node.storage.keystore import KeyFileError, read_node_key_address
+from chandlery.node.storage.log_recovery import (
+    PRE_RESTORE_SAFETY_LOG_FILE,
+    SAFETY_LOG_FILE,
+    read_safety_state,
+)
+from chandlery.node.storage.system import OS_FILE_SYSTEM, FileSystem
 
 REFILLING_MARKER = "refilling"
 REFILLING_MARKER_TEXT = (
     "The blocks of this node were lost. It fetches them from its peers, and removes\n"
     "this file when it has caught up.\n"
 )
-DAMAGE_KIND = "block store"
-CATCH_UP_POLL_INTERVAL_S = 0.5
 METHOD_PREFIXES_WITHOUT_CHAIN_DATA = (
     *("qbft_status", "admin_", "net_", "web3_"),
     *("eth_chainId", "eth_syncing"),
@@ -51,27 +54,45 @@ METHOD_PREFIXES_WITHOUT_CHAIN_DATA = (
 def prepare_refill_or_refuse(
     config: NodeConfig, genesis: Genesis, own: Address, damage: DamageLog
 ) -> None:
-    """Replace a lost block store before the node starts. Raises StorageFailed if no
-    peer can have the chain.
+    """Record in `damage` whether the node has lost blocks, before it starts. Raises
+    StorageFailed if its store is missing and no peer can have the chain.
     """
     directory = config.directory
     if has_lost_block_store(directory):
         refuse_if_sole_copy(config, genesis)
         replace_lost_store(directory, genesis, own)
+    with closing(StateDirectory.open(directory)):
+        height = newest_stored_height(directory / "blocks")
+        if has_lost_blocks(height, read_last_votes(directory, genesis, own)):
+            begin_refilling(directory)
     if is_refilling(directory):
         damage.found(
-            DAMAGE_KIND,
+            BLOCK_STORE,
             "this node has lost its blocks, and fetches them from its peers. If no "
             f"node has them: {_describe_remedies(directory)}",
         )
 
 
-def replace_lost_store(directory: Path, genesis: Genesis, own: Address) -> None:
-    """Give a stopped node that has lost its store an empty one, and the marker."""
+def read_last_votes(
+    directory: Path, genesis: Genesis, own: Address, files: FileSystem = OS_FILE_SYSTEM
+) -> SafetyLogContents:
+    """Return the newest votes in a node's safety log, or in the one that a restore has
+    set aside. `can_sign` is False unless the present log is intact.
+    """
+    present, set_aside = (
+        read_safety_state(directory / name, genesis.digest, own, files)
+        for name in (SAFETY_LOG_FILE, PRE_RESTORE_SAFETY_LOG_FILE)
+    )
+    newest = max(present, set_aside, key=lambda votes: votes.height)
+    return replace(present, records=newest.records)
+
+
+def replace_lost_store(directory: Path, genesis: Genesis, own: Address) -> Path | None:
+    """Give a stopped node an empty store to refill. Return where the old one is."""
     restore_lost_format_version(directory)
     with closing(StateDirectory.open(directory)) as state_dir:
-        write_durably(directory / REFILLING_MARKER, REFILLING_MARKER_TEXT)
-        state_dir.reset_block_store(genesis.digest, own)
+        begin_refilling(directory)
+        return state_dir.reset_block_store(genesis.digest, own)
 
 
 def refuse_if_sole_copy(config: NodeConfig, genesis: Genesis) -> None:
@@ -107,6 +128,11 @@ def is_refilling(directory: Path) -> bool:
     return (directory / REFILLING_MARKER).exists()
 
 
+def begin_refilling(directory: Path) -> None:
+    """Keep a stopped node from serving its chain until it has caught up."""
+    write_durably(directory / REFILLING_MARKER, REFILLING_MARKER_TEXT)
+
+
 def end_refilling(directory: Path) -> None:
     """Let a stopped node serve the chain that it has, from its next start."""
     remove_durably(directory / REFILLING_MARKER)
@@ -130,40 +156,10 @@ def refuse_requests_for_chain_data(dispatcher: Dispatcher) -> None:
     )
 
 
-async def wait_until_refilled(
-    driver: Driver, own: Address, directory: Path, damage: DamageLog
-) -> Callable[[], None]:
-    """Stop the node once it has caught up. Return a callback that the caller runs
-    before it restarts the node.
-    """
-    started_at_s = time.time()
-    while not _has_caught_up(status := driver.status(), own, started_at_s):  # noqa: ASYNC110
-        await asyncio.sleep(CATCH_UP_POLL_INTERVAL_S)
-    damage.repaired(DAMAGE_KIND, f"the node has the chain up to block {status.height}")
-    driver.stop()
-    return partial(end_refilling, directory)
-
-
-def _has_caught_up(status: DriverStatus, own: Address, started_at_s: float) -> bool:
-    """Return whether the node has every block that it may have had before.
-
-    One peer's word is not enough, because that peer may be behind too. A block from
-    after the node's start is proof. On a quiet or halted chain, a quorum of validators
-    must have nothing newer, since each block is stored by a quorum.
-    """
-    if not status.height or status.is_syncing:
-        return False
-    level = {peer.address for peer in status.peers if 0 < peer.height <= status.height}
-    confirming = {own, *level} & set(status.validators)
-    return status.head_timestamp > started_at_s or (
-        bool(level) and len(confirming) >= quorum(len(status.validators))
-    )
-
-
 def _describe_remedies(directory: Path) -> str:
     node = quote(str(directory))
     return (
         f"Mount its disk, or run `chandlery restore {node} BACKUP`. To give up the "
-        "whole chain and begin again at block 0, stop all nodes and run `chandlery "
-        f"recover {node} --above 0 --discard --i-understand` for each"
+        "blocks after HEIGHT (0 for the whole chain), stop all nodes and run "
+        f"`chandlery recover {node} --above HEIGHT --discard --i-understand` for each"
     )

@@ -220,27 +220,25 @@ class SnapshotOffers:
         self._network = network
         self._asked_peers: set[Address] = set()
         self._asked_at_s: float | None = None
-        self._is_offered = False
+        self.is_offered = False
+        """Whether a peer has sent the first part of a snapshot."""
 
-    def is_offered(self, first_block: int) -> bool:
-        """Return whether a peer has sent the first part of a snapshot. If none has, ask
-        them all for it every OFFER_REQUEST_INTERVAL_S.
-        """
+    def ask(self, first_block: int) -> None:
+        """Ask each peer for that part, at most every OFFER_REQUEST_INTERVAL_S."""
         now_s, asked_at_s = time.monotonic(), self._asked_at_s
         if asked_at_s is None or now_s - asked_at_s > OFFER_REQUEST_INTERVAL_S:
-            self._asked_at_s, self._is_offered = now_s, False
+            self._asked_at_s = now_s
             self._asked_peers.clear()
-        for peer in () if self._is_offered else self._network.peers():
+        for peer in self._network.peers():
             can_send = peer.wire_version >= FIRST_VERSION_WITH_REPAIR
             if can_send and peer.address not in self._asked_peers:
                 self._asked_peers.add(peer.address)
                 self._network.send(peer.address, GetSnapshotPart(0, first_block, 0))
-        return self._is_offered
 
     def on_part(self, peer: Address, part: SnapshotPart) -> None:
         """Handle a peer's answer."""
         if part.data and peer in self._asked_peers:
-            self._is_offered = True
+            self.is_offered = True
 
 
 class SnapshotClient:
@@ -410,10 +408,12 @@ async def restore_snapshot_from_peer(
     genesis: Genesis,
     key: PrivateKey,
     exit_signal: threading.Event,
-    needed: SnapshotNeeded,
+    needed: SnapshotNeeded | None,
 ) -> None:
     """Connect the stopped node to its peers, and restore a snapshot from one of them.
-    Raises StorageFailed if none sends one, and the node cannot run without it.
+
+    `needed` is given if the node cannot run without it. StorageFailed is then raised if
+    no peer sends one.
     """
     async with contextlib.AsyncExitStack() as stack:
         directory = StateDirectory.open(config.directory)
@@ -422,15 +422,13 @@ async def restore_snapshot_from_peer(
         with contextlib.closing(SqliteBlockStore.open(blocks, genesis.digest)) as store:
             head, store_id = store.head(), store.identity
             # A restore drops damaged blocks, so a damaged store needs them all again.
-            first_block = (
-                head.height + 1 if head and not needed.is_optional else store.oldest
-            )
+            first_block = head.height + 1 if head and needed else store.oldest
             validators = {
                 *genesis.validators.addresses,
                 *store.known_validator_addresses,
             }
         if validators == {key.address} and not config.p2p.peers:
-            if needed.is_optional:
+            if needed is None:
                 return
             raise needed
         log.warning("asking the peers for a snapshot, to replace lost data")
@@ -438,7 +436,7 @@ async def restore_snapshot_from_peer(
         client = SnapshotClient(directory, config, genesis, mesh, exit_signal.is_set)
         await mesh.start(client)
         stack.push_async_callback(mesh.stop)
-        rounds = OPTIONAL_DOWNLOAD_ROUNDS if needed.is_optional else DOWNLOAD_ROUNDS
+        rounds = DOWNLOAD_ROUNDS if needed else OPTIONAL_DOWNLOAD_ROUNDS
         restore = asyncio.create_task(client.restore(first_block, store_id, rounds))
 
         def on_signal() -> None:
@@ -448,5 +446,5 @@ async def restore_snapshot_from_peer(
         for signum in (signal.SIGINT, signal.SIGTERM):
             asyncio.get_running_loop().add_signal_handler(signum, on_signal)
         await asyncio.wait([restore])
-        if not restore.cancelled() and not restore.result() and not needed.is_optional:
+        if not restore.cancelled() and not restore.result() and needed:
             raise StorageFailed(f"no peer has sent a snapshot, and {needed}")

@@ -6,10 +6,8 @@ blocks, or, if it has pruned them, restores a peer's snapshot
 (`node.repair.peer_snapshots`). Until then it neither signs nor serves anything.
 """
 
-import asyncio
 import contextlib
-import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 from chandlery.node.chain.genesis import Genesis
@@ -19,20 +17,11 @@ from chandlery.node.driver.loop import ConsensusSafetyHalt
 from chandlery.node.driver.ports import BlockStore
 from chandlery.node.execution.executor import (
     CheckedExecutor,
-    ExecutorFailed,
     StateDamaged,
     StateSettings,
 )
 from chandlery.node.execution.select import has_stored_state, open_executor
 from chandlery.node.storage.data_folders import move_data_aside
-
-log = logging.getLogger("chandlery")
-
-DAMAGE_POLL_INTERVAL_S = 1.0
-
-
-class StateSetAside(StateDamaged):
-    """The node has moved its damaged state aside, and should start again."""
 
 
 def executor_settings(config: NodeConfig) -> StateSettings:
@@ -95,17 +84,10 @@ def open_executor_state(
 
 
 @contextlib.contextmanager
-def closing_state(
-    executor: CheckedExecutor, folder: Path, damage: DamageLog
-) -> Iterator[None]:
+def closing_state(executor: CheckedExecutor, damage: DamageLog) -> Iterator[None]:
     """Close the executor when the context exits. If its state has turned out to be
-    damaged, move it aside and raise StateSetAside in place of any other error.
-
-    Damage in a state that is still being rebuilt raises ExecutorFailed instead, because
-    another attempt would only fill the disk.
+    damaged, record that and raise StateDamaged in place of any other error.
     """
-    is_new = damage.is_damaged("state") and executor.head[0] == 0
-    repairs = _count_repairs(damage)
     try:
         with contextlib.closing(executor):
             yield
@@ -119,29 +101,5 @@ def closing_state(
         problem = executor.damage
         if not problem:
             return
-    if is_new and _count_repairs(damage) == repairs:
-        raise ExecutorFailed(
-            f"the new state was damaged while it was being rebuilt ({problem}): "
-            f"replace the disk of {folder}, and start the node again"
-        )
     damage.found("state", problem)
-    log.warning(
-        "restarting to rebuild the state; the damaged files are in %s until you remove "
-        "them",
-        move_data_aside(folder, "damaged"),
-    )
-    raise StateSetAside(problem)
-
-
-def _count_repairs(damage: DamageLog) -> int:
-    return damage.counters()["repairs"].get("state", 0)
-
-
-async def stop_on_damage(
-    executor: CheckedExecutor, damage: DamageLog, fail: Callable[[Exception], None]
-) -> None:
-    """Stop the node once a client's read or the scrub has found a damaged state."""
-    while True:
-        await asyncio.sleep(DAMAGE_POLL_INTERVAL_S)
-        if executor.damage or damage.is_damaged("state"):
-            fail(StateDamaged(executor.damage or "the state is damaged"))
+    raise StateDamaged(problem)

@@ -156,6 +156,8 @@ class SimulationHistory:
     dropped_transaction_counts: dict[DropReason, int] = field(default_factory=dict)
     premature_state_commits: list[str] = field(default_factory=list)
     """Violations in which a host committed a block's state before storing the block."""
+    incomplete_repairs: list[str] = field(default_factory=list)
+    """Violations in which a host served a chain that lacks blocks that it had lost."""
     buffer_overflows: list[str] = field(default_factory=list)
     """Descriptions of the buffers that exceeded their limits."""
     round_progress_violations: list[str] = field(default_factory=list)

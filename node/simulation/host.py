@@ -25,6 +25,20 @@ from chandlery.node.gossip.messages import MAX_DROP_NOTICES_PER_MESSAGE, DropNot
 from chandlery.node.gossip.records import NodeRecord
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address, Hash32
+from chandlery.node.repair.lost_blocks import (
+    REFILLING_MARKER,
+    REFILLING_MARKER_TEXT,
+    read_last_votes,
+)
+from chandlery.node.repair.policy import (
+    BLOCK_STORE,
+    Action,
+    ChainEvidence,
+    Damage,
+    Evidence,
+    choose_action,
+    has_lost_blocks,
+)
 from chandlery.node.simulation.byzantine import ByzantineNode
 from chandlery.node.simulation.checkers.evidence import (
     EquivocationRecorder,
@@ -161,6 +175,7 @@ class Host:
         self._workers: list[SimulatedWorker] = []
         self._tasks: list[asyncio.Task[None]] = []
         self._network_port: HostNetworkInterface | None = None
+        self._evidence_at_start: ChainEvidence | None = None
         self._current_startup_id: object | None = None
         """A unique object that identifies the startup in progress, or None. A crash
         resets it to None.
@@ -189,6 +204,11 @@ class Host:
         """The height of the latest block on the host's disk."""
         head = self.block_store.head()
         return head.height if head else 0
+
+    @property
+    def is_refilling(self) -> bool:
+        """Whether the node has lost blocks, and answers its clients with errors."""
+        return bool(self.disk.cached_content(REFILLING_MARKER))
 
     def enable_fuzzing(self, random: Random, honest: Sequence[Address]) -> None:
         """Mutate the messages to the `honest` nodes from the next start."""
@@ -262,6 +282,10 @@ class Host:
             self.disk,
             SAFETY_LOG_COMPACTION_BYTES,
         )
+        address = self.signer.address
+        votes = read_last_votes(Path(), environment.genesis, address, self.disk)
+        if has_lost_blocks(self.height, votes):
+            self.disk.overwrite(REFILLING_MARKER, REFILLING_MARKER_TEXT.encode())
         ledger = LedgerExecutor(
             environment.genesis, self._persisted_states, environment.execution_cache
         )
@@ -298,6 +322,9 @@ class Host:
             self._driver_settings(),
         )
         await driver.start()
+        self._evidence_at_start = ChainEvidence(
+            address, driver.status(), votes, self.clock.wall_s()
+        )
         port.inbox = driver.peer_dispatcher
         self._attach_checks_and_misbehaviours(driver, port, ledger)
         self.driver = driver
@@ -448,12 +475,17 @@ class Host:
         self._persisted_states = PersistedLedgerStates()
         self._environment.history.log_event(self.name, f"restored at {self.height}")
 
-    def wipe_block_store(self) -> None:
-        """Replace the block store with an empty one (`chandlery recover --blocks`)."""
+    def lose_blocks(self, kept_share: float) -> None:
+        """Lose the newest blocks without a trace, as with an old copy of the store. If
+        none is kept, run `chandlery recover --blocks`.
+        """
         self._wiped_block_hashes |= dict.fromkeys(
             f.header.digest for f in self.block_store.final_blocks
         )
-        self.repair_commands.recover_blocks()
+        if kept_share:
+            self.block_store.truncate(int(self.height * kept_share))
+        else:
+            self.repair_commands.recover_blocks()
         self._persisted_states = PersistedLedgerStates()
         excuse_evidence_lost_in_crash(self._environment.history, self.name, ())
 
@@ -472,8 +504,31 @@ class Host:
         """
         if self.observer is not None and self.is_up and not self.is_paused:
             self.observer.check_node_invariants()
+            self._continue_repair()
             if self.ledger is not None and self.random.random() < 0.4:
                 self.ledger.flush()
+
+    def _continue_repair(self) -> None:
+        """Ask the repair policy whether the node may serve its chain again. Record a
+        violation if it serves a chain that lacks a block on which it has voted.
+        """
+        assert self.driver is not None
+        assert self._evidence_at_start is not None
+        history = self._environment.history
+        required_height = self._evidence_at_start.safety_log.height - 1
+        if self.is_refilling:
+            chain = replace(self._evidence_at_start, status=self.driver.status())
+            action = choose_action(Damage(frozenset([BLOCK_STORE])), Evidence(chain))
+            if action is not Action.END_REFILL:
+                return
+            self.disk.overwrite(REFILLING_MARKER, None)
+            history.log_event(self.name, f"refilled up to {self.height}")
+            required_height += 1
+        if self.height < required_height:
+            history.incomplete_repairs.append(
+                f"{self.name} serves block {self.height} as the newest, although it "
+                f"has voted on block {required_height}"
+            )
 
     def send_false_drop_notices(self) -> None:
         """Claim that every transaction sent so far has exceeded the time budget."""

@@ -17,6 +17,11 @@ from chandlery.node.chain.genesis import Genesis
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.primitives.types import Address
 from chandlery.node.repair.chain_verifier import ChainVerifier
+from chandlery.node.repair.lost_blocks import (
+    REFILLING_MARKER,
+    end_refilling,
+    replace_lost_store,
+)
 from chandlery.node.repair.restore import StagedSnapshot
 from chandlery.node.simulation.machine.disk import Disk, SimulatedBlockStore
 from chandlery.node.simulation.machine.keys import SimulatedVerifier, host_name
@@ -38,10 +43,11 @@ from chandlery.node.storage.log_recovery import (
 from chandlery.node.storage.safety_log import SafetyLogOwner
 from chandlery.node.storage.snapshot_file import BlockRecord, SnapshotManifest
 
-SAFETY_LOG_FILES = (
+NODE_FILES = (
     SAFETY_LOG_FILE,
     PRE_RESTORE_SAFETY_LOG_FILE,
     LOST_SAFETY_LOG_MARKER,
+    REFILLING_MARKER,
 )
 
 
@@ -95,11 +101,8 @@ class StorageRepairCommands:
 
     def recover_blocks(self) -> None:
         """Run `chandlery recover --blocks`."""
-        with (
-            self._temporary_node_directory() as path,
-            closing(StateDirectory.open(path)) as state_dir,
-        ):
-            state_dir.reset_block_store(self.genesis.digest, self.validator_address)
+        with self._temporary_node_directory() as path:
+            replace_lost_store(path, self.genesis, self.validator_address)
 
     def resume_signing(self, above: int) -> None:
         """Create the safety log with which a restored validator restarts itself."""
@@ -131,6 +134,7 @@ class StorageRepairCommands:
             manifest = SnapshotManifest(genesis.digest, head.number, head.digest)
             staged = StagedSnapshot(manifest, path, folder, genesis, verifier)
             staged.install(distrust_log=True)
+            end_refilling(path)
 
     @contextmanager
     def _temporary_node_directory(
@@ -142,11 +146,11 @@ class StorageRepairCommands:
             (path / "VERSION").write_text(f"{DIRECTORY_FORMAT_VERSION}\n")
             with self._open_block_store(path, self.block_store.identity) as store:
                 self.block_store.save_to_sqlite(store)
-            for name in SAFETY_LOG_FILES:
+            for name in NODE_FILES:
                 if content := self.disk.cached_content(name):
                     (path / name).write_bytes(content)
             yield path
-            for file in (path / name for name in SAFETY_LOG_FILES):
+            for file in (path / name for name in NODE_FILES):
                 self.disk.overwrite(
                     file.name, file.read_bytes() if file.exists() else None
                 )

@@ -630,7 +630,8 @@ class SimulatedCluster:
                 self._first_blocks_of_longest_chain(fault.numeric_parameter)
             )
         else:
-            host.wipe_block_store()
+            has_disk = fault.kind is FaultKind.LOST_BLOCKS
+            host.lose_blocks(fault.numeric_parameter if has_disk else 0.0)
         self.history.restart_time_ms_by_restored_host[host.name] = self.loop.now_ms
         self._restart_host(host)
 

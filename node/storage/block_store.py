@@ -73,6 +73,10 @@ class SqliteTooOld(Exception):
     exit_code = 2
 
 
+class IndexOutdated(StorageFailed):
+    """An intact index has another format, or belongs to other blocks."""
+
+
 def connect_sqlite(path: Path, synchronous: str) -> sqlite3.Connection:
     """Open an SQLite database in WAL mode.
 
@@ -259,7 +263,7 @@ def initialize_index_schema(
         connection.executescript(f"BEGIN; {tables} {set_version} COMMIT")
     (version,) = connection.execute("PRAGMA user_version").fetchone()
     if version not in (INDEX_VERSION_WITHOUT_CHECKSUM, INDEX_SCHEMA_VERSION):
-        raise StorageFailed("it has the format of another release")
+        raise IndexOutdated("it has the format of another release")
     check_database_structure(connection, path, "quick_check")
     checksum = compute_checksum(connection) % INDEX_CHECKSUM_MODULUS
     if version == INDEX_VERSION_WITHOUT_CHECKSUM:
@@ -370,7 +374,7 @@ class TransactionIndex:
         """Whether the file was missing or damaged when it was opened."""
         try:
             self._open()
-        except (StorageFailed, sqlite3.Error) as error:
+        except (StorageFileCorrupt, IndexOutdated) as error:
             self.was_lost = isinstance(error, StorageFileCorrupt)
             discard_index(path, error)
             self._open()
@@ -699,18 +703,19 @@ def _preimages_below_height(
         yield from extract_preimages(decompress_receipts(receipts))
 
 
-def is_store_empty(folder: Path) -> bool:
-    """Return whether a store has no block, without opening its index. A missing store
-    counts as empty. Raises StorageFailed.
+def newest_stored_height(folder: Path) -> int:
+    """Return the height of a store's newest block, without opening its index. A missing
+    or empty store has the height 0. Raises StorageFailed.
     """
     path = folder / BLOCKS_FILE
     if not path.is_file() or not path.stat().st_size:
-        return True
+        return 0
     with (
         closing(connect_sqlite(path, "FULL")) as connection,
         translate_sqlite_errors(path),
     ):
-        return not connection.execute("SELECT 1 FROM blocks LIMIT 1").fetchall()
+        (height,) = connection.execute("SELECT max(height) FROM blocks").fetchone()
+    return int(height or 0)
 
 
 def wrong_network_error(folder: Path, stored: Hash32, given: Hash32) -> StorageFailed:

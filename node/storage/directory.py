@@ -47,7 +47,7 @@ from chandlery.node.storage.block_store import (
     BLOCKS_FILE,
     STORE_ID_BYTES,
     SqliteBlockStore,
-    is_store_empty,
+    newest_stored_height,
 )
 from chandlery.node.storage.checked_store import CheckedBlockStore
 from chandlery.node.storage.data_folders import (
@@ -229,7 +229,7 @@ class StateDirectory:
         """Reinitialise the directory for a different genesis block. Do nothing if the
         node has already stored a block or signed a message. Raises StorageFailed.
         """
-        if not is_store_empty(self.path / "blocks"):
+        if newest_stored_height(self.path / "blocks"):
             return
         with closing(SqliteBlockStore(self.path / "blocks")) as store:
             old_genesis = store.genesis_hash

@@ -26,8 +26,8 @@ import orjson
 
 from chandlery.node.chain.block import BLOOM_BYTES
 from chandlery.node.damage import DamageLog
-from chandlery.node.driver.ports import StorageFailed
 from chandlery.node.storage.block_store import (
+    IndexOutdated,
     SqliteBlockStore,
     SqliteReader,
     StorageFileCorrupt,
@@ -88,7 +88,7 @@ class LogIndex:
             self._damage.found(LOG_INDEX, "the log index is missing")
         try:
             self._open()
-        except (StorageFailed, sqlite3.Error) as error:
+        except (StorageFileCorrupt, IndexOutdated) as error:
             if isinstance(error, StorageFileCorrupt):
                 self._mark_damaged()
             self._recreate(error)
@@ -305,7 +305,7 @@ class LogIndex:
             if reason := coverage.explain_mismatch_with_store(
                 self._block_store.oldest, self._block_store.indexed_height_of
             ):
-                raise StorageFailed(reason)
+                raise IndexOutdated(reason)
             self._reader = exit_stack.enter_context(
                 closing(SqliteReader(self._path, "NORMAL"))
             )

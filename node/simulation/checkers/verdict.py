@@ -72,6 +72,8 @@ def _collect_violations(cluster: SimulatedCluster) -> Iterator[str]:
     yield from check_hosts_agree_on_settings(cluster)
     for block in history.premature_state_commits:
         yield f"durability: the state of {block} was committed before its block"
+    for repair in history.incomplete_repairs:
+        yield f"repair: {repair}"
     for overflow in history.buffer_overflows:
         yield f"bounds: {overflow}"
     for lag in history.round_progress_violations:

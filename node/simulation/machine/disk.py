@@ -391,6 +391,14 @@ class SimulatedBlockStore(MemoryBlockStore):
         }
         self._equivocation_evidence = list(store.evidence())
 
+    def truncate(self, height: int) -> None:
+        """Keep only the final blocks up to `height`."""
+        kept = self._final_blocks[:height]
+        MemoryBlockStore.__init__(self, self.identity)
+        self._indexed_height = 0
+        for final in kept:
+            MemoryBlockStore.append(self, final)
+
     def copy_from(self, other: "SimulatedBlockStore") -> None:
         """Become a copy of another store's files."""
         self.identity = other.identity

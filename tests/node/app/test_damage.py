@@ -22,7 +22,7 @@ import pytest
 
 from chandlery.node.cli.main import main
 from chandlery.node.execution.select import choose_executor
-from chandlery.node.repair.stores import POLL_INTERVAL_S
+from chandlery.node.repair.repairer import POLL_INTERVAL_S
 from tests.node.app.damaged_nodes import (
     DAMAGES,
     PAGE_BYTES,

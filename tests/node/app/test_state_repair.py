@@ -20,16 +20,16 @@ from chandlery.node.config import load_config
 from chandlery.node.damage import DamageLog
 from chandlery.node.driver.ports import StorageFailed
 from chandlery.node.driver.recovery import SnapshotNeeded
-from chandlery.node.execution.executor import ExecutorFailed, StateDamaged
+from chandlery.node.execution.executor import StateDamaged
 from chandlery.node.execution.select import open_executor
 from chandlery.node.networks.founding import create_node, install_genesis
 from chandlery.node.repair import peer_snapshots
-from chandlery.node.repair.state import StateSetAside, closing_state
+from chandlery.node.repair.policy import MAX_REBUILDS
+from chandlery.node.repair.repairer import Repairer
 from chandlery.node.storage.block_store import SqliteBlockStore
 from tests.node.app.history import SETTINGS, opened, write_history
 from tests.node.app.test_history import CONTRACT, PRUNING, until
 from tests.node.app.test_snapshots import run
-from tests.node.execution.local_chain import genesis_for
 from tests.node.execution.signing import address_of, key_of
 from tests.node.execution.test_damaged_state import NATIVE
 
@@ -235,13 +235,13 @@ async def test_endless_snapshot_does_not_fill_the_disk(
     assert not list(pruned.glob("state/*.download"))
 
 
-def test_node_gives_up_if_the_new_state_is_damaged_during_the_rebuild(tmp_path):
-    folder, genesis, damage = tmp_path / "state", genesis_for(), DamageLog()
-    for error, cause in ((StateSetAside, "a page"), (ExecutorFailed, "the disk")):
-        executor = open_executor("pyevm", folder, genesis)
-        with (
-            pytest.raises(error, match=cause),
-            closing_state(executor, folder, damage),
-        ):
-            raise StateDamaged("a page")
-    assert [path.name for path in tmp_path.glob("*.damaged*")] == ["state.damaged"]
+async def test_node_gives_up_if_its_state_is_damaged_again_and_again(tmp_path):
+    folder = write_history(tmp_path / "node", 3).directory
+    config, genesis = load_config(folder), load_genesis(folder)
+    repairer = Repairer(config, genesis, key_of("v1"), DamageLog())
+    for _ in range(MAX_REBUILDS):
+        open_executor("pyevm", folder / "state", genesis).close()
+        await repairer.repair_stopped_node(StateDamaged("a page"), threading.Event())
+    with pytest.raises(StorageFailed, match="replace the disk"):
+        await repairer.repair_stopped_node(StateDamaged("a page"), threading.Event())
+    assert len(list(folder.glob("*.damaged*"))) == MAX_REBUILDS

@@ -2,7 +2,6 @@
 
 import shutil
 from contextlib import closing, suppress
-from types import SimpleNamespace
 
 import pytest
 
@@ -10,10 +9,10 @@ from chandlery.common.jsonrpc import RpcResponseError
 from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.config import load_config
 from chandlery.node.repair.lost_blocks import (
-    _has_caught_up,
     is_refilling,
     replace_lost_store,
 )
+from chandlery.node.storage.block_store import newest_stored_height
 from chandlery.node.storage.keystore import read_node_key_address
 from tests.commands import called
 from tests.node.app.history import write_history
@@ -84,30 +83,26 @@ def test_founder_without_configured_peers_refills_from_those_it_knows(tmp_path):
         assert until(lambda: block_hash(founder, 2), "it has refilled") == expected
 
 
-@pytest.mark.parametrize(
-    ("heights_by_peer", "head_timestamp", "has_caught_up"),
-    [
-        pytest.param({"b": 5}, 90, False, id="one peer, which may be behind too"),
-        pytest.param({"b": 5, "x": 5, "y": 5}, 90, False, id="followers"),
-        pytest.param({"b": 5, "c": 6}, 90, False, id="the last block is missing"),
-        pytest.param({"b": 5, "c": 0}, 90, False, id="a peer without blocks"),
-        pytest.param({"b": 5, "c": 4}, 90, True, id="a quorum has nothing newer"),
-        pytest.param({"x": 6}, 101, True, id="a block from after the start"),
-    ],
-)
-def test_refill_ends_only_when_no_newer_block_can_have_been_lost(
-    heights_by_peer, head_timestamp, has_caught_up
-):
-    status = SimpleNamespace(
-        height=5,
-        head_timestamp=head_timestamp,
-        is_syncing=False,
-        validators="abcd",
-        peers=[
-            SimpleNamespace(address=a, height=h) for a, h in heights_by_peer.items()
-        ],
-    )
-    assert _has_caught_up(status, "a", 100) == has_caught_up
+def test_validator_with_an_old_copy_of_its_blocks_refuses_until_it_gives_up(tmp_path):
+    with closing(Network(tmp_path, 1)) as network:
+        [node] = network.nodes
+        blocks, copy = node.directory / "blocks", tmp_path / "copy"
+        node.start()
+        node.reach(1)
+        node.kill()
+        shutil.copytree(blocks, copy)
+        height = newest_stored_height(copy)
+        node.start()
+        node.reach(height + 3)
+        lose(node, ["blocks"])
+        copy.rename(blocks)
+        node.start()
+        with pytest.raises(RpcResponseError, match="has lost its blocks"):
+            node.height()
+        node.kill()
+        must("recover", node.directory, "--above", height, *START_ANEW[2:])
+        node.start()
+        node.reach(height + 1)
 
 
 def test_restore_ends_the_wait_for_peers(tmp_path):
