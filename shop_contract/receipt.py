@@ -4,6 +4,7 @@
 a node with a log index, finding the events takes at most two requests.
 """
 
+import re
 from collections.abc import Iterator
 from typing import Any
 
@@ -111,13 +112,18 @@ def _fetch_log_pages_newest_first(
     to_block = call_rpc_for_integer(rpc, "eth_blockNumber")
     span = BLOCKS_PER_LOG_QUERY
     may_widen = True
-    while to_block >= 0:
-        from_block = max(0, to_block - span + 1)
+    oldest_block = 0
+    while to_block >= oldest_block:
+        from_block = max(oldest_block, to_block - span + 1)
         query = {**log_filter, "fromBlock": hex(from_block), "toBlock": hex(to_block)}
         try:
             yield rpc.call("eth_getLogs", query)
         except RpcRejectedError as refusal:
-            if "pruned history" in str(refusal):
+            oldest = re.search(r"oldest block here is (\d+)", str(refusal))
+            if oldest and int(oldest[1]) > from_block:
+                oldest_block = int(oldest[1])
+                continue
+            if "pruned history" in str(refusal):  # For geth, `earliest` is that block.
                 yield rpc.call("eth_getLogs", {**query, "fromBlock": "earliest"})
                 return
             if to_block - from_block < BLOCKS_PER_LOG_QUERY:

@@ -246,7 +246,9 @@ class Chain(ABC):
         return 0
 
     def check_block_not_pruned(self, number: int) -> None:
-        """Raise RpcError with geth's code and message if the block is pruned."""
+        """Raise RpcError with geth's code and message if the block is pruned. The
+        shop's clients read the oldest block's number from the message.
+        """
         if number < self.oldest_block_number:
             raise RpcError(
                 PRUNED_HISTORY_ERROR_CODE,

@@ -4,7 +4,7 @@ Each call runs on the state that the previous call left. A simulated block behav
 a real one: system contracts are called, BLOCKHASH covers simulated and real ancestors,
 and the header has the resulting trie roots. Transaction signatures and the header's
 extra data are empty, so the block hash differs from that of a real block. The state
-root is zero if the base block is too old for the executor to compute the root cheaply.
+root is left out if the executor cannot compute it, as on a fork or a very old block.
 
 A call that reverts is a normal result. A call that would be an invalid transaction
 fails the whole request, with the specification's error codes (-38010 to -38025).
@@ -581,6 +581,8 @@ def _build_simulated_block(
         parent_beacon_block_root=roots[1],
     )
     result = block_json(Block(header, raw_txs), None)
+    if header.state_root == ZERO_HASH:
+        del result["stateRoot"]
     result["calls"] = _call_results_json(header, raw_txs, calls)
     if full_txs:
         result["transactions"] = [

@@ -187,11 +187,7 @@ class LogMethods:
         height = self._chain.resolve_height_at(block_id, head)
         if height is None:
             raise server_error("unknown block")
-        return (
-            max(height, self._chain.oldest_block_number)
-            if block_id.tag == "earliest"
-            else height
-        )
+        return height
 
     def _scan_blocks_for_logs(
         self, request: Mapping[str, Any], head: int, criteria: LogCriteria
@@ -235,12 +231,6 @@ class LogMethods:
                     "ask for smaller ranges",
                 )
         # Blocks may have been pruned during the scan.
-        if (
-            request.get("fromBlock") == "earliest"
-            and first < self._chain.oldest_block_number
-        ):
-            first = self._chain.oldest_block_number
-            logs = [log for log in logs if int(log["blockNumber"], 16) >= first]
         self._chain.check_block_not_pruned(first)
         return logs
 

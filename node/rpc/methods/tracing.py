@@ -483,6 +483,7 @@ class TracingMethods:
         if first > last:
             raise invalid_params("invalid block range: fromBlock is above toBlock")
         heights = heights_to_search(self._chain, first, min(last, head))
+        self._chain.check_block_not_pruned(first)
         if len(heights) > MAX_TRACE_FILTER_BLOCKS:
             raise _make_query_too_large_error(
                 f"more than {MAX_TRACE_FILTER_BLOCKS} blocks"
@@ -517,11 +518,7 @@ class TracingMethods:
             raise server_error("unknown block")
         if height is None:  # The block does not exist yet.
             return block_id.number or head + 1
-        return (
-            max(height, self._chain.oldest_block_number)
-            if block_id.tag == "earliest"
-            else height
-        )
+        return height
 
     async def replay_transaction(self, raw: Any) -> dict[str, Any]:
         """Re-execute a transaction, and return its call traces, its state changes or

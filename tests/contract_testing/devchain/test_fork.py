@@ -72,7 +72,10 @@ async def test_second_fork_of_a_block_serves_repeated_requests_from_the_cache(
             await ask.send(to=counter)
             await ask.send(to=CLOSED_PORT, value=hex(ETHER))
             calls = [{"to": counter}, {"to": CLOSED_PORT}]
-            await ask("eth_simulateV1", {"blockStateCalls": [{"calls": calls}]})
+            [block] = await ask(
+                "eth_simulateV1", {"blockStateCalls": [{"calls": calls}]}
+            )
+            assert "stateRoot" not in block, "a fork has no state trie"
             found = await ask("eth_getTransactionReceipt", sent)
             logs = await ask("eth_getLogs", {"fromBlock": "0x0"})
             told.append((await count(ask, counter), found, len(logs)))

@@ -175,11 +175,14 @@ async def test_pruned_node_still_serves_a_verifiable_receipt_proof(folder, histo
             ("qbft_getCommitCertificate", "0x30"),
             ("eth_getLogs", {**logs_filter(20), "toBlock": "0x30"}),
             ("eth_getLogs", logs_filter(500, "0x0")),
+            ("eth_getLogs", logs_filter(500, "earliest")),
+            ("trace_filter", {"fromBlock": "earliest", "toBlock": hex(OLDEST)}),
+            ("trace_filter", {"fromBlock": "0x0", "toBlock": hex(OLDEST)}),
         ):
             with pytest.raises(RpcError, match="pruned history") as refused:
                 await rpc(node, method, *params)
             assert refused.value.code == 4444
-        assert len(await rpc(node, "eth_getLogs", logs_filter(500))) == 1
+        assert len(await rpc(node, "eth_getLogs", logs_filter(500, hex(OLDEST)))) == 1
         assert await rpc(node, "eth_getBlockByNumber", "0x0", False)
         assert node.consensus_driver.store.blocks(1, 10, 10**6) == []
         proof = await rpc(node, "qbft_getReceiptProof", transaction_of(history, 500))

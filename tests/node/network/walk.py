@@ -129,9 +129,13 @@ class Shop(Customer):
     def assert_addresses_readable(self, node: Node) -> None:
         """Read every delivery address as the storefront does."""
         logged = {}
-        for entry in node.call(
-            "eth_getLogs", {"address": self.address, "fromBlock": "earliest"}
-        ):
+        entries = None
+        while entries is None:  # The node may prune further between the two requests.
+            oldest = hex(node.oldest())
+            with unless_pruned(node, oldest):
+                query = {"address": self.address, "fromBlock": oldest}
+                entries = node.call("eth_getLogs", query)
+        for entry in entries:
             topics = [bytes.fromhex(topic[2:]) for topic in entry["topics"]]
             event = decode_event(topics, bytes.fromhex(entry["data"][2:]))
             values = event[1].values() if event else ()

@@ -38,8 +38,9 @@ let queries = 0;
 const answer = (method, { fromBlock, toBlock } = {}) => {
   if (method !== "eth_getLogs") return { result: method === "eth_call" ? "0x" : head };
   queries += 1;
-  const from = fromBlock === "earliest" ? oldest : Number(fromBlock);
-  if (from < oldest) return { error: { code: 4444, message: "pruned history" } };
+  const from = fromBlock === "earliest" ? 0 : Number(fromBlock);
+  const message = `pruned history unavailable: the oldest block here is ${oldest}`;
+  if (from < oldest) return { error: { code: 4444, message } };
   if (toBlock - from >= widest) return { error: { code: -32005, message: "too wide" } };
   const within = (log) => from <= +log.blockNumber && +log.blockNumber <= +toBlock;
   return { result: logs.filter(within) };
@@ -114,9 +115,11 @@ def test_receipt_command_finds_events_of_an_old_order_with_bounded_log_queries(
                 return hex(HEAD)
             queries.append(params)
             start, last = params[0]["fromBlock"], int(params[0]["toBlock"], 16)
-            first = node["oldest"] if start == "earliest" else int(start, 16)
+            first = 0 if start == "earliest" else int(start, 16)
             if first < node["oldest"]:
-                raise RpcRejectedError("pruned history unavailable", None)
+                raise RpcRejectedError(
+                    f"pruned history: the oldest block here is {node['oldest']}", None
+                )
             if last - first >= node["widest"]:
                 raise RpcRejectedError("block range is too wide", None)
             return [log for log in LOGS if first <= int(log["blockNumber"], 16) <= last]

@@ -49,7 +49,7 @@ export async function orderLogs(id) {
   const hex = (number) => `0x${number.toString(16)}`;
   const query = (fromBlock, to) =>
     one("eth_getLogs", { address: shop.address, topics: [topics, word], fromBlock, toBlock: hex(to) });
-  const first = shop.block ?? 0;
+  let first = shop.block ?? 0;
   let [found, span, widest] = [[], BLOCKS_A_QUERY, Infinity];
   let to = Number(await one("eth_blockNumber"));
   while (to >= first && !found.some((log) => log.topics[0] === topics[0])) {
@@ -58,7 +58,11 @@ export async function orderLogs(id) {
       found = [...(await query(hex(from), to)), ...found];
       to = from - 1;
     } catch (error) {
-      if (error.message.includes("pruned history")) return [...(await query("earliest", to)), ...found];
+      const oldest = Number(/oldest block here is (\d+)/.exec(error.message)?.[1]);
+      if (oldest > from) {
+        first = oldest; // The node has pruned the blocks before it.
+        continue;
+      }
       if (to - from < BLOCKS_A_QUERY) throw error;
       widest = BLOCKS_A_QUERY;
     }

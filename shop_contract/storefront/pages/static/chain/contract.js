@@ -199,11 +199,12 @@ export class Contract {
     ];
     let to = Number((await this.state.head()).number);
     let [found, span, widest] = [[], BLOCKS_A_QUERY, Infinity];
-    while (to >= this.firstBlock && !enough(found)) {
+    let first = this.firstBlock;
+    while (to >= first && !enough(found)) {
       const queries = [];
       let next = to;
-      while (queries.length < QUERIES_A_BATCH && next >= this.firstBlock) {
-        const from = Math.max(this.firstBlock, next - span + 1);
+      while (queries.length < QUERIES_A_BATCH && next >= first) {
+        const from = Math.max(first, next - span + 1);
         queries.push(query(hex(from), next));
         next = from - 1;
       }
@@ -211,7 +212,13 @@ export class Contract {
         found = [...(await ask(queries)).reverse().flat(), ...found];
         to = next;
       } catch (error) {
+        const oldest = Number(/oldest block here is (\d+)/.exec(error.message)?.[1]);
+        if (error.code === PRUNED_HISTORY && oldest > first) {
+          first = oldest;
+          continue;
+        }
         if (error.code === PRUNED_HISTORY) {
+          // geth does not name its oldest block, but takes `earliest` to mean it.
           const [rest] = await ask([query("earliest", to)]).catch((again) => {
             if (again.code !== PRUNED_HISTORY) throw again;
             return [[]]; // Even the block `to` is pruned.
@@ -225,6 +232,7 @@ export class Contract {
       }
       span = widest;
     }
+    if (first > this.firstBlock && !enough(found)) throw new HistoryPruned(found);
     return found;
   }
 }
