@@ -238,7 +238,3 @@ def _derive_cipher(
     secret = key.exchange(ec.ECDH(), peer_key)
     aes_key = HKDF(SHA256(), length=32, salt=salt, info=_KDF_LABEL).derive(secret)
     return AESGCM(aes_key)
-
-
-# Earlier releases documented this name.
-point_to = encode_delivery_pointer

@@ -539,7 +539,3 @@ def _nonce_overrides_for_replay(
         )
         if current < nonce
     }
-
-
-# Earlier releases documented this name.
-CannotBringBack = CheckpointRestoreError

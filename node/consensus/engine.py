@@ -367,7 +367,3 @@ class QbftEngine:
             may_sign=state.may_sign,
             signing_refusal_reason=state.signing_refusal_reason,
         )
-
-
-# Earlier releases documented this name.
-Engine = QbftEngine

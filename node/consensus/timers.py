@@ -295,7 +295,3 @@ def times_to_halve_block_limits(round_: int, missed: int) -> int:
     were too large.
     """
     return min(missed if round_ == 0 else round_ - 1, MAX_BLOCK_SIZE_HALVINGS)
-
-
-# Earlier releases documented this name.
-Turns = ProposerTimeouts

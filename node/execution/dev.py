@@ -184,7 +184,3 @@ def decode_impersonated(raw: bytes) -> tuple[Transaction, Address]:
     if tx.s != IMPERSONATED_TX_S_VALUE or tx.r >= 1 << 160:
         raise ValueError("the impersonation marker is malformed")
     return tx, Address(tx.r.to_bytes(20, "big"))
-
-
-# Earlier releases documented this name.
-RemoteFailed = RemoteChainError

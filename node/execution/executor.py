@@ -589,7 +589,3 @@ class StateSettings:
     def is_state_available_at(self, height: int, newest: int) -> bool:
         """Return whether the state after block `height` can still be queried."""
         return self.is_archive_node or newest - height < self.state_retention_blocks
-
-
-# Earlier releases documented this name.
-Scratch = WritableStateCopy

@@ -193,16 +193,6 @@ class Misbehaviour(StrEnum):
     WITHHOLD_BLOCK_BODIES = "withholds bodies"
     FORGED_SYNC_BLOCKS = "forged blocks to sync"
 
-    # Earlier releases used these names.
-    BAD_ROOT = BAD_STATE_ROOT
-    BAD_SEAL = BAD_VALIDATOR_SET_HASH
-    BAD_TIME = FUTURE_TIMESTAMP
-    FALSE_SYNC = FORGED_SYNC_BLOCKS
-    FAR_ROUND = FAR_FUTURE_ROUND
-    OTHER_CHAIN = WRONG_CHAIN_SIGNATURE
-    UNJUSTIFIED = UNJUSTIFIED_PROPOSAL
-    WITHHOLD = WITHHOLD_BLOCK_BODIES
-
 
 BYZANTINE_BEHAVIOURS = (
     *Misbehaviour,
@@ -1034,10 +1024,3 @@ def _mid_round_power_cuts(
             hosts,
             trigger_message_type=random.choice(CRASH_TRIGGER_MESSAGE_TYPES),
         )
-
-
-# Earlier releases documented these names.
-HEAL_S = FAULTS_END_AT_S
-Kind = FaultKind
-Lie = Misbehaviour
-Plan = SimulationPlan

@@ -185,7 +185,3 @@ class TraceWriter:
 
     def _write_json_line(self, document: dict[str, object]) -> None:
         self._file.write(json.dumps(document, separators=(",", ":")) + "\n")
-
-
-# Earlier releases documented this name.
-Outcome = SimulationResult

@@ -26,28 +26,15 @@ from chandlery.shop_contract.conformance.runner import (
 
 __all__ = [
     "OPENING",
-    "Ability",
     "ConformanceTestVector",
     "ContractAdapter",
-    "ContractBackend",
     "ContractCallBackend",
-    "Handle",
     "ModelAdapter",
     "OrderId",
     "OrderView",
-    "Sent",
     "ShopAdapter",
     "ShopCapability",
     "TransactionOutcome",
-    "Vector",
     "load_vectors",
     "run_vector",
 ]
-
-
-# Earlier releases documented these names.
-Ability = ShopCapability
-ContractBackend = ContractCallBackend
-Handle = OrderId
-Sent = TransactionOutcome
-Vector = ConformanceTestVector

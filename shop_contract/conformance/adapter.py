@@ -62,13 +62,6 @@ class ShopCapability(StrEnum):
     # Customers can afford very large payments, of the order of 2^98 base units (wei).
     VERY_LARGE_PAYMENTS = "deep_pockets"
 
-    # Earlier releases used these names.
-    BATCH = BATCH_ORDERS
-    DEEP_POCKETS = VERY_LARGE_PAYMENTS
-    LEDGER = WITHDRAWABLE_BALANCES
-    OWNERSHIP = OWNERSHIP_TRANSFER
-    TWO_STEPS = DEFERRED_PAYMENT
-
 
 @dataclass(frozen=True, slots=True)
 class OrderView:
@@ -558,11 +551,3 @@ class JsonRpcContractBackend:
             sender = TransactionSender(self._rpc, signer, self._timeout_s)
             self._signer_and_sender_by_name[account] = (signer, sender)
         return self._signer_and_sender_by_name[account][1]
-
-
-# Earlier releases documented these names.
-Ability = ShopCapability
-ContractBackend = ContractCallBackend
-Handle = OrderId
-NodeBackend = JsonRpcContractBackend
-Sent = TransactionOutcome

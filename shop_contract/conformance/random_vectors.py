@@ -391,7 +391,3 @@ class _StepGenerator:
             "by": self._random_admin_account(),
             "to": recipient,
         }
-
-
-# Earlier releases documented this name.
-made_vector = generate_random_vector

@@ -371,7 +371,3 @@ class ConformanceVectorRunner:
 
 def _parse_catalogue_changes(changes: Mapping[str, Any]) -> list[Any]:
     return [(parse_design(key), parse_integer(value)) for key, value in changes.items()]
-
-
-# Earlier releases documented this name.
-Vector = ConformanceTestVector

@@ -48,7 +48,6 @@ __all__ = [
     "PlacedOrder",
     "PurchaseContext",
     "Quote",
-    "Reason",
     "Rejection",
     "RejectionReason",
     "ShopRole",
@@ -62,6 +61,3 @@ __all__ = [
     "quote",
     "redirect_delivery",
 ]
-
-# Earlier releases documented this name.
-Reason = RejectionReason

@@ -176,7 +176,3 @@ def check_node_exit_reasons(
         # An error without an exit code is a bug, even on a faulty host.
         if (node_exit.host in honest or code is None) and not is_expected:
             yield (f"ending: {node_exit.host} exited unexpectedly: {node_exit.error!r}")
-
-
-# Earlier releases documented this name.
-Verdict = CheckerVerdict

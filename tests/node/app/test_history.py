@@ -78,7 +78,7 @@ async def test_old_blocks_and_states_are_never_read_on_the_event_loop(
 
     async with opened(folder) as node:
         watch(node.consensus_driver.executor, "view")
-        for name in ("at", "header_at", "receipts"):
+        for name in ("block_at", "header_at", "receipts"):
             watch(node.consensus_driver.store, name)
         assert (
             int(await rpc(node, "eth_getStorageAt", CONTRACT, "0x0", "0xf"), 16) == 10
