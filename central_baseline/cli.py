@@ -166,11 +166,11 @@ def _declared_service_variables(arguments: argparse.Namespace) -> dict[str, str]
     from chandlery.common.service_variables import exported_declarations
 
     try:
-        has_service = getattr(arguments, "service", None)
+        has_service = arguments.service
         variables = exported_declarations() if has_service else {}
     except ValueError as error:
         raise UsageError(str(error)) from None
-    for assignment in getattr(arguments, "service_env", None) or ():
+    for assignment in arguments.service_env or ():
         name, separator, value = assignment.partition("=")
         if not separator:
             raise UsageError("--service-env must be NAME=VALUE")
@@ -463,20 +463,16 @@ def run_up(arguments: argparse.Namespace) -> int:
         detection_s=arguments.detection_s,
         database_name=arguments.database_name,
         balancers=arguments.balancers,
-        host=getattr(arguments, "host", DeploymentSettings.host),
-        cores=getattr(arguments, "cores", None),
-        service=getattr(arguments, "service", None),
-        service_dir=getattr(arguments, "service_dir", None),
-        service_health=getattr(arguments, "service_health", None),
+        host=arguments.host,
+        cores=arguments.cores,
+        service=arguments.service,
+        service_dir=arguments.service_dir,
+        service_health=arguments.service_health,
         service_env=_declared_service_variables(arguments),
-        service_worker=getattr(arguments, "service_worker", None),
-        service_prepare=getattr(arguments, "service_prepare", None),
-        service_sql=getattr(arguments, "service_sql", None),
-        service_prepare_timeout_s=getattr(
-            arguments,
-            "service_prepare_timeout_s",
-            DeploymentSettings.service_prepare_timeout_s,
-        ),
+        service_worker=arguments.service_worker,
+        service_prepare=arguments.service_prepare,
+        service_sql=arguments.service_sql,
+        service_prepare_timeout_s=arguments.service_prepare_timeout_s,
     )
     settings.validate()
     topology = find_topology(settings.rung)

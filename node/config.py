@@ -72,6 +72,7 @@ NON_CONFIG_ENV_VAR_HELP = {
     "STALLS": "Internal: the benchmark's folder that lists stalled disks.",
     "DISTANCES": "Internal: the benchmark's table of network delays between sites.",
     "EDGE_UPSTREAMS": "Internal: the relays through which edges reach their origin.",
+    "ETCD_RELAYS": "Internal: the relays through which etcd members reach each other.",
     "PLACEMENT": "Internal: the file that assigns components to a cluster's hosts.",
     "FAULT_COMMAND": "Internal: passes a scenario's fault command to its shell.",
     "COMPONENT": "Internal: marks a component's processes for CPU measurements.",

@@ -16,16 +16,20 @@ packets (`EmulatedNetwork`). Otherwise they delay the byte stream (`TcpRelay`), 
 less realistic.
 
 Only TCP is delayed, not DNS. Edge servers are configured with their relays explicitly,
-because the installed nginx may not use the C library's `connect`.
+because the installed nginx may not use the C library's `connect`. Neither does etcd
+(see `etcd_links`).
 """
 
+import asyncio
 import mmap
 import os
+import re
 import socket
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from ctypes import Structure, c_char, c_uint16, c_uint32, c_uint64, sizeof
 from dataclasses import replace
+from functools import partial
 from itertools import permutations
 from pathlib import Path
 from urllib.parse import urlsplit, urlunsplit
@@ -36,13 +40,16 @@ from chandlery.bench.faults.devices import (
     why_no_preload_library,
 )
 from chandlery.bench.faults.equipment import LinkRelays, SiteFaultTools
+from chandlery.bench.faults.etcd_links import PeerEntrance
 from chandlery.bench.results.descriptor import Endpoint, TargetDescriptor
 from chandlery.bench.workload.sites import SITES_MAX, Site, sites_by_distance
 from chandlery.common.emulated_network import EmulatedNetwork
 from chandlery.common.ports import LOOPBACK_HOST
+from chandlery.common.relay import StreamPair, dial
 
 BALANCER_NAME = "balancer"
 EDGE_SERVER_NAME_PREFIX = "edge-"
+DATABASE_NODE_NAME = re.compile(r"db\d")
 REDIRECT_LIBRARY_SOURCE_PATH = Path(__file__).with_name("distances.c")
 
 
@@ -84,6 +91,7 @@ class SiteNetwork:
         """The address of the load balancer to which the edge servers forward."""
         self._descriptor_by_site: dict[int, TargetDescriptor] = {}
         self._routing_table: _RoutingTable
+        self._etcd_entrances: dict[str, PeerEntrance] = {}
 
     @classmethod
     async def open(
@@ -134,7 +142,15 @@ class SiteNetwork:
             self._routing_table.relays[i][j] = await self.relays.add_relay(
                 source.name, target.name, "", 0, self._original_destination
             )
+        for name in filter(DATABASE_NODE_NAME.fullmatch, self.site_by_component):
+            entrance = PeerEntrance(partial(self._dial, self.site_by_component[name]))
+            await entrance.start()
+            self._etcd_entrances[name] = entrance
         self.environment = {
+            "CHANDLERY_ETCD_RELAYS": ",".join(
+                f"{name}={entrance.port}:{entrance.member_port}"
+                for name, entrance in self._etcd_entrances.items()
+            ),
             "LD_PRELOAD": str(
                 compile_preload_library(REDIRECT_LIBRARY_SOURCE_PATH, folder)
             ),
@@ -143,6 +159,25 @@ class SiteNetwork:
                 self._origin_addresses_for_edge_servers()
             ),
         }
+
+    async def _dial(self, site: int, source: str | None, port: int) -> StreamPair:
+        """Connect a component to a port at a site, as `distances.c` would."""
+        source_site = self.site_by_component.get(source or "", site)
+        if source_site == site:
+            return await dial((LOOPBACK_HOST, port))
+        connection = socket.socket()
+        try:
+            connection.setblocking(False)
+            connection.bind((LOOPBACK_HOST, 0))
+            destination = self._routing_table.wanted[connection.getsockname()[1]]
+            destination.host = int.from_bytes(socket.inet_aton(LOOPBACK_HOST), "little")
+            destination.port = socket.htons(port)
+            relay = LOOPBACK_HOST, self._routing_table.relays[source_site][site]
+            await asyncio.get_running_loop().sock_connect(connection, relay)
+        except BaseException:
+            connection.close()
+            raise
+        return await asyncio.open_connection(sock=connection)
 
     def _origin_addresses_for_edge_servers(self) -> Iterator[str]:
         """Yield "name=address" for each edge server at a different site from the load
@@ -227,6 +262,8 @@ class SiteNetwork:
 
     async def stop(self) -> None:
         """Close all the proxies that delay traffic between sites."""
+        for entrance in self._etcd_entrances.values():
+            await entrance.stop()
         await self.relays.stop()
 
 

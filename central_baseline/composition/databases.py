@@ -85,6 +85,8 @@ REPLICATED_DURABILITY_TEXT = (
 CLUSTER_SETUP_TIMEOUT_S = 60.0
 CLUSTER_SETUP_RETRY_INTERVAL_S = 0.2
 ETCD_HOSTS_ENV_VAR = "CHANDLERY_ETCD_HOSTS"
+ETCD_RELAYS_ENV_VAR = "CHANDLERY_ETCD_RELAYS"
+"""NODE=RELAY_PORT:PEER_PORT entries, which the benchmark sets to emulate sites."""
 
 
 @dataclass(frozen=True, repr=False)
@@ -320,6 +322,8 @@ def _place_nodes(
 ) -> tuple[list[DatabaseNodeConfig], dict[str, Member]]:
     """Return the nodes, and the etcd member of each by its name."""
     nodes, members = [], {}
+    entries = filter(None, os.environ.get(ETCD_RELAYS_ENV_VAR, "").split(","))
+    relayed = dict(entry.split("=") for entry in entries)
     for number in range(1, count + 1):
         name = f"db{number}"
         if addressing.cluster_placement:
@@ -332,7 +336,10 @@ def _place_nodes(
         log = layout.log_file(name)
         host = addressing.private_address(name)
         nodes.append(DatabaseNodeConfig(name, folder, log, host, postgres, rest))
-        members[name] = Member(name, host, client, peer)
+        relay = None
+        if name in relayed:
+            relay, peer = map(int, relayed[name].split(":"))
+        members[name] = Member(name, host, client, peer, relay)
     return nodes, members
 
 

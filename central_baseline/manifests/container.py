@@ -1,9 +1,8 @@
-"""The helper program of deployed containers: database start, setup and health checks.
+"""The helper program of deployed containers: it starts and sets up the database.
 
     python -m chandlery.central_baseline.manifests.container FILE
-    python -m chandlery.central_baseline.manifests.container KIND HOST PORT [SUBJECT]
 
-The first form does one of three things, depending on the keys in the JSON file:
+It does one of three things, depending on the keys in the JSON file:
 
 - {"folder", "listen", "port", "size": {...}, "passwords": {...}}: It initializes the
   data directory if needed, writes the configuration, and execs PostgreSQL, so that
@@ -14,19 +13,14 @@ The first form does one of three things, depending on the keys in the JSON file:
   stored settings, which Patroni reads from its own file only at the first start.
 - {"etcd", "members", "listen", "folder", "health_port", "spans_regions"}: It waits
   until the member named in `etcd` may start (see servers/etcd.py), and execs etcd.
-
-The second form runs one of the health checks of `chandlery.common.containers`, which
-manifests call directly.
 """
 
 import asyncio
 import os
-import subprocess
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from chandlery.common.containers import probe_command
 from chandlery.common.documents import UnreadableInputError, read_json
 
 if TYPE_CHECKING:
@@ -161,20 +155,5 @@ def update_patroni_settings(
     raise OSError(f"no node stored Patroni's settings ({'; '.join(problems)})")
 
 
-def run_health_check(kind: str, host: str, port: int, subject: str = "") -> bool:
-    """Run one health check, and return True if it succeeds."""
-    command = [sys.executable, *probe_command(kind, port, subject, host)[1:]]
-    return subprocess.run(command, check=False).returncode == 0
-
-
 if __name__ == "__main__":
-    if len(sys.argv) == 2:
-        sys.exit(main(Path(sys.argv[1])))
-    probe_kind, probe_host, probe_port, *extra_probe_arguments = sys.argv[1:]
-    sys.exit(
-        0
-        if run_health_check(
-            probe_kind, probe_host, int(probe_port), *extra_probe_arguments
-        )
-        else 1
-    )
+    sys.exit(main(Path(sys.argv[1])))

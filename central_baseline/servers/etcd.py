@@ -58,6 +58,8 @@ class Member:
     host: str
     client_port: int
     peer_port: int
+    # The port at which the others reach `peer_port`, if the benchmark emulates sites.
+    relay_port: int | None = None
 
     @property
     def client_url(self) -> str:
@@ -65,7 +67,7 @@ class Member:
 
     @property
     def peer_url(self) -> str:
-        return f"https://{self.host}:{self.peer_port}"
+        return f"https://{self.host}:{self.relay_port or self.peer_port}"
 
     def find_in(self, records: list[MemberRecord]) -> MemberRecord | None:
         return next((one for one in records if self.peer_url in one["peerURLs"]), None)

@@ -6,8 +6,8 @@ or refuses to start. It creates a new database only after the operator has creat
 file `start-empty` there, which is valid once.
 
 A lost disk may take the marker with it. The supervisor therefore writes the marker for
-every server of a shop that has been up, which its descriptor.json shows. This also
-covers the shops of earlier releases. A container knows only its own volume.
+every server of a shop that has been up, which its descriptor.json shows. A container
+knows only its own volume.
 """
 
 from collections.abc import Sequence

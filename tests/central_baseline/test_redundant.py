@@ -16,7 +16,6 @@ from chandlery.central_baseline import daemon
 from chandlery.central_baseline.composition.databases import ETCD_HOSTS_ENV_VAR
 from chandlery.central_baseline.config import DeploymentSettings
 from chandlery.central_baseline.manifests.container import (
-    run_health_check,
     update_patroni_settings,
 )
 from chandlery.central_baseline.operations import deployment_status
@@ -33,7 +32,7 @@ from tests.central_baseline.test_replicated import (
     until_healthy,
     until_primary_is_not,
 )
-from tests.central_baseline.users_server import wait_for
+from tests.central_baseline.users_server import run_health_check, wait_for
 
 pytestmark = pytest.mark.system
 Etcd = dict[int, subprocess.Popen]  # member processes by client port

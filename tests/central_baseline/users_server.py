@@ -3,14 +3,15 @@
 import os
 import signal
 import subprocess
+import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from chandlery.central_baseline.manifests.container import run_health_check
 from chandlery.central_baseline.servers.binaries import find_non_root_account
+from chandlery.common.containers import probe_command
 from chandlery.common.ports import LOOPBACK_HOST, find_free_ports
 from tests import programs
 from tests.central_baseline.waiting import DEADLINE_S, POLL_S
@@ -59,6 +60,12 @@ def running(
     finally:
         process.send_signal(signal.SIGINT)
         process.wait()
+
+
+def run_health_check(kind: str, host: str, port: int, subject: str = "") -> bool:
+    """Run one of the containers' health checks, and return True if it succeeds."""
+    command = [sys.executable, *probe_command(kind, port, subject, host)[1:]]
+    return subprocess.run(command, check=False).returncode == 0
 
 
 def wait_for(is_ready, folder: Path) -> None:

@@ -21,10 +21,10 @@ import psutil
 import pytest
 
 from chandlery.central_baseline.config import DirectoryLayout
-from chandlery.central_baseline.manifests.container import run_health_check
 from chandlery.central_baseline.servers.first_start import reset_unfinished_databases
 from chandlery.common.ports import find_free_ports
 from chandlery.common.timing import wait_until
+from tests.central_baseline.users_server import run_health_check
 from tests.commands import called
 from tests.programs import judge
 

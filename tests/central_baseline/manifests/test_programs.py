@@ -1,10 +1,13 @@
 """Tests that the real programs accept the configurations in the manifests."""
 
 import json
+import os
 import socket
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import ExitStack
+from dataclasses import asdict
 from pathlib import Path
 
 import pytest
@@ -13,10 +16,14 @@ from chandlery.central_baseline.composition.databases import (
     install_shop_when_primary_ready,
 )
 from chandlery.central_baseline.config import DatabasePasswords
-from chandlery.central_baseline.manifests.blueprint import HealthProbe
-from chandlery.central_baseline.manifests.container import run_health_check
+from chandlery.central_baseline.manifests.blueprint import (
+    CONTAINER_HELPER_COMMAND,
+    ETCD_MEMBER_NAMES,
+    HealthProbe,
+)
 from chandlery.central_baseline.manifests.image import symlink_executables
 from chandlery.central_baseline.servers.binaries import (
+    ETCD,
     HAPROXY,
     NGINX,
     POSTGRES,
@@ -25,9 +32,12 @@ from chandlery.central_baseline.servers.binaries import (
     find_executable,
     find_non_root_account,
 )
+from chandlery.central_baseline.servers.etcd import Member
+from chandlery.central_baseline.servers.etcd_identity import derive_identity_files
 from chandlery.common.ports import find_free_ports
 from chandlery.common.processes.children import ProcessStartError
 from tests.central_baseline.manifests.conftest import write
+from tests.central_baseline.users_server import run_health_check
 from tests.central_baseline.waiting import until
 
 PASSWORDS = DatabasePasswords("a-superuser", "a-shop", "an-auditor")
@@ -163,7 +173,9 @@ async def test_the_readiness_probe_passes_only_if_postgres_responds(
 def test_databases_in_regions_with_app_servers_get_a_higher_failover_priority(
     tmp_path: Path,
 ) -> None:
-    files = sorted(write("multi-region", "compose", tmp_path).glob("secrets/db?/*"))
+    files = sorted(
+        write("multi-region", "compose", tmp_path).glob("secrets/db?/*.json")
+    )
     tags = [json.loads(file.read_text())["tags"] for file in files]
     assert [one["failover_priority"] for one in tags] == [2, 2, 1]
 
@@ -178,3 +190,32 @@ def test_health_probes_fail_on_a_closed_port() -> None:
     port = find_free_ports(1)[0]
     for kind, subject in (("http", "/health"), ("tcp", ""), ("dns", "shop.test")):
         assert not run_health_check(kind, "127.0.0.1", port, subject)
+
+
+async def test_etcd_containers_found_a_store_and_report_its_health(tmp_path) -> None:
+    folder = write("replicated", "compose", tmp_path / "manifests")
+    identity = derive_identity_files("secret", ["127.0.0.1"])
+    ports = {name: find_free_ports(3) for name in ETCD_MEMBER_NAMES}
+    members = [
+        asdict(Member(name, "127.0.0.1", *numbers[:2]))
+        for name, numbers in ports.items()
+    ]
+    environment = os.environ | {"PATH": str(find_executable(ETCD).parent)}
+    with ExitStack() as stack:
+        for name, (*_, health) in ports.items():
+            config = json.loads((folder / f"config/{name}/etcd-etcd.json").read_text())
+            config |= {"members": members, "listen": "127.0.0.1", "health_port": health}
+            (volume := tmp_path / name).mkdir()
+            config["folder"] = str(volume)
+            for file, text in {**identity, "etcd.json": json.dumps(config)}.items():
+                (volume / file).write_text(text)
+            argv = [sys.executable, *CONTAINER_HELPER_COMMAND[1:], volume / "etcd.json"]
+            process = subprocess.Popen(argv, env=environment)  # noqa: ASYNC220
+            stack.callback(process.wait)
+            stack.callback(process.kill)
+        await until(
+            lambda: all(
+                run_health_check("http", "127.0.0.1", health, "/health")
+                for *_, health in ports.values()
+            )
+        )

@@ -55,8 +55,8 @@ def test_compose_publishes_the_ports_of_the_advertised_public_and_admin_urls(
         if any(not found["networks"][n].get("internal") for n in service["networks"])
     }
     assert {urlsplit(url).hostname for url in public + admin} == {host}
-    assert {published[urlsplit(url).port] for url in public} == {(8080, None)}
     bound = host if host == "127.0.0.1" else None
+    assert {published[urlsplit(url).port] for url in public} == {(8080, bound)}
     assert {published[urlsplit(url).port] for url in admin} == {(8081, bound)}
 
 
