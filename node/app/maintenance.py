@@ -25,6 +25,7 @@ from chandlery.node.driver.ports import BlockingWorkRunner, DiskFull, WorkerThre
 from chandlery.node.execution.executor import Executor
 from chandlery.node.primitives.types import Hash32
 from chandlery.node.storage.checked_store import (
+    BLOCK,
     PRUNED_HISTORY,
     BlockDamaged,
     CheckedBlockStore,
@@ -186,6 +187,8 @@ class BlockHistoryMaintenance:
                 partial(store.delete_pruned_blocks, batch.heights, batch.end_height)
             )
             self._last_pruned_header = batch.last_header
+            for height in store.damage.unavailable_heights.intersection(batch.heights):
+                store.damage.repaired(BLOCK, "it has been pruned", height)
 
     def _next_prune_batch(self, oldest: int) -> _BatchToPrune:
         """Return the next batch of blocks and index entries to delete below `oldest`.

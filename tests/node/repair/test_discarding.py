@@ -103,6 +103,7 @@ async def test_pruning_passes_a_damaged_block_that_no_peer_has(
         assert store.oldest == 36
         stored = {h for h in range(1, 36) if not store.is_row_missing(h)}
         assert stored == {1, CHANGE_HEIGHT, *kept}
+        assert store.damage.is_damaged("block", height) == (height in stored)
         assert store.damage.is_damaged(PRUNED_HISTORY) == has_lost_preimages
         if has_lost_preimages:
             with pytest.raises(StorageFileCorrupt):
