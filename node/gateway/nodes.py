@@ -1,45 +1,56 @@
 """Queries several nodes, any of which may be offline, slow, behind or dishonest.
 
-    calls = [("eth_getBlockByNumber", ["latest", False])]
-    header = nodes.query_until_valid(calls, check)
-    block = nodes.try_each_node(lambda ask: proven_block(ask))    # for several requests
+    block = await nodes.first_valid(fetch_and_verify, height)
+    answers = await nodes.ask_all(fetch)
 
-All data for one proof comes from a single node, and the callback raises if the proof
-fails. The next node is asked if the first one fails, or in addition to it if it is slow
-(a hedged request). A node that lies, fails or is overtaken is asked last from then on,
-so it delays only one request.
+What can be verified is fetched from one node. The next node is asked if the first one
+fails, or in addition to it if it is slow (a hedged request). A node that lies, fails or
+is overtaken is asked last from then on, so it delays only one request. What cannot be
+verified needs answers from at least half of the nodes.
 
-All network I/O runs on one event loop. Coroutines must be awaited on that loop. The
-other methods block on network I/O, so they must be called from another thread.
+Everything runs on one event loop. Other threads go through `UpstreamNodes.wait_for`.
 """
 
 import asyncio
 import logging
-import queue
-import threading
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
-from concurrent.futures import CancelledError, ThreadPoolExecutor
+from collections.abc import (
+    Awaitable,
+    Callable,
+    Collection,
+    Coroutine,
+    Hashable,
+    Sequence,
+)
+from concurrent.futures import CancelledError
+from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Generic, TypeAlias, TypeVar
 
 from chandlery.common.ethereum.rlp import RlpError
 from chandlery.node.chain.proofs import ProofInvalid, UntrustedChainRestart
 from chandlery.node.execution.dev import RemoteChainError
 from chandlery.node.gateway.channel import ChannelRpcClient
-from chandlery.node.rpc.errors import PRUNED_HISTORY_ERROR_CODE
-from chandlery.node.upstream.client import (
-    RpcFailure,
-    RpcRequest,
+from chandlery.node.rpc.errors import (
+    LIMIT_EXCEEDED,
+    PRUNED_HISTORY_ERROR_CODE,
+    SERVER_ERROR,
+    RpcError,
 )
+from chandlery.node.upstream.client import RpcFailure, RpcRequest
 
+KeyT = TypeVar("KeyT", bound=Hashable)
 ResultT = TypeVar("ResultT")
-RpcBatchSender = Callable[[Sequence[RpcRequest]], list[Any]]
-"""A function that sends a batch of requests to one node and returns the results. It
-raises DataUnavailable or HistoryPruned if any result is null or an error.
-"""
+Attempt: TypeAlias = Callable[["UpstreamNode"], Coroutine[Any, Any, ResultT]]
+"""Fetches something from one node, and raises if the node fails or lies."""
 
 REQUEST_TIMEOUT_MS = 2_000
+RETRY_AFTER_S = 1.0
+"""The wait before a refused request is repeated, unless the node asks for more."""
+MAX_RETRY_WAIT_S = 5.0
+"""A request that a node would delay for longer fails with the node's error. Clients
+commonly time out after 10 s.
+"""
 SLOW_SHARE_OF_TIMEOUT = 1 / 8
 """A node is slow if it takes this share of the timeout longer than expected, which is
 twice the average response time of the fastest node.
@@ -48,13 +59,10 @@ RESPONSE_TIME_GAIN = 1 / 8
 """The weight of the newest response time in a node's moving average."""
 FAILURE_DEMOTION_S = 60.0
 FALSE_RESPONSE_DEMOTION_S = 600.0
-"""Seconds for which a node is asked only after the others, even if it is the first to
-announce a block. Afterwards it still keeps its place at the end of the list.
-"""
+"""Seconds for which a node is asked only after the others."""
 CATCH_UP_TIMEOUT_S = 1.0
-"""Seconds for which a failed request waits for another node to get a verified block."""
-CATCH_UP_CHECK_INTERVAL_S = 0.005
-MAX_PROOF_THREADS = 64
+"""Seconds for which a request waits for news of a block."""
+MAX_GATHERED_KEYS = 100
 BAD_RESPONSE_ERRORS = (
     ProofInvalid,
     RlpError,
@@ -66,17 +74,40 @@ BAD_RESPONSE_ERRORS = (
 """The exceptions that indicate a false or malformed response from a node.
 AttributeError is not listed, because it would indicate a bug in the gateway.
 """
+ATTEMPT_ERRORS = (RemoteChainError, *BAD_RESPONSE_ERRORS)
 CLOSED_MESSAGE = "the gateway is shutting down"
 
 log = logging.getLogger("chandlery.gateway")
 
 
-class DataUnavailable(Exception):
-    """The node returned null or an error instead of the requested data."""
+class DataUnavailable(RemoteChainError):
+    """A node responded, but with null or an error instead of the requested data."""
+
+    code = SERVER_ERROR
 
 
-class HistoryPruned(RemoteChainError):
-    """A node has pruned the requested block, and no other node supplied it."""
+class HistoryPruned(DataUnavailable):
+    """A node has pruned the requested block."""
+
+    code = PRUNED_HISTORY_ERROR_CODE
+
+
+class NodeBusy(DataUnavailable):
+    """A node still refuses a request after MAX_RETRY_WAIT_S."""
+
+    code = LIMIT_EXCEEDED
+
+
+class NoVerifiedAnswer(RpcError):
+    """The error response to a request whose answer the gateway does not know.
+
+    Only the codes of DataUnavailable are passed on. With any code, a node could make a
+    failed proof look like the outcome of a call, such as a revert.
+    """
+
+    def __init__(self, error: RemoteChainError) -> None:
+        code = error.code if isinstance(error, DataUnavailable) else SERVER_ERROR
+        super().__init__(code, str(error))
 
 
 class BlockingCallOnEventLoop(RuntimeError):
@@ -86,11 +117,12 @@ class BlockingCallOnEventLoop(RuntimeError):
 class UpstreamNode:
     """The connection to one node, and what is known about the node's behaviour."""
 
-    def __init__(self, url: str, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, url: str) -> None:
         self.client = ChannelRpcClient(url, REQUEST_TIMEOUT_MS / 1000)
         self.masked_url = self.client.masked_url
         self.height = 0
         """The unverified number of the node's latest block."""
+        self.reached_height_at_s = 0.0
         self.is_subscribed = False
         self.is_unresponsive = False
         """Whether the latest request to the node failed."""
@@ -100,9 +132,14 @@ class UpstreamNode:
         self.false_response_count = 0
         self.demoted_until_s = 0.0
         self.distrusted_until_s = 0.0
-        self.claims_ignored_until_s = 0.0
 
-    async def request(self, requests: Sequence[RpcRequest]) -> list[Any]:
+    def set_height(self, height: int) -> None:
+        """Note the number of the node's latest block."""
+        if 0 < self.height < height:
+            self.reached_height_at_s = time.monotonic()
+        self.height = height
+
+    async def request_once(self, requests: Sequence[RpcRequest]) -> list[Any]:
         """Return each request's result or RpcFailure. Raises RemoteChainError."""
         began_s = time.monotonic()
         try:
@@ -116,25 +153,60 @@ class UpstreamNode:
         self.response_time_s = average_s + RESPONSE_TIME_GAIN * (elapsed_s - average_s)
         return results
 
-    async def require(self, requests: Sequence[RpcRequest]) -> list[Any]:
-        """Return each request's result. Raises DataUnavailable or HistoryPruned if one
-        is null or an error, and RemoteChainError.
+    async def request(
+        self, requests: Sequence[RpcRequest], results: list[Any] | None = None
+    ) -> list[Any]:
+        """Like `request_once`, but wait and repeat the calls for which the node asks
+        that. `results` are those of a first attempt, if there was one.
         """
-        responses = await self.request(requests)
-        for (method, _), response in zip(requests, responses, strict=True):
-            if isinstance(response, RpcFailure):
-                is_pruned = response.code == PRUNED_HISTORY_ERROR_CODE
-                error_class = HistoryPruned if is_pruned else DataUnavailable
-                raise error_class(response.message)
-            if response is None:
-                raise DataUnavailable(f"no node has the data requested by {method}")
-        return responses
+        results = results or await self.request_once(requests)
+        waited_s = 0.0
+        while waits_s := {
+            index: max(result.retry_after_s, RETRY_AFTER_S)
+            for index, result in enumerate(results)
+            if isinstance(result, RpcFailure) and result.retry_after_s is not None
+        }:
+            waited_s += max(waits_s.values())
+            if waited_s > MAX_RETRY_WAIT_S:
+                break
+            await asyncio.sleep(max(waits_s.values()))
+            repeated = await self.request_once([requests[index] for index in waits_s])
+            for index, result in zip(waits_s, repeated, strict=True):
+                results[index] = result
+        return results
 
-    def report_false_response(self, reason: object) -> None:
-        """Log and count a response that failed verification."""
-        self.false_response_count += 1
-        self.distrusted_until_s = time.monotonic() + FALSE_RESPONSE_DEMOTION_S
-        log.error("%s sent a false response: %s", self.masked_url, reason)
+    async def require(
+        self, requests: Sequence[RpcRequest], accepts_null: bool = False
+    ) -> list[Any]:
+        """Return each request's result. Raises DataUnavailable if one is null or an
+        error, and RemoteChainError.
+        """
+        results = await self.request(requests)
+        for (method, _), result in zip(requests, results, strict=True):
+            if isinstance(result, RpcFailure):
+                message = f"{result.message} ({method} at {self.masked_url})"
+                if result.code == PRUNED_HISTORY_ERROR_CODE:
+                    raise HistoryPruned(message)
+                is_busy = result.retry_after_s is not None
+                raise NodeBusy(message) if is_busy else DataUnavailable(message)
+            if result is None and not accepts_null:
+                raise DataUnavailable(f"{self.masked_url} answers {method} with null")
+        return results
+
+    def judge(self, error: Exception) -> None:
+        """Draw the consequences from one of the ATTEMPT_ERRORS."""
+        if isinstance(error, DataUnavailable):
+            return  # The node may only be behind.
+        self.demote()
+        if not isinstance(error, RemoteChainError | UntrustedChainRestart):
+            if not self.is_distrusted:
+                log.error("%s sent a false response: %s", self.masked_url, error)
+            self.false_response_count += 1
+            self.distrusted_until_s = time.monotonic() + FALSE_RESPONSE_DEMOTION_S
+
+    def demote(self) -> None:
+        """Ask this node after the others for a while."""
+        self.demoted_until_s = time.monotonic() + FAILURE_DEMOTION_S
 
     @property
     def is_distrusted(self) -> bool:
@@ -145,60 +217,27 @@ class UpstreamNode:
     def is_unreliable(self) -> bool:
         """Whether the node has recently been slow or has failed."""
         is_demoted = time.monotonic() < self.demoted_until_s
-        return is_demoted or self.is_unresponsive or self.is_late
-
-
-class NodeResults(list[Any]):
-    """One node's results for a batch of requests, which may include RpcFailure."""
-
-    def __init__(self, node: UpstreamNode, results: list[Any]) -> None:
-        super().__init__(results)
-        self.node = node
-
-
-def report_false_results(results: list[Any], reason: object) -> None:
-    """Log and count results of `query_all_nodes` that failed verification."""
-    if isinstance(results, NodeResults):
-        results.node.report_false_response(reason)
+        return is_demoted or self.is_unresponsive
 
 
 class UpstreamNodes:
-    """The upstream nodes in order of preference."""
+    """The upstream nodes. Create this on the event loop."""
 
-    def __init__(
-        self, urls: Sequence[str], loop: asyncio.AbstractEventLoop | None = None
-    ) -> None:
-        """Without `loop`, the network I/O runs on a thread of its own."""
-        self.urls = tuple(urls)
-        self.loop = loop or asyncio.new_event_loop()
-        self.all = tuple(UpstreamNode(url, self.loop) for url in urls)
+    def __init__(self, urls: Sequence[str]) -> None:
+        self.loop = asyncio.get_running_loop()
+        self.all = tuple(map(UpstreamNode, dict.fromkeys(urls)))
         """The nodes in the order of `urls`."""
+        self.quorum = (len(self.all) + 1) // 2
+        """The number of nodes whose word replaces a proof: at least half of them."""
         self.verified_height = 0
         """The latest verified block's number, which honest nodes will soon reach."""
-        self._by_preference = list(self.all)
         self._tasks: set[asyncio.Task[Any]] = set()
-        self._proof_threads = ThreadPoolExecutor(MAX_PROOF_THREADS, "proof")
+        self._news = asyncio.Event()
         self._is_closed = False
-        self._loop_thread = None
-        if loop is None:
-            self._loop_thread = threading.Thread(
-                target=self.loop.run_forever, name="upstream", daemon=True
-            )
-            self._loop_thread.start()
 
-    def close(self) -> None:
-        """Close all connections. Callers that still wait get RemoteChainError."""
-        if self._is_closed:
-            return
+    async def close(self) -> None:
+        """Close all connections. Threads that still wait get RemoteChainError."""
         self._is_closed = True
-        asyncio.run_coroutine_threadsafe(self._disconnect(), self.loop).result()
-        self._proof_threads.shutdown(cancel_futures=True)
-        if self._loop_thread is not None:
-            self.loop.call_soon_threadsafe(self.loop.stop)
-            self._loop_thread.join()
-            self.loop.close()
-
-    async def _disconnect(self) -> None:
         while tasks := tuple(self._tasks):
             for task in tasks:
                 task.cancel()
@@ -207,17 +246,28 @@ class UpstreamNodes:
             await node.client.disconnect()
 
     def start(self, work: Coroutine[Any, Any, ResultT]) -> "asyncio.Task[ResultT]":
-        """Start a task that `close` cancels. Call this on the event loop."""
+        """Start a task that `close` cancels. The caller need not await it."""
         task = self.loop.create_task(work)
         self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(self._on_task_done)
         if self._is_closed:
             task.cancel()
         return task
 
+    def _on_task_done(self, task: "asyncio.Task[Any]") -> None:
+        self._tasks.discard(task)
+        error = None if task.cancelled() else task.exception()
+        if error is not None and not isinstance(error, ATTEMPT_ERRORS):
+            log.error("a task of the gateway has failed", exc_info=error)
+
     def wait_for(self, work: Callable[[], Awaitable[ResultT]]) -> ResultT:
         """Run a coroutine function on the event loop, and block until it returns."""
-        self._require_worker_thread()
+        try:
+            is_on_loop = asyncio.get_running_loop() is self.loop
+        except RuntimeError:
+            is_on_loop = False
+        if is_on_loop:
+            raise BlockingCallOnEventLoop("call this method from a worker thread")
 
         async def run_until_closed() -> ResultT:
             task = asyncio.current_task()
@@ -236,15 +286,23 @@ class UpstreamNodes:
         except CancelledError:
             raise RemoteChainError(CLOSED_MESSAGE) from None
 
-    def _require_worker_thread(self) -> None:
-        if self._is_closed:
-            raise RemoteChainError(CLOSED_MESSAGE)
-        try:
-            running_loop = asyncio.get_running_loop()
-        except RuntimeError:
-            return
-        if running_loop is self.loop:
-            raise BlockingCallOnEventLoop("call this method from a worker thread")
+    def notify(self) -> None:
+        """Wake the callers of `wait_until`, because there is news of a block."""
+        self._news.set()
+        self._news.clear()
+
+    async def wait_until(
+        self, condition: Callable[[], object], timeout_s: float | None = None
+    ) -> bool:
+        """Wait for `condition`, by default for at most CATCH_UP_TIMEOUT_S. Return
+        whether it holds.
+        """
+        if not condition():
+            with suppress(TimeoutError):
+                async with asyncio.timeout(timeout_s or CATCH_UP_TIMEOUT_S):
+                    while not condition():
+                        await self._news.wait()
+        return bool(condition())
 
     @property
     def slow_after_s(self) -> float:
@@ -253,82 +311,34 @@ class UpstreamNodes:
         fastest_s = min(filter(None, times_s), default=0.0)
         return 2 * fastest_s + SLOW_SHARE_OF_TIMEOUT * REQUEST_TIMEOUT_MS / 1000
 
-    # -- Requests that one node can answer
-
-    def try_each_node(
-        self,
-        prove: Callable[[RpcBatchSender], ResultT],
-        height: int = 0,
-        only: UpstreamNode | None = None,
-    ) -> ResultT:
-        """Call `prove` for each node in turn, and return the first successful result.
-
-        The callback `prove` fetches data from one node, and raises if the data is
-        invalid. It may run for several nodes concurrently. See `first_valid`.
+    async def first_valid(self, attempt: Attempt[ResultT], height: int = 0) -> ResultT:
+        """Call `attempt` for each node in turn, and return the first result. `height`
+        is the block that a node needs for it. Raises RemoteChainError.
         """
-        attempt = partial(self._prove_on_thread, prove)
-        return self.wait_for(partial(self.first_valid, attempt, height, only))
-
-    async def _prove_on_thread(
-        self, prove: Callable[[RpcBatchSender], ResultT], node: UpstreamNode
-    ) -> ResultT:
-        def send_batch(requests: Sequence[RpcRequest]) -> list[Any]:
-            if is_abandoned:
-                raise RemoteChainError("another node was faster")
-            return self.wait_for(partial(node.require, requests))
-
-        is_abandoned = False
-        try:
-            return await self.loop.run_in_executor(
-                self._proof_threads, prove, send_batch
-            )
-        finally:
-            is_abandoned = True
-
-    def query_until_valid(
-        self,
-        questions: Sequence[RpcRequest],
-        check: Callable[[list[Any]], ResultT],
-        height: int = 0,
-    ) -> ResultT:
-        """Send `questions` to each node in turn, until `check` accepts a node's
-        results. Return the value of `check`. See `first_valid`.
-        """
-        return self.try_each_node(lambda send: check(send(questions)), height)
-
-    async def first_valid(
-        self,
-        attempt: Callable[[UpstreamNode], Coroutine[Any, Any, ResultT]],
-        height: int = 0,
-        only: UpstreamNode | None = None,
-    ) -> ResultT:
-        """Call `attempt` for each node in turn, and return the first result.
-
-        Nodes that have announced the block `height` are preferred. With `only`, no
-        other node is asked. If no node succeeds, this method raises RemoteChainError.
-        A node may follow a chain that was restarted without a quorum's signatures. In
-        that case the `__cause__` of RemoteChainError is a UntrustedChainRestart error.
-        """
-        if only:
-            return await self._ask_in_turn(attempt, [only], height)
         behind = [node for node in self.all if not node.is_unresponsive]
+
+        def has_one_caught_up() -> bool:
+            return any(node.height >= height for node in behind)
+
         while True:
             behind = [node for node in behind if node.height < height]
-            nodes = self._ranked_nodes(height)
             try:
-                return await self._ask_in_turn(attempt, nodes, height)
+                return await self._ask_in_turn(attempt, height)
             except RemoteChainError:
                 # The first node to announce a block must not be able to fail its reads.
-                if height > self.verified_height or not await _catch_up(behind, height):
+                if not behind or not await self.wait_until(has_one_caught_up):
                     raise
             behind.remove(max(behind, key=lambda node: node.height))
 
-    async def _ask_in_turn(
-        self,
-        attempt: Callable[[UpstreamNode], Coroutine[Any, Any, ResultT]],
-        waiting: list[UpstreamNode],
-        height: int,
-    ) -> ResultT:
+    def _rank(self, node: UpstreamNode) -> tuple[bool, bool, int, float]:
+        """Prefer the node that had the latest block first. It is the nearest or the
+        least busy one, so the load spreads over nodes that are alike.
+        """
+        lag = max(0, self.verified_height - node.height)
+        return node.is_distrusted, node.is_unreliable, lag, node.reached_height_at_s
+
+    async def _ask_in_turn(self, attempt: Attempt[ResultT], height: int) -> ResultT:
+        waiting = sorted(self.all, key=self._rank)
         running: dict[asyncio.Task[ResultT], UpstreamNode] = {}
         errors: dict[UpstreamNode, Exception] = {}
         asked: list[UpstreamNode] = []
@@ -347,189 +357,138 @@ class UpstreamNodes:
                     node = running.pop(task)
                     try:
                         result = task.result()
-                    except _ATTEMPT_ERRORS as error:
+                    except ATTEMPT_ERRORS as error:
                         errors[node] = error.with_traceback(None)
-                        self._judge_failure(node, error)
+                        node.judge(error)
                         continue
                     for earlier in asked[: asked.index(node)]:
-                        self._judge_overtaken(earlier, errors.get(earlier), height)
+                        # It was slower, or withheld a block that it had announced.
+                        if earlier not in errors or 0 < height <= earlier.height:
+                            earlier.demote()
                     return result
         finally:
             for task in running:
                 task.cancel()
-                task.add_done_callback(_discard_outcome)
-        raise _combine_errors(list(errors.values()))
+        raise _combine_errors("no node gives an answer that can be verified", errors)
 
-    def _ranked_nodes(self, height: int) -> list[UpstreamNode]:
-        return sorted(
-            self._by_preference,
-            key=lambda n: (n.is_distrusted, n.is_unreliable, n.height < height),
-        )
-
-    def _judge_failure(self, node: UpstreamNode, error: Exception) -> None:
-        if isinstance(error, _MISSING_DATA_ERRORS):
-            return
-        if isinstance(error, RemoteChainError):
-            self._demote_node(node, str(error))
-            return
-        if not isinstance(error, UntrustedChainRestart):
-            node.report_false_response(error)
-        self._demote_node(node, "")
-
-    def _judge_overtaken(
-        self, node: UpstreamNode, error: Exception | None, height: int
-    ) -> None:
-        """Demote a node that was slower than a node that was asked after it, or that
-        withheld a block that it had announced. Any other node may only be behind.
-        """
-        if error is None:
-            self._demote_node(node, f"{node.masked_url} responds slowly")
-        elif isinstance(error, _MISSING_DATA_ERRORS) and 0 < height <= node.height:
-            self._demote_node(node, "")
-
-    def _demote_node(self, node: UpstreamNode, reason: str) -> None:
-        was_preferred = self._by_preference[0] is node
-        node.demoted_until_s = time.monotonic() + FAILURE_DEMOTION_S
-        self._by_preference.remove(node)
-        self._by_preference.append(node)
-        if reason and was_preferred and len(self.all) > 1:
-            successor = self._by_preference[0].masked_url
-            log.warning("%s; switching to %s", reason, successor)
-
-    # -- Requests that go to every node
-
-    def query_all_nodes(self, questions: Sequence[RpcRequest]) -> Iterator[list[Any]]:
-        """Send requests to all nodes, and yield each node's results as they arrive. The
-        results may include RpcFailure objects. `_Broadcast` says which nodes are
-        waited for.
-        """
-        self._require_worker_thread()
-        arrivals = queue.SimpleQueue[NodeResults | None]()
-        self.loop.call_soon_threadsafe(_Broadcast, self, questions, arrivals.put)
-        return iter(arrivals.get, None)
-
-    async def broadcast(
+    async def ask_all(
         self,
-        questions: Sequence[RpcRequest],
-        is_sufficient: Callable[[list[Any]], bool],
-    ) -> list[NodeResults]:
-        """Send requests to all nodes, and return their results. Slow nodes are not
-        waited for once `is_sufficient` is true for one node's results.
+        attempt: Attempt[ResultT],
+        is_final: Callable[[ResultT], bool] = lambda _: False,
+    ) -> list[ResultT]:
+        """Call `attempt` for all nodes at once. Return the first final result alone, or
+        else the results of at least `quorum` nodes. Raises RemoteChainError.
+
+        Beyond the quorum, nobody waits for a node whose previous request failed. Once
+        most other nodes have responded, the rest get only a short time. A node that
+        misses it is late, and gets no such time until it has been punctual again.
         """
-        arrived: list[NodeResults] = []
-        finished = asyncio.Event()
 
-        def collect(results: NodeResults | None) -> None:
-            if results is None:
-                finished.set()
-            else:
-                arrived.append(results)
+        async def timed_attempt(node: UpstreamNode) -> ResultT:
+            deadline_s = time.monotonic() + self.slow_after_s
+            try:
+                return await attempt(node)
+            except ATTEMPT_ERRORS as error:
+                errors[node] = error.with_traceback(None)
+                node.judge(error)
+                raise
+            finally:
+                node.is_late = time.monotonic() > deadline_s
 
-        _Broadcast(self, questions, collect, is_sufficient)
-        await finished.wait()
-        return arrived
+        results: list[ResultT] = []
+        errors: dict[UpstreamNode, Exception] = {}
+        running = {self.start(timed_attempt(node)): node for node in self.all}
+        while running:
+            timeout_s = None
+            if len(results) >= self.quorum:
+                awaited = [n for n in running.values() if not n.is_unresponsive]
+                if len(results) > len(awaited):
+                    if all(node.is_late for node in awaited):
+                        break
+                    timeout_s = self.slow_after_s
+            done, _ = await asyncio.wait(
+                running, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED
+            )
+            if not done:
+                for node in running.values():
+                    node.is_late = True
+            for task in done:
+                if running.pop(task) not in errors:
+                    if is_final(task.result()):
+                        return [task.result()]
+                    results.append(task.result())
+        if len(results) < self.quorum:
+            counts = f"{len(results)} of {len(self.all)} nodes answer"
+            raise _combine_errors(f"{counts}, but {self.quorum} must", errors)
+        return results
 
 
-class _Broadcast:
-    """Sends requests to all nodes, and passes each node's results to `deliver`,
-    followed by None.
+def _combine_errors(
+    summary: str, errors: dict[UpstreamNode, Exception]
+) -> RemoteChainError:
+    """Return the error for a request that the nodes could not answer, given theirs."""
+    for kind in (HistoryPruned, NodeBusy):
+        for error in errors.values():
+            if isinstance(error, kind):
+                return kind(str(error))
+    reasons = "; ".join(describe_failure(*item) for item in errors.items())
+    return RemoteChainError(f"{summary}: {reasons}")
 
-    Nobody waits for a node whose previous request failed. Once most other nodes have
-    responded, the rest get only a short time. A node that misses it is late, and gets
-    no such time until it has been punctual again. A slow node therefore causes one
-    delay, but a minority of fast nodes can never silence the others.
+
+def describe_failure(node: UpstreamNode, error: Exception) -> str:
+    """Return the reason why an attempt failed, with the node's URL."""
+    if isinstance(error, RemoteChainError | UntrustedChainRestart):
+        return str(error)
+    return f"{node.masked_url} sent a false response"
+
+
+class SharedFetches(Generic[KeyT, ResultT]):
+    """Lets concurrent requests for the same keys share one call of `fetch`.
+
+    With `gathers`, keys that arrive during a fetch wait for its end, and are then
+    fetched together. The busier the nodes are, the fewer requests they get.
     """
 
     def __init__(
         self,
         nodes: UpstreamNodes,
-        requests: Sequence[RpcRequest],
-        deliver: Callable[[NodeResults | None], None],
-        is_sufficient: Callable[[list[Any]], bool] = lambda _: False,
+        fetch: Callable[[list[KeyT]], Awaitable[ResultT]],
+        gathers: bool = False,
     ) -> None:
         self._nodes = nodes
-        self._deliver = deliver
-        self._is_sufficient = is_sufficient
-        self._pending = set(nodes.all)
-        self._awaited = {node for node in nodes.all if not node.is_unresponsive}
-        self._response_count = 0
-        self._deadline: asyncio.TimerHandle | None = None
-        self._is_overdue = self._is_finished = False
-        self._awaited = self._awaited or set(nodes.all)
-        for node in nodes.all:
-            task = nodes.start(node.request(requests))
-            task.add_done_callback(partial(self._on_response, node))
-        if not nodes.all:
-            self._finish()
+        self._fetch = fetch
+        self._gathers = gathers
+        self._tasks: dict[KeyT, asyncio.Task[ResultT]] = {}
+        self._latest_task: asyncio.Task[ResultT] | None = None
+        self._gathered: list[KeyT] = []
+        """The keys of the latest task, if it has not begun to fetch."""
 
-    def _on_response(self, node: UpstreamNode, task: "asyncio.Task[list[Any]]") -> None:
-        self._pending.discard(node)
-        self._awaited.discard(node)
-        has_enough = False
-        if not task.cancelled() and task.exception() is None:
-            node.is_late = self._is_overdue
-            self._response_count += 1
-            has_enough = self._is_sufficient(task.result())
-            if not self._is_finished:
-                self._deliver(NodeResults(node, task.result()))
-        has_enough = has_enough or self._response_count > len(self._awaited)
-        if has_enough and self._pending and self._deadline is None:
-            self._awaited = {other for other in self._awaited if not other.is_late}
-            self._deadline = self._nodes.loop.call_later(
-                self._nodes.slow_after_s, self._on_deadline
-            )
-        if not self._awaited:
-            self._finish()
-        if not self._pending and self._deadline is not None:
-            self._deadline.cancel()
-        if not task.cancelled() and not isinstance(task.exception(), RemoteChainError):
-            task.result()  # Any other exception is a bug, which the event loop logs.
+    async def fetch(self, keys: Collection[KeyT]) -> list[ResultT]:
+        """Return the results of all fetches that cover one of `keys`."""
+        if new_keys := [key for key in keys if key not in self._tasks]:
+            task = self._latest_task
+            has_room = self._gathers and 0 < len(self._gathered) < MAX_GATHERED_KEYS
+            if task is None or not has_room:
+                self._gathered = []
+                task = self._nodes.start(self._run(self._gathered, task))
+                task.add_done_callback(partial(self._forget, self._gathered))
+                self._latest_task = task
+            self._gathered += new_keys
+            self._tasks.update(dict.fromkeys(new_keys, task))
+        # A cancelled caller must not cancel these tasks.
+        return [await asyncio.shield(t) for t in {self._tasks[key] for key in keys}]
 
-    def _on_deadline(self) -> None:
-        self._is_overdue = True
-        for node in self._pending:
-            node.is_late = True
-        self._finish()
+    async def _run(
+        self, keys: list[KeyT], previous: "asyncio.Task[ResultT] | None"
+    ) -> ResultT:
+        if self._gathers and previous is not None and not previous.done():
+            await asyncio.wait([previous], timeout=self._nodes.slow_after_s)
+        if self._gathered is keys:
+            self._gathered = []
+        return await self._fetch(keys)
 
-    def _finish(self) -> None:
-        if not self._is_finished:
-            self._is_finished = True
-            self._deliver(None)
-
-
-_MISSING_DATA_ERRORS = (DataUnavailable, HistoryPruned)
-_ATTEMPT_ERRORS = (DataUnavailable, RemoteChainError, *BAD_RESPONSE_ERRORS)
-
-
-async def _catch_up(nodes: Sequence[UpstreamNode], height: int) -> bool:
-    """Wait briefly for one of `nodes` to announce a block. Return whether one did."""
-    deadline_s = time.monotonic() + CATCH_UP_TIMEOUT_S
-    while nodes and time.monotonic() < deadline_s:
-        if any(node.height >= height for node in nodes):
-            return True
-        await asyncio.sleep(CATCH_UP_CHECK_INTERVAL_S)
-    return False
-
-
-def _discard_outcome(task: "asyncio.Task[Any]") -> None:
-    """Mark the error of an attempt that is no longer needed as seen."""
-    if not task.cancelled():
-        task.exception()
-
-
-def _combine_errors(errors: Sequence[Exception]) -> RemoteChainError:
-    """Return the error for a request that no node could answer, given their errors."""
-    for error in errors:
-        if isinstance(error, UntrustedChainRestart):
-            combined = RemoteChainError(str(error))
-            combined.__cause__ = error
-            return combined
-    for error in errors:
-        if isinstance(error, HistoryPruned):
-            return HistoryPruned(str(error))
-    reason = "no node gives an answer that can be verified"
-    if absent := [error for error in errors if isinstance(error, DataUnavailable)]:
-        return RemoteChainError(str(absent[-1]))
-    if errors and all(isinstance(error, RemoteChainError) for error in errors):
-        return RemoteChainError(f"{reason}: {errors[0]}")
-    return RemoteChainError(reason)
+    def _forget(self, keys: list[KeyT], task: "asyncio.Task[ResultT]") -> None:
+        for key in keys:
+            del self._tasks[key]
+        if self._latest_task is task:
+            self._latest_task = None

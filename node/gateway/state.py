@@ -13,6 +13,8 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
+from cachetools import FIFOCache
+
 from chandlery.node.chain.block import Header
 from chandlery.node.chain.genesis import ConsensusConfig
 from chandlery.node.chain.hardforks import Hardfork
@@ -22,6 +24,7 @@ from chandlery.node.execution.dev import (
     ForkedExecutor,
     MissingRemoteState,
     RemoteAccount,
+    RemoteChainError,
 )
 from chandlery.node.execution.executor import (
     AccountOverride,
@@ -32,14 +35,14 @@ from chandlery.node.execution.executor import (
     StateOverrides,
     StateView,
 )
-from chandlery.node.gateway.chain import BoundedCache, VerifiedChain, parse_hex_data
+from chandlery.node.gateway.chain import VerifiedChain, peek
+from chandlery.node.gateway.nodes import NoVerifiedAnswer, SharedFetches, UpstreamNode
+from chandlery.node.gateway.responses import parse_hex_data
 from chandlery.node.gateway.trie_store import (
     Account,
     BlockValues,
-    SharedTasks,
     StateKey,
     TrieStore,
-    check_code,
     decode_slot_value,
     hash_slot,
     proof_request,
@@ -63,6 +66,7 @@ their results are the same under every hard fork.
 """
 MAX_ACCESS_LIST_KEYS = 1_024
 """Maximum number of accounts and slots that are prefetched for one call."""
+MAX_CACHED_ACCESS_LIST_KEYS = 40_000
 MAX_BYTES_PER_STATE = 4_000_000
 """Approximate limit of the memory for one block's values, code and calls. A state that
 exceeds it is not used for further requests.
@@ -71,13 +75,11 @@ ESTIMATED_BYTES_PER_VALUE = 400
 MAX_INLINE_CALLS_BEFORE_YIELDING = 8
 
 
-class AccessListCache(BoundedCache[Hash32, tuple[StateKey, ...]]):
-    """The accounts and slots that recent calls read, by `call_key`. The list is empty
-    for a call that was seen only once.
+def new_access_list_cache() -> FIFOCache[Hash32, tuple[StateKey, ...]]:
+    """Return a cache of the accounts and slots that recent calls read, by `call_key`.
+    The list is empty for a call that was seen only once. Change it on the event loop.
     """
-
-    def size_in_bytes(self, value: tuple[StateKey, ...]) -> int:
-        return ESTIMATED_BYTES_PER_VALUE * len(value)
+    return FIFOCache(MAX_CACHED_ACCESS_LIST_KEYS, lambda keys: 1 + len(keys))
 
 
 def call_key(call: Call) -> Hash32:
@@ -89,7 +91,7 @@ class StateHost(Protocol):
     """What the states of all blocks share."""
 
     trie_store: TrieStore
-    access_lists: AccessListCache
+    access_lists: FIFOCache[Hash32, tuple[StateKey, ...]]
 
     def open_executor(
         self, header: Header, consensus: ConsensusConfig
@@ -112,7 +114,7 @@ class VerifiedState:
         self._state_fetcher = VerifyingStateFetcher(proven, header, chain.trie_store)
         self._nodes = proven.upstream_nodes
         self._prefetched_calls: set[Hash32] = set()
-        self._prefetches = SharedTasks[Hash32, None](self._nodes)
+        self._prefetches = SharedFetches(self._nodes, self._load_call_state, True)
         self._executors_by_hardfork = dict[
             Hardfork, LazyExecutor[VerifyingStateFetcher]
         ]()
@@ -185,35 +187,34 @@ class VerifiedState:
         calls: Sequence[Call],
         coinbase: Address,
     ) -> None:
-        calls_by_key = {call_key(call): call for call in calls}
-        if wanted := calls_by_key.keys() - self._prefetched_calls:
-            fetch = partial(self._load_call_state, executor, calls_by_key, coinbase)
-            await self._prefetches.fetch(wanted, fetch)
+        if wanted := {
+            (executor, coinbase, call)
+            for call in calls
+            if call_key(call) not in self._prefetched_calls
+        }:
+            await self._prefetches.fetch(wanted)
 
     async def _load_call_state(
         self,
-        executor: "LazyExecutor[VerifyingStateFetcher]",
-        calls: Mapping[Hash32, Call],
-        coinbase: Address,
-        wanted: Sequence[Hash32],
+        wanted: Sequence[tuple["LazyExecutor[VerifyingStateFetcher]", Address, Call]],
     ) -> None:
-        keys: set[StateKey] = {(coinbase, None)}
+        keys: set[StateKey] = set()
         requests = []
-        for key in wanted:
-            call = calls[key]
-            keys.update(((call.sender, None), (call.to or call.sender, None)))
-            if access_list := self._chain.access_lists.get(key):
+        for _, coinbase, call in wanted:
+            keys.update((at, None) for at in (coinbase, call.sender, call.to) if at)
+            if access_list := self._chain.access_lists.get(call_key(call)):
                 keys.update(access_list)
             else:
                 requests.append(access_list_request(call, self._header.number, False))
         if requests:
             hints = parse_access_lists(await self._state_fetcher.ask_any_node(requests))
             keys.update(_state_keys(hints)[: MAX_ACCESS_LIST_KEYS * len(requests)])
-        if missing := executor.select_unknown(_as_missing_state(keys)):
-            fetched = await self._state_fetcher.load(missing)
-            self._state_fetcher.count_as_supplied(fetched)
-            executor.add_fetched_state(fetched)
-        self._prefetched_calls.update(wanted)
+        for executor in {executor for executor, _, _ in wanted}:
+            if missing := executor.select_unknown(_as_missing_state(keys)):
+                fetched = await self._state_fetcher.load(missing)
+                self._state_fetcher.count_as_supplied(fetched)
+                executor.add_fetched_state(fetched)
+        self._prefetched_calls.update(call_key(call) for _, _, call in wanted)
 
     async def try_inline_calls(
         self, calls: Sequence[Call], consensus: ConsensusConfig
@@ -235,7 +236,7 @@ class VerifiedState:
                 )
             outputs.append(outcome[0] if outcome else None)
             if known is None and outputs[-1] is not None:
-                self._chain.access_lists.put(key, ())
+                self._chain.access_lists[key] = ()
             if count % MAX_INLINE_CALLS_BEFORE_YIELDING == 0:
                 await asyncio.sleep(0)
         return outputs
@@ -248,19 +249,30 @@ class VerifiedState:
         result = view.call(call, env, overrides)
         lacked_state = self._state_fetcher.supplied_bytes > supplied_bytes
         key = call_key(call)
-        known = self._chain.access_lists.get(key)
+        known = peek(self._chain.access_lists, key)
+
+        def remember(keys: tuple[StateKey, ...]) -> None:
+            store = self._chain.access_lists.__setitem__
+            self._nodes.loop.call_soon_threadsafe(store, key, keys)
+
         if known is None:
-            self._chain.access_lists.put(key, ())
+            remember(())
         elif (lacked_state or not known) and not result.error:
             keys: list[StateKey] = [(call.sender, None)]
             for address, slots in view.access_list(call, env, overrides)[1]:
                 keys += [(address, slot) for slot in (None, *slots)]
-            self._chain.access_lists.put(key, tuple(keys[:MAX_ACCESS_LIST_KEYS]))
+            remember(tuple(keys[:MAX_ACCESS_LIST_KEYS]))
         return result
 
     def proof(self, account: Address, slots: Sequence[int]) -> AccountProof:
         """Fetch, verify and return the Merkle proof of an account and its slots."""
-        return self._state_fetcher.fetch_verified_accounts({account: slots})[account][0]
+        try:
+            return self._nodes.wait_for(
+                partial(self._state_fetcher.proof, account, slots)
+            )
+        except RemoteChainError as error:
+            # eth_getAccount would otherwise report a zero root, as it does for a fork.
+            raise NoVerifiedAnswer(error) from None
 
     def root(self, overrides: Mapping[Address, AccountOverride]) -> Hash32:
         """Return the block's state root. With `overrides`, return the zero hash,
@@ -281,9 +293,9 @@ def _as_missing_state(keys: Collection[StateKey]) -> MissingRemoteState:
 
 
 def verify_account(
-    header: Header, account: Address, answer: Mapping[str, Any], code: bytes
+    header: Header, account: Address, answer: Mapping[str, Any]
 ) -> AccountProof:
-    """Verify an eth_getProof response and the account's code against the state root.
+    """Verify an eth_getProof response against the state root.
 
     Raises ProofInvalid, or a parsing error if the response is malformed.
     """
@@ -291,7 +303,6 @@ def verify_account(
     nonce, balance, root, code_hash = Account.decode(
         _verify_proof(header.state_root, keccak256(account), nodes)
     )
-    check_code(account, code, code_hash)
     slots = []
     for row in answer["storageProof"]:
         slot = int(row["key"], 16)
@@ -316,13 +327,11 @@ class VerifyingStateFetcher:
     network I/O, except for the coroutines, which run on the event loop.
     """
 
-    def __init__(
-        self, chain: VerifiedChain, header: Header, store: TrieStore | None = None
-    ) -> None:
+    def __init__(self, chain: VerifiedChain, header: Header, store: TrieStore) -> None:
         """`store` holds the trie nodes and code that are shared with other blocks."""
         self._chain = chain
         self._nodes = chain.upstream_nodes
-        self._store = store or TrieStore(self._nodes)
+        self._store = store
         self._values = BlockValues(self._store, header)
         self.header = header
         self.fork_block_number = header.number
@@ -344,17 +353,21 @@ class VerifyingStateFetcher:
         return self._nodes.wait_for(partial(self.ask_any_node, questions))
 
     async def ask_any_node(self, requests: Sequence[RpcRequest]) -> list[Any]:
-        """Return the unverified results of the first node that responds."""
-        return await self._nodes.first_valid(
-            lambda node: node.request(requests), self.fork_block_number
-        )
+        """Return the unverified results of the first node that responds, or nulls."""
+        try:
+            return await self._nodes.first_valid(lambda n: n.request_once(requests))
+        except RemoteChainError:
+            return [None] * len(requests)  # The results would only have been hints.
 
     def fetch_missing_state(self, missing: MissingRemoteState) -> FetchedRemoteState:
         """Fetch and verify accounts, slots and block hashes. Raises
         RemoteChainError.
         """
         loaded = self._nodes.wait_for(partial(self.load, missing))
-        digests = {n: self._chain.header(n).digest for n in missing.block_hash_heights}
+        digests = {
+            number: self._nodes.wait_for(partial(self._chain.header, number)).digest
+            for number in missing.block_hash_heights
+        }
         fetched = FetchedRemoteState(loaded.accounts, loaded.slots, digests)
         self.count_as_supplied(fetched)
         return fetched
@@ -380,31 +393,15 @@ class VerifyingStateFetcher:
             {key: values.slots[key] for key in missing.slots},
         )
 
-    def fetch_verified_accounts(
-        self, wanted: Mapping[Address, Sequence[int]]
-    ) -> dict[Address, tuple[AccountProof, bytes]]:
-        """Fetch and verify complete proofs of the accounts and slots in `wanted`.
-
-        Return a mapping from each address to its (Merkle proof, code).
-        """
-        if not wanted:
-            return {}
+    async def proof(self, account: Address, slots: Sequence[int]) -> AccountProof:
+        """Fetch and verify a complete proof. Raises RemoteChainError."""
         height = self.fork_block_number
-        accounts = self.fetch_missing_state(MissingRemoteState(tuple(wanted))).accounts
 
-        def check(responses: list[Any]) -> dict[Address, tuple[AccountProof, bytes]]:
-            verified_accounts = {}
-            for account, response in zip(wanted, responses, strict=True):
-                code = accounts[account].code
-                proof = verify_account(self.header, account, response, code)
-                proven_slots = {slot for slot, _, _ in proof.storage_proofs}
-                if proven_slots != set(wanted[account]):
-                    raise ProofInvalid(
-                        f"0x{account.hex()}: the proof does not cover the "
-                        "requested slots"
-                    )
-                verified_accounts[account] = proof, code
-            return verified_accounts
+        async def attempt(node: UpstreamNode) -> AccountProof:
+            [response] = await node.require([proof_request(account, slots, height)])
+            proof = verify_account(self.header, account, response)
+            if [slot for slot, _, _ in proof.storage_proofs] != list(slots):
+                raise ProofInvalid(f"0x{account.hex()}: the proof is of other slots")
+            return proof
 
-        requests = [proof_request(at, slots, height) for at, slots in wanted.items()]
-        return self._nodes.query_until_valid(requests, check, height)
+        return await self._nodes.first_valid(attempt, height)

@@ -8,31 +8,26 @@ happens only on the paths that the block changed.
 Everything here runs on the event loop of the `UpstreamNodes`.
 """
 
-import asyncio
 from collections import defaultdict
 from collections.abc import (
-    Callable,
     Collection,
-    Coroutine,
-    Hashable,
     Iterable,
-    Sequence,
 )
 from functools import lru_cache, partial
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import NamedTuple
+
+from cachetools import LRUCache
 
 from chandlery.common.ethereum import rlp
 from chandlery.node.chain.block import Header
 from chandlery.node.chain.proofs import ProofInvalid
-from chandlery.node.gateway.chain import parse_hex_data
-from chandlery.node.gateway.nodes import UpstreamNode, UpstreamNodes
+from chandlery.node.gateway.nodes import SharedFetches, UpstreamNode, UpstreamNodes
+from chandlery.node.gateway.responses import parse_hex_data
 from chandlery.node.primitives import trie
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.upstream.client import RpcRequest
 
-ValueT = TypeVar("ValueT")
-KeyT = TypeVar("KeyT", bound=Hashable)
 StateKey = tuple[Address, int | None]
 """An account's address with one of its slots, or with None for the account itself."""
 
@@ -71,73 +66,15 @@ class Account(NamedTuple):
         )
 
 
-class HashCache(Generic[ValueT]):
-    """Holds at most `max_entries` values by their hashes, and evicts those that were
-    not used recently. With two generations, a hit costs one dictionary lookup.
-    """
-
-    def __init__(self, max_entries: int) -> None:
-        self._generation_size = max_entries // 2
-        self._young: dict[bytes, ValueT] = {}
-        self._old: dict[bytes, ValueT] = {}
-
-    def __len__(self) -> int:
-        return len(self._young) + len(self._old)
-
-    def load(self, digest: bytes) -> ValueT:
-        """Return a value. Raises KeyError with the hash as its argument."""
-        try:
-            return self._young[digest]
-        except KeyError:
-            return self.put(digest, self._old[digest])
-
-    def put(self, digest: bytes, value: ValueT) -> ValueT:
-        """Store and return a value whose hash has been verified."""
-        if len(self._young) >= self._generation_size:
-            self._old, self._young = self._young, {}
-        self._young[digest] = value
-        return value
-
-
-class SharedTasks(Generic[KeyT, ValueT]):
-    """Lets concurrent requests for the same keys share one fetch."""
-
-    def __init__(self, nodes: UpstreamNodes) -> None:
-        self._nodes = nodes
-        self._tasks: dict[KeyT, asyncio.Task[ValueT]] = {}
-
-    async def fetch(
-        self,
-        keys: Collection[KeyT],
-        start: Callable[[list[KeyT]], Coroutine[Any, Any, ValueT]],
-    ) -> list[ValueT]:
-        """Call `start` with the keys that are not being fetched yet, and return the
-        results of all fetches that cover one of `keys`.
-        """
-        if new_keys := [key for key in keys if key not in self._tasks]:
-            task = self._nodes.start(start(new_keys))
-            self._tasks.update(dict.fromkeys(new_keys, task))
-            task.add_done_callback(partial(self._forget, new_keys))
-        tasks = {self._tasks[key] for key in keys}
-        await asyncio.wait(tasks)  # A cancelled caller must not cancel these tasks.
-        return [task.result() for task in tasks]
-
-    def _forget(self, keys: Sequence[KeyT], task: "asyncio.Task[ValueT]") -> None:
-        for key in keys:
-            del self._tasks[key]
-        if not task.cancelled():
-            task.exception()  # The callers get the error, but all may have left.
-
-
 class TrieStore:
     """The verified trie nodes and code of all blocks."""
 
     def __init__(self, nodes: UpstreamNodes) -> None:
         self.upstream_nodes = nodes
-        self.trie_nodes = HashCache[trie.TrieNode](MAX_CACHED_TRIE_NODES)
-        self.codes = HashCache[bytes](MAX_CACHED_CONTRACTS)
-        self._slot_values = HashCache[int](MAX_CACHED_SLOTS)
-        self._code_fetches = SharedTasks[Hash32, dict[Hash32, bytes]](nodes)
+        self.trie_nodes = LRUCache[bytes, trie.TrieNode](MAX_CACHED_TRIE_NODES)
+        self.codes = LRUCache[bytes, bytes](MAX_CACHED_CONTRACTS)
+        self._slot_values = LRUCache[bytes, int](MAX_CACHED_SLOTS)
+        self._code_fetches = SharedFetches(nodes, self._fetch_codes)
 
     def read_slot(self, load: trie.TrieNodeLoader, root: Hash32, slot: int) -> int:
         """Return a slot's value in a storage trie. Raises KeyError with the hash of the
@@ -154,10 +91,11 @@ class TrieStore:
             return decode_slot_value(trie.get_value(load, root, key))
         place = key + root_node[key[0] >> 4]
         try:
-            return self._slot_values.load(place)
+            return self._slot_values[place]
         except KeyError:
             value = decode_slot_value(trie.get_value(load, root, key))
-            return self._slot_values.put(place, value)
+            self._slot_values[place] = value
+            return value
 
     async def load_codes(
         self, owners: dict[Hash32, Address], height: int
@@ -165,36 +103,27 @@ class TrieStore:
         """Return code by its hash. `owners` names, for each hash, an account that has
         this code in block `height`. Raises RemoteChainError.
         """
-        codes = {EMPTY_CODE_HASH: b""}
-        missing = []
-        for digest in owners.keys() - codes.keys():
-            try:
-                codes[digest] = self.codes.load(digest)
-            except KeyError:
-                missing.append(digest)
-
-        async def fetch(digests: list[Hash32]) -> dict[Hash32, bytes]:
-            wanted = {digest: owners[digest] for digest in digests}
-            attempt = partial(self._fetch_codes, wanted, height)
-            return await self.upstream_nodes.first_valid(attempt, height)
-
-        if missing:
-            for fetched in await self._code_fetches.fetch(missing, fetch):
+        codes = {h: self.codes[h] for h in owners if h in self.codes}
+        codes[EMPTY_CODE_HASH] = b""
+        if missing := [(h, at, height) for h, at in owners.items() if h not in codes]:
+            for fetched in await self._code_fetches.fetch(missing):
                 codes |= fetched
         return codes
 
     async def _fetch_codes(
-        self, owners: dict[Hash32, Address], height: int, node: UpstreamNode
+        self, wanted: list[tuple[Hash32, Address, int]]
     ) -> dict[Hash32, bytes]:
-        responses = await node.require(
-            [("eth_getCode", ["0x" + at.hex(), hex(height)]) for at in owners.values()]
-        )
-        codes = {}
-        for (digest, address), response in zip(owners.items(), responses, strict=True):
-            code = parse_hex_data(response)
-            check_code(address, code, digest)
-            codes[digest] = self.codes.put(digest, code)
-        return codes
+        async def attempt(node: UpstreamNode) -> dict[Hash32, bytes]:
+            responses = await node.require(
+                [("eth_getCode", ["0x" + at.hex(), hex(n)]) for _, at, n in wanted]
+            )
+            codes = {}
+            for (digest, address, _), text in zip(wanted, responses, strict=True):
+                check_code(address, code := parse_hex_data(text), digest)
+                codes[digest] = self.codes[digest] = code
+            return codes
+
+        return await self.upstream_nodes.first_valid(attempt, wanted[0][2])
 
 
 class BlockValues:
@@ -205,7 +134,7 @@ class BlockValues:
     def __init__(self, store: TrieStore, header: Header) -> None:
         self._store = store
         self._header = header
-        self._proof_fetches = SharedTasks[StateKey, None](store.upstream_nodes)
+        self._proof_fetches = SharedFetches(store.upstream_nodes, self._fetch)
         self.accounts: dict[Address, Account] = {}
         self.slots: dict[tuple[Address, int], int] = {}
 
@@ -215,7 +144,7 @@ class BlockValues:
         """
         while groups := self._read_cached(keys):
             wanted = [key for group in groups for key in _choose_proofs(group)]
-            await self._proof_fetches.fetch(wanted[:MAX_KEYS_PER_REQUEST], self._fetch)
+            await self._proof_fetches.fetch(wanted[:MAX_KEYS_PER_REQUEST])
             keys = [key for group in groups for key in group]
 
     def _read_cached(self, keys: Iterable[StateKey]) -> list[list[StateKey]]:
@@ -224,7 +153,7 @@ class BlockValues:
         """
         groups = defaultdict[tuple[Address, bytes], list[StateKey]](list)
         missing_by_account: dict[Address, bytes] = {}
-        load = self._store.trie_nodes.load
+        load = self._store.trie_nodes.__getitem__
         for key in keys:
             address = key[0]
             missing = missing_by_account.get(address)
@@ -278,10 +207,11 @@ class BlockValues:
         def load(digest: bytes) -> trie.TrieNode:
             """Cache only the offered nodes that a verified node refers to."""
             try:
-                return cache.load(digest)
+                return cache[digest]
             except KeyError:
                 encoded = offered[Hash32(digest)]
-                return cache.put(digest, trie.split_encoded_node(encoded))
+                trie_node = cache[digest] = trie.split_encoded_node(encoded)
+                return trie_node
 
         try:
             for key in keys:

@@ -92,6 +92,10 @@ class Chain(ABC):
         """Publishes the blocks that a development chain removes when it is rolled back,
         oldest first. Other chains never remove blocks.
         """
+        self.missed_blocks_topic = PubSubTopic[None]()
+        """Publishes that `new_heads_topic` skips blocks, which only a gateway does if
+        its nodes have pruned them. Filters and subscriptions must then end.
+        """
         self.admitted_txs_topic = PubSubTopic[tuple[Hash32, ...]]()
         """Publishes the hashes of transactions admitted to the pool, in batches."""
         self.dropped_txs_topic = PubSubTopic[DroppedTransaction]()

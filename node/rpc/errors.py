@@ -162,7 +162,6 @@ def transaction_rejection_error(error: TxError, more: str = "") -> RpcError:
     wording.
     """
     message = error.message
-    # The gateway passes on a node's message, but not its kind.
     if message.startswith(RefusalReason.SENDER_NOT_AUTHORIZED):
         return RpcError(SENDER_NOT_AUTHORIZED, message + more)
     geth_message = ""

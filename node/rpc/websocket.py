@@ -418,11 +418,13 @@ class WebSocketSession:
             chain, self._queue_notification, max_subscriptions
         )
         self._close_subscriptions = subscriptions.close
+        unsubscribe = chain.missed_blocks_topic.subscribe(self._on_missed_blocks)
         self._spawn_task(self._write_queued_messages())
         try:
             with contextlib.suppress(ConnectionError):
                 await self._read_client_messages(subscriptions)
         finally:
+            unsubscribe()
             subscriptions.close()
             # Break a reference cycle that would keep the last message in memory.
             del self._close_subscriptions
@@ -432,6 +434,10 @@ class WebSocketSession:
             await asyncio.gather(*tasks, return_exceptions=True)
             self._outbox.close()
             clear_exception_tracebacks(self._socket.exception())
+
+    def _on_missed_blocks(self, _: None) -> None:
+        self._close_subscriptions()
+        self._abort_connection()
 
     async def _read_client_messages(self, subscriptions: Subscriptions) -> None:
         for number in count(1):

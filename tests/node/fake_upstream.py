@@ -7,12 +7,12 @@ sum of that range of its slots.
 import asyncio
 from collections import Counter
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import astuple, replace
 
 from aiohttp import web
 
 from chandlery.common.ethereum import rlp
-from chandlery.node.chain.block import Block, decode_receipt
+from chandlery.node.chain.block import Block, Log, compute_bloom_mask, decode_receipt
 from chandlery.node.chain.validators import ValidatorSet
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.primitives import trie
@@ -37,10 +37,12 @@ def sum_call(first, count):
 
 
 class StateChain(MadeChain):
-    """Each block has one transaction, and may change the contract's slots and code."""
+    """Each block has one transaction with one event, and may change the contract's
+    slots and code.
+    """
 
-    def __init__(self):
-        super().__init__()
+    def __init__(self, **consensus):
+        super().__init__(**consensus)
         self.trie_nodes = {}
         self.slots = {}
         self.blocks = [FinalBlock.from_genesis(self.genesis)]
@@ -55,7 +57,7 @@ class StateChain(MadeChain):
         self.trie_nodes |= new
         return root
 
-    def grow(self, slots=None, next_keys=None, code=None):
+    def grow(self, slots=None, next_keys=None, code=None, timestamp=None):
         """Append a block and return it."""
         self.slots |= slots or {}
         words = {k.to_bytes(32): rlp.from_int(v) for k, v in (slots or {}).items()}
@@ -70,12 +72,14 @@ class StateChain(MadeChain):
         draft = Draft(to=SHOP, nonce=number, chain_id=self.genesis.chain_id)
         transactions = (draft.sign("alice"),)
         signers = self._keys
-        self.add(receipt_of(), next_keys=next_keys)
+        self.add(receipt_of(Log(SHOP, (), number.to_bytes(32))), next_keys=next_keys)
         header = self._headers[-1] = replace(
             self._headers[-1],
             state_root=self._update(trie.EMPTY_TRIE_ROOT, accounts),
             transactions_root=trie.ordered_trie_root(transactions),
             gas_used=21_000,
+            logs_bloom=compute_bloom_mask(SHOP).to_bytes(256),
+            timestamp=timestamp or self._headers[-1].timestamp,
         )
         certificate = self._certificates[-1] = self.certify(header, signers).encode()
         members = ValidatorSet(self.validators(number))
@@ -94,33 +98,41 @@ class Pruned(Exception):
     pass
 
 
+class Refused(Exception):
+    pass
+
+
 class FakeUpstream:
     """Serves a StateChain up to the block that it last announced.
 
-    `subscriptions` lists the kinds that it supports. `lies` maps a method, or a kind of
-    subscription, to a function that falsifies its result. No request is answered
-    while `speaks` is clear.
+    `lies` maps a method, or the subscription, to a function that falsifies its result.
+    `errors` maps a method, or "*", to its error. While `status` is not 200, it is the
+    HTTP status of every response. No request is answered while `speaks` is clear.
     """
 
-    def __init__(self, chain, subscriptions=("certifiedBlocks", "newHeads")):
+    def __init__(self, chain, has_websocket=True):
         self.chain = chain
-        self.subscriptions = subscriptions
+        self.has_websocket = has_websocket
+        self.errors = {}
+        self.status = 200
+        self.retry_after = "0"
         self.height = len(chain.blocks) - 1
         self.oldest = 0
         self.lies = {}
         self.asked = Counter()
         self.proven_slots = []
         self.transactions = []
+        self.refusals = {}
         self.speaks = asyncio.Event()
         self.speaks.set()
-        self.sockets = {}
+        self.sockets = set()
         self.websocket_request_count = 0
         self.drops_websocket_at_request = False
 
     async def start(self):
         app = web.Application()
         app.router.add_post("/", self._answer)
-        if self.subscriptions:
+        if self.has_websocket:
             app.router.add_get("/", self._serve_websocket)
         self._runner = web.AppRunner(app, shutdown_timeout=0.1, access_log=None)
         await self._runner.setup()
@@ -133,41 +145,41 @@ class FakeUpstream:
 
     async def announce(self, block):
         self.height = block.header.number
-        for socket, kind in list(self.sockets.items()):
-            is_certified = kind == "certifiedBlocks"
-            true = (
-                certified_block_json(block)
-                if is_certified
-                else header_json(block.header)
-            )
-            result = self.lies[kind](true) if kind in self.lies else true
-            await socket.send_json({"params": {"result": result}})
+        lie = self.lies.get("certifiedBlocks", lambda true: true)
+        for socket in list(self.sockets):
+            with suppress(ConnectionError):
+                result = lie(certified_block_json(block))
+                await socket.send_json({"params": {"result": result}})
 
     async def _serve_websocket(self, request):
+        if self.status != 200:
+            return web.Response(status=self.status)
         socket = web.WebSocketResponse()
         await socket.prepare(request)
         async with asyncio.TaskGroup() as tasks:
             async for message in socket:
                 tasks.create_task(self._answer_message(socket, message.json()))
-            self.sockets.pop(socket, None)
+            self.sockets.discard(socket)
         return socket
 
     async def _answer_message(self, socket, body):
         if isinstance(body, list) or body["method"] != "eth_subscribe":
             self.websocket_request_count += 1
-            if self.drops_websocket_at_request:
+            if self.drops_websocket_at_request or self.status != 200:
                 await socket.close()
                 return
             response = await self._respond(body)
-        elif body["params"][0] in self.subscriptions:
-            self.sockets[socket] = body["params"][0]
-            response = {"id": body["id"], "result": "0x1"}
         else:
-            response = {"id": body["id"], "error": {"code": -32601}}
+            self.sockets.add(socket)
+            response = {"id": body["id"], "result": "0x1"}
         with suppress(ConnectionError):
             await socket.send_json(response)
 
     async def _answer(self, request):
+        if self.status != 200:
+            headers = {"Retry-After": self.retry_after} if self.status == 429 else {}
+            self.asked["refused"] += 1
+            return web.Response(status=self.status, headers=headers)
         return web.json_response(await self._respond(await request.json()))
 
     async def _respond(self, body):
@@ -179,8 +191,12 @@ class FakeUpstream:
 
     def _outcome(self, row):
         method = row["method"]
+        if error := self.errors.get(method, self.errors.get("*")):
+            return {"error": error}
         try:
             result = getattr(self, method)(*row["params"])
+        except Refused as refusal:
+            return {"error": refusal.args[0]}
         except Pruned:
             return {"error": {"code": 4444, "message": "pruned history unavailable"}}
         except IndexError:
@@ -206,8 +222,12 @@ class FakeUpstream:
     def qbft_getValidatorsByBlockNumber(self, tag):
         return [*map(hex_data, self._block(tag).validators.addresses)]
 
-    def eth_getBlockTransactionCountByNumber(self, tag):
-        return hex(len(self._block(tag).block.transactions))
+    def eth_getBlockByHash(self, digest, _):
+        headers = (header_json(b.header) for b in self.chain.blocks[: self.height + 1])
+        return next((header for header in headers if header["hash"] == digest), None)
+
+    def eth_getRawTransactionByHash(self, _):
+        return None
 
     def eth_getRawTransactionByBlockNumberAndIndex(self, tag, index):
         return hex_data(self._block(tag).block.transactions[int(index, 16)])
@@ -219,23 +239,28 @@ class FakeUpstream:
                 "status": hex(receipt.succeeded),
                 "cumulativeGasUsed": hex(receipt.cumulative_gas),
                 "logsBloom": hex_data(receipt.bloom),
-                "logs": [],
+                "logs": [
+                    {"address": hex_data(at), "topics": [], "data": hex_data(data)}
+                    for at, _, data in map(astuple, receipt.logs)
+                ],
             }
             for receipt in map(decode_receipt, self._block(tag).receipts)
         ]
 
-    def eth_getTransactionReceipt(self, digest):
+    def chandlery_getTransactionStatus(self, digest):
         for number, final in enumerate(self.chain.blocks[: self.height + 1]):
             if digest in map(hex_data, final.block.transaction_hashes()):
-                return {"blockNumber": hex(number), "transactionIndex": "0x0"}
-        return None
+                return {"status": "included", "blockNumber": hex(number)}
+        return {"status": "unknown", "reason": None}
 
     def eth_sendRawTransaction(self, raw):
         self.transactions.append(raw)
+        if raw in self.refusals:
+            raise Refused(self.refusals[raw])
         return hex_data(keccak256(bytes.fromhex(raw[2:])))
 
     def eth_getTransactionCount(self, *_):
-        return hex(self.height)
+        return hex(self.height + len(set(self.transactions)))
 
     def eth_getCode(self, _, tag):
         return hex_data(self.chain.codes[self._block(tag).header.number])

@@ -3,23 +3,19 @@ unresponsive nodes.
 """
 
 import asyncio
-import logging
-from collections.abc import AsyncIterator, Iterator
+import math
+from collections.abc import AsyncIterator
 from dataclasses import replace
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from aiohttp import ClientSession, web
 
 from chandlery.common.timing import wait_until
-from chandlery.node.chain.block import Block
 from chandlery.node.config import RpcConfig
 from chandlery.node.execution.dev import RemoteChainError
-from chandlery.node.gateway.chain import VerifiedChain
-from chandlery.node.gateway.gateway import Gateway, GatewayChainAdapter
+from chandlery.node.gateway.gateway import Gateway
 from chandlery.node.gateway.nodes import UpstreamNodes
-from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Hash32, hex_data
 from chandlery.node.rpc.formats import header_json
 from tests.node.chain.made_chain import BUYER, RECORD, MadeChain, continued_chain
@@ -71,6 +67,7 @@ class MadeNode:
 async def node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[MadeNode]:
     """Yield a node whose chain was continued without a quorum after block 2."""
     monkeypatch.setattr(f"{NODES}.REQUEST_TIMEOUT_MS", PATIENCE_S * 1_000)
+    monkeypatch.setattr("chandlery.node.gateway.follower.MAX_BLOCK_DELAY_S", math.inf)
     made = MadeNode(continued_chain())
     app = web.Application()
     app.router.add_post("/", made.answer)
@@ -83,34 +80,18 @@ async def node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[MadeNode]:
 
 
 async def test_gateway_syncs_past_an_emergency_validator_change_only_if_user_accepts(
-    node: MadeNode, caplog: pytest.LogCaptureFixture
+    node: MadeNode,
 ) -> None:
     genesis = node.chain.genesis
     with pytest.raises(RemoteChainError, match=f"after block 2 .*--continued {RECORD}"):
         await Gateway.open(genesis, [node.url], RpcConfig(port=0))
-    nodes = UpstreamNodes([node.url])
-    chain = VerifiedChain(genesis, nodes)
-    node.height = 2
-    assert await asyncio.to_thread(chain.update_head)
-    assert (chain.head_header.number, chain.untrusted_chain_restart_error) == (2, "")
-    node.height = 5
-    caplog.clear()
-    with caplog.at_level(logging.ERROR):
-        for _ in range(3):
-            assert not await asyncio.to_thread(chain.update_head)
-    assert (
-        chain.head_header.number,
-        RECORD in chain.untrusted_chain_restart_error,
-    ) == (2, True)
-    assert [RECORD in line for line in caplog.messages] == [True], "it is said once"
     accepted = frozenset([Hash32(bytes.fromhex(RECORD[2:]))])
-    told = VerifiedChain(replace(genesis, trusted_chain_restart_hashes=accepted), nodes)
-    for height in (3, 5):
-        node.height = height
-        assert await asyncio.to_thread(told.update_head)
-        assert told.head_header.number == height
-    assert len(told.validator_set_for_block(3)) == 2
-    nodes.close()
+    told = replace(genesis, trusted_chain_restart_hashes=accepted)
+    for node.height in (3, 5):
+        gateway = await Gateway.open(told, [node.url], RpcConfig(port=0))
+        await gateway.close()
+        assert gateway.chain.head_header.number == node.height
+        assert len(gateway.chain.validator_set_for_block(3)) == 2
 
 
 async def test_gateway_refuses_requests_after_unaccepted_emergency_validator_change(
@@ -132,7 +113,7 @@ async def test_gateway_refuses_requests_after_unaccepted_emergency_validator_cha
             node.height = 5
             await asyncio.to_thread(
                 wait_until,
-                lambda: gateway.chain.untrusted_chain_restart_error,
+                lambda: gateway.follower.restart_error,
                 "it notices",
                 PATIENCE_S,
             )
@@ -152,7 +133,10 @@ async def test_running_gateway_reports_syncing_when_it_cannot_verify_the_newest_
     try:
         node.height, node.withheld = 2, {"qbft_getCommitCertificate"}
         await asyncio.to_thread(
-            wait_until, lambda: gateway.chain.head_lag_reason, "it notices", PATIENCE_S
+            wait_until,
+            lambda: gateway.follower.median_height == 2,
+            "it notices",
+            PATIENCE_S,
         )
         handlers = gateway.rpc_service.dispatcher.handlers(["eth_syncing"])
         syncing = await handlers["eth_syncing"]([])
@@ -222,9 +206,7 @@ async def test_gateway_skips_an_unresponsive_upstream_node_until_it_recovers(
         nodes.all[1].client.timeout_s = PATIENCE_S
 
         async def told() -> list[list[str]]:
-            return await asyncio.to_thread(
-                lambda: list(nodes.query_all_nodes([("eth_any", [])]))
-            )
+            return await nodes.ask_all(lambda node: node.request([("eth_any", [])]))
 
         try:
             assert await told() == [["well"]]
@@ -237,38 +219,4 @@ async def test_gateway_skips_an_unresponsive_upstream_node_until_it_recovers(
                     are_both = sorted(await told()) == [["silent"], ["well"]]
                     in_a_row = in_a_row + 1 if are_both else 0
         finally:
-            await asyncio.to_thread(nodes.close)
-
-
-def chain_with_answers(*answers: Any) -> VerifiedChain:
-    """Return a chain with one fake upstream node for each answer."""
-
-    class Nodes(UpstreamNodes):
-        def query_all_nodes(self, questions: object) -> Iterator[list[Any]]:
-            return ([answer] for answer in answers)
-
-    return VerifiedChain(continued_chain().genesis, Nodes([]))
-
-
-def test_next_nonce_ignores_a_non_hex_answer(monkeypatch: pytest.MonkeyPatch) -> None:
-    adapter = GatewayChainAdapter(chain_with_answers("oops", "0x7"))
-    state = SimpleNamespace(nonce=lambda _: 3)
-    monkeypatch.setattr(adapter, "state_after", lambda _: state)
-    assert adapter.next_nonce(BUYER) == 7
-    adapter.close()
-
-
-def test_pooled_transaction_lookup_ignores_a_non_hex_answer() -> None:
-    chain_id = continued_chain().genesis.chain_id
-    raw = Draft(to=BUYER, value=1, chain_id=chain_id).sign("alice")
-    adapter = GatewayChainAdapter(chain_with_answers("oops", hex_data(raw)))
-    assert adapter.pooled_transaction(keccak256(raw)) is not None
-    adapter.close()
-
-
-def test_transaction_lookup_ignores_a_negative_index() -> None:
-    raw = Draft(to=BUYER, value=1).sign("alice")
-    receipts = [{"blockNumber": "0x1", "transactionIndex": i} for i in ("-0x1", "0x0")]
-    chain = chain_with_answers(*receipts)
-    chain.block_cache.put(1, Block(continued_chain().header(1), (raw,)))
-    assert chain.locate_transaction(keccak256(raw)) == (1, 0)
+            await nodes.close()

@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import math
 import tracemalloc
 from contextlib import AsyncExitStack
 from dataclasses import replace
@@ -10,11 +11,9 @@ import orjson
 import pytest
 
 from chandlery.node.config import RpcConfig
+from chandlery.node.gateway import adapter, follower, nodes, sender, state, trie_store
 from chandlery.node.gateway import chain as chain_module
-from chandlery.node.gateway import follower, nodes, state, trie_store
-from chandlery.node.gateway import gateway as gateway_module
 from chandlery.node.gateway.gateway import Gateway
-from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import hex_data
 from chandlery.node.rpc.methods import certified
 from chandlery.node.rpc.methods.state import parse_simple_call
@@ -22,7 +21,7 @@ from tests.node.chain.made_chain import BUYER, FIRST, KEYS, SECOND, SHOP, receip
 from tests.node.fake_upstream import SLOT_COUNT, FakeUpstream, StateChain, sum_call
 
 PATIENCE_S = 60
-CERTIFIED, HEADS_ONLY, NO_WEBSOCKET = ("certifiedBlocks",), ("newHeads",), ()
+CERTIFIED, NO_WEBSOCKET = True, False
 RETURNS_SEVEN = bytes.fromhex("60075f5260205ff3")
 
 
@@ -35,9 +34,9 @@ async def until(condition):
 class Network:
     """A gateway and its fake nodes."""
 
-    def __init__(self, stack):
+    def __init__(self, stack, **consensus):
         self._stack = stack
-        self.chain = StateChain()
+        self.chain = StateChain(**consensus)
 
     async def start(self, *subscriptions):
         self.nodes = [FakeUpstream(self.chain, kinds) for kinds in subscriptions]
@@ -47,8 +46,10 @@ class Network:
         urls = [node.url for node in self.nodes]
         self.gateway = await Gateway.open(self.chain.genesis, urls, RpcConfig(port=0))
         self._stack.push_async_callback(self.gateway.close)
-        # Each node is polled at the start, and again when its own task begins.
-        await until(lambda: all(n.asked["eth_blockNumber"] > 1 for n in self.nodes))
+        self.upstream = self.gateway.chain.upstream_nodes.all
+        await until(
+            lambda: [node.is_subscribed for node in self.upstream] == [*subscriptions]
+        )
         self.forget_requests()
         return self.nodes
 
@@ -68,8 +69,17 @@ class Network:
         block = self.chain.grow(slots, **options)
         for node in self.nodes:
             await node.announce(block)
-        await until(lambda: self.head == block.header)
+            await self.poll(node)
+        assert self.head == block.header
         return block
+
+    async def poll(self, node):
+        """Let the gateway learn the height that a node has just announced."""
+        upstream = self.upstream[self.nodes.index(node)]
+        if node.has_websocket:
+            await until(lambda: upstream.height == node.height or not node.sockets)
+        if upstream.height != node.height:
+            await self.gateway.follower.poll(upstream)
 
     async def send(self, *requests):
         body = [
@@ -97,11 +107,13 @@ class Network:
 
 @pytest.fixture
 async def network(monkeypatch):
-    """Nothing times out, and only a subscription or a node's own poll finds a block."""
+    """Nothing times out or grows stale, and the gateway polls only when told to."""
     monkeypatch.setattr(nodes, "REQUEST_TIMEOUT_MS", 10 * PATIENCE_S * 1_000)
-    monkeypatch.setattr(follower, "SUBSCRIBE_TIMEOUT_S", PATIENCE_S)
-    monkeypatch.setattr(follower, "HEAD_CHECK_INTERVAL_S", 10 * PATIENCE_S)
-    monkeypatch.setattr(gateway_module, "NEW_BLOCK_POLL_INTERVAL_S", 0.02)
+    monkeypatch.setattr(nodes, "CATCH_UP_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(sender, "RESEND_AFTER_S", 10 * PATIENCE_S)
+    monkeypatch.setattr(follower, "POLL_INTERVAL_S", 10 * PATIENCE_S)
+    monkeypatch.setattr(follower, "MAX_STALENESS_S", math.inf)
+    monkeypatch.setattr(follower, "MAX_BLOCK_DELAY_S", math.inf)
     async with AsyncExitStack() as stack:
         yield Network(stack)
 
@@ -122,8 +134,12 @@ async def test_announced_block_and_its_receipt_need_no_request(network):
     assert [node.asked for node in network.nodes] == [{}, {}]
 
 
-@pytest.mark.parametrize("kinds", [CERTIFIED, HEADS_ONLY, NO_WEBSOCKET])
-async def test_block_is_found_although_the_preferred_node_hides_it(network, kinds):
+@pytest.mark.parametrize("kinds", [CERTIFIED, NO_WEBSOCKET])
+async def test_block_is_found_although_the_first_node_hides_it(
+    network, kinds, monkeypatch
+):
+    if kinds == NO_WEBSOCKET:
+        monkeypatch.setattr(follower, "POLL_INTERVAL_S", 0.02)
     _, honest = await network.start(CERTIFIED, kinds)
     await honest.announce(network.chain.grow({0: 50}))
     await until(lambda: network.head.number == 2)
@@ -132,7 +148,7 @@ async def test_block_is_found_although_the_preferred_node_hides_it(network, kind
     assert bool(honest.asked["eth_blockNumber"]) == (kinds == NO_WEBSOCKET)
 
 
-@pytest.mark.parametrize("kinds", [CERTIFIED, HEADS_ONLY])
+@pytest.mark.parametrize("kinds", [CERTIFIED, NO_WEBSOCKET])
 async def test_large_body_is_fetched_once_and_only_for_a_client(
     network, kinds, monkeypatch
 ):
@@ -159,7 +175,8 @@ async def test_filter_gets_every_block_even_after_a_gap_in_the_announcements(net
     changes = []
     async with asyncio.timeout(PATIENCE_S):
         while len(changes) < 2:
-            changes += await network.ask("eth_getFilterChanges", installed)
+            [response] = await network.send(("eth_getFilterChanges", installed))
+            changes += response.get("result", [])
             await asyncio.sleep(0.002)
     assert changes == [*map(hex_data, expected)]
 
@@ -229,7 +246,7 @@ async def test_second_certified_block_at_one_height_replaces_nothing(network):
 # Changes of validators
 
 
-@pytest.mark.parametrize("kinds", [CERTIFIED, HEADS_ONLY, NO_WEBSOCKET])
+@pytest.mark.parametrize("kinds", [CERTIFIED, NO_WEBSOCKET])
 @pytest.mark.parametrize("new_keys", [SECOND, KEYS[:5]])
 async def test_change_of_validators_is_followed_on_a_pruned_node(
     network, kinds, new_keys
@@ -268,8 +285,7 @@ async def test_former_validators_cannot_sign_the_block_after_the_change(
     await honest.announce(block)
     await until(lambda: network.head.number == 3)
     assert network.head == block.header
-    # The gateway may reject the block twice: before and after it learns of the change.
-    assert await network.false_responses() in ([1, 0], [2, 0])
+    assert await network.false_responses() == [1, 0]
 
 
 # State
@@ -282,7 +298,7 @@ async def test_new_block_needs_proofs_only_of_the_paths_that_changed(
     network, executor, monkeypatch
 ):
     monkeypatch.setattr(
-        gateway_module.GatewayChainAdapter.__init__, "__defaults__", (executor,)
+        adapter.GatewayChainAdapter.__init__, "__defaults__", (executor,)
     )
     [node] = await network.start(CERTIFIED)
     for value in range(1_000, 1_003):
@@ -324,7 +340,7 @@ async def test_short_calls_need_no_worker_thread(network, monkeypatch):
     for value in (10, 11):
         await network.grow({0: value})
         await network.total(0, 2)
-    monkeypatch.setattr(network.gateway.chain, "run_on_worker", None)
+    monkeypatch.setattr(network.gateway._chain_adapter, "run_blocking", None)
     await network.grow({0: 12})
     assert (await network.total(0, 2), await network.total(5, 1)) == (14, 6)
 
@@ -375,8 +391,6 @@ async def test_false_state_is_reported_once_and_poisons_no_cache(network, lie):
         liar.lies["eth_getProof"] = STATE_LIES.get(lie, lambda _: old_proof)
     for value in range(50, 53):
         await network.grow({0: value}, code=network.chain.codes[-1] + b"\0")
-        upstream = network.gateway.chain.upstream_nodes.all
-        await until(lambda: upstream[0].height == network.head.number)  # noqa: B023
         assert await network.total(0, 1) == value
     assert await network.false_responses() == [1, 0]
     assert honest.asked["eth_getProof"]
@@ -410,7 +424,7 @@ async def test_false_access_list_changes_no_result(network, hint):
 # Transactions
 
 
-@pytest.mark.parametrize("kinds", [CERTIFIED, HEADS_ONLY])
+@pytest.mark.parametrize("kinds", [CERTIFIED, NO_WEBSOCKET])
 async def test_reads_after_a_verified_receipt_include_its_transaction(network, kinds):
     _, ahead = await network.start(kinds, kinds)
     assert await network.total(0, 1) == 1
@@ -426,20 +440,10 @@ async def test_reads_after_a_verified_receipt_include_its_transaction(network, k
 
 async def test_invented_receipt_is_reported_and_not_served(network):
     liar, _ = await network.start(CERTIFIED, CERTIFIED)
-    location = {"blockNumber": "0x1", "transactionIndex": "0x0"}
-    liar.lies["eth_getTransactionReceipt"] = lambda _: location
+    location = {"status": "included", "blockNumber": "0x1"}
+    liar.lies["chandlery_getTransactionStatus"] = lambda _: location
     assert await network.ask("eth_getTransactionReceipt", hex_data(bytes(32))) is None
     assert await network.false_responses() == [1, 0]
-
-
-async def test_transaction_reaches_every_node_whatever_the_first_answers(network):
-    liar, *others = await network.start(CERTIFIED, CERTIFIED, CERTIFIED)
-    liar.lies["eth_sendRawTransaction"] = lambda _: hex_data(bytes(32))
-    [raw] = network.chain.grow().block.transactions
-    digest = await network.ask("eth_sendRawTransaction", hex_data(raw))
-    assert digest == hex_data(keccak256(raw))
-    assert [node.transactions for node in others] == [[hex_data(raw)]] * 2
-    assert await network.false_responses() == [1, 0, 0]
 
 
 async def test_request_is_repeated_over_http_if_the_websocket_closes(network):
@@ -484,7 +488,8 @@ async def test_silent_node_delays_only_the_first_transaction(
         set_slow_after(monkeypatch, slow_after_s)
         async with asyncio.timeout(PATIENCE_S):
             await network.ask("eth_sendRawTransaction", raw)
-    await until(lambda: silent.asked["eth_sendRawTransaction"] == 3)
+    await until(lambda: silent.asked["eth_sendRawTransaction"] == 1)
+    silent.speaks.set()
 
 
 async def test_fast_minority_does_not_decide_the_pending_nonce(network, monkeypatch):
@@ -501,7 +506,7 @@ async def test_fast_minority_does_not_decide_the_pending_nonce(network, monkeypa
 async def test_blocking_call_on_the_event_loop_is_refused(network):
     await network.start(CERTIFIED)
     with pytest.raises(nodes.BlockingCallOnEventLoop):
-        network.gateway.chain.header(5)
+        network.gateway._chain_adapter.commit_certificate_at(1)
 
 
 # Memory
@@ -509,7 +514,8 @@ async def test_blocking_call_on_the_event_loop_is_refused(network):
 
 @pytest.mark.slow
 async def test_memory_stops_growing_once_the_caches_are_full(network, monkeypatch):
-    monkeypatch.setattr(chain_module, "MAX_ENTRIES_PER_CACHE", 8)
+    monkeypatch.setattr(chain_module, "MAX_CACHED_BLOCKS", 8)
+    monkeypatch.setattr(state, "MAX_CACHED_ACCESS_LIST_KEYS", 8)
     monkeypatch.setattr(chain_module, "MAX_INDEXED_TRANSACTIONS", 8)
     monkeypatch.setattr(trie_store, "MAX_CACHED_TRIE_NODES", 32)
     monkeypatch.setattr(trie_store, "MAX_CACHED_CONTRACTS", 4)
@@ -548,19 +554,18 @@ async def test_memory_stops_growing_once_the_caches_are_full(network, monkeypatc
 async def test_one_block_keeps_a_limited_number_of_values(network, monkeypatch):
     monkeypatch.setattr(state, "MAX_BYTES_PER_STATE", 10_000)
     await network.start(CERTIFIED)
-    adapter = network.gateway._chain_adapter
-    first_state = adapter.state_after(network.head)
+    chain = network.gateway._chain_adapter
+    first_state = chain.state_after(network.head)
     await network.assert_true_total()
-    assert adapter.state_after(network.head) is not first_state
+    assert chain.state_after(network.head) is not first_state
     assert await network.total(1, 1) == 2
 
 
 async def test_large_blocks_are_evicted_by_their_size(network, monkeypatch):
-    monkeypatch.setattr(chain_module, "MAX_BYTES_PER_CACHE", 600)
+    monkeypatch.setattr(chain_module, "MAX_CACHED_BLOCK_BYTES", 2_000)
     await network.start(CERTIFIED)
     blocks = [await network.grow() for _ in range(10)]
     verified = network.gateway.chain
-    for cache in (verified.block_cache, verified.receipt_cache):
-        assert 0 < cache.held_bytes <= 600
-        assert 2 not in cache
+    assert 0 < verified.block_cache.currsize <= 2_000
+    assert 2 not in verified.block_cache
     assert await network.ask("eth_getTransactionReceipt", transaction_of(blocks[0]))

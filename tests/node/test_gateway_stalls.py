@@ -7,15 +7,12 @@ from itertools import count
 import pytest
 
 from chandlery.node.gateway import nodes
-from chandlery.node.gateway.gateway import _combine_submit_results
 from chandlery.node.primitives.types import hex_data
 from chandlery.node.rpc.formats import header_json
 from chandlery.node.rpc.methods import certified
-from chandlery.node.upstream.client import RpcFailure
 from tests.node.chain.made_chain import FIRST, KEYS, SECOND, SHOP
 from tests.node.test_gateway_paths import (
     CERTIFIED,
-    HEADS_ONLY,
     NO_WEBSOCKET,
     PATIENCE_S,
     replaced,
@@ -29,14 +26,12 @@ FAR_HEIGHT = 2**40
 
 
 async def test_negative_number_in_a_header_does_not_stop_the_follower(network):
-    liar, honest = await network.start(HEADS_ONLY, CERTIFIED)
+    liar, honest = await network.start(NO_WEBSOCKET, CERTIFIED)
     liar.lies["eth_getBlockByNumber"] = replaced(timestamp="-0x1")
     block = network.chain.grow()
     await liar.announce(block)
-    upstream = network.gateway.chain.upstream_nodes.all
-    follower = network.gateway._poll_task
-    await until(lambda: upstream[0].false_response_count or follower.done())
-    assert not follower.done()
+    await network.poll(liar)
+    assert await network.false_responses() == [1, 0]
     await honest.announce(block)
     await until(lambda: network.head == block.header)
 
@@ -55,7 +50,7 @@ async def test_negative_number_in_a_receipt_is_a_false_response(network, monkeyp
 async def test_impossible_height_does_not_break_the_status(network):
     liar, _ = await network.start(NO_WEBSOCKET, CERTIFIED)
     liar.lies["eth_blockNumber"] = lambda _: hex(2**64)
-    await until(lambda: liar.asked["eth_blockNumber"] > 1)
+    await network.gateway.follower.poll(network.upstream[0])
     assert (await network.ask("qbft_status"))["head"] == {"height": 1}
 
 
@@ -72,8 +67,8 @@ async def test_endless_invented_changes_of_validators_are_cut_short(network):
         "raw": hex_data(chain.certify(header(tag), KEYS[4:]).encode())
     }
     liar.qbft_getValidatorsByBlockNumber = lambda _: [f"0x{next(numbers):040x}"]
-    location = {"blockNumber": hex(FAR_HEIGHT), "transactionIndex": "0x0"}
-    liar.lies["eth_getTransactionReceipt"] = lambda _: location
+    location = {"status": "included", "blockNumber": hex(FAR_HEIGHT)}
+    liar.lies["chandlery_getTransactionStatus"] = lambda _: location
     lookup = asyncio.create_task(network.ask("eth_getTransactionReceipt", UNKNOWN_HASH))
     await until(
         lambda: lookup.done() or liar.asked["qbft_getValidatorsByBlockNumber"] > 200
@@ -87,20 +82,21 @@ async def test_endless_invented_changes_of_validators_are_cut_short(network):
     ("method", "params"),
     [("eth_getTransactionReceipt", ()), ("eth_getBlockByHash", (False,))],
 )
-async def test_invented_future_block_delays_only_one_lookup(network, method, params):
+async def test_invented_future_block_costs_the_other_nodes_nothing(
+    network, method, params
+):
     liar, honest = await network.start(CERTIFIED, CERTIFIED)
     claim = dict.fromkeys(("number", "blockNumber"), hex(FAR_HEIGHT))
-    setattr(liar, method, lambda *_: claim | {"transactionIndex": "0x0"})
-    setattr(honest, method, lambda *_: None)
-    for _ in range(3):
-        assert await network.ask(method, UNKNOWN_HASH, *params) is None
-    assert liar.asked["eth_getBlockByNumber"] == 1
+    for lied_about in ("eth_getBlockByHash", "chandlery_getTransactionStatus"):
+        liar.lies[lied_about] = lambda _: claim | {"status": "included"}
+    assert await network.ask(method, UNKNOWN_HASH, *params) is None
+    assert [n.asked["eth_getBlockByNumber"] for n in (liar, honest)] == [1, 0]
 
 
 async def test_read_waits_for_a_node_that_is_about_to_get_the_block(
     network, monkeypatch
 ):
-    monkeypatch.setattr(nodes, "CATCH_UP_TIMEOUT_S", PATIENCE_S, raising=False)
+    monkeypatch.setattr(nodes, "CATCH_UP_TIMEOUT_S", PATIENCE_S)
     first, behind = await network.start(CERTIFIED, CERTIFIED)
     first.lies["eth_getProof"] = lambda _: None
     block = network.chain.grow({5: 50})
@@ -152,9 +148,3 @@ async def test_validators_that_return_unseen_replace_their_successors(network):
     block = await network.grow()
     verified = network.gateway.chain
     assert verified.validator_set_for_block(block.header.number) == block.validators
-
-
-def test_one_node_does_not_choose_the_reason_for_a_refusal():
-    reasons = "nonce too low", "insufficient funds", "insufficient funds"
-    refusals = [RpcFailure(-32000, reason) for reason in reasons]
-    assert _combine_submit_results(bytes(32), refusals).message == reasons[1]

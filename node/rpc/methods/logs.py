@@ -91,6 +91,7 @@ class LogMethods:
         self._unsubscribers = (
             chain.new_heads_topic.subscribe(self._on_head),
             chain.removed_blocks_topic.subscribe(self._on_blocks_removed),
+            chain.missed_blocks_topic.subscribe(self._remove_all_filters),
             chain.admitted_txs_topic.subscribe(self._on_pending_transactions),
         )
 
@@ -274,6 +275,10 @@ class LogMethods:
             removed.criteria_memory_bytes + removed.buffered_bytes
         )
         return True
+
+    def _remove_all_filters(self, _: None) -> None:
+        for filter_id in list(self._filters):
+            self._remove_filter(filter_id)
 
     def _enforce_filter_memory_limit(self) -> None:
         while (

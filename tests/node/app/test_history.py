@@ -199,6 +199,7 @@ async def test_gateway_verifies_the_head_of_a_node_that_pruned_old_blocks(
     folder, monkeypatch
 ):
     monkeypatch.setattr("chandlery.node.gateway.nodes.REQUEST_TIMEOUT_MS", 60_000)
+    monkeypatch.setattr("chandlery.node.gateway.follower.MAX_BLOCK_DELAY_S", 10**10)
     await prune(folder, **PRUNING)
     async with opened(folder, **PRUNING) as node:
         node.consensus_driver.store.add_preimages([b"\x07"])

@@ -72,12 +72,12 @@ def receipt_of(*logs: Log, succeeded: bool = True) -> bytes:
 class MadeChain:
     """A chain built one block at a time. Any block may change the validator set."""
 
-    def __init__(self, keys: Sequence[PrivateKey] = FIRST) -> None:
+    def __init__(self, keys: Sequence[PrivateKey] = FIRST, **consensus: int) -> None:
         self.genesis = make_genesis(
             chain_id=7_101,
             validators=[key.address for key in keys],
             balances={BUYER: 10**18},
-            consensus=PRAGUE,
+            consensus=replace(PRAGUE, **consensus),
             timestamp=1_700_000_000,
         )
         self._keys = list(keys)

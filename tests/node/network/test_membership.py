@@ -51,10 +51,17 @@ def proven_signers(cluster: Cluster) -> ValidatorSet:
             else true
         )
     }
-    nodes = UpstreamNodes([liar.url, cluster.rpc_urls[1]])
-    chain = VerifiedChain(load_genesis(cluster.directory), nodes)
-    assert chain.update_head()
-    nodes.close()
+
+    async def verify_head() -> VerifiedChain:
+        nodes = UpstreamNodes([liar.url, cluster.rpc_urls[1]])
+        chain = VerifiedChain(load_genesis(cluster.directory), nodes)
+        try:
+            await chain.header(newest)
+        finally:
+            await nodes.close()
+        return chain
+
+    chain = asyncio.run_coroutine_threadsafe(verify_head(), loop).result(60)
     asyncio.run_coroutine_threadsafe(liar.stop(), loop).result(10)
     loop.call_soon_threadsafe(loop.stop)
     thread.join()

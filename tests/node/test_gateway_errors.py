@@ -1,0 +1,245 @@
+"""Tests of what the gateway sends and reports when nodes refuse, lag or fail."""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+from aiohttp import ClientSession, WSMsgType
+
+from chandlery.node.gateway import nodes, sender
+from chandlery.node.primitives.keccak import keccak256
+from chandlery.node.primitives.types import hex_data
+from tests.node.chain.made_chain import BUYER, SECOND, SHOP
+from tests.node.fake_upstream import sum_call
+from tests.node.test_gateway_paths import (
+    CERTIFIED,
+    NO_WEBSOCKET,
+    PATIENCE_S,
+    transaction_of,
+    until,
+)
+from tests.node.test_gateway_paths import network as network
+
+SEND = "eth_sendRawTransaction"
+DENIED = {"code": -32007, "message": "sender not authorized", "data": "0x01"}
+BUSY = {"code": -32005, "message": "too many requests from this address"}
+DAMAGED = {"code": -32000, "message": "block 1 is damaged"}
+
+
+def payment(network):
+    """Return a transaction that is in no block that a node has."""
+    return hex_data(network.chain.grow().block.transactions[0])
+
+
+async def error_of(network, *request):
+    [response] = await network.send(request)
+    assert "error" in response, response
+    return response["error"]
+
+
+# Transactions
+
+
+async def test_transactions_go_to_one_node_and_are_not_resent_once_final(network):
+    first, second = await network.start(CERTIFIED, CERTIFIED)
+    raw = payment(network)
+    await network.ask(SEND, raw)
+    await first.announce(network.chain.blocks[-1])
+    await until(lambda: network.head.number == 2)
+    await network.gateway._chain_adapter.sender.flush()
+    assert (first.transactions, second.transactions) == ([raw], [])
+
+
+async def test_dropped_transaction_reaches_every_node_and_the_next_avoids_that_node(
+    network, monkeypatch
+):
+    monkeypatch.setattr(sender, "RESEND_AFTER_S", 0.01)
+    censor, *others = await network.start(CERTIFIED, CERTIFIED, CERTIFIED)
+    raw = payment(network)
+    await network.ask(SEND, raw)
+    await until(lambda: network.upstream[0].is_unreliable)
+    await until(lambda: all(node.transactions == [raw] for node in others))
+    monkeypatch.setattr(sender, "RESEND_AFTER_S", PATIENCE_S)
+    await network.ask(SEND, payment(network))
+    assert censor.transactions == [raw]
+
+
+async def test_closing_sends_an_unconfirmed_transaction_to_every_node(network):
+    _, second = await network.start(CERTIFIED, CERTIFIED)
+    raw = payment(network)
+    await network.ask(SEND, raw)
+    await network.gateway.close()
+    await until(lambda: second.transactions == [raw])
+
+
+async def test_wrong_hash_is_a_false_response_and_another_node_is_asked(network):
+    liar, honest = await network.start(CERTIFIED, CERTIFIED)
+    liar.lies[SEND] = lambda _: hex_data(bytes(32))
+    raw = payment(network)
+    assert await network.ask(SEND, raw) == hex_data(keccak256(bytes.fromhex(raw[2:])))
+    assert honest.transactions == [raw]
+    assert await network.false_responses() == [1, 0]
+
+
+async def test_each_transaction_of_a_batch_gets_its_own_result(network):
+    [node] = await network.start(CERTIFIED)
+    denied, ordinary = payment(network), payment(network)
+    node.refusals[denied] = DENIED
+    first, second = await network.send((SEND, denied), (SEND, ordinary))
+    assert (first["error"], "result" in second) == (DENIED, True)
+    assert node.transactions == [denied, ordinary]
+
+
+async def test_one_node_does_not_choose_the_reason_for_a_refusal(network):
+    liar, *others = await network.start(CERTIFIED, CERTIFIED, CERTIFIED)
+    liar.errors[SEND] = {"code": -32000, "message": "nonce too low"}
+    for node in others:
+        node.errors[SEND] = DENIED
+    assert await error_of(network, SEND, payment(network)) == DENIED
+    for node in others:
+        node.status = 502
+    error = await error_of(network, SEND, payment(network))
+    assert "send the same signed transaction again" in error["message"]
+    assert "nonce too low" not in error["message"]
+
+
+async def test_accepted_transaction_is_not_reported_as_refused_if_a_lookup_fails(
+    network,
+):
+    [node] = await network.start(CERTIFIED)
+    node.errors["chandlery_getTransactionStatus"] = DAMAGED
+    error = await error_of(network, f"{SEND}Sync", payment(network))
+    assert (error["code"], error["data"]) == (
+        4,
+        transaction_of(network.chain.blocks[2]),
+    )
+
+
+async def test_poll_for_the_receipt_of_a_sent_transaction_needs_no_request(
+    network, monkeypatch
+):
+    monkeypatch.setattr(nodes, "CATCH_UP_TIMEOUT_S", PATIENCE_S)
+    [node] = await network.start(CERTIFIED)
+    await network.grow()
+    digest = await network.ask(SEND, payment(network))
+    poll = asyncio.create_task(network.ask("eth_getTransactionReceipt", digest))
+    await asyncio.sleep(0)
+    await node.announce(network.chain.blocks[-1])
+    assert (await poll)["blockNumber"] == "0x3"
+    assert set(node.asked) == {SEND}
+
+
+async def test_pending_nonce_counts_a_transaction_that_one_node_has(network):
+    await network.start(CERTIFIED, CERTIFIED, CERTIFIED)
+    await network.ask(SEND, payment(network))
+    assert (
+        await network.ask("eth_getTransactionCount", hex_data(BUYER), "pending")
+        == "0x2"
+    )
+
+
+@pytest.mark.parametrize("answer", ["0x1", "0x2", "oops"])
+async def test_node_that_is_behind_does_not_decide_the_pending_nonce(network, answer):
+    current, behind = await network.start(CERTIFIED, CERTIFIED)
+    behind.lies["eth_getTransactionCount"] = lambda _: answer
+    await current.announce(network.chain.grow())
+    await network.poll(current)
+    await network.ask(SEND, payment(network))
+    assert (
+        await network.ask("eth_getTransactionCount", hex_data(BUYER), "pending")
+        == "0x3"
+    )
+
+
+# Limits
+
+
+async def test_request_is_repeated_after_the_time_that_the_node_names(
+    network, monkeypatch
+):
+    waits_s = []
+
+    async def sleep(seconds):
+        waits_s.append(seconds)
+        node.status = 200
+
+    [node] = await network.start(NO_WEBSOCKET)
+    node.status, node.retry_after = 429, "03"
+    with monkeypatch.context() as patch:
+        patch.setattr(nodes, "asyncio", SimpleNamespace(sleep=sleep))
+        assert await network.upstream[0].require([("eth_blockNumber", [])]) == ["0x1"]
+    assert waits_s == [3]
+
+
+async def test_only_the_refused_calls_of_a_batch_are_repeated(network, monkeypatch):
+    monkeypatch.setattr(nodes, "RETRY_AFTER_S", 0.01)
+    monkeypatch.setattr(nodes, "MAX_RETRY_WAIT_S", PATIENCE_S)
+    [node] = await network.start(CERTIFIED)
+    refused, accepted = payment(network), payment(network)
+    node.refusals[refused] = BUSY
+    batch = asyncio.create_task(network.send((SEND, refused), (SEND, accepted)))
+    await until(lambda: node.transactions.count(refused) > 1)
+    node.refusals.clear()
+    assert all("result" in response for response in await batch)
+    assert node.transactions.count(accepted) == 1
+
+
+async def test_long_wait_is_passed_on_as_the_error_of_a_limit(network):
+    [node] = await network.start(NO_WEBSOCKET)
+    node.status, node.retry_after = 429, "30"
+    read = "eth_getBalance", hex_data(BUYER), "latest"
+    for request in (read, (SEND, payment(network))):
+        assert (await error_of(network, *request))["code"] == BUSY["code"]
+    assert node.asked["refused"] == 2
+
+
+# Reads
+
+
+async def test_node_cannot_make_a_failed_proof_look_like_a_revert(network):
+    [node] = await network.start(CERTIFIED)
+    node.errors["*"] = {"code": 3, "message": "execution reverted", "data": "0x01"}
+    error = await error_of(network, "eth_call", sum_call(0, 1), "latest")
+    assert (error["code"], "data" in error) == (-32000, False)
+
+
+async def test_account_has_no_invented_storage_root_if_its_proof_fails(network):
+    [node] = await network.start(CERTIFIED)
+    await network.total(0, 1)
+    node.errors["*"] = DAMAGED
+    error = await error_of(network, "eth_getAccount", hex_data(SHOP), "latest")
+    assert DAMAGED["message"] in error["message"]
+
+
+async def test_validators_after_the_head_are_those_that_it_names(network):
+    await network.start(CERTIFIED)
+    block = await network.grow(next_keys=SECOND)
+    members = await network.ask("qbft_getValidatorsByBlockNumber", "latest")
+    assert members == [*map(hex_data, block.validators.addresses)]
+
+
+async def test_log_search_needs_one_call_for_a_block_without_a_match(network):
+    for _ in range(20):
+        network.chain.grow()
+    [node] = await network.start(CERTIFIED)
+    search = {"fromBlock": "0x0", "address": hex_data(BUYER)}
+    assert await network.ask("eth_getLogs", search) == []
+    assert node.asked == {"eth_getBlockByNumber": 20}
+
+
+async def test_filters_and_subscriptions_end_if_their_blocks_are_pruned(network):
+    [node] = await network.start(CERTIFIED)
+    installed = await network.ask("eth_newBlockFilter")
+    url = f"http://127.0.0.1:{network.gateway.rpc_service.port}"
+    async with ClientSession() as session, session.ws_connect(url) as socket:
+        request = {"jsonrpc": "2.0", "id": 1, "method": "eth_subscribe"}
+        await socket.send_json(request | {"params": ["newHeads"]})
+        assert "result" in await socket.receive_json()
+        for _ in range(3):
+            network.chain.grow()
+        node.oldest = 4
+        await network.grow()
+        assert (await socket.receive(PATIENCE_S)).type is not WSMsgType.TEXT
+    error = await error_of(network, "eth_getFilterChanges", installed)
+    assert error["message"] == "filter not found"
+    assert await network.ask("eth_newBlockFilter")

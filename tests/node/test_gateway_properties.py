@@ -1,0 +1,246 @@
+"""A seeded property test of the gateway, whose nodes fail in any order.
+
+Every answer is true within the stated staleness, or an error. A filter delivers each
+event once, or fails. The chain's clock is virtual. The gateway's timers are real and
+short, so a busy machine causes more errors, but no false answer.
+"""
+
+import asyncio
+import random
+from collections import Counter
+from contextlib import AsyncExitStack
+from types import SimpleNamespace
+
+import pytest
+
+from chandlery.node.gateway import chain, follower, nodes, publisher
+from chandlery.node.primitives.types import hex_data
+from tests.node.chain.made_chain import BUYER, KEYS, SHOP
+from tests.node.fake_upstream import sum_call
+from tests.node.test_gateway_paths import (
+    PATIENCE_S,
+    Network,
+    forge,
+    replaced,
+    transaction_of,
+)
+
+STALENESS_S, BLOCK_DELAY_S = 10, 20
+"""The bounds that the manual states."""
+FAULTS = ("down", "behind", "damaged", "rate-limited", "lying")
+STEPS = 40
+SEEDS = range(12)
+
+
+def lies(node, draw):
+    """Return some lies. The node hides what it can, and falsifies some of the rest."""
+    height = node.height
+    hiding = {
+        "eth_blockNumber": lambda _: hex(draw.choice([height, height, height + 99])),
+        "chandlery_getTransactionStatus": lambda _: {
+            "status": "unknown",
+            "reason": None,
+        },
+        "eth_getBlockByHash": lambda _: None,
+        "eth_getTransactionCount": lambda _: draw.choice(["0x0", "0x999"]),
+        "certifiedBlocks": forge(node.chain, KEYS[4:]),
+    }
+    old_proof = node.eth_getProof(hex_data(SHOP), [f"0x{0:064x}"], "0x1")
+    falsifying = {
+        "eth_getProof": lambda _: old_proof,
+        "eth_getBlockByNumber": replaced(logsBloom=hex_data(bytes(256))),
+        "eth_getBlockReceipts": lambda rows: [row | {"logs": []} for row in rows],
+    }
+    return hiding | dict(draw.sample([*falsifying.items()], draw.randrange(3)))
+
+
+class World:
+    """A chain whose block `n` sets slot 0 and the buyer's nonce to `n`, and has an
+    event with that number.
+    """
+
+    def __init__(self, stack, seed):
+        self.draw = random.Random(seed)
+        self.node_count = 1 + seed % 4
+        self.period_s = 3_600 if seed % 3 == 0 else 5
+        self.network = Network(stack, empty_block_period_ms=1_000 * self.period_s)
+        self.blocks = self.network.chain.blocks
+        self.now_s = self.blocks[-1].header.timestamp
+        self.faults = {}
+        self.misleading_at_s = {}
+        """When each node was last behind or lying, and so could confirm an old head."""
+        self.seen_height = 0
+        self.events = []
+        self.outcomes = Counter()
+
+    async def run(self):
+        draw, network = self.draw, self.network
+        await network.start(*(draw.random() < 0.7 for _ in range(self.node_count)))
+        self.filter = await self.ask_until_answered("eth_newFilter", {})
+        for _ in range(STEPS):
+            if draw.random() < 0.4:
+                fault = draw.choice([*FAULTS, None, None])
+                for node in draw.sample(
+                    network.nodes, draw.randint(1, self.node_count)
+                ):
+                    self.set_fault(node, fault)
+            if draw.random() < 0.5:
+                await self.pass_time(draw.choice([1, 1, 4, 12, 40]))
+            await asyncio.sleep(draw.choice([0, 2 * follower.POLL_INTERVAL_S]))
+            await draw.choice(
+                [self.read_latest, self.look_up, self.poll_filter, self.search_logs]
+            )()
+        # Once the nodes have recovered, nothing is missing.
+        for node in network.nodes:
+            self.set_fault(node, None)
+        async with asyncio.timeout(PATIENCE_S):
+            while len(self.events) < len(self.blocks) - 2:
+                await self.poll_filter()
+                await asyncio.sleep(follower.POLL_INTERVAL_S)
+
+    def set_fault(self, node, fault):
+        self.faults[node] = fault
+        node.height = node.height if fault == "behind" else len(self.blocks) - 1
+        node.status = {"down": 502, "rate-limited": 429}.get(fault, 200)
+        node.lies = lies(node, random.Random(self.now_s)) if fault == "lying" else {}
+        node.errors = {}
+        if fault == "damaged":
+            damage = {"code": -32000, "message": "a block is damaged"}
+            node.errors = {"*": damage, "eth_blockNumber": None}
+        self.note_misleading_nodes()
+
+    def note_misleading_nodes(self):
+        for node, fault in self.faults.items():
+            if fault in ("behind", "lying"):
+                self.misleading_at_s[node] = self.now_s
+
+    async def pass_time(self, seconds):
+        for _ in range(seconds):
+            self.now_s += 1
+            self.note_misleading_nodes()
+            is_due = self.now_s - self.blocks[-1].header.timestamp >= self.period_s
+            if is_due or self.draw.random() < 0.1:
+                slots = {0: len(self.blocks)}
+                block = self.network.chain.grow(slots, timestamp=self.now_s)
+                for node in self.network.nodes:
+                    if self.faults.get(node) != "behind":
+                        node.height = block.header.number
+                for node in self.network.nodes:
+                    if self.faults.get(node) in (None, "lying", "damaged"):
+                        await node.announce(block)
+
+    def is_half(self, count):
+        return 2 * count >= self.node_count
+
+    def check_height(self, height):
+        """Check that the block was the latest one within the stated staleness."""
+        assert self.seen_height <= height < len(self.blocks), "the chain went back"
+        self.seen_height = height
+        if height == len(self.blocks) - 1:
+            return
+        self.outcomes["stale"] += 1
+        age_s = self.now_s - self.blocks[height].header.timestamp
+        assert age_s <= self.period_s + BLOCK_DELAY_S, "the block is too old"
+        since_s = self.now_s - STALENESS_S
+        if not self.is_half(sum(at >= since_s for at in self.misleading_at_s.values())):
+            assert self.blocks[height + 1].header.timestamp >= since_s, "it is stale"
+
+    async def ask(self, *request):
+        """Return the result in a list, which is empty after an error."""
+        [response] = await self.network.send(request)
+        self.outcomes["error" if "error" in response else "answer"] += 1
+        self.outcomes.update(filter(None, self.faults.values()))
+        assert response.get("error", {}).get("code", -32000) in (-32000, -32005)
+        return [response["result"]] if "result" in response else []
+
+    async def ask_until_answered(self, *request):
+        async with asyncio.timeout(PATIENCE_S):
+            while not (results := await self.ask(*request)):
+                pass
+        return results[0]
+
+    async def read_latest(self):
+        requests = [
+            ("eth_blockNumber",),
+            ("eth_call", sum_call(0, 1), "latest"),
+            ("eth_getStorageAt", hex_data(SHOP), "0x0", "latest"),
+            ("eth_getTransactionCount", hex_data(BUYER), "latest"),
+        ]
+        if "lying" not in self.faults.values():
+            requests.append(("eth_getTransactionCount", hex_data(BUYER), "pending"))
+        request = self.draw.choice(requests)
+        for result in await self.ask(*request):
+            seen_height = self.seen_height
+            self.check_height(int(result, 16))
+            if "pending" in request:  # The nodes may be ahead of the verified head.
+                self.seen_height = seen_height
+
+    async def look_up(self):
+        number = self.draw.randrange(1, len(self.blocks))
+        block = self.blocks[number]
+        digest = hex_data(block.header.digest)
+        request = self.draw.choice(
+            [
+                ("eth_getTransactionReceipt", transaction_of(block)),
+                ("eth_getTransactionByHash", transaction_of(block)),
+                ("eth_getBlockByHash", digest, False),
+                ("eth_getBlockByNumber", hex(number), False),
+            ]
+        )
+        for result in await self.ask(*request):
+            if result is not None:
+                assert result.get("blockHash", result.get("hash")) == digest
+                self.seen_height = max(self.seen_height, number)
+            elif not self.is_half([*self.faults.values()].count("lying")):
+                # The answer was true as long as the block before was the latest.
+                seen_height = self.seen_height
+                self.check_height(number - 1)
+                self.seen_height = seen_height
+
+    async def poll_filter(self):
+        for logs in await self.ask("eth_getFilterChanges", self.filter):
+            self.events += (int(log["data"], 16) for log in logs)
+            assert self.events == [*range(2, 2 + len(self.events))], "an event is lost"
+            self.check_height(1 + len(self.events))
+
+    async def search_logs(self):
+        first = self.draw.randint(1, max(1, self.seen_height))
+        for logs in await self.ask("eth_getLogs", {"fromBlock": hex(first)}):
+            events = [int(log["data"], 16) for log in logs]
+            assert events == [*range(first, first + len(events))], "an event is lost"
+            self.check_height(first + len(events) - 1)
+
+
+async def run_world(seed, monkeypatch):
+    for module, name, value in (
+        (follower, "POLL_INTERVAL_S", 0.01),
+        (follower, "RESUBSCRIBE_AFTER_S", 0.02),
+        (publisher, "RETRY_AFTER_S", 0.01),
+        (nodes, "RETRY_AFTER_S", 0.002),
+        (nodes, "MAX_RETRY_WAIT_S", 0.005),
+        (nodes, "CATCH_UP_TIMEOUT_S", 0.01),
+        (nodes, "REQUEST_TIMEOUT_MS", 1_000 * PATIENCE_S),
+        (nodes, "FALSE_RESPONSE_DEMOTION_S", 0.02),
+        (chain, "MAX_CACHED_BLOCKS", 4),
+        (chain, "MAX_INDEXED_TRANSACTIONS", 2),
+    ):
+        monkeypatch.setattr(module, name, value)
+    async with AsyncExitStack() as stack:
+        world = World(stack, seed)
+        for module in (follower, chain):
+            monkeypatch.setattr(
+                module, "time", SimpleNamespace(time=lambda: world.now_s)
+            )
+        await world.run()
+    return world.outcomes
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", SEEDS)
+async def test_every_answer_is_true_or_an_error_whatever_the_nodes_do(
+    seed, monkeypatch
+):
+    outcomes = await run_world(seed, monkeypatch)
+    assert outcomes["answer"]
+    assert outcomes["error"]
+    assert outcomes.keys() & FAULTS
