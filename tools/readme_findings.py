@@ -117,7 +117,7 @@ def _source_text(runs: RunsByScenario) -> str:
 
 
 def _limits_text(run: RunResult) -> str:
-    cores = run.cpu_allowance.cores_per_server
+    cores = run.cpu_allowance.cores
     period_ms = CPU_QUOTA_PERIOD_US / 1000
     return (
         f"For the table's peaks, each server gets {format_core_count(cores)}, or "

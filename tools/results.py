@@ -27,13 +27,17 @@ from pathlib import Path
 from typing import IO, Any
 
 from chandlery.bench.analysis.comparing.setting_changes import manifest_differences
-from chandlery.bench.analysis.published import FIGURES_FILE
 from chandlery.bench.commands.machine_plan import (
     choose_run_cpu_allowance,
     validate_server_cores,
 )
 from chandlery.bench.errors import BenchError
-from chandlery.bench.results.folder import MANIFEST_FILE, read_json, write_json
+from chandlery.bench.results.folder import (
+    FIGURES_FILE,
+    MANIFEST_FILE,
+    read_json,
+    write_json,
+)
 from chandlery.bench.results.machine import collect_machine_info, package_versions
 from chandlery.bench.running.time_estimate import expected_run_minutes
 from chandlery.bench.targets.spec import parse_targets
@@ -246,8 +250,8 @@ def check_cpu_allowance(parts: Sequence[str]) -> None:
         if cores := scenario.knee.server_cores:
             validate_server_cores(cores, scenario, specs, is_cluster=False)
         allowance = choose_run_cpu_allowance(scenario, specs, is_cluster=False)
-        if not allowance.limit_method:
-            message = f"{name}: {allowance.reason_not_limited}. {allowance.remedy}"
+        if not allowance.method:
+            message = f"{name}: {allowance.reason}. {allowance.remedy}"
             raise BenchError(message.strip())
 
 

@@ -168,7 +168,7 @@ def throughput_ranking_obstacle(result: RunResult) -> str:
     manifest = result.typed_manifest
     if cluster := manifest.cluster:
         return cluster_ranking_obstacle(cluster, (t.name for t in result.targets))
-    if manifest.cpu_allowance.limit_method:
+    if manifest.allowance.method:
         return ""
     return "the servers had no equal CPU allowance"
 
@@ -250,7 +250,7 @@ def error_rate_percent(trials: Sequence[TrialResult]) -> float | None:
     hide the errors of one trial.
     """
     count = _operation_count(trials)
-    errors = sum(o.errors_before_retries for t in trials for o in t.operations.values())
+    errors = sum(o.error_count for t in trials for o in t.operations.values())
     return 100 * errors / count if count else None
 
 
@@ -287,13 +287,12 @@ def downtime_figure(
     worst = experiment.worst_outage(target.name)
     if worst is None or not (downtimes_s := experiment.downtimes_s(target.name)):
         return None
-    definition = "longest stall" if worst.has_only_longest_stall else "all stalls"
     conditions = _fault_conditions(result, experiment, worst)
     outages = experiment.valid_outages(target.name)
     resolutions_s = [outage.downtime_resolution_s for outage in outages]
     return Figure(
         downtimes_s,
-        conditions=conditions | {"definition of downtime": definition},
+        conditions=conditions,
         uses_maximum=True,
         resolution=max(DOWNTIME_RESOLUTION_S_MIN, *resolutions_s),
         observed_up_to=(
@@ -379,7 +378,7 @@ def _trial_scenario(result: RunResult, target: TargetResult, load: str) -> Scena
 
 def _sweep_conditions(result: RunResult, mix: str = "") -> dict[str, object]:
     allowance = result.cpu_allowance
-    cores = allowance.cores_per_server if allowance.limit_method else 0
+    cores = allowance.cores if allowance.method else 0
     conditions = _session_conditions(result.scenario.with_mix(mix))
     return conditions | {"knee.server_cores": cores}
 

@@ -1,6 +1,6 @@
 """Lists a run's single trials, probes and outages as the data of `figures.json`.
 
-`tools/reference/figures.toml` describes every key. Released keys keep their meaning.
+`tools/reference/figures.toml` describes every key.
 """
 
 import math
@@ -15,11 +15,16 @@ from chandlery.bench.analysis.failures.failover import (
     WorstFigures,
     outages_in_trial,
 )
-from chandlery.bench.analysis.failures.faults import FaultTimeline
+from chandlery.bench.analysis.failures.faults import CustomerImpact, FaultTimeline
+from chandlery.bench.analysis.latency.objective import (
+    FailureCount,
+    SloVerdict,
+    SuccessAndLatencyStats,
+)
+from chandlery.bench.analysis.latency.regions import SiteResult
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.throughput.sweep import ProbeResult
 from chandlery.bench.analysis.trial import OperationResult, TrialResult
-from chandlery.bench.results.json_keys import as_json_dict, get_by_json_key
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +43,9 @@ def list_measurements(result: RunResult) -> Measurements:
 
 def _target_json(target: TargetResult) -> dict[str, Any]:
     return {
-        **_pick_attributes(target, "missing start_s knee_sessions_per_s"),
+        "missing": target.failure_reason,
+        "start_s": target.startup_duration_s,
+        "knee_sessions_per_s": target.max_sustained_sessions_per_s,
         "is_sweep_aborted": target.is_sweep_aborted,
         "sweep_audits": [
             {
@@ -77,24 +84,20 @@ def _finite_or_none(seconds: float | None) -> float | None:
 
 
 def _downtime_json(outage: Outage) -> dict[str, Any]:
-    is_known = outage.has_recovered and not outage.has_only_longest_stall
     return {
-        "downtime_s": outage.downtime_s if is_known else None,
+        "downtime_s": _finite_or_none(outage.downtime_s),
         "recovered": outage.has_recovered,
     }
 
 
 def _outage_json(outage: Outage) -> dict[str, Any]:
-    timeout = (
-        outage.detection_timeout
-        if outage.trial.typed_metadata.stored_detection_timeouts
-        else None
-    )
+    timeout = outage.detection_timeout
     return {
         "trial": outage.trial.number,
         "valid": outage.trial.is_valid,
         "fault": outage.fault.kind,
-        **_pick_attributes(outage.fault, "component role"),
+        "component": outage.fault.component,
+        "role": outage.fault.role,
         **_downtime_json(outage),
         "served_share": outage.served_share,
         "normal_after_s": _finite_or_none(outage.time_to_normal_s),
@@ -105,27 +108,31 @@ def _outage_json(outage: Outage) -> dict[str, Any]:
         "of_peak": outage.share_of_peak,
         "slow": outage.slow_buyer_count,
         "outage_s": outage.time_outside_slo_s,
-        **_pick_attributes(outage, "last_affected_s longest_stall_s"),
-        **_pick_attributes(outage, "observed_s orders_lost detection"),
+        "last_affected_s": outage.last_affected_s,
+        "longest_stall_s": outage.longest_stall_s,
+        "observed_s": outage.observation_duration_s,
+        "orders_lost": outage.orders_lost,
+        "detection": outage.detection,
         **({} if timeout is None else {"detection_s": timeout.seconds}),
         "offered_orders_per_s": outage.trial.offered_orders_per_s,
-        **_pick_attributes(outage.impact, "buyers blocked left"),
+        "buyers": outage.impact.buyer_count,
+        "blocked": outage.impact.failed_or_late_buyer_count,
+        "left": outage.impact.unserved_buyer_count,
     }
 
 
-def _pick_attributes(value: object, names: str) -> dict[str, Any]:
-    """Return a record's values for the space-separated JSON keys in `names`."""
-    return {name: get_by_json_key(value, name) for name in names.split()}
-
-
 def _probe_json(probe: ProbeResult) -> dict[str, Any]:
-    rates = "sessions_per_s offered_orders_per_s goodput_orders_per_s"
     return {
-        **_pick_attributes(probe, f"{rates} order_quantile_ms sustained"),
+        "sessions_per_s": probe.sessions_per_s,
+        "offered_orders_per_s": probe.offered_orders_per_s,
+        "goodput_orders_per_s": probe.goodput_orders_per_s,
+        "order_quantile_ms": probe.latency_at_slo_quantile_ms,
+        "sustained": probe.sustained,
         "valid": probe.is_valid,
         "reasons": probe.reasons_not_sustained,
-        **_pick_attributes(probe, "completed_orders_per_s machine_share"),
-        "cpu_cores": {server.name: server.used_cores for server in probe.server_loads},
+        "completed_orders_per_s": probe.completed_orders_per_s,
+        "machine_share": probe.machine_cpu_fraction,
+        "cpu_cores": {server.name: server.cores for server in probe.server_loads},
     }
 
 
@@ -133,34 +140,43 @@ def _trial_json(trial: TrialResult) -> dict[str, Any]:
     return {
         "trial": trial.number,
         "load": trial.load_name,
-        **_pick_attributes(trial, "repetition seed"),
+        "repetition": trial.repetition,
+        "seed": trial.seed,
         "valid": trial.is_valid,
         "gates": {
-            gate.name: _pick_attributes(gate, "found allowed unit")
+            gate.name: {
+                "found": gate.measured_value,
+                "allowed": gate.max_allowed_value,
+                "unit": gate.unit,
+            }
             for gate in trial.validity_checks
         },
-        **_pick_attributes(trial, "offered_orders_per_s goodput_orders_per_s"),
+        "offered_orders_per_s": trial.offered_orders_per_s,
+        "goodput_orders_per_s": trial.goodput_orders_per_s,
         "shopper_success_share": trial.operation_success_rate,
         "operations": {
             name: _operation_json(o) for name, o in trial.operations.items()
         },
         "journey": _operation_json(trial.buyer_session_result),
-        "objective": as_json_dict(trial.slo_verdict),
-        "failures": [as_json_dict(failure) for failure in trial.failure_counts],
+        "objective": _objective_json(trial.slo_verdict),
+        "failures": [_failure_json(failure) for failure in trial.failure_counts],
         **_audit_json(trial),
         "checks": {
-            check.name: _pick_attributes(check, "passed detail")
+            check.name: {"passed": check.passed, "detail": check.detail}
             for check in trial.correctness_checks
         },
         "cost": _cost_json(trial),
         "blocks": _blocks_json(trial),
-        "machine": _pick_attributes(
-            trial.machine_load, "cores target_cores generator_cores other_cores"
-        ),
+        "machine": {
+            "cores": trial.machine_load.total_cores,
+            "target_cores": trial.machine_load.cores_used_by_target,
+            "generator_cores": trial.machine_load.cores_used_by_load_generator,
+            "other_cores": trial.machine_load.cores_used_by_other_programs,
+        },
         "faults": [_fault_json(fault) for fault in trial.faults],
         "provisioning": trial.typed_metadata.provisioning,
         **(
-            {"places": [as_json_dict(p) for p in trial.site_results]}
+            {"places": [_site_json(p) for p in trial.site_results]}
             if trial.site_results
             else {}
         ),
@@ -185,7 +201,11 @@ def _audit_json(trial: TrialResult) -> dict[str, Any]:
 def _operation_json(operation: OperationResult) -> dict[str, Any]:
     accepted = operation.latency_until_accepted
     return {
-        **_pick_attributes(operation, "count ok failed unknown retried"),
+        "count": operation.count,
+        "ok": operation.success_count,
+        "failed": operation.failure_count,
+        "unknown": operation.unknown_outcome_count,
+        "retried": operation.retried_count,
         "latency_ms": _latency_json(operation.latency),
         "service_ms": _latency_json(operation.service_time),
         "accepted_ms": None if accepted is None else _latency_json(accepted),
@@ -203,11 +223,16 @@ def _cost_json(trial: TrialResult) -> dict[str, Any] | None:
     if cost is None:
         return None
     return {
-        **_pick_attributes(
-            cost, "orders seconds cpu_ms_per_order written_bytes_per_order"
-        ),
+        "orders": cost.order_count,
+        "seconds": cost.duration_s,
+        "cpu_ms_per_order": cost.cpu_ms_per_order,
+        "written_bytes_per_order": cost.written_bytes_per_order,
         "components": {
-            component.name: _pick_attributes(component, "cpu_s written_bytes rss_bytes")
+            component.name: {
+                "cpu_s": component.cpu_s,
+                "written_bytes": component.written_bytes,
+                "rss_bytes": component.rss_bytes,
+            }
             | _traffic_json(component)
             for component in cost.components
         },
@@ -227,32 +252,96 @@ def _blocks_json(trial: TrialResult) -> dict[str, Any] | None:
     return {
         **({} if cpu_s is None else {"verifying_cpu_s": cpu_s}),
         "count": len(blocks.block_arrival_times_s),
-        **_pick_attributes(
-            blocks, "median_interval_s longest_gap_s longest_gap_from_s"
-        ),
-        **_pick_attributes(blocks, "transactions largest signed_anew"),
+        "median_interval_s": blocks.median_interval_s,
+        "longest_gap_s": blocks.longest_gap_s,
+        "longest_gap_from_s": blocks.longest_gap_start_s,
+        "transactions": blocks.transaction_count,
+        "largest": blocks.max_transactions_per_block,
+        "signed_anew": blocks.re_signed_transaction_count,
     }
 
 
 def _fault_json(fault: FaultTimeline) -> dict[str, Any]:
     recovery = fault.recovery_times
-    times = "availability_rto_s performance_rto_s resolution_s"
     return {
         "fault": fault.kind,
-        **_pick_attributes(
-            fault, "component role not_run asked_s dead_s running_s last_failure_s"
-        ),
-        **_pick_attributes(
-            fault, "requests_failed operations_unserved worst_second_share"
-        ),
-        **_pick_attributes(
-            fault, "worst_10_s_share worst_60_s_share shoppers shoppers_served"
-        ),
+        "component": fault.component,
+        "role": fault.role,
+        "not_run": fault.not_injected_reason,
+        "asked_s": fault.injected_at_s,
+        "dead_s": fault.component_down_at_s,
+        "running_s": fault.running_again_at_s,
+        "last_failure_s": fault.last_request_failure_at_s,
+        "requests_failed": fault.failed_request_count,
+        "operations_unserved": fault.unsuccessful_operation_count,
+        "worst_second_share": fault.worst_1s_success_rate,
+        "worst_10_s_share": fault.worst_10s_success_rate,
+        "worst_60_s_share": fault.worst_60s_success_rate,
+        "shoppers": fault.session_count,
+        "shoppers_served": fault.successful_session_count,
         "slowest_order_ms": fault.max_order_latency_ms,
-        "impact": None if fault.impact is None else as_json_dict(fault.impact),
-        **(
-            dict.fromkeys(times.split())
-            if recovery is None
-            else _pick_attributes(recovery, times)
-        ),
+        "impact": None if fault.impact is None else _impact_json(fault.impact),
+        "availability_rto_s": recovery and recovery.availability_rto_s,
+        "performance_rto_s": recovery and recovery.performance_rto_s,
+        "resolution_s": recovery and recovery.resolution_s,
+    }
+
+
+def _impact_json(impact: CustomerImpact) -> dict[str, Any]:
+    return {
+        "at_s": impact.fault_injected_at_s,
+        "buyers": impact.buyer_count,
+        "blocked": impact.failed_or_late_buyer_count,
+        "left": impact.unserved_buyer_count,
+        "blocked_s": impact.time_outside_slo_s,
+        "blocked_to_s": impact.last_affected_at_s,
+        "median_wait_ms": impact.median_order_latency_ms,
+        "longest_wait_ms": impact.max_order_latency_ms,
+        "patience_of_who_left_ms": impact.median_time_to_give_up_ms,
+        "disruption_s": impact.longest_disruption_period_s,
+        "periods_s": impact.periods_outside_slo_s,
+        "longest_stall_s": impact.longest_stall_s,
+        "downtime_periods_s": impact.downtime_periods_s,
+        "stall_threshold_s": impact.stall_threshold_s,
+        "last_disruption_s": impact.last_disruption_s,
+        "failing_operations": impact.failing_operations,
+    }
+
+
+def _failure_json(failure: FailureCount) -> dict[str, Any]:
+    return {
+        "operation": failure.operation,
+        "reason": failure.reason,
+        "quiet": failure.count_before_fault,
+        "broken": failure.count_after_fault,
+        "is_own": failure.is_caused_by_load_generator,
+    }
+
+
+def _site_json(site: SiteResult) -> dict[str, Any]:
+    return {
+        "name": site.name,
+        "orders": site.order_count,
+        "look_ms": site.read_p50_ms,
+        "order_ms": site.order_p50_ms,
+        "order_p95_ms": site.order_p95_ms,
+        "after_fault": site.sessions_after_fault,
+        "served_after": site.sessions_served_after_fault,
+    }
+
+
+def _objective_json(verdict: SloVerdict) -> dict[str, Any]:
+    return {
+        "held": verdict.is_met,
+        "orders": _stats_json(verdict.order_stats),
+        "visits": _stats_json(verdict.session_stats),
+        "misses": verdict.reasons_not_met,
+    }
+
+
+def _stats_json(stats: SuccessAndLatencyStats) -> dict[str, Any]:
+    return {
+        "count": stats.count,
+        "ok": stats.success_count,
+        "quantile_ms": stats.latency_at_slo_quantile_ms,
     }

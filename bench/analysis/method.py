@@ -58,7 +58,7 @@ def analyse_method(result: RunResult, run: RunSetup) -> Method:
     targets = result.measured_targets
     trials = [trial for target in targets for trial in target.trials]
     metadata = [trial.typed_metadata for trial in trials]
-    generators = [one for facts in metadata for one in facts.load_generators or ()]
+    generators = [one for facts in metadata for one in facts.generators or ()]
     placements = run.manifest.cluster["placements"] if run.manifest.cluster else {}
     load = result.load_level_names[0]
     return Method(
@@ -77,7 +77,7 @@ def analyse_method(result: RunResult, run: RunSetup) -> Method:
         scheduling_policies=sorted({facts.generator_scheduling for facts in metadata}),
         clock_offset_ms=max((abs(g.clock_offset_ms) for g in generators), default=0.0),
         clock_uncertainty_ms=max(
-            (g.clock_uncertainty_ms for g in generators), default=0.0
+            (g.clock_known_to_ms for g in generators), default=0.0
         ),
         peak_requests_per_s=max((t.peak_requests_per_s for t in trials), default=0.0),
         use_per_order={

@@ -4,11 +4,10 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from itertools import pairwise
 from statistics import median
-from typing import Annotated, Any
+from typing import Any
 
 from chandlery.bench.results.folder import from_json_data
 from chandlery.bench.results.history import RawTrial
-from chandlery.bench.results.json_keys import JsonKey
 
 
 @dataclass(frozen=True, slots=True)
@@ -17,16 +16,14 @@ class BlockStatistics:
     client had both the block and its receipts, in seconds since the start of the load.
     """
 
-    block_arrival_times_s: Annotated[list[float], JsonKey("final_s")]
+    block_arrival_times_s: list[float]
     median_interval_s: float | None
     longest_gap_s: float | None
-    longest_gap_start_s: Annotated[float | None, JsonKey("longest_gap_from_s")]
-    max_transactions_per_block: Annotated[int, JsonKey("largest")]
-    transaction_count: Annotated[int, JsonKey("transactions")]
-    re_signed_transaction_count: Annotated[int, JsonKey("signed_anew")]
-    response_verification_cpu_s: Annotated[float | None, JsonKey("verifying_cpu_s")] = (
-        None
-    )
+    longest_gap_start_s: float | None
+    max_transactions_per_block: int
+    transaction_count: int
+    re_signed_transaction_count: int
+    response_verification_cpu_s: float | None = None
     """CPU seconds used by the client-side proxy that verifies node responses, if any.
     """
 
@@ -87,8 +84,8 @@ class LimitHitCount:
     split, and the first of its messages.
     """
 
-    limit_name: Annotated[str, JsonKey("limit")]
-    affected_request_count: Annotated[int, JsonKey("requests")]
+    limit: str
+    requests: int
     message: str
 
 
@@ -96,11 +93,10 @@ def merge_limit_hits(hits: Iterable[LimitHitCount]) -> list[LimitHitCount]:
     """Add up the requests that hit the same limit."""
     by_limit: dict[str, LimitHitCount] = {}
     for hit in hits:
-        first = by_limit.get(hit.limit_name, replace(hit, affected_request_count=0))
-        by_limit[hit.limit_name] = replace(
+        first = by_limit.get(hit.limit, replace(hit, requests=0))
+        by_limit[hit.limit] = replace(
             first,
-            affected_request_count=first.affected_request_count
-            + hit.affected_request_count,
+            requests=first.requests + hit.requests,
         )
     return list(by_limit.values())
 

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from statistics import median
-from typing import Annotated, Any
+from typing import Any
 
 from chandlery.bench.analysis.audit.answers import (
     WRONG_ANSWER_CHECK_NAME,
@@ -38,12 +38,9 @@ from chandlery.bench.analysis.throughput.sweep import (
     capacity_from_probes,
     judge_probe,
     knee_sessions_per_s,
-    lowest_failed_rate,
-    max_sustained_rate,
     rates_with_majority_verdict,
 )
 from chandlery.bench.analysis.trial import TrialResult, analyse_trial, audit_trial
-from chandlery.bench.errors import read_errors_as_bench_errors
 from chandlery.bench.results.allowance import CpuAllowance
 from chandlery.bench.results.descriptor import TargetDescriptor, parse_descriptor
 from chandlery.bench.results.folder import (
@@ -51,19 +48,24 @@ from chandlery.bench.results.folder import (
     CPU_MS_PER_READ_KEY,
     HISTORY_FILE,
     MANIFEST_FILE,
+    SCENARIO_FILE,
     SWEEP_PROBE_FOLDER_PREFIX,
     TRIAL_FOLDER_PREFIX,
     RunFolder,
-    read_json,
-    read_typed_json,
+    convert_json_or_raise,
 )
 from chandlery.bench.results.history import RawTrial, read_trial
-from chandlery.bench.results.json_keys import JsonKey
 from chandlery.bench.results.records import (
     Manifest,
     TargetMetadata,
 )
 from chandlery.bench.results.samples import iterate_records
+from chandlery.bench.results.upgrade import (
+    MANIFEST,
+    read_scenario_text,
+    read_target_record,
+    sweep_load_folders,
+)
 from chandlery.bench.workload.fitting import apply_load_fit
 from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.reading import parse_scenario
@@ -75,8 +77,6 @@ from chandlery.bench.workload.scenario import (
     get_load_levels,
 )
 from chandlery.bench.workload.wording import WorkloadWording
-from chandlery.common.commands import ExitCode
-from chandlery.common.documents import read_text
 
 BUSY_MACHINE_CPU_FRACTION = 0.5
 """Latencies are compared only while at most this fraction of the machine's CPU is in
@@ -113,15 +113,11 @@ class SweepLoads:
         metadata = raw.typed_metadata
         if metadata.closed_loop is None:
             self.probes.append(judge_probe(raw, scenario, number))
-            if metadata.peak_fraction is None:
-                return  # Earlier releases did not audit their probes.
-        else:
-            # A resumed run replaces the unfinished sweep of an earlier release.
-            self.probes = [p for p in self.probes if p.peak_fraction is not None]
-            if counted := count_peak_round(raw, scenario, number):
-                self.rounds.append(counted)
-        verdict, checks = audit_trial(raw, scenario.workload)
-        self.audits.append(SweepAudit(number, verdict, checks))
+        elif counted := count_peak_round(raw, scenario, number):
+            self.rounds.append(counted)
+        if metadata.has_audit:
+            verdict, checks = audit_trial(raw, scenario.workload)
+            self.audits.append(SweepAudit(number, verdict, checks))
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,13 +126,10 @@ class TargetResult:
 
     name: str
     descriptor: TargetDescriptor | None
-    failure_reason: Annotated[str | None, JsonKey("missing")]
-    startup_duration_s: Annotated[float | None, JsonKey("start_s")]
+    failure_reason: str | None
+    startup_duration_s: float | None
     trials: list[TrialResult]
     probes: list[ProbeResult] = field(default_factory=list)
-    max_sustained_sessions_per_s: Annotated[
-        float | None, JsonKey("knee_sessions_per_s")
-    ] = None
     is_sweep_aborted: bool = False
     peak_rounds: list[PeakRound] = field(default_factory=list)
     sweep_audits: list[SweepAudit] = field(default_factory=list)
@@ -208,6 +201,13 @@ class TargetResult:
         if self.sweep_audits and not all(load.passes_all_checks for load in loads):
             return "failed the audit"
         return "aborted" if self.is_sweep_aborted else ""
+
+    @property
+    def max_sustained_sessions_per_s(self) -> float | None:
+        """The highest rate that the sweep's steps sustained, if there is one."""
+        if self.sweep_audits and self.no_throughput_reason:
+            return None
+        return knee_sessions_per_s(self.probes)
 
     def peak(self, mix: str | None = None) -> Peak | None:
         """Return the peak throughput under a mix, by default the scenario's own. Return
@@ -303,14 +303,10 @@ class RunResult:
     manifest: dict[str, Any]
     scenario: Scenario
     targets: list[TargetResult]
-    has_only_medians: bool = False
-    """Whether the run was read from an older published format, which has only medians
-    and no failures, faults or checks.
-    """
 
     @property
     def typed_manifest(self) -> Manifest:
-        """`manifest`, typed and with the defaults of earlier releases."""
+        """`manifest` as a typed record."""
         return Manifest.from_json(self.manifest, str(self.folder / MANIFEST_FILE))
 
     @property
@@ -363,7 +359,7 @@ class RunResult:
     @property
     def cpu_allowance(self) -> CpuAllowance:
         """The CPU that each server had during the load sweep."""
-        return self.typed_manifest.cpu_allowance
+        return self.typed_manifest.allowance
 
     def is_machine_busy(self, load_name: str) -> bool:
         """Return whether the machine was too busy at a load to compare latencies."""
@@ -460,11 +456,10 @@ def analyse_run(folder: RunFolder) -> RunResult:
 
 def read_manifest_and_scenario(path: Path) -> tuple[dict[str, Any], Scenario]:
     """Read a run's manifest, and its scenario with the load that was run."""
-    manifest = read_json(path / MANIFEST_FILE)
-    with read_errors_as_bench_errors(ExitCode.STORAGE_ERROR):
-        text = read_text(path / "scenario.toml")
+    manifest = MANIFEST.read(path / MANIFEST_FILE)
+    text = read_scenario_text(path)
     fit = Manifest.from_json(manifest, str(path / MANIFEST_FILE)).load_fit
-    return manifest, apply_load_fit(parse_scenario(text, "scenario.toml"), fit)
+    return manifest, apply_load_fit(parse_scenario(text, SCENARIO_FILE), fit)
 
 
 def analyse_target(folder: RunFolder, name: str, scenario: Scenario) -> TargetResult:
@@ -472,8 +467,9 @@ def analyse_target(folder: RunFolder, name: str, scenario: Scenario) -> TargetRe
     path = folder.path / "targets" / name
     if not (path / "target.json").exists():
         return TargetResult(name, None, "the run ended before it was started", None, [])
-    record = read_typed_json(
-        path / "target.json", TargetMetadata, "is not a target's record"
+    problem = f"{path / 'target.json'} is not a target's record"
+    record = convert_json_or_raise(
+        read_target_record(folder, name), TargetMetadata, problem
     )
     stored = record.descriptor
     descriptor = None if stored is None else parse_descriptor(stored, name)
@@ -482,30 +478,27 @@ def analyse_target(folder: RunFolder, name: str, scenario: Scenario) -> TargetRe
     trials += _interrupted_trials(folder, name, scenario, trials)
     if descriptor is not None and descriptor.has_external_database:
         trials = [*map(_drop_resource_totals, trials)]
-    target = TargetResult(
+    has_sweep = scenario.knee is not None and bool(sweep.probes or sweep.audits)
+    return TargetResult(
         name,
         descriptor,
-        record.failure_reason,
-        record.startup_duration_s,
+        record.missing,
+        record.start_s,
         trials,
         sweep.probes,
-        knee_sessions_per_s(sweep.probes),
-        _is_sweep_aborted(record, scenario, sweep),
+        has_sweep and not record.is_sweep_finished,
         sweep.rounds,
         sweep.audits,
         record.warnings,
         _failed_unmeasured_loads(folder, name, trials, sweep),
     )
-    if sweep.audits and target.no_throughput_reason:
-        return replace(target, max_sustained_sessions_per_s=None)
-    return target
 
 
 def _failed_unmeasured_loads(
     folder: RunFolder, name: str, trials: Sequence[TrialResult], sweep: SweepLoads
 ) -> list[SweepAudit]:
     """Look for wrong answers in every history that no audit has covered. Such a load
-    chose the rate, was interrupted, or is a probe of an earlier release.
+    chose the rate, was interrupted, or had no audit.
     """
     covered = {f"{TRIAL_FOLDER_PREFIX}-{trial.number}" for trial in trials}
     covered |= {f"{SWEEP_PROBE_FOLDER_PREFIX}-{load.number}" for load in sweep.audits}
@@ -521,29 +514,6 @@ def _failed_unmeasured_loads(
 
 SWEEP_FINISHED_KEY = "is_sweep_finished"
 """The key in target.json that says whether a load sweep that began has also ended."""
-
-
-def _is_sweep_aborted(
-    record: TargetMetadata, scenario: Scenario, sweep: SweepLoads
-) -> bool:
-    settings = scenario.knee
-    if settings is None or not (sweep.probes or sweep.audits):
-        return False
-    if record.is_sweep_finished is not None:
-        return not record.is_sweep_finished
-    # Earlier releases recorded only the error that ended a sweep. Their sweeps were
-    # complete once they had reached a limit or narrowed the range far enough.
-    outcomes = rates_with_majority_verdict(sweep.probes)
-    sustained = max_sustained_rate(outcomes) or 0.0
-    missed = lowest_failed_rate(outcomes) or math.inf
-    lowest = settings.sessions_per_s_min or settings.start_sessions_per_s / 16
-    is_complete = (
-        len(outcomes) >= settings.probes_max
-        or sustained >= settings.sessions_per_s_max
-        or missed <= round(sustained * settings.resolution, 9)
-        or (not sustained and missed / settings.factor < lowest)
-    )
-    return bool(record.failures) and not is_complete
 
 
 def _drop_resource_totals(trial: TrialResult) -> TrialResult:
@@ -576,8 +546,7 @@ def _completed_trials(
 def read_sweep_loads(folder: RunFolder, name: str, scenario: Scenario) -> SweepLoads:
     """Return the results of the completed loads of a target's sweep."""
     loads = SweepLoads()
-    folders = folder.finished_measurement_folders(name, SWEEP_PROBE_FOLDER_PREFIX)
-    for number, path in folders:
+    for number, path in sweep_load_folders(folder, name):
         loads.add(read_trial(path), scenario, number)
     return loads
 
@@ -595,7 +564,7 @@ def _interrupted_trials(
         raw = read_trial(path)
         trial_scenario = derive_scenario_for_stored_trial(scenario, name, raw.metadata)
         phases = trial_scenario.phases.truncated_at(
-            raw.typed_metadata.interrupted_at_s or 0.0
+            raw.typed_metadata.interrupted_s or 0.0
         )
         if phases.baseline_s <= 0:
             continue  # the trial was interrupted during its warm-up
@@ -645,7 +614,6 @@ def _without_sweep(target: TargetResult) -> TargetResult:
     return replace(
         target,
         probes=[],
-        max_sustained_sessions_per_s=None,
         is_sweep_aborted=False,
         peak_rounds=[],
         sweep_audits=[],

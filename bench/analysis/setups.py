@@ -57,8 +57,6 @@ class RunSetup:
     scenario: Scenario
     manifest: Manifest
     deployments: Sequence[Deployment]
-    has_only_medians: bool = False
-    """Whether an old published format kept no failures, faults or checks."""
 
     def deployment(self, name: str) -> Deployment:
         """Return the target with this name."""
@@ -82,7 +80,7 @@ class RunSetup:
     @property
     def allowance(self) -> CpuAllowance:
         """The CPU that each server had during the load sweep."""
-        return self.manifest.cpu_allowance
+        return self.manifest.allowance
 
     @property
     def margin(self) -> float:
@@ -92,7 +90,7 @@ class RunSetup:
     @property
     def is_scaling_run(self) -> bool:
         """Whether the run is about the throughput of many setups on equal servers."""
-        is_ranked = bool(self.allowance.limit_method) and not self.scenario.faults
+        is_ranked = bool(self.allowance.method) and not self.scenario.faults
         return is_ranked and len(self.deployments) > SIDE_BY_SIDE_TARGETS_MAX
 
 
@@ -112,7 +110,7 @@ def run_setup(result: RunResult) -> RunSetup:
         )
         for target in result.targets
     ]
-    return RunSetup(result.scenario, manifest, deployments, result.has_only_medians)
+    return RunSetup(result.scenario, manifest, deployments)
 
 
 def _staleness_s(manifest: Manifest, target: TargetResult) -> float | None:
@@ -136,7 +134,7 @@ def _staleness_s(manifest: Manifest, target: TargetResult) -> float | None:
 
 
 def has_caching_edges(target: TargetResult) -> bool:
-    """Return whether edges cached the catalogue. Those of early releases did not."""
+    """Return whether edges cached the catalogue."""
     return any(trial.edge_hit_ratio is not None for trial in target.trials)
 
 

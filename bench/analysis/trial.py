@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Annotated, Any
+from typing import Any
 
 from chandlery.bench.analysis.audit.answers import (
     false_answer_checks,
@@ -59,7 +59,6 @@ from chandlery.bench.analysis.terms import (
 from chandlery.bench.analysis.throughput.tiers import edge_hit_ratio
 from chandlery.bench.results.folder import HEAL_FAILED_EVENT
 from chandlery.bench.results.history import RawTrial, filter_records
-from chandlery.bench.results.json_keys import JsonKey
 from chandlery.bench.results.records import (
     TrialMetadata,
 )
@@ -73,7 +72,7 @@ from chandlery.bench.workload.scenario import (
 from chandlery.bench.workload.shop import SHOP_WORKLOAD
 
 VERIFIED_READS_MODE = "proof"
-"""The `read_verification_method` of clients that verify the nodes' responses."""
+"""The `reads` of clients that verify the nodes' responses."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,29 +85,22 @@ class OperationResult:
 
     operation: str
     count: int
-    success_count: Annotated[int, JsonKey("ok")]
-    failure_count: Annotated[int, JsonKey("failed")]
-    unknown_outcome_count: Annotated[int, JsonKey("unknown")]
-    retried_count: Annotated[int, JsonKey("retried")]
+    success_count: int
+    failure_count: int
+    unknown_outcome_count: int
+    retried_count: int
     latency: LatencySummary
-    service_time: Annotated[LatencySummary, JsonKey("service")]
-    latency_until_accepted: Annotated[LatencySummary | None, JsonKey("accepted")]
-    latency_histogram: Annotated[LatencyHistogram, JsonKey("distribution")]
+    service_time: LatencySummary
+    latency_until_accepted: LatencySummary | None
+    latency_histogram: LatencyHistogram
     mean_gas: float | None = None
     """The gas of all transactions of a successful operation in a user's workload."""
-    error_count: int | None = None
-    """Number of operations with a failed request, even if a retry succeeded. Results
-    that earlier releases published do not have it.
+    error_count: int = 0
+    """Number of operations with a failed request, even if a retry succeeded. It is not
+    counted for whole sessions.
     """
     success_histogram: LatencyHistogram | None = None
     """The latencies of the successful operations, if there were others."""
-
-    @property
-    def errors_before_retries(self) -> int:
-        """`error_count`, or the lowest value that the other counts allow."""
-        if self.error_count is not None:
-            return self.error_count
-        return max(self.retried_count, self.count - self.success_count)
 
     def latency_at_quantile_ms(self, quantile: float) -> float | None:
         """Return a percentile. Published results have only the usual ones."""
@@ -125,7 +117,7 @@ class OrdersInPeriod:
     too few orders for it.
     """
 
-    midpoint_s: Annotated[float, JsonKey("at_s")]
+    midpoint_s: float
     orders_per_s: float
     p50_ms: float | None
     p95_ms: float | None
@@ -141,42 +133,32 @@ class TrialResult:
     seed: int
     load_name: str
     repetition: int
-    validity_checks: Annotated[list[ValidityCheck], JsonKey("gates")]
-    session_count: Annotated[int, JsonKey("sessions")]
+    validity_checks: list[ValidityCheck]
+    session_count: int
     offered_orders_per_s: float
     goodput_orders_per_s: float
     operations: dict[str, OperationResult]
-    buyer_session_result: Annotated[OperationResult, JsonKey("journey")]
-    operation_success_rate: Annotated[float, JsonKey("shopper_success_share")]
-    resource_usage: Annotated[BaselineResourceUsage | None, JsonKey("cost")]
+    buyer_session_result: OperationResult
+    operation_success_rate: float
+    resource_usage: BaselineResourceUsage | None
     faults: list[FaultTimeline]
-    order_verdict: Annotated[OrderVerdict | None, JsonKey("orders")]
-    correctness_checks: Annotated[list[CheckResult], JsonKey("checks")]
-    completed_orders_by_second: Annotated[
-        list[tuple[int, int]], JsonKey("goodput_per_second")
-    ]
-    order_latency_samples: Annotated[
-        list[tuple[float, float, str]], JsonKey("order_points")
-    ]
-    load_duration_s: Annotated[float, JsonKey("load_s")]
-    peak_requests_per_s: Annotated[float, JsonKey("requests_per_s_max")]
-    block_statistics: Annotated[BlockStatistics | None, JsonKey("blocks")]
-    machine_load: Annotated[MachineLoad, JsonKey("busy")]
-    raw_metadata: Annotated[dict[str, Any], JsonKey("facts")]
-    slo_verdict: Annotated[SloVerdict, JsonKey("objective")]
-    failure_counts: Annotated[list[FailureCount], JsonKey("failures")]
-    site_results: Annotated[list[SiteResult], JsonKey("places")] = field(
-        default_factory=list
-    )
-    order_statistics_by_period: Annotated[list[OrdersInPeriod], JsonKey("periods")] = (
-        field(default_factory=list)
-    )
+    order_verdict: OrderVerdict | None
+    correctness_checks: list[CheckResult]
+    completed_orders_by_second: list[tuple[int, int]]
+    order_latency_samples: list[tuple[float, float, str]]
+    load_duration_s: float
+    peak_requests_per_s: float
+    block_statistics: BlockStatistics | None
+    machine_load: MachineLoad
+    raw_metadata: dict[str, Any]
+    slo_verdict: SloVerdict
+    failure_counts: list[FailureCount]
+    site_results: list[SiteResult] = field(default_factory=list)
+    order_statistics_by_period: list[OrdersInPeriod] = field(default_factory=list)
     limits_hit: list[LimitHitCount] = field(default_factory=list)
     edge_hit_ratio: float | None = None
     workload: WorkloadProfile = SHOP_WORKLOAD
-    combined_operations_result: Annotated[
-        OperationResult | None, JsonKey("combined")
-    ] = None
+    combined_operations_result: OperationResult | None = None
     """All counted operations together, if the workload has several."""
 
     @property
@@ -186,7 +168,7 @@ class TrialResult:
 
     @property
     def typed_metadata(self) -> TrialMetadata:
-        """`raw_metadata`, typed and with the defaults of earlier releases."""
+        """`raw_metadata` as a typed record."""
         return TrialMetadata.from_json(self.raw_metadata)
 
     @property
@@ -209,12 +191,12 @@ class TrialResult:
     @property
     def has_verifying_clients(self) -> bool:
         """Whether the clients verified the nodes' responses."""
-        return self.typed_metadata.read_verification_method == VERIFIED_READS_MODE
+        return self.typed_metadata.reads == VERIFIED_READS_MODE
 
     @property
     def interrupted_at_s(self) -> float | None:
         """The time at which the load was interrupted, or None for a complete trial."""
-        return self.typed_metadata.interrupted_at_s
+        return self.typed_metadata.interrupted_s
 
     @property
     def passes_all_checks(self) -> bool:
@@ -243,7 +225,7 @@ def analyse_trial(raw: RawTrial, scenario: Scenario, number: int) -> TrialResult
         repetition=metadata.repetition,
         validity_checks=validity_checks(raw, baseline, phases, scenario.validity)
         + observer_lag_checks(raw, orders, scenario.objective),
-        session_count=metadata.session_totals.started_session_count,
+        session_count=metadata.load.sessions,
         offered_orders_per_s=len(orders) / phases.baseline_s,
         goodput_orders_per_s=_goodput_per_s(all_orders, phases),
         operations={
@@ -526,7 +508,7 @@ def _audit_writes(
         return run_correctness_checks(raw.records, raw.audit, workload)
     reason = raw.typed_metadata.audit_error or "no audit was kept"
     is_excused = (
-        raw.typed_metadata.interrupted_at_s is not None
+        raw.typed_metadata.interrupted_s is not None
         or raw.list_reasons_for_event(HEAL_FAILED_EVENT)
     )
     return None, [CheckResult(name, None if is_excused else False, reason)]

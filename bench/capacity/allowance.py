@@ -54,7 +54,7 @@ def plan_cpu_allowance(servers: int, cores: float | None = None) -> CpuAllowance
     standard size. `cores` is the allowance that the user asks for, if any.
     """
     if not hasattr(os, "sched_setaffinity"):
-        return CpuAllowance(reason_not_limited="limiting a server's CPU needs Linux")
+        return CpuAllowance(reason="limiting a server's CPU needs Linux")
     cpu = read_machine_cpu(CPU_TOPOLOGY_DIR)
     largest = largest_server_cores(cpu, servers)
     size = cores or max(QUOTA_CORES_MIN, min(DEFAULT_SERVER_CORES, largest))
@@ -65,7 +65,7 @@ def plan_cpu_allowance(servers: int, cores: float | None = None) -> CpuAllowance
     allowance = _fit_allowance(cpu, servers, size, CPU_LIMITED_BY_QUOTA)
     if allowance is None or (not cores and size > largest):
         return CpuAllowance(
-            reason_not_limited=f"{servers} server(s) of {size:g} core and the load "
+            reason=f"{servers} server(s) of {size:g} core and the load "
             f"generator do not fit this machine, which allows {largest:g} per server"
         )
     try:
@@ -74,7 +74,7 @@ def plan_cpu_allowance(servers: int, cores: float | None = None) -> CpuAllowance
         fallback = None
         if not cores and largest >= 1:
             fallback = _fit_allowance(cpu, servers, 1.0, CPU_LIMITED_BY_AFFINITY)
-        allowance = fallback or CpuAllowance(reason_not_limited=str(error))
+        allowance = fallback or CpuAllowance(reason=str(error))
         return replace(allowance, remedy=quota_remedy(error))
     return allowance
 
@@ -86,10 +86,10 @@ def _fit_allowance(
     if placement is None:
         return None
     return CpuAllowance(
-        limit_method=method,
-        cores_per_server=cores,
-        cores_for_load_generator=placement.generator_cores,
-        reason_not_limited="",
+        method=method,
+        cores=cores,
+        spare_cores=placement.generator_cores,
+        reason="",
         server_count=servers,
         core_kind=placement.core_kind,
     )
@@ -117,14 +117,14 @@ class CpuLimiter:
         server_sizes: Mapping[str, int] | None = None,
     ) -> None:
         self._fault_cgroups = fault_cgroups
-        self.cores = allowance.cores_per_server * size
+        self.cores = allowance.cores * size
         self.cores_by_server = {
-            name: allowance.cores_per_server * own_size
+            name: allowance.cores * own_size
             for name, own_size in (server_sizes or {}).items()
             if own_size != size
         }
         """The allowances that differ from `cores`."""
-        self._limit_method = allowance.limit_method
+        self._limit_method = allowance.method
         self._total_server_cores = allowance.total_server_cores
         self._cpu = read_machine_cpu(CPU_TOPOLOGY_DIR)
         self._quota_cgroups: CpuQuotaCgroups | None = None

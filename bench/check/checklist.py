@@ -23,14 +23,12 @@ from chandlery.bench.check.judging import (
     Status,
     Step,
 )
-from chandlery.bench.errors import BenchError
 from chandlery.bench.report.logs import quote_errors
 from chandlery.bench.results.document import format_count, render_template
-from chandlery.bench.results.folder import convert_json_or_raise, read_json
+from chandlery.bench.results.folder import convert_json_or_raise
 from chandlery.bench.results.terminal_text import wrap_line
-from chandlery.common.commands import ExitCode
+from chandlery.bench.results.upgrade import CHECKLIST
 
-CHECKLIST_FORMAT_VERSION = 2
 ERRORS_QUOTED_PER_LOG = 1
 REQUESTS_IN_TERMINAL_MAX = 6
 EXCUSED_ERRORS_IN_TERMINAL_MAX = 4
@@ -113,25 +111,12 @@ def word_checklist(checklist: Checklist, name: str, run: Path) -> WordedChecklis
         for line in checklist.lines
     ]
     code = int(checklist.exit_code)
-    return WordedChecklist(
-        CHECKLIST_FORMAT_VERSION, name, checklist.answer, code, lines
-    )
+    return WordedChecklist(CHECKLIST.version, name, checklist.answer, code, lines)
 
 
 def load_checklist(path: Path) -> WordedChecklist:
-    """Read a checklist.json of any format. Raises BenchError."""
-    data = read_json(path)
-    version = data.get("format") if isinstance(data, dict) else None
-    if version not in (1, CHECKLIST_FORMAT_VERSION):
-        raise BenchError(
-            f"{path} is not a checklist of format 1 or {CHECKLIST_FORMAT_VERSION}; if "
-            "a newer chandlery wrote it, use that version"
-        )
-    if version == 1:
-        # That check lacked lines, and passed some without evidence, so it is no "yes".
-        has_failed = data.get("exit_code") == ExitCode.CHECK_FAILED
-        answer = Answer.NO if has_failed else Answer.NOT_FULLY_TESTED
-        data = {"name": "the application", "answer": answer, **data}
+    """Read a checklist.json. Raises BenchError."""
+    data = CHECKLIST.read(path)
     return convert_json_or_raise(data, WordedChecklist, f"{path} is not a checklist")
 
 

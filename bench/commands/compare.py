@@ -10,6 +10,7 @@ import dataclasses
 import signal
 import sys
 import time
+import tomllib
 from collections.abc import Coroutine, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, nullcontext
 from dataclasses import asdict, dataclass
@@ -59,7 +60,6 @@ from chandlery.bench.errors import (
     BenchFieldReader,
     StorageError,
     check_range,
-    read_errors_as_bench_errors,
 )
 from chandlery.bench.faults.commands import (
     find_external_target_errors,
@@ -89,14 +89,15 @@ from chandlery.bench.results.descriptor import (
 )
 from chandlery.bench.results.folder import (
     MANIFEST_FILE,
+    SCENARIO_FILE,
     RunFolder,
     read_json,
     to_json_data,
     write_json,
 )
-from chandlery.bench.results.json_keys import as_json_dict
 from chandlery.bench.results.machine import collect_machine_info, package_versions
 from chandlery.bench.results.records import Manifest
+from chandlery.bench.results.upgrade import MANIFEST, read_scenario_text
 from chandlery.bench.running.background_install import BackgroundPackageInstall
 from chandlery.bench.running.campaign import Campaign
 from chandlery.bench.running.fitting import falls_back_to_pyevm
@@ -139,15 +140,12 @@ from chandlery.bench.workload.scenario import (
 )
 from chandlery.bench.workload.settings import ScenarioErrorCollector
 from chandlery.bench.workload.shop import SHOP_WORKLOAD
-from chandlery.common.commands import ExitCode
 from chandlery.common.disks import find_data_root
-from chandlery.common.documents import read_text
 from chandlery.common.durable_files import write_durably
 from chandlery.common.install_info import rust_extension_install_hint
 from chandlery.common.redaction import REDACTED
 from chandlery.common.settings import format_redacted_value, suggest_closest_name
 
-SCENARIO_FILE = "scenario.toml"
 SECRETS_FILE = "secrets.json"
 SIGNAL_EXIT_BASE = 128  # Exit codes from 128 up mean that a signal stopped the run.
 
@@ -315,10 +313,7 @@ def _has_slow_chain(arguments: argparse.Namespace, specs: Sequence[TargetSpec]) 
 
 
 def _stored_scenario(run: Path) -> Scenario:
-    with read_errors_as_bench_errors(ExitCode.STORAGE_ERROR):
-        return parse_scenario(
-            read_text(RunFolder.open(run).path / SCENARIO_FILE), SCENARIO_FILE
-        )
+    return parse_scenario(read_scenario_text(RunFolder.open(run).path), SCENARIO_FILE)
 
 
 def add_cluster_plan(request: "RunRequest", terminal: Terminal) -> "RunRequest":
@@ -409,7 +404,7 @@ def _check_resume_options_unchanged(
     run was started with. The new value would otherwise be silently ignored.
     """
     run: Path = RunFolder.open(arguments.resume).path
-    manifest = read_json(run / MANIFEST_FILE)
+    manifest = MANIFEST.read(run / MANIFEST_FILE)
     targets = stored_targets = None
     if arguments.target:
         targets = targets_for_variants(
@@ -430,18 +425,17 @@ def _check_resume_options_unchanged(
         ),
         "--server-cores": (
             getattr(arguments, "server_cores", None),
-            cpu_allowance_from_manifest(manifest).cores_per_server,
+            cpu_allowance_from_manifest(manifest).cores,
         ),
     }
     if named_scenario is not None:
         named_scenario = scenario_without_secrets(
             named_scenario, parse_targets(named_scenario.targets)
         )
-        with read_errors_as_bench_errors():
-            options["--scenario"] = (
-                named_scenario.source,
-                read_text(run / SCENARIO_FILE),
-            )
+        options["--scenario"] = (
+            tomllib.loads(named_scenario.source),
+            tomllib.loads(_stored_scenario(run).source),
+        )
     for flag, (given, stored) in options.items():
         if given is not None and given != stored:
             raise BenchError(
@@ -456,7 +450,7 @@ def reproduce(arguments: argparse.Namespace) -> int:
     path: Path = arguments.manifest
     if path.is_dir():
         path = path / MANIFEST_FILE
-    manifest = read_json(path)
+    manifest = MANIFEST.read(path)
     for field in ("scenario_source", "target_texts", "seed"):
         if field not in manifest:
             raise BenchError(
@@ -500,7 +494,7 @@ def reproduce(arguments: argparse.Namespace) -> int:
             WorkloadOptions.from_arguments(arguments),
             terminal.print_line,
         ),
-        server_cores=cpu_allowance_from_manifest(manifest).cores_per_server,
+        server_cores=cpu_allowance_from_manifest(manifest).cores,
         load_fit=Manifest.from_json(manifest, str(path)).load_fit,
         writes_early_report=True,
     )
@@ -590,7 +584,7 @@ async def measure_all_targets(
             request.cluster_plan is not None,
             request.server_cores,
         )
-        manifest[CPU_ALLOWANCE_KEY] = as_json_dict(allowance)
+        manifest[CPU_ALLOWANCE_KEY] = asdict(allowance)
         if request.cluster_plan is None:
             terminal.print_line(describe_cpu_allowance(allowance))
     allowance = cpu_allowance_from_manifest(manifest)
@@ -693,13 +687,13 @@ def new_manifest(
     data = dataclasses.asdict(scenario)
     source = data.pop("source")
     return {
-        "schema": 3,
+        **MANIFEST.header,
         "run": folder.path.name,
         "started_at": time.time(),
         "targets": [spec.name for spec in specs],
         "target_texts": [spec.redacted_text for spec in specs],
         "services": {
-            spec.name: as_json_dict(record_service(spec.application))
+            spec.name: asdict(record_service(spec.application))
             for spec in specs
             if spec.kind == "central" and spec.application is not None
         },
@@ -775,7 +769,7 @@ def reopen_run(path: Path) -> tuple[RunFolder, Scenario, dict[str, Any]]:
     resumed whatever else changed, and the manifest records the new versions.
     """
     folder = RunFolder.open(path)
-    manifest = read_json(path / MANIFEST_FILE)
+    manifest = MANIFEST.read(path / MANIFEST_FILE)
     if "target_texts" not in manifest:
         raise BenchError(f"{path} was made before runs could be resumed; run it again")
     versions = package_versions()
@@ -793,14 +787,12 @@ def reopen_run(path: Path) -> tuple[RunFolder, Scenario, dict[str, Any]]:
             "of two versions cannot be mixed: start a new run, or install the "
             "manifest's versions"
         )
-    with read_errors_as_bench_errors(ExitCode.STORAGE_ERROR):
-        text = read_text(path / SCENARIO_FILE)
     manifest["resumed"].append(time.time())
     # Trials were skipped for lack of time, so give the resumed run a new time budget.
     if manifest["left_out"]:
         manifest["spent_s"] = 0.0
         manifest["left_out"] = []
-    return folder, parse_scenario(text, SCENARIO_FILE), manifest
+    return folder, _stored_scenario(path), manifest
 
 
 # Checks for unknown targets and for faults that match no component

@@ -58,7 +58,7 @@ def choose_run_cpu_allowance(
         reason = "the run lets the servers share the machine"
     else:
         return plan_cpu_allowance(_largest_server_count(specs), cores)
-    return CpuAllowance(reason_not_limited=reason)
+    return CpuAllowance(reason=reason)
 
 
 def validate_server_cores(
@@ -85,8 +85,8 @@ def validate_server_cores(
             f"{servers} equal server(s) and the load generator"
         )
     allowance = choose_run_cpu_allowance(scenario, specs, is_cluster, cores)
-    if not allowance.limit_method:
-        message = f"--server-cores: {allowance.reason_not_limited}. {allowance.remedy}"
+    if not allowance.method:
+        message = f"--server-cores: {allowance.reason}. {allowance.remedy}"
         raise BenchError(message.strip())
 
 
@@ -102,7 +102,7 @@ def validate_scenario_server_cores(
     servers = _largest_server_count(specs)
     largest = largest_server_cores(read_machine_cpu(), servers)
     allowance = choose_run_cpu_allowance(scenario, specs, is_cluster)
-    if cores > largest and not allowance.limit_method:
+    if cores > largest and not allowance.method:
         raise BenchError(
             f"{path.name}.knee.server_cores: at most {largest:g} fits this machine, "
             f"which must supply {servers} equal server(s) and the load generator; "
@@ -119,13 +119,13 @@ def default_worker_settings(
     if scenario.knee is None or find_spec("distributed") is None:
         return None
     site_count = max(1, len(scenario.sites))
-    if allowance.limit_method:
+    if allowance.method:
         # A request costs a generator less CPU than it costs the servers, so one process
         # per core of the largest target is enough for the fastest one.
         wanted = math.ceil(allowance.total_server_cores / site_count) * site_count
         # Generators that shared a core would be the limit before any of them had used
         # enough CPU to invalidate a measurement.
-        count = min(wanted, int(allowance.cores_for_load_generator))
+        count = min(wanted, int(allowance.spare_cores))
         needed = math.ceil(generator_cores_needed(allowance.total_server_cores))
         count = min(count, max(needed, DEFAULT_GENERATORS_MAX))
     else:
@@ -139,7 +139,7 @@ def allowance_notices(
     allowance: CpuAllowance, workers: WorkerSettings | None
 ) -> Iterator[str]:
     """Yield what the allowance lacks on this machine, and how to get it."""
-    if allowance.limit_method and allowance.remedy:
+    if allowance.method and allowance.remedy:
         yield (
             "CPU quotas are unavailable, so throughput is not comparable with the "
             "published results, whose servers have a fraction of a core."
@@ -149,7 +149,7 @@ def allowance_notices(
     if workers is not None and workers.scheduler_address:
         return
     needed = generator_cores_needed(allowance.total_server_cores)
-    if allowance.cores_for_load_generator < needed:
+    if allowance.spare_cores < needed:
         yield (
             "The servers leave the load generator so little CPU that it may limit the "
             "fastest target; choose smaller servers with --server-cores."
@@ -183,11 +183,11 @@ def server_size_warnings(
     specs: Sequence[TargetSpec], allowance: CpuAllowance
 ) -> Iterator[str]:
     """Yield a warning if a target's name promises larger servers than it gets."""
-    if not allowance.limit_method and any(spec.size > 1 for spec in specs):
+    if not allowance.method and any(spec.size > 1 for spec in specs):
         yield "-size-N has no effect, because no server's CPU is limited"
-    if not allowance.limit_method and any(spec.dbsize > 1 for spec in specs):
+    if not allowance.method and any(spec.dbsize > 1 for spec in specs):
         yield "-dbsize-N has no effect, because no server's CPU is limited"
-    if allowance.limit_method and any(
+    if allowance.method and any(
         base_target_name(spec.text) == VERTICAL_SCALING_TOPOLOGY for spec in specs
     ):
         yield (
@@ -205,21 +205,19 @@ def check_same_cpu_allowance(
     original: CpuAllowance, specs: Sequence[TargetSpec]
 ) -> None:
     """Raise BenchError if a resumed run cannot give its servers the same allowance."""
-    if not original.limit_method:
+    if not original.method:
         return
-    if original.limit_method == CPU_LIMITED_BY_QUOTA and not original.server_count:
+    if original.method == CPU_LIMITED_BY_QUOTA and not original.server_count:
         # A run without a recorded placement continues without one.
-        ensure_cpu_quota_available(original.cores_per_server)
+        ensure_cpu_quota_available(original.cores)
         return
-    current = plan_cpu_allowance(
-        _largest_server_count(specs), original.cores_per_server
-    )
+    current = plan_cpu_allowance(_largest_server_count(specs), original.cores)
     is_same_kind = original.core_kind in (None, current.core_kind)
-    if current.limit_method != original.limit_method or not is_same_kind:
+    if current.method != original.method or not is_same_kind:
         message = (
-            f"this run gave each server {original.cores_per_server:g} cores by "
-            f"{original.limit_method}, which is not possible now "
-            f"({current.reason_not_limited or 'the machine has changed'}): resume as "
+            f"this run gave each server {original.cores:g} cores by "
+            f"{original.method}, which is not possible now "
+            f"({current.reason or 'the machine has changed'}): resume as "
             f"the same user on the same machine, or begin a new run. {current.remedy}"
         )
         raise BenchError(message.strip())

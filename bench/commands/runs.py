@@ -249,8 +249,7 @@ def publish_report(result: RunResult, folder: Path) -> Path:
     files are written first, and the page and its charts are generated from them.
     """
     had_page = is_published(folder)
-    figures = None if result.has_only_medians else medians_as_json(findings_of(result))
-    publish_data(result, figures, folder)
+    publish_data(result, medians_as_json(findings_of(result)), folder)
     published = findings_of(read_run_result(folder))
     for name in PUBLISHED_SVGS if had_page else ():
         (folder / name).unlink(missing_ok=True)

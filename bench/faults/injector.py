@@ -17,7 +17,7 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from random import Random
-from typing import Annotated, Any
+from typing import Any
 
 from chandlery.bench.clients.control import SupervisorClient, SupervisorRequestError
 from chandlery.bench.errors import BenchError
@@ -36,7 +36,6 @@ from chandlery.bench.faults.processes import (
     RestartFailed,
 )
 from chandlery.bench.results.descriptor import TargetDescriptor
-from chandlery.bench.results.json_keys import JsonKey, as_json_dict
 from chandlery.bench.workload.fault_kinds import (
     CHAIN_ONLY_INJECTION_TOOLS,
     KIND_BY_NAME,
@@ -246,13 +245,18 @@ class FaultCapability:
     """
 
     name: str
-    applies_to: Annotated[str, JsonKey("on")]
-    mechanism: Annotated[str, JsonKey("means")]
-    unavailable_reason: Annotated[str | None, JsonKey("why_not")] = None
+    applies_to: str
+    mechanism: str
+    unavailable_reason: str | None = None
 
     def as_json(self) -> dict[str, Any]:
-        """Return the fields as a dictionary."""
-        return as_json_dict(self)
+        """Return the entry that `--json` prints."""
+        return {
+            "name": self.name,
+            "on": self.applies_to,
+            "means": self.mechanism,
+            "why_not": self.unavailable_reason,
+        }
 
 
 def capabilities() -> list[FaultCapability]:

@@ -24,7 +24,6 @@ from typing import Any, ClassVar
 import orjson
 from aiohttp import web
 
-from chandlery.bench.analysis.published import FIGURES_FILE
 from chandlery.bench.analysis.terms import workload_wording
 from chandlery.bench.errors import BenchError, read_errors_as_bench_errors
 from chandlery.bench.live.background_errors import (
@@ -40,6 +39,7 @@ from chandlery.bench.live.observer import (
 from chandlery.bench.progress import Terminal
 from chandlery.bench.results.descriptor import describe_target, topology_diagram
 from chandlery.bench.results.folder import (
+    FIGURES_FILE,
     MANUAL_ACTIONS_FILE,
     SITES_FILE,
     SWEEP_PROBE_FOLDER_PREFIX,

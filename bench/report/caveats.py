@@ -178,8 +178,8 @@ def _external_target_caveats(conditions: RunConditions) -> Iterator[str]:
     external = [t for t in conditions.measured if run.deployment(t.name).is_external]
     for target in external:
         hits = [
-            f"its {hit.limit_name} limit "
-            f"{format_count(hit.affected_request_count, 'time')} ({hit.message})"
+            f"its {hit.limit} limit "
+            f"{format_count(hit.requests, 'time')} ({hit.message})"
             for hit in target.limits_hit
         ]
         if hits:
@@ -210,10 +210,10 @@ def _external_target_caveats(conditions: RunConditions) -> Iterator[str]:
 
 
 def _mixed_version_caveats(manifest: Manifest) -> Iterator[str]:
-    if releases := [r.chandlery_version for r in manifest.resumed_with_releases]:
+    if releases := [r.chandlery for r in manifest.resumed_with]:
         yield (
             "The run began with chandlery "
-            f"{manifest.package_versions['chandlery']} and was resumed "
+            f"{manifest.packages['chandlery']} and was resumed "
             f"with {join_with_and(releases)}, so it measured different releases."
         )
 
@@ -234,7 +234,7 @@ def _shared_machine_caveat(run: RunSetup) -> str:
         )
     if remote_generators is not None:
         parts.append(
-            f"latency includes the network to {remote_generators.process_count} remote "
+            f"latency includes the network to {remote_generators.count} remote "
             "generators"
         )
     return f"{'; '.join(parts)}."
@@ -271,8 +271,8 @@ def measurement_precision_caveat(findings: RunFindings) -> str:
 
 def _skipped_trial_caveats(run: RunSetup) -> Iterator[str]:
     by_reason: dict[str, list[str]] = {}
-    for trial in run.manifest.skipped_trials:
-        label = f"{trial.target} {trial.load_name} {trial.repetition}"
+    for trial in run.manifest.left_out:
+        label = f"{trial.target} {trial.load} {trial.repetition}"
         by_reason.setdefault(trial.reason, []).append(label)
     for reason, labels in by_reason.items():
         yield (

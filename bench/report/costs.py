@@ -46,7 +46,7 @@ from chandlery.bench.workload.wording import WorkloadWording
 AVAILABLE_CPU_CORES_KEY = "cores"
 """The key in `TargetDescriptor.software` of the cores that a target may use."""
 DEFAULT_CORE_COUNT_LABELS = {"single": "1", "database": "1 each for web and database"}
-"""The cores of the smallest topologies, for runs that did not record them."""
+"""The cores of the smallest topologies, if the descriptor does not state them."""
 
 
 def _table_header(wording: WorkloadWording) -> tuple[str, ...]:

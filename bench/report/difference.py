@@ -10,7 +10,6 @@ from chandlery.bench.analysis.failures.failover import WorstFigures
 from chandlery.bench.analysis.metrics import Metric
 from chandlery.bench.report.failures.cells import (
     downtime_cell,
-    downtime_label,
     fault_experiment_title,
     format_downtime,
     format_served_share,
@@ -74,7 +73,7 @@ def _describe_worst(worst: WorstFigures) -> str:
         return f"{format_served_share(worst.served_share)} served, {normal}, {lost}"
     downtime = downtime_cell(worst.outage).text
     if worst.outage.has_recovered:
-        downtime = f"{downtime_label([worst.outage]).lower()} {downtime}"
+        downtime = f"downtime {downtime}"
     return (
         f"{downtime}, {worst.failed_buyer_count:,} not served, "
         f"{worst.slow_buyer_count:,} delayed, {lost}"

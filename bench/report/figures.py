@@ -1,8 +1,9 @@
 """Converts a benchmark run's results to the machine-readable `figures.json`.
 
-`tools/reference/figures.toml` describes every key. Released keys keep their meaning.
+`tools/reference/figures.toml` describes every key.
 """
 
+from dataclasses import asdict
 from typing import Any
 
 from chandlery.bench.analysis.audit.promises import (
@@ -25,7 +26,6 @@ from chandlery.bench.report.peak import machine_speed_as_json, peak_as_json
 from chandlery.bench.report.projection import capacity_projection_as_json
 from chandlery.bench.report.scaling import scaling_steps_as_json
 from chandlery.bench.report.summary import opening_summary
-from chandlery.bench.results.json_keys import as_json_dict, get_by_json_key
 from chandlery.bench.workload.scenario import Scenario
 
 CLUSTER_MANIFEST_KEYS = ("cluster", "lost_workers")
@@ -37,7 +37,7 @@ def run_as_json(findings: RunFindings) -> dict[str, Any]:
     run = findings.run
     manifest = findings.measurements.manifest
     return {
-        "run": run.manifest.run_name,
+        "run": run.manifest.run,
         "scenario": run.scenario.name,
         **_workload_json(findings.verdict),
         "size": run.scenario.size,
@@ -47,11 +47,11 @@ def run_as_json(findings: RunFindings) -> dict[str, Any]:
         "checks_pass": findings.verdict.passes_all_checks,
         "complete": findings.verdict.is_complete,
         "client_timeout_s": findings.failures.client_timeout_s,
-        "left_out": [as_json_dict(trial) for trial in run.manifest.skipped_trials],
+        "left_out": [asdict(trial) for trial in run.manifest.left_out],
         "targets": [
             _target_json(findings, target) for target in findings.conditions.targets
         ],
-        "allowance": as_json_dict(run.allowance),
+        "allowance": asdict(run.allowance),
         "machine_speed": machine_speed_as_json(findings.throughput),
         "scaling": scaling_steps_as_json(findings.throughput),
         "projection": capacity_projection_as_json(findings.throughput),
@@ -64,7 +64,7 @@ def run_as_json(findings: RunFindings) -> dict[str, Any]:
 
 def _disasters_json(findings: DisasterFindings) -> dict[str, Any]:
     entries = [
-        {"trial": disaster.name, "target": target, **as_json_dict(effect)}
+        {"trial": disaster.name, "target": target, **asdict(effect)}
         for disaster in findings.disasters
         for target, effect in disaster.effect_by_target.items()
     ]
@@ -83,7 +83,7 @@ def _workload_json(verdict: VerdictFindings) -> dict[str, Any]:
         operation.name: {"kind": operation.kind, "weight": operation.weight}
         for operation in workload.operations
     }
-    described = {key: get_by_json_key(workload, key) for key in keys}
+    described = {key: getattr(workload, key) for key in keys}
     return {
         "workload": {**described, "operations": operations},
         "audited": verdict.is_audited,
@@ -131,7 +131,7 @@ def _target_json(findings: RunFindings, conditions: TargetConditions) -> dict[st
             for mix in run.scenario.mixes
         },
         "sweep_audits": measured["sweep_audits"],
-        "server_cores": {server.name: server.allowed_cores for server in swept.servers},
+        "server_cores": {server.name: server.allowance for server in swept.servers},
         "throughput": [
             _capacity_json(run.scenario, swept.capacities[ms], ms) for ms in limits_ms
         ],
@@ -174,8 +174,8 @@ def _external_target_json(
             RESOURCE_TOTAL_METRIC_NAMES if conditions.unmetered else (),
             conditions.unmetered,
         ),
-        "limits_hit": [as_json_dict(hit) for hit in conditions.limits_hit],
-        "consensus": descriptor.consensus and as_json_dict(descriptor.consensus),
+        "limits_hit": [asdict(hit) for hit in conditions.limits_hit],
+        "consensus": descriptor.consensus and asdict(descriptor.consensus),
         "byzantine_tolerated": "unknown"
         if is_unknown
         else byzantine_faults_tolerated(descriptor),
@@ -193,9 +193,7 @@ def _capacity_json(
         "is_lower_bound": capacity is not None
         and capacity.unsustained_orders_per_s is None,
         "generator_cpu_share": capacity and capacity.load_generator_cores_used,
-        "bottleneck": capacity
-        and capacity.bottleneck
-        and as_json_dict(capacity.bottleneck),
+        "bottleneck": capacity and capacity.bottleneck and asdict(capacity.bottleneck),
     }
 
 

@@ -51,14 +51,11 @@ def small_allowance_advice(cost: CostFindings) -> str:
     CPU time comes from the trials, so it is known even if no peak could be counted.
     """
     allowance, scenario = cost.run.allowance, cost.run.scenario
-    if (
-        not allowance.limit_method
-        or (cpu_ms := cost.central_cpu_ms_per_request) is None
-    ):
+    if not allowance.method or (cpu_ms := cost.central_cpu_ms_per_request) is None:
         return ""
     limit_ms = SERVICE_TIME_SHARE_OF_SLO_MAX * scenario.objective.order_latency_ms
-    limited_ms = cpu_ms / allowance.cores_per_server
-    if limited_ms <= limit_ms or allowance.cores_per_server >= 1:
+    limited_ms = cpu_ms / allowance.cores
+    if limited_ms <= limit_ms or allowance.cores >= 1:
         return ""
     # More than one core does not make a single request faster.
     cores = min(math.ceil(10 * cpu_ms / limit_ms) / 10, 1.0)

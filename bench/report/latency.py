@@ -56,7 +56,7 @@ from chandlery.bench.results.document import (
 REGIONS_NOTE = "A median over several regions can jump, so see each region below."
 
 
-CDN_NOTE = "In this run's release, the CDN's edges served pages, but not prices."
+CDN_NOTE = "The CDN's edges served pages, but not prices."
 
 
 def latency_finding(latency: Latency) -> Finding | None:
@@ -95,7 +95,7 @@ def _conditions_note(latency: Latency, load: LoadResults) -> str:
     conditions = "without faults"
     if load.is_under_allowance:
         conditions += ", under the CPU allowance"
-    elif latency.run.allowance.limit_method:
+    elif latency.run.allowance.method:
         conditions += " or CPU limits"
     count = max(target.trial_count for target in load.targets.values())
     notes = [f"Measured {conditions}, in {format_count(count, 'trial')}."]

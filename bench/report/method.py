@@ -42,7 +42,7 @@ def rejected_trials_table(method: Method) -> ReportTable:
         for trial in method.trials
         if trial.invalid_reasons
     ]
-    resumed = "yes" if manifest.resumption_timestamps else "no"
+    resumed = "yes" if manifest.resumed else "no"
     rows += [
         [lost.target, lost.trial, NOT_AVAILABLE, lost.reason, resumed]
         for lost in manifest.lost_workers
@@ -101,11 +101,11 @@ def describe_generator_scheduling(method: Method) -> str:
     """
     policies = join_with_and([*method.scheduling_policies])
     text = f"The load generator's scheduling policy was {policies}."
-    if (pool := method.run.manifest.load_generator_pool) is None:
+    if (pool := method.run.manifest.generators) is None:
         return text
     return (
-        f"The load came from {format_count(pool.process_count, 'generator')} "
-        f"({pool.location}). Clock offsets of up to "
+        f"The load came from {format_count(pool.count, 'generator')} "
+        f"({pool.where}). Clock offsets of up to "
         f"{format_milliseconds(method.clock_offset_ms)}, known to within "
         f"{format_milliseconds(method.clock_uncertainty_ms)}, were corrected. {text}"
     )
@@ -116,17 +116,22 @@ def describe_generator_calibration(method: Method) -> str:
     trial came to it. Return "" if the generator was not calibrated.
     """
     manifest = method.run.manifest
-    if (calibration := manifest.http_client_calibration) is None:
+    if (calibration := manifest.calibration) is None:
         return ""
     peak_rate = method.peak_requests_per_s
-    count = pool.process_count if (pool := manifest.load_generator_pool) else 1
+    count = pool.count if (pool := manifest.generators) else 1
     location = " on the coordinating machine" if manifest.cluster else ""
-    return (
+    speed = (
         f"Against a null server{location}, the client ({method.run.scenario.client}) "
         f"sends {format_number(calibration.requests_per_cpu_s)} requests per CPU "
-        f"second, with a latency of {format_milliseconds(calibration.overhead_p50_ms)} "
-        f"(p99 {format_milliseconds(calibration.overhead_p99_ms)}). The busiest second "
-        f"of any trial outside the load sweep had {format_number(peak_rate)} requests, "
+        f"second, with a latency of {format_milliseconds(calibration.floor_ms_p50)} "
+        f"(p99 {format_milliseconds(calibration.floor_ms_p99)})."
+    )
+    if not peak_rate:
+        return speed
+    return (
+        f"{speed} The busiest second of any trial outside the load sweep had "
+        f"{format_number(peak_rate)} requests, "
         f"{format_percent(peak_rate / (count * calibration.requests_per_cpu_s))} of "
         f"that rate on {format_count(count, 'core')}."
     )
@@ -191,10 +196,7 @@ def _machine_table(method: Method) -> ReportTable:
     rows: list[ReportRow] = [
         *([name.replace("_", " "), str(value)] for name, value in machine.items()),
         ["fsync of 4 KiB", f"median {format_number(fsync['median'])} ms, {worst}"],
-        *(
-            [f"package {name}", v]
-            for name, v in method.run.manifest.package_versions.items()
-        ),
+        *([f"package {name}", v] for name, v in method.run.manifest.packages.items()),
         *(
             [f"{target.name}: {name}", version]
             for target in method.run.deployments

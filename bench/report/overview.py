@@ -81,11 +81,10 @@ class Overview:
 
 def build_overview(findings: RunFindings, is_running: bool = False) -> Overview:
     """Return the opening of a run's report."""
-    has_checks = not findings.run.has_only_medians
     return Overview(
         title=report_title(findings),
         size=_size_label(findings),
-        badges=status_badges(findings.verdict, is_running) if has_checks else [],
+        badges=status_badges(findings.verdict, is_running),
         problems=describe_run_problems(findings.verdict),
         setups=[
             PricedSetup(setup, _prices(findings, findings.run.deployment(setup.name)))
@@ -93,9 +92,7 @@ def build_overview(findings: RunFindings, is_running: bool = False) -> Overview:
         ],
         findings=_without_repeated_notes(finding_statements(findings)),
         conclusion=conclusion_sentence(findings),
-        audit=audit_summary(findings.audit)
-        if has_checks and findings.run.measured
-        else "",
+        audit=audit_summary(findings.audit) if findings.run.measured else "",
         warnings=warnings_on_setups(findings),
     )
 

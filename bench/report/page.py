@@ -19,10 +19,6 @@ from typing import Any
 from chandlery.bench.analysis.costs.demand import COST_FILE
 from chandlery.bench.analysis.findings import RunFindings
 from chandlery.bench.analysis.judging.advice import Advice
-from chandlery.bench.analysis.published import (
-    FIGURES_FILE,
-    RESULTS_FILE,
-)
 from chandlery.bench.analysis.setups import SIDE_BY_SIDE_TARGETS_MAX
 from chandlery.bench.analysis.throughput.findings import Throughput
 from chandlery.bench.report.bars import bar_drawing
@@ -70,7 +66,10 @@ from chandlery.bench.results.document import (
     render_template,
 )
 from chandlery.bench.results.folder import (
+    FIGURES_FILE,
     MANIFEST_FILE,
+    RESULTS_FILE,
+    SCENARIO_FILE,
     from_json_data,
 )
 from chandlery.bench.results.records import MachineInfo
@@ -133,7 +132,7 @@ def release_label(manifest: Mapping[str, Any]) -> str:
 def machine_label(manifest: Mapping[str, Any]) -> str:
     """Name the processor of a run's machine and its number of cores."""
     machine = from_json_data(MachineInfo, manifest["machine"])
-    return f"{describe_cores(machine)} of {machine.cpu_model}"
+    return f"{describe_cores(machine)} of {machine.cpu}"
 
 
 def _run_conditions_text(findings: RunFindings) -> str:
@@ -255,9 +254,7 @@ def markdown_report(findings: RunFindings, shared: Collection[str] = ()) -> str:
     assumptions.
     """
     overview = build_overview(findings)
-    names = [MANIFEST_FILE, "scenario.toml", FIGURES_FILE]
-    if not findings.run.has_only_medians:
-        names.append(RESULTS_FILE)
+    names = [MANIFEST_FILE, SCENARIO_FILE, FIGURES_FILE, RESULTS_FILE]
     if findings.cost.prices is not None:
         names.append(COST_FILE)
     status = Paragraph(f"{_status_text(overview)} · {_run_conditions_text(findings)}")

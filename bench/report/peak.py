@@ -149,7 +149,7 @@ def _probe_row(name: str, probe: SweepStep) -> ReportRow:
         outcome = ReportCell(text, None, "note")
     busiest = NOT_AVAILABLE
     if server := probe.busiest_server:
-        busiest = f"{server.name}, {format_number(server.used_cores, 2)} cores"
+        busiest = f"{server.name}, {format_number(server.cores, 2)} cores"
     cpu_share = probe.generator_cpu_share
     return [
         name,

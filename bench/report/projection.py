@@ -1,5 +1,6 @@
 """Reports the projection of the architectures whose model the run confirms."""
 
+from dataclasses import asdict
 from typing import Any
 
 from chandlery.bench.analysis.throughput.findings import Throughput
@@ -21,7 +22,6 @@ from chandlery.bench.results.document import (
     format_number,
     join_with_and,
 )
-from chandlery.bench.results.json_keys import as_json_dict
 
 PROJECTION_NOTE = (
     "This is a projection, not a measurement. It gives the servers that the peak of "
@@ -73,13 +73,13 @@ def capacity_projection_section(throughput: Throughput) -> Section:
 def _projection_row(projection: CapacityProjection, error: float) -> ReportRow:
     return [
         projection.target,
-        format_core_count(projection.cores_per_server),
+        format_core_count(projection.cores),
         *(
             format_count(count, "server") if count else "out of reach"
-            for count in projection.server_count_by_daily_visits.values()
+            for count in projection.servers.values()
         ),
-        f"{format_number(projection.max_visits_per_day / 1e6, 2)} million",
-        projection.bottleneck_role,
+        f"{format_number(projection.visits_per_day_max / 1e6, 2)} million",
+        projection.bottleneck,
         f"{error * 100:.0f} %",
     ]
 
@@ -91,9 +91,9 @@ def capacity_projection_as_json(throughput: Throughput) -> dict[str, Any]:
     setups = []
     projected = set()
     for projection in throughput.projections:
-        counts = projection.server_count_by_daily_visits
+        counts = projection.servers
         servers = {str(visits): count for visits, count in counts.items()}
-        setups.append(as_json_dict(projection) | {"servers": servers})
+        setups.append(asdict(projection) | {"servers": servers})
         projected.add((architecture_name(projection.target), projection.mix))
     setups += [
         {
@@ -109,7 +109,7 @@ def capacity_projection_as_json(throughput: Throughput) -> dict[str, Any]:
         if step.servers and (architecture_name(step.name), mix) not in projected
     ]
     errors = [
-        as_json_dict(check) | {"error": check.relative_error}
+        asdict(check) | {"error": check.relative_error}
         for check in throughput.projection_checks
     ]
     return {"setups": setups, "errors": errors}

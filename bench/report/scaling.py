@@ -220,7 +220,7 @@ def scaling_chart(throughput: Throughput) -> Chart | None:
         caption = "Bars: the median peak. Lines: its uncertainty, covering all rounds."
     else:
         caption = "Bars: the highest sustained rate. Lines reach the first missed rate."
-    size = format_core_count(throughput.run.allowance.cores_per_server)
+    size = format_core_count(throughput.run.allowance.cores)
     title = "Throughput of each setup"
     return Chart(
         title,

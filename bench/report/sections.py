@@ -56,12 +56,6 @@ def detail_chapters(
 ) -> list[Chapter]:
     """Return the detail sections, grouped by topic."""
     resources = cost_section(findings.cost, cpu_versus_load_chart(findings.throughput))
-    if findings.run.has_only_medians:
-        return [
-            Chapter("Throughput", sweep_section(findings.throughput)),
-            Chapter("Latency", medians_section(findings.latency)),
-            Chapter("Resources", resources),
-        ]
     method = Chapter(
         "Method",
         method_section(findings.method),

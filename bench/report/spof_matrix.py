@@ -13,7 +13,10 @@ from chandlery.bench.analysis.failures.spof import (
 )
 from chandlery.bench.analysis.terms import operation_label, workload_wording
 from chandlery.bench.report.cells import error_count_cell
-from chandlery.bench.report.failures.cells import format_downtime
+from chandlery.bench.report.failures.cells import (
+    format_downtime,
+    unmeasured_downtime_cell,
+)
 from chandlery.bench.results.document import (
     BulletList,
     Heading,
@@ -133,24 +136,20 @@ def _matrix_report_blocks(matrix: SpofMatrix) -> list[ReportBlock]:
 
 
 def _downtime_table(faults: Sequence[FaultResult], matrix: SpofMatrix) -> ReportTable:
-    """Return what each fault did to buyers. Results of earlier releases hold only the
-    longest stall.
-    """
+    """Return what each fault did to buyers."""
     wording = _wording(matrix)
     counted = (matrix.workload or SHOP_WORKLOAD).counted
     verdicts = [
         fault.counted_verdict or fault.verdicts_by_operation.get(counted[0])
         for fault in faults
     ]
-    has_downtime = any(v and v.downtime_s is not None for v in verdicts)
-    columns = _outage_columns(wording) if has_downtime else ("longest stall",)
+    columns = _outage_columns(wording)
     rows: list[ReportRow] = []
     for fault, verdict in zip(faults, verdicts, strict=True):
         cells = [ReportCell("-")] * len(columns)
         if verdict is not None:
             cells = [_downtime_cell(verdict, wording)]
-            if has_downtime:
-                cells += map(number_cell, (verdict.failed_count, verdict.slow_count))
+            cells += map(number_cell, (verdict.failed_count, verdict.slow_count))
         rows.append(
             [
                 *_fault_cells(fault),
@@ -187,19 +186,12 @@ def _operation_table(faults: Sequence[FaultResult], matrix: SpofMatrix) -> Repor
     return ReportTable([*FAULT_COLUMNS, *labels, "injected by"], rows)
 
 
-def _downtime_or_longest_stall_s(verdict: OperationVerdict) -> float:
-    if verdict.downtime_s is not None:
-        return verdict.downtime_s
-    if verdict.longest_stall_s is not None:
-        return verdict.longest_stall_s
-    return verdict.outage_s
-
-
 def _downtime_cell(verdict: OperationVerdict, wording: WorkloadWording) -> ReportCell:
     """Return the downtime. It is a lower bound if only undoing the fault ended it."""
     if verdict.impact is OperationImpact.NO_REQUESTS:
         return ReportCell(f"no {wording.affected_noun} arrived")
-    seconds = _downtime_or_longest_stall_s(verdict)
+    if (seconds := verdict.downtime_s) is None:
+        return unmeasured_downtime_cell(verdict.longest_stall_s)
     if verdict.impact is OperationImpact.STOPS:
         return ReportCell(f"at least {format_downtime(seconds)}", seconds, "bad")
     return ReportCell(format_downtime(seconds), seconds)
@@ -240,10 +232,9 @@ def _verdict_cell(result: FaultResult, operation: str) -> ReportCell | str:
     if verdict is None:
         return "-"
     text = verdict.impact.value
-    seconds = _downtime_or_longest_stall_s(verdict)
+    seconds = verdict.downtime_s or 0.0
     if verdict.impact is OperationImpact.DEGRADED and seconds >= 0.1:
-        figure = "stall" if verdict.downtime_s is None else "down"
-        text += f" ({figure} {format_downtime(seconds)})"
+        text += f" (down {format_downtime(seconds)})"
     return ReportCell(text, None, CELL_STYLE_BY_IMPACT[verdict.impact])
 
 

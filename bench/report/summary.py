@@ -30,16 +30,12 @@ from chandlery.bench.results.document import (
     join_with_and,
 )
 
-MEDIANS_ONLY_NOTE = "Only the medians of this run were kept, so it recommends nothing."
-
 
 def conclusion_sentence(findings: RunFindings) -> str:
     """Return the recommendation. A single trial only shows who met the SLO."""
     recommendation = findings.recommendation
-    if not findings.run.measured:
-        return "Nothing was measured: no trial was completed."
     if (advice := recommendation.advice) is None:
-        return MEDIANS_ONLY_NOTE
+        return "Nothing was measured: no trial was completed."
     if not recommendation.has_load_below_peak:
         return "No load stayed below the peak, so this run recommends nothing."
     if recommendation.is_smoke_run and advice.kind is not AdviceKind.UNTOLD:

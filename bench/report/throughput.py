@@ -59,24 +59,24 @@ def format_core_count(cores: float) -> str:
 
 def describe_cpu_allowance(allowance: CpuAllowance) -> str:
     """Say how much CPU each server has in the load sweep, or why it is not limited."""
-    if not allowance.limit_method:
+    if not allowance.method:
         return (
             "Throughput is not ranked, because the servers have no equal CPU "
-            f"allowance: {allowance.reason_not_limited}."
+            f"allowance: {allowance.reason}."
         )
     return (
         "In the load sweep, each server has "
-        f"{format_core_count(allowance.cores_per_server)}, by {allowance.limit_method}."
+        f"{format_core_count(allowance.cores)}, by {allowance.method}."
     )
 
 
 def cpu_allowance_caveat(allowance: CpuAllowance) -> str:
     """Return what limits the meaning of a run's throughput figures."""
-    if allowance.limit_method == CPU_LIMITED_BY_QUOTA:
+    if allowance.method == CPU_LIMITED_BY_QUOTA:
         return CPU_QUOTA_CAVEAT
-    if allowance.limit_method:
+    if allowance.method:
         return "Servers that are pinned to cores still share one disk and one network."
-    return f"The servers had no CPU allowance: {allowance.reason_not_limited}."
+    return f"The servers had no CPU allowance: {allowance.reason}."
 
 
 def throughput_range_text(capacity: MaxSustainedThroughput, servers: float = 1) -> str:
@@ -195,7 +195,7 @@ def throughput_rows(throughput: Throughput) -> list[ReportRow]:
     run = throughput.run
     scenario = run.scenario
     targets = throughput.targets.values()
-    cores = run.allowance.cores_per_server
+    cores = run.allowance.cores
     main_mix, *other_mixes = throughput.mixes
 
     def peak_row(mix: str) -> list[ReportRow]:
@@ -209,7 +209,7 @@ def throughput_rows(throughput: Throughput) -> list[ReportRow]:
     limits = latency_limits_ms(scenario)
     if throughput.ranking_obstacle:
         title += ", not ranked"
-    elif run.allowance.limit_method and cores < 1:
+    elif run.allowance.method and cores < 1:
         limits = limits[-1:]  # A fraction of a core lengthens every latency.
     rows = [*chain(*peak_rows[:1])]
     quantile = quantile_name(scenario.slo_for_load_sweep.order_quantile)
@@ -233,7 +233,7 @@ def throughput_rows(throughput: Throughput) -> list[ReportRow]:
 
 def _servers_cell(target: TargetThroughput, standard_cores: float) -> str | None:
     """Format the number of a target's servers, and their size unless it is standard."""
-    sizes = Counter(server.allowed_cores or 0.0 for server in target.servers)
+    sizes = Counter(server.allowance or 0.0 for server in target.servers)
     if sizes.keys() == {standard_cores}:
         return str(len(target.servers))
     texts = (f"{n} of {format_core_count(cores)}" for cores, n in sizes.items())
@@ -242,7 +242,7 @@ def _servers_cell(target: TargetThroughput, standard_cores: float) -> str | None
 
 def _per_server_cell(target: TargetThroughput, standard_cores: float) -> str | None:
     """Format a target's throughput per server of the standard size."""
-    cores = sum(server.allowed_cores or 0.0 for server in target.servers)
+    cores = sum(server.allowance or 0.0 for server in target.servers)
     if not (servers := round(cores / (standard_cores or math.inf), 6)):
         return None
     if target.peak:
@@ -318,11 +318,11 @@ def _allowance_texts(throughput: Throughput) -> tuple[str, str]:
     otherwise as a note.
     """
     allowance = throughput.run.allowance
-    if not allowance.limit_method:
+    if not allowance.method:
         return "" if throughput.ranking_obstacle else "on equal hosts, ", ""
-    cores = format_core_count(allowance.cores_per_server)
-    sizes = {s.allowed_cores for t in throughput.targets.values() for s in t.servers}
-    if sizes == {allowance.cores_per_server}:
+    cores = format_core_count(allowance.cores)
+    sizes = {s.allowance for t in throughput.targets.values() for s in t.servers}
+    if sizes == {allowance.cores}:
         return f"with {cores} per server, ", ""
     return "", f"A server of the standard size was limited to {cores}."
 

@@ -117,7 +117,7 @@ def describe_run_problems(judged: VerdictFindings) -> list[str]:
         for loss in judged.run.manifest.lost_workers
         if not judged.is_valid
     ]
-    for target in () if judged.run.has_only_medians else judged.targets.values():
+    for target in judged.targets.values():
         lines += _target_problems(judged, target)
     for finding in judged.verdict.findings:
         is_undecided = finding.holds is None and finding.exit_code is not ExitCode.OK

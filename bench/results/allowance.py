@@ -2,10 +2,9 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Annotated, Any
+from typing import Any
 
 from chandlery.bench.results.folder import from_json_data
-from chandlery.bench.results.json_keys import JsonKey
 
 CPU_ALLOWANCE_KEY = "allowance"
 """The key of the allowance in a run's manifest."""
@@ -19,16 +18,14 @@ CPU_LIMITED_BY_QUOTA = "CPU quota"
 class CpuAllowance:
     """The CPU that each server of the standard size may use during a load sweep.
 
-    `limit_method` is CPU_LIMITED_BY_AFFINITY or CPU_LIMITED_BY_QUOTA, or empty if the
+    `method` is CPU_LIMITED_BY_AFFINITY or CPU_LIMITED_BY_QUOTA, or empty if the
     servers are not limited.
     """
 
-    limit_method: Annotated[str, JsonKey("method")] = ""
-    cores_per_server: Annotated[float, JsonKey("cores")] = 0.0
-    cores_for_load_generator: Annotated[float, JsonKey("spare_cores")] = 0.0
-    reason_not_limited: Annotated[str, JsonKey("reason")] = (
-        "they all shared the machine"
-    )
+    method: str = ""
+    cores: float = 0.0
+    spare_cores: float = 0.0
+    reason: str = "they all shared the machine"
     server_count: int = 0
     """The number of standard-size servers in the largest target, or 0 if unknown."""
     core_kind: int | None = None
@@ -39,11 +36,11 @@ class CpuAllowance:
     @property
     def total_server_cores(self) -> float:
         """The CPU of all servers of the largest target together."""
-        return round(self.server_count * self.cores_per_server, 6)
+        return round(self.server_count * self.cores, 6)
 
 
 def cpu_allowance_from_manifest(manifest: Mapping[str, Any]) -> CpuAllowance:
-    """Return the allowance of a run. Runs of earlier releases had none."""
+    """Return the allowance of a run. One without a load sweep has none."""
     allowance: CpuAllowance = from_json_data(
         CpuAllowance, manifest.get(CPU_ALLOWANCE_KEY, {})
     )

@@ -55,7 +55,6 @@ from typing import Any, TypeVar, Union, get_args, get_origin
 import orjson
 
 from chandlery.bench.errors import BenchError, StorageError, read_errors_as_bench_errors
-from chandlery.bench.results.json_keys import as_json_dict, field_names_by_json_key
 from chandlery.common import documents
 from chandlery.common.commands import ExitCode
 from chandlery.common.durable_files import (
@@ -68,6 +67,9 @@ from chandlery.common.durable_files import (
 from chandlery.common.redaction import format_redacted_error
 
 MANIFEST_FILE = "manifest.json"
+SCENARIO_FILE = "scenario.toml"
+FIGURES_FILE = "figures.json"
+RESULTS_FILE = "results.json"  # a published run has this instead of its samples
 CHECKLIST_FILE = "checklist.json"  # the folder of a check has this instead
 # The files of one trial:
 HISTORY_FILE = "history.jsonl"
@@ -261,9 +263,7 @@ get_type_hints = cache(typing.get_type_hints)
 def to_json_data(value: object) -> Any:
     """Convert a value to JSON types. Objects such as histograms become null."""
     encoded = orjson.dumps(
-        value,
-        default=lambda item: as_json_dict(item) if is_dataclass(item) else None,
-        option=orjson.OPT_NON_STR_KEYS | orjson.OPT_PASSTHROUGH_DATACLASS,
+        value, default=lambda _: None, option=orjson.OPT_NON_STR_KEYS
     )
     return orjson.loads(encoded)
 
@@ -297,24 +297,12 @@ def from_json_data(kind: Any, data: Any) -> Any:
         )
     if isinstance(kind, type) and is_dataclass(kind):
         hints = get_type_hints(kind)
-        return kind(
-            **{
-                name: from_json_data(hints[name], data[key])
-                for key, name in field_names_by_json_key(kind).items()
-                if key in data
-            }
-        )
+        names = hints.keys() & data.keys()
+        return kind(**{name: from_json_data(hints[name], data[name]) for name in names})
     if kind in (int, float) or (isinstance(kind, type) and issubclass(kind, Enum)):
         return kind(data)
     is_class = isinstance(kind, type) and kind is not Any
     return kind() if data is None and is_class else data
-
-
-def read_typed_json(path: Path, kind: Any, what: str) -> Any:
-    """Read a JSON file as type `kind`. If the content does not fit, raise BenchError
-    with `what` in its message.
-    """
-    return convert_json_or_raise(read_json(path), kind, f"{path} {what}")
 
 
 ValueT = TypeVar("ValueT")

@@ -25,8 +25,7 @@ from chandlery.bench.results.folder import (
     MANUAL_ACTIONS_FILE,
     TRIAL_FILE,
     TRIAL_START_FILE,
-    read_json,
-    read_typed_json,
+    convert_json_or_raise,
 )
 from chandlery.bench.results.records import TrialMetadata
 from chandlery.bench.results.samples import (
@@ -38,6 +37,7 @@ from chandlery.bench.results.samples import (
     iterate_records,
     read_json_lines,
 )
+from chandlery.bench.results.upgrade import AUDIT, read_trial_record
 
 RECORDS_KEPT_AS_OBJECTS_MAX = 200_000
 NONE_SENTINEL = -1  # stands for None in a column of times or order numbers
@@ -287,7 +287,7 @@ class RawTrial:
 
     @property
     def typed_metadata(self) -> TrialMetadata:
-        """`metadata`, typed and with the defaults of earlier releases."""
+        """`metadata` as a typed record."""
         return TrialMetadata.from_json(self.metadata)
 
     def list_reasons_for_event(self, event: str) -> list[str]:
@@ -311,7 +311,7 @@ def read_trial(folder: Path) -> RawTrial:
         audit=read_audit(folder / AUDIT_FILE),
         metadata=_interrupted_trial_metadata(folder, records, lag)
         if is_interrupted
-        else read_json(folder / TRIAL_FILE),
+        else read_trial_record(folder / TRIAL_FILE),
         manual_action_count=len(read_json_lines(folder / MANUAL_ACTIONS_FILE)),
     )
 
@@ -331,7 +331,7 @@ def _interrupted_trial_metadata(
     }
     reason = "the run was interrupted before the audit"
     return {
-        **read_json(folder / TRIAL_START_FILE),
+        **read_trial_record(folder / TRIAL_START_FILE),
         "load": load,
         "audit_error": reason,
         "interrupted_s": end_s,
@@ -344,5 +344,6 @@ def read_audit(path: Path) -> AuditSnapshot | None:
     """
     if not path.exists():
         return None
-    audit: AuditSnapshot = read_typed_json(path, AuditSnapshot, "is not an audit")
-    return audit
+    return convert_json_or_raise(
+        AUDIT.read(path), AuditSnapshot, f"{path} is not an audit"
+    )

@@ -1,20 +1,19 @@
 """The typed contents of a run's manifest.json, target.json and trial.json.
 
-    manifest = read_typed_json(run / MANIFEST_FILE, Manifest, "is not a run's manifest")
+    manifest = Manifest.from_json(MANIFEST.read(run / MANIFEST_FILE))
     TrialMetadata.from_json(raw.metadata).repetition
 
-A field's default is what it means that an earlier release did not store the key. Keys
-that no reader needs are ignored.
+A field's default is what it means that the key is absent. Keys that no reader needs are
+ignored.
 """
 
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Annotated, Any, Self
+from typing import Any, Self
 
 from chandlery.bench.results.allowance import CpuAllowance
 from chandlery.bench.results.folder import REMOTE_WORKERS_LABEL, convert_json_or_raise
-from chandlery.bench.results.json_keys import JsonKey
 from chandlery.bench.workload.fitting import LoadFit
 
 
@@ -22,7 +21,7 @@ from chandlery.bench.workload.fitting import LoadFit
 class MachineInfo:
     """The machine on which the benchmark ran."""
 
-    cpu_model: Annotated[str, JsonKey("cpu")]
+    cpu: str
     cores: int
     """The number of usable hardware threads."""
     kernel: str = ""
@@ -39,16 +38,17 @@ class HttpClientCalibration:
     """The speed of the load generator's client against a server that does nothing."""
 
     requests_per_cpu_s: float
-    overhead_p50_ms: Annotated[float | None, JsonKey("floor_ms_p50")] = None
-    overhead_p99_ms: Annotated[float | None, JsonKey("floor_ms_p99")] = None
+    floor_ms_p50: float | None = None
+    """The latency that the client itself adds."""
+    floor_ms_p99: float | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class LoadGeneratorPoolInfo:
     """The number of load generator processes, and where they ran."""
 
-    process_count: Annotated[int, JsonKey("count")]
-    location: Annotated[str, JsonKey("where")]
+    count: int
+    where: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +56,7 @@ class SkippedTrial:
     """A planned trial that was not run."""
 
     target: str
-    load_name: Annotated[str, JsonKey("load")]
+    load: str
     repetition: int
     reason: str
 
@@ -74,7 +74,7 @@ class LostWorker:
 class RunResumption:
     """The release with which a run was resumed, if it began with another."""
 
-    chandlery_version: Annotated[str, JsonKey("chandlery")]
+    chandlery: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,35 +93,26 @@ class ServiceRecord:
 class Manifest:
     """A run's manifest.json: what was requested, on which machine and release."""
 
-    run_name: Annotated[str, JsonKey("run")]
+    run: str
     started_at: float
     seed: int
     targets: tuple[str, ...]
     machine: MachineInfo
-    package_versions: Annotated[dict[str, str], JsonKey("packages")] = field(
-        default_factory=dict
-    )
-    targets_as_requested: Annotated[tuple[str, ...], JsonKey("target_texts")] = ()
+    packages: dict[str, str] = field(default_factory=dict)
+    target_texts: tuple[str, ...] = ()
     """The targets as they were requested, without secrets."""
-    cpu_allowance: Annotated[CpuAllowance, JsonKey("allowance")] = field(
-        default_factory=CpuAllowance
-    )
-    http_client_calibration: Annotated[
-        HttpClientCalibration | None, JsonKey("calibration")
-    ] = None
-    load_generator_pool: Annotated[
-        LoadGeneratorPoolInfo | None, JsonKey("generators")
-    ] = None
+    allowance: CpuAllowance = field(default_factory=CpuAllowance)
+    calibration: HttpClientCalibration | None = None
+    generators: LoadGeneratorPoolInfo | None = None
     cluster: dict[str, Any] | None = None
     services: dict[str, ServiceRecord] = field(default_factory=dict)
     """The user's service on each target that started one, by the target's name."""
-    skipped_trials: Annotated[tuple[SkippedTrial, ...], JsonKey("left_out")] = ()
+    left_out: tuple[SkippedTrial, ...] = ()
     lost_workers: tuple[LostWorker, ...] = ()
-    resumption_timestamps: Annotated[tuple[float, ...], JsonKey("resumed")] = ()
-    resumed_with_releases: Annotated[
-        tuple[RunResumption, ...], JsonKey("resumed_with")
-    ] = ()
+    resumed: tuple[float, ...] = ()
+    resumed_with: tuple[RunResumption, ...] = ()
     load_fit: LoadFit | None = None
+    is_finished: bool = True
 
     @classmethod
     def from_json(cls, data: Mapping[str, Any], where: str = "manifest.json") -> Self:
@@ -130,7 +121,7 @@ class Manifest:
 
     def target_as_requested(self, target: str) -> str:
         """Return a target as it was requested, or its name if that was not stored."""
-        texts = dict(zip(self.targets, self.targets_as_requested, strict=False))
+        texts = dict(zip(self.targets, self.target_texts, strict=False))
         return texts.get(target, target)
 
     @property
@@ -141,22 +132,18 @@ class Manifest:
     @property
     def remote_generator_pool(self) -> LoadGeneratorPoolInfo | None:
         """The load generators, if they ran on other machines than the targets."""
-        pool = self.load_generator_pool
-        return (
-            pool if pool is not None and pool.location == REMOTE_WORKERS_LABEL else None
-        )
+        pool = self.generators
+        return pool if pool is not None and pool.where == REMOTE_WORKERS_LABEL else None
 
 
 @dataclass(frozen=True, slots=True)
 class TargetMetadata:
-    """A target's target.json. With a `failure_reason`, its results are incomplete."""
+    """A target's target.json. `missing` says why its results are incomplete."""
 
     descriptor: dict[str, Any] | None = None
-    failure_reason: Annotated[str | None, JsonKey("missing")] = None
-    startup_duration_s: Annotated[float | None, JsonKey("start_s")] = None
-    failures: tuple[Any, ...] = ()
-    is_sweep_finished: bool | None = None
-    """Whether a load sweep that began has also ended; None if that was not stored."""
+    missing: str | None = None
+    start_s: float | None = None
+    is_sweep_finished: bool = False
     warnings: tuple[str, ...] = ()
     """What a user's service did that the figures do not show."""
 
@@ -198,23 +185,23 @@ def parse_detection_timeouts(text: str) -> tuple[DetectionTimeout, ...]:
 class LoadTotals:
     """The number of sessions that were started, and that had to be dropped."""
 
-    started_session_count: Annotated[int, JsonKey("sessions")] = 0
-    dropped_session_count: Annotated[int, JsonKey("dropped")] = 0
+    sessions: int = 0
+    dropped: int = 0
 
     @property
     def dropped_session_fraction(self) -> float:
         """The fraction of all arrivals that was dropped."""
-        arrivals = self.started_session_count + self.dropped_session_count
-        return self.dropped_session_count / arrivals if arrivals else 0.0
+        arrivals = self.sessions + self.dropped
+        return self.dropped / arrivals if arrivals else 0.0
 
 
 @dataclass(frozen=True, slots=True)
 class LoadGeneratorMetadata:
     """One load generator's share of a trial, and the offset of its clock."""
 
-    session_totals: Annotated[LoadTotals, JsonKey("load")] = LoadTotals()
+    load: LoadTotals = LoadTotals()
     clock_offset_ms: float = 0.0
-    clock_uncertainty_ms: Annotated[float, JsonKey("clock_known_to_ms")] = 0.0
+    clock_known_to_ms: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -271,15 +258,13 @@ class TrialMetadata:
     load_name: str = "declared"
     repetition: int = 1
     sessions_per_s: float | None = None
-    session_totals: Annotated[LoadTotals, JsonKey("load")] = LoadTotals()
-    load_generators: Annotated[
-        tuple[LoadGeneratorMetadata, ...] | None, JsonKey("generators")
-    ] = None
+    load: LoadTotals = LoadTotals()
+    generators: tuple[LoadGeneratorMetadata, ...] | None = None
     generator_scheduling: str = "unknown"
     provisioning: dict[str, Any] = field(default_factory=dict)
-    read_verification_method: Annotated[str, JsonKey("reads")] = ""
+    reads: str = ""
     """How the clients checked the responses to their reads."""
-    delay_emulation_method: Annotated[str, JsonKey("links")] = ""
+    links: str = ""
     """How the delays between sites were emulated."""
     server_cores: float | None = None
     """The CPU allowance of each server during the load, or None without a limit."""
@@ -293,15 +278,15 @@ class TrialMetadata:
     closed_loop: ClosedLoopMetadata | None = None
     peak_fraction: float | None = None
     """The entry of `knee.steps` for which an open-loop step was run."""
-    host_unresponsive_s: Annotated[float | None, JsonKey("host_silence_s")] = None
-    aborted_at_s: Annotated[float | None, JsonKey("given_up_s")] = None
-    interrupted_at_s: Annotated[float | None, JsonKey("interrupted_s")] = None
+    host_silence_s: float | None = None
+    """The time for which a host of the cluster was unresponsive."""
+    given_up_s: float | None = None
+    interrupted_s: float | None = None
+    has_audit: bool = True
+    """Whether reading the writes back was part of this load."""
     audit_error: str | None = None
-    detection_timeouts_text: Annotated[str | None, JsonKey("detection")] = None
-    stored_detection_timeouts: Annotated[
-        tuple[DetectionTimeout, ...], JsonKey("timeouts")
-    ] = ()
-    """The same timeouts as numbers, which earlier releases did not store."""
+    timeouts: tuple[DetectionTimeout, ...] = ()
+    """The timeouts by which the target detects a failure."""
     health: tuple[HealthChange, ...] = ()
     """The target's own reports, which are polled only in trials with a disaster."""
 
@@ -313,14 +298,4 @@ class TrialMetadata:
     @property
     def totals_per_generator(self) -> list[LoadTotals]:
         """The totals of each load generator."""
-        return [
-            generator.session_totals for generator in self.load_generators or ()
-        ] or [self.session_totals]
-
-    def detection_timeouts(self, described: str) -> tuple[DetectionTimeout, ...]:
-        """Return the trial's detection timeouts. `described` is the descriptor's text,
-        which is all that the earliest releases stored.
-        """
-        return self.stored_detection_timeouts or parse_detection_timeouts(
-            self.detection_timeouts_text or described
-        )
+        return [generator.load for generator in self.generators or ()] or [self.load]

@@ -2,16 +2,16 @@
 
 import gzip
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field, fields
+from dataclasses import asdict, dataclass, field, fields
 from enum import StrEnum
 from operator import attrgetter
 from pathlib import Path
-from typing import IO, Annotated, Any, cast
+from typing import IO, Any, cast
 
 import orjson
 
 from chandlery.bench.errors import BenchError, StorageError
-from chandlery.bench.results.json_keys import JsonKey, as_json_dict
+from chandlery.bench.results.upgrade import AUDIT
 from chandlery.common.commands import ExitCode
 from chandlery.common.durable_files import open_durably
 
@@ -23,11 +23,6 @@ REPEATED_WRITE_OUTCOME = "repeated"
 """Marks a stored record that only the retry of another write can have created."""
 DELETED_WRITE_OUTCOME = "deleted"
 """Marks an acknowledged write whose record the workload has or may have deleted."""
-AUDIT_FORMAT_VERSION = 4
-"""Version 1 has no number, and no `writes` in the audit or in the trial's history.
-Version 2 knows nothing of deletions, deferred writes and reused ids, and version 3
-nothing of invariants.
-"""
 WORKLOAD_ERROR_PREFIX = "workload: "
 """Starts the error text of an attempt that failed because of the workload's code."""
 
@@ -77,8 +72,8 @@ class OperationRecord:
     `intended_ns` is the scheduled start, and `sent_ns` the time of the first request.
     `accepted_ns` is when the target first confirmed receipt, or None if it did not.
     `final_ns` is when the outcome was known or the customer gave up. `visit` is the
-    session type, which is "" in records of earlier releases. `writes` is stored only
-    for a user's workload, because each of the shop's operations is a single request.
+    session type, or "" if it is unknown. `writes` is stored only for a user's workload,
+    because each of the shop's operations is a single request.
     `order` is the id that a write returned. `amount` is the total that a response gave
     for the session's order, whether it was placed or read.
     """
@@ -284,7 +279,7 @@ class StoredOrder:
     currency's smallest unit.
     """
 
-    order_id: Annotated[str, JsonKey("order")]
+    order_id: str
     reference: str
     customer: int
     status: str
@@ -308,8 +303,8 @@ class ReplicaState:
     """
 
     component: str
-    order_count: Annotated[int, JsonKey("orders")]
-    replication_position: Annotated[str, JsonKey("position")]
+    order_count: int
+    replication_position: str
     digest: str
 
 
@@ -348,10 +343,10 @@ class AuditSnapshot:
     """
 
     orders: tuple[StoredOrder, ...]
-    total_funds_held: Annotated[int | None, JsonKey("held")]
-    sold_item_count: Annotated[int | None, JsonKey("stock_taken")]
-    lowest_stock_level: Annotated[int | None, JsonKey("stock_lowest")]
-    replica_states: Annotated[tuple[ReplicaState, ...], JsonKey("witnesses")] = ()
+    total_funds_held: int | None
+    sold_item_count: int | None
+    lowest_stock_level: int | None
+    replica_states: tuple[ReplicaState, ...] = ()
     writes: tuple[AuditedWrite, ...] | None = None
     """The audited requests, or None if each operation counts as one write."""
     unidentified_count: int = 0
@@ -379,11 +374,9 @@ class AuditSnapshot:
 
 def audit_json(audit: AuditSnapshot) -> dict[str, Any]:
     """Return an `AuditSnapshot` as JSON data for storage, with amounts as strings."""
-    data = as_json_dict(audit)
-    data["held"] = (
-        None if audit.total_funds_held is None else str(audit.total_funds_held)
-    )
-    data["format"] = AUDIT_FORMAT_VERSION
+    data = AUDIT.header | asdict(audit)
+    if audit.total_funds_held is not None:
+        data["total_funds_held"] = str(audit.total_funds_held)
     for order in data["orders"]:
         order["amount"] = str(order["amount"])
     return data
@@ -402,7 +395,7 @@ class BrowserAction:
     """
 
     kind: str
-    began_at_s: Annotated[float, JsonKey("began_s")]
-    ended_at_s: Annotated[float | None, JsonKey("ended_s")]
-    has_page_load_failed: Annotated[bool, JsonKey("lost_page")] = False
-    order_number: Annotated[int, JsonKey("order")] = 0
+    began_at_s: float
+    ended_at_s: float | None
+    has_page_load_failed: bool = False
+    order_number: int = 0

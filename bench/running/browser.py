@@ -17,7 +17,7 @@ import shutil
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from itertools import cycle
 from pathlib import Path
 from threading import Event
@@ -31,7 +31,6 @@ from urllib3.exceptions import HTTPError
 
 from chandlery.bench.analysis.failures.spof import count_duplicated_and_lost_orders
 from chandlery.bench.errors import BenchError
-from chandlery.bench.results.json_keys import as_json_dict
 from chandlery.bench.results.samples import (
     BROWSER_ACTION_KINDS,
     BROWSER_ACTIONS_FILE,
@@ -399,7 +398,7 @@ class SimulatedBrowserUsers:
                 action = await asyncio.to_thread(user.perform_action, kind)
                 self.recorded_actions.append(action)
             self._action_finished_event.set()
-            self._action_log_writer.write_line(as_json_dict(action))
+            self._action_log_writer.write_line(asdict(action))
             await asyncio.sleep(THINK_TIME_S)
 
     async def wait_for_browse_and_purchase(

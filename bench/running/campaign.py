@@ -21,7 +21,6 @@ from contextlib import (
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from chandlery.bench.analysis.published import FIGURES_FILE
 from chandlery.bench.analysis.trial import TrialResult, analyse_trial
 from chandlery.bench.errors import BenchError, StorageError
 from chandlery.bench.harness.mistakes import format_error_summary
@@ -34,6 +33,7 @@ from chandlery.bench.results.allowance import (
 from chandlery.bench.results.descriptor import DETECTION_TIMEOUTS_KEY
 from chandlery.bench.results.folder import (
     CORES_USED_AT_IDLE_KEY,
+    FIGURES_FILE,
     HEAL_FAILED_EVENT,
     RunFolder,
     to_json_data,
@@ -205,10 +205,10 @@ class Campaign:
 
     def _report_missing_allowance(self) -> None:
         allowance = cpu_allowance_from_manifest(self._run.manifest)
-        if not allowance.limit_method:
+        if not allowance.method:
             self._terminal.activity_prefix = ""
             self._terminal.print_line(
-                f"No server's CPU is limited: {allowance.reason_not_limited}. Trials "
+                f"No server's CPU is limited: {allowance.reason}. Trials "
                 "run at a share of what each target reaches without a limit, and the "
                 "survivors of a fault may use the CPU that the failed server frees."
             )
@@ -310,7 +310,6 @@ class Campaign:
             "repetition": trial.repetition,
             "sessions_per_s": rate,
             "with_fault": trial.has_fault,
-            "detection": detection,
             "timeouts": to_json_data(parse_detection_timeouts(detection or "")),
         }
         if trial.load_level.of_peak is not None:

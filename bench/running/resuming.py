@@ -17,7 +17,6 @@ from shlex import quote
 from typing import Any
 
 from chandlery.bench.analysis.run import (
-    SWEEP_FINISHED_KEY,
     analyse_target,
 )
 from chandlery.bench.analysis.trial import TrialResult
@@ -34,6 +33,7 @@ from chandlery.bench.results.folder import (
     to_json_data,
     write_json,
 )
+from chandlery.bench.results.upgrade import read_target_record
 from chandlery.bench.running.planning import TrialKey
 from chandlery.bench.targets.spec import (
     TargetSpec,
@@ -92,7 +92,7 @@ def read_target_progress(
 ) -> TargetProgress:
     """Read a target's state from the run's folder. Partial trials do not count."""
     path = folder.target_folder(spec.name) / "target.json"
-    metadata = read_json(path) if path.exists() else {}
+    metadata = read_target_record(folder, spec.name) if path.exists() else {}
     metadata = {
         "name": spec.name,
         "text": spec.redacted_text,
@@ -104,9 +104,6 @@ def read_target_progress(
     _rename_interrupted_folders(folder, spec.name)
     result = analyse_target(folder, spec.name, scenario)
     state.has_sweep_results = result.has_sweep
-    if result.probes and "knee_sessions_per_s" in metadata:
-        # Earlier releases recorded the end of a sweep only by its result.
-        state.metadata.setdefault(SWEEP_FINISHED_KEY, True)
     for trial in result.trials:
         if trial.interrupted_at_s is None:
             state.record_attempt(trial)

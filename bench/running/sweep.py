@@ -197,7 +197,7 @@ class TargetSweep:
                 replace(plan, scenario=scenario, closed_loop=loop), {}
             )
             loop = raw.typed_metadata.closed_loop or loop
-            needed: float = raw.typed_metadata.session_totals.started_session_count
+            needed: float = raw.typed_metadata.load.sessions
             if loop.counted_period_s is None:
                 lasted_s = max(raw.metadata["load"]["wall_s"], 1.0)
                 needed *= max(PLAN_HEADROOM, self._first_load_s / lasted_s)

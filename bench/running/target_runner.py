@@ -115,7 +115,7 @@ class TargetRunner:
     @property
     def has_quota(self) -> bool:
         """Whether CPU quotas enforce the run's allowance."""
-        return self._cpu_allowance.limit_method == CPU_LIMITED_BY_QUOTA
+        return self._cpu_allowance.method == CPU_LIMITED_BY_QUOTA
 
     @property
     def has_cluster(self) -> bool:
@@ -136,7 +136,7 @@ class TargetRunner:
             for f in self._run.scenario.faults
         )
         sites = self._run.scenario.sites
-        cores = self._cpu_allowance.cores_per_server or None
+        cores = self._cpu_allowance.cores or None
         spec = adapt_target_to_faults(state.spec, faults) or state.spec
         full_spec = apply_external_chain_settings(spec, self._run.scenario.externals)
         launcher = (
@@ -205,7 +205,7 @@ class TargetRunner:
         self._last_started_target = target.state.spec.name
         with self._install.pause_temporarily(), ExitStack() as stack:
             limiter = None
-            if is_limited and self._cpu_allowance.limit_method:
+            if is_limited and self._cpu_allowance.method:
                 cgroups = target.running.fault_tools.cgroups
                 limiter = CpuLimiter(
                     self._cpu_allowance,

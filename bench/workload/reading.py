@@ -200,6 +200,8 @@ class TopLevelScenarioSettings:
     """
     targets: tuple[str, ...]
     """The targets to measure, unless `--target` is given."""
+    client: Annotated[str, OneOf(*HTTP_CLIENT_LIBRARIES)]
+    """The HTTP library that the load generator uses."""
     first_load_only: tuple[str, ...] = ()
     """Those of `targets` that are measured only at the first load, without faults or a
     load sweep. This does not apply if `--target` chooses other targets. They are left
@@ -207,8 +209,6 @@ class TopLevelScenarioSettings:
     extends this one does not inherit them. With more than four targets, their figures
     are in the report, but not in the terminal's table.
     """
-    client: Annotated[str, OneOf(*HTTP_CLIENT_LIBRARIES)] = HTTP_CLIENT_LIBRARIES[0]
-    """The HTTP library that the load generator uses."""
     past_orders: Annotated[int, NumberRange(0, PRELOADED_ORDERS_MAX)] = 0
     """Number of orders that are placed before the load starts, to give the shop a
     history.

@@ -594,8 +594,6 @@ class SweepSettings:
     """
     sessions_per_s_max: Annotated[float, NumberRange(0.1, SESSIONS_PER_S_MAX)] = 3200.0
     """The highest rate to send. A peak at this rate is reported as a lower bound."""
-    resolution: Annotated[float, NumberRange(1.01, 2)] = 1.25
-    """Accepted for older scenarios, and has no effect. See `steps`."""
     warmup_s: Seconds = 3.0
     """The warm-up before each round and each step. A round's warm-up continues while
     the target still gets faster.
@@ -604,14 +602,6 @@ class SweepSettings:
     """The measured time of each round and each step. A step runs longer if it needs
     more orders to estimate the SLO's latency quantile.
     """
-    probes_max: Annotated[int, NumberRange(1, 40)] = 12
-    """Accepted for older scenarios, and has no effect. See `steps`."""
-    factor: Annotated[float, NumberRange(1.01, 10)] = 2.0
-    """Accepted for older scenarios, and has no effect. See `steps`."""
-    repeats: Annotated[int, NumberRange(1, 9)] = 1
-    """Accepted for older scenarios, and has no effect. See `rounds`."""
-    sessions_per_s_min: SessionsPerSecond | None = None
-    """Accepted for older scenarios, and has no effect. See `steps`."""
     order_quantile: Annotated[float, NumberRange(0.5, 0.99999)] | None = None
     """A replacement for `objective.order_quantile` during the sweep."""
     orders: Annotated[int, NumberRange(20, 1_000_000)] | None = None

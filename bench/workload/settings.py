@@ -6,10 +6,6 @@ by key, lists are replaced, and `false` removes an inherited table. An inherited
 that would defeat one of the file's own is dropped, such as a fault's `hold_s` if the
 file sets `phases.after_fault_s`. Unknown keys are errors. A run stores the completed
 scenario, so changing a default never changes what a stored run means.
-
-Stored scenarios of early releases lack only optional keys, and must keep their meaning.
-A file that has no `extends` and sets every key of `bench/workload/defaults.toml`
-therefore defaults to `client = "aiohttp"` and `retry.jitter = 0`.
 """
 
 from collections.abc import Callable, Iterator
@@ -29,28 +25,14 @@ from chandlery.common.settings import format_redacted_value, suggest_closest_nam
 TomlTables: TypeAlias = dict[str, Any]
 SHIPPED_SCENARIOS_DIR = Path(__file__).parent / "scenarios"
 DEFAULTS_PATH = Path(__file__).with_name("defaults.toml")
-DEFAULTS_FOR_INCOMPLETE_SCENARIOS: TomlTables = {
-    "client": "httptools",
-    "retry": {"jitter": 0.5},
-}
-"""Preferred defaults for the HTTP library and the retry jitter.
-
-They apply only to scenario files that use `extends` or rely on some other default. A
-fully specified file gets aiohttp and no retry jitter instead.
-"""
-FORMER_TARGETS_BY_SCENARIO = {
-    "matched": ("redundant-detect-20s", "validators-4-detect-20s"),
-    "scaling": (
-        "database",
-        "horizontal-web-1",
-        "validators-4-blocks-250ms",
-        "validators-4-blocks-250ms-followers-2",
-        "validators-7-blocks-250ms-followers-2",
-    ),
-}
-"""Targets that a scenario had in earlier releases. A file that extends the scenario
-still inherits those that its faults name.
-"""
+IGNORED_KNEE_KEYS = (
+    "resolution",
+    "probes_max",
+    "factor",
+    "repeats",
+    "sessions_per_s_min",
+)
+"""Keys of `[knee]` that have no effect, and are dropped on reading."""
 
 
 def fill_in_scenario_defaults(own: TomlTables, where: str) -> TomlTables:
@@ -63,11 +45,9 @@ def fill_in_scenario_defaults(own: TomlTables, where: str) -> TomlTables:
     if isinstance(arrivals, dict) and type(arrivals.get("day_s")) in (int, float):
         defaults["phases"] |= {"warmup_s": 0, "baseline_s": arrivals["day_s"]}
     tables = _merge_toml_tables(defaults, tables)
-    return (
-        own
-        if tables == own
-        else _merge_toml_tables(DEFAULTS_FOR_INCOMPLETE_SCENARIOS, tables)
-    )
+    if isinstance(knee := tables.get("knee"), dict):
+        tables["knee"] = {k: v for k, v in knee.items() if k not in IGNORED_KNEE_KEYS}
+    return tables
 
 
 def _merge_inherited_settings(file_tables: TomlTables, source: str) -> TomlTables:
@@ -90,16 +70,6 @@ def _merge_inherited_settings(file_tables: TomlTables, source: str) -> TomlTable
     if left_out := parent.pop("first_load_only", ()):
         parent["targets"] = [name for name in parent["targets"] if name not in left_out]
     _drop_conflicting_settings(parent, file_tables)
-    named = [
-        target
-        for key in ("targets", "skip_targets")
-        for targets in _values_in_tables(file_tables.get("fault"), key)
-        if isinstance(targets, list)
-        for target in targets
-    ]
-    for target in FORMER_TARGETS_BY_SCENARIO.get(name, ()):
-        if target in named:
-            parent["targets"].append(target)
     return _merge_toml_tables(parent, file_tables)
 
 

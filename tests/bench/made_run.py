@@ -252,7 +252,6 @@ def make_series(root: Path, waits_ms: dict[str, list[float]]) -> RunFolder:
                 "repetition": number,
                 "sessions_per_s": 9.0,
                 "with_fault": False,
-                "detection": None,
             }
             add_target(run, data, wait_ms, 0.0, number, facts)
             (run.trial_folder(rung, number) / "events.jsonl").unlink()

@@ -161,10 +161,8 @@ def test_load_sweep_aborted_by_an_error_can_be_completed_by_resuming(
         80,
         True,
     )
-    allowances = {
-        s.allowed_cores for p in result.targets[0].probes for s in p.server_loads
-    }
-    assert allowances == {result.cpu_allowance.cores_per_server or None}
+    allowances = {s.allowance for p in result.targets[0].probes for s in p.server_loads}
+    assert allowances == {result.cpu_allowance.cores or None}
 
 
 def test_terminal_shows_a_progress_bar_and_one_line_per_result(tmp_path: Path) -> None:

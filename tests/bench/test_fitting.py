@@ -189,7 +189,7 @@ def test_small_allowance_names_one_that_is_sufficient(run, cores, is_too_small):
         resource_usage=replace(usage, components=(server,)),
         raw_metadata=trial.raw_metadata | {"provisioning": {CORES_USED_AT_IDLE_KEY: 0}},
     )
-    allowance = CpuAllowance(limit_method=CPU_LIMITED_BY_QUOTA, cores_per_server=cores)
+    allowance = CpuAllowance(method=CPU_LIMITED_BY_QUOTA, cores=cores)
     limited = replace(
         run,
         manifest=run.manifest | {"allowance": to_json_data(allowance)},

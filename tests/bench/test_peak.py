@@ -166,9 +166,7 @@ def test_several_generators_share_the_closed_loop_and_its_audit(tmp_path):
     result = analyse_run(run_event_loop(measure_all_targets(request, Terminal())))
     (counted,) = result.targets[0].peak().rounds
     raw = read_trial(result.folder / f"targets/synthetic/knee-{counted.number}")
-    first, second = (
-        t.started_session_count for t in raw.typed_metadata.totals_per_generator
-    )
+    first, second = (t.sessions for t in raw.typed_metadata.totals_per_generator)
     assert min(first, second) > 0
     verdict = result.targets[0].sweep_audits[-1].order_verdict
     assert verdict.acknowledged_count == verdict.stored_count == first + second

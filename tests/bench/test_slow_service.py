@@ -66,8 +66,8 @@ def test_slow_service_gets_a_lower_rate_and_its_own_spof_and_cost_tables(tmp_pat
     assert f"lowered to {fit['sessions_per_s']:g} sessions/s" in output
 
     output += chandlery("bench spof single --fault kill --hold 5 --into runs/latest", 1)
-    [cell] = stored("spof.json")["targets"][0]["cells"]
-    assert cell["operations"]["note"]["word"] == "loses data"
+    [cell] = stored("spof.json")["targets"][0]["fault_results"]
+    assert cell["verdicts_by_operation"]["note"]["impact"] == "loses data"
     output += chandlery("bench cost single --rate 5 --seconds 2 --into runs/latest")
 
     output += chandlery("compare --resume runs/latest")

@@ -94,6 +94,7 @@ def interrupted(result):
     (trial,) = invalid(result).targets[0].trials
     metadata = {**trial.raw_metadata, "interrupted_s": 20.0}
     trial = replace(trial, number=2, raw_metadata=metadata)
+    result = replace(result, manifest={**result.manifest, "is_finished": False})
     return with_target(result, trials=[*result.targets[0].trials, trial])
 
 
@@ -338,8 +339,7 @@ def test_published_results_claim_downtime_only_if_they_stored_it(sound, tmp_path
     del impact["downtime_periods_s"], impact["stall_threshold_s"]
     (tmp_path / "results.json").write_text(json.dumps(data))
     earlier = read_run(RunFolder(tmp_path))
-    assert "Downtime" not in summary(earlier)
-    assert summary(earlier)["Longest stall"] == "5.9 s"
+    assert summary(earlier)["Downtime"] == "not measured (longest stall 5.9 s)"
     assert (
         run_as_json(findings_of(earlier))["targets"][0]["outages"][0]["downtime_s"]
         is None

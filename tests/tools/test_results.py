@@ -214,7 +214,7 @@ def test_machine_that_is_too_small_is_refused_before_any_measurement(
 def test_throughput_is_not_measured_without_a_cpu_limit(part, monkeypatch):
     monkeypatch.setattr(
         "chandlery.bench.commands.machine_plan.plan_cpu_allowance",
-        lambda *_: CpuAllowance(reason_not_limited="no cgroup"),
+        lambda *_: CpuAllowance(reason="no cgroup"),
     )
     results.check_cpu_allowance(["components", "world"])
     with pytest.raises(BenchError, match="no cgroup"):

@@ -78,9 +78,6 @@ def _table_default_values(name: str) -> dict[str, Any]:
     """Return the default values of the keys in the scenario file's TOML table `name`,
     or of the top-level keys if `name` is "".
     """
-    sources = (
-        read_toml(settings.DEFAULTS_PATH),
-        settings.DEFAULTS_FOR_INCOMPLETE_SCENARIOS,
-    )
-    tables = (source.get(name) if name else source for source in sources)
-    return {k: v for t in tables if isinstance(t, dict) for k, v in t.items()}
+    defaults = read_toml(settings.DEFAULTS_PATH)
+    table = defaults.get(name) if name else defaults
+    return table if isinstance(table, dict) else {}

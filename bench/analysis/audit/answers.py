@@ -57,8 +57,8 @@ def false_answers(records: Iterable[OperationRecord]) -> tuple[OperationRecord, 
     another amount than the one that was acknowledged.
 
     An order's amount never changes, so a stale read cannot differ from it. A read that
-    does not show the order at all has no amount, and neither has one of an earlier
-    release. `records` must list each session's steps in order, as a history does.
+    does not show the order at all has no amount. `records` must list each session's
+    steps in order, as a history does.
     """
     acknowledged: dict[int, int] = {}
     found = []

@@ -19,14 +19,12 @@ have had time to reach it.
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
-from typing import Annotated
 
 from chandlery.bench.analysis.audit.addresses import (
     address_changes_by_customer,
     customers_with_lost_address,
 )
 from chandlery.bench.analysis.terms import workload_wording
-from chandlery.bench.results.json_keys import JsonKey, get_by_json_key
 from chandlery.bench.results.samples import (
     DELETED_WRITE_OUTCOME,
     REPEATED_WRITE_OUTCOME,
@@ -45,7 +43,6 @@ from chandlery.bench.workload.wording import WorkloadWording, replace_control_ch
 ANOMALY_CATEGORIES = ("lost", "duplicated", "unexpected", "altered")
 REFERENCES_SHOWN_MAX = 3
 INVARIANT_CHECK_PREFIX = "invariant: "
-UNKNOWN_OUTCOME_CATEGORIES = ("recovered", "unknown")
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,14 +51,14 @@ class OrderVerdict:
     references in each category (lost, duplicated and so on).
     """
 
-    acknowledged_count: Annotated[int, JsonKey("acknowledged")]
-    stored_count: Annotated[int, JsonKey("there")]
+    acknowledged_count: int
+    stored_count: int
     lost: tuple[str, ...]
     duplicated: tuple[str, ...]
     unexpected: tuple[str, ...]
     altered: tuple[str, ...]
-    in_doubt_but_stored: Annotated[tuple[str, ...], JsonKey("recovered")]
-    in_doubt_and_not_stored: Annotated[tuple[str, ...], JsonKey("unknown")]
+    in_doubt_but_stored: tuple[str, ...]
+    in_doubt_and_not_stored: tuple[str, ...]
     anomalies: tuple[tuple[str, AuditedWrite], ...] = ()
     """The category and the request of each anomaly in a user's workload."""
     has_several_writes_per_operation: bool = False
@@ -86,10 +83,9 @@ class OrderVerdict:
         return {
             "acknowledged": self.acknowledged_count,
             "there": self.stored_count,
-            **{
-                name: len(get_by_json_key(self, name))
-                for name in (*ANOMALY_CATEGORIES, *UNKNOWN_OUTCOME_CATEGORIES)
-            },
+            **{name: len(getattr(self, name)) for name in ANOMALY_CATEGORIES},
+            "recovered": len(self.in_doubt_but_stored),
+            "unknown": len(self.in_doubt_and_not_stored),
         }
 
     @property

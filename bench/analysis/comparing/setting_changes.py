@@ -30,7 +30,6 @@ def service_differences(a: RunResult, b: RunResult) -> list[str]:
             if old.command == new.command and old.command_sha256 != new.command_sha256:
                 lines.append(f"service command: a hidden part of {new.command}")
         elif a.manifest.get("service_sha256") != b.manifest.get("service_sha256"):
-            # Earlier releases stored only this digest.
             lines.append("service command: another --service")
         old_address = first.target_as_requested(earlier.name).partition("=")[2]
         new_address = second.target_as_requested(target.name).partition("=")[2]
@@ -98,7 +97,7 @@ def _flatten(key: str, value: Any) -> dict[str, Any]:
 
 
 def _shared_fields(a: Mapping[str, Any], b: Mapping[str, Any]) -> list[dict[str, Any]]:
-    """Leave out advice to the user, and fields that only one release recorded."""
+    """Leave out advice to the user, and fields that only one run recorded."""
     names = a.keys() & b.keys() if a and b else a.keys() | b.keys()
     names.discard("remedy")
     return [{name: side[name] for name in names & side.keys()} for side in (a, b)]

@@ -29,9 +29,6 @@ from enum import StrEnum
 from itertools import accumulate
 from math import comb
 from statistics import median
-from typing import Annotated
-
-from chandlery.bench.results.json_keys import JsonKey
 
 LATENCY_US_MIN = 1
 LATENCY_US_MAX = 3_600_000_000
@@ -142,7 +139,7 @@ class LatencySummary:
     quantiles_ms: dict[float, float | None]
     max_ms: float
     mean_ms: float
-    percentile_curve: Annotated[list[tuple[float, float]], JsonKey("curve")]
+    percentile_curve: list[tuple[float, float]]
 
 
 def summarize_latency(histogram: LatencyHistogram) -> LatencySummary:
@@ -303,9 +300,9 @@ class WindowStatistics:
     """Request statistics for one time window. `p99_ms` is None if it is empty."""
 
     start_s: float
-    duration_s: Annotated[float, JsonKey("width_s")]
-    request_count: Annotated[int, JsonKey("count")]
-    success_count: Annotated[int, JsonKey("ok")]
+    duration_s: float
+    request_count: int
+    success_count: int
     p99_ms: float | None
 
     @property

@@ -20,7 +20,7 @@ Source: Denning and Buzen, "The Operational Analysis of Queueing Network Models"
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Any
 
 from chandlery.bench.errors import (
     BenchError,
@@ -28,11 +28,15 @@ from chandlery.bench.errors import (
     read_errors_as_bench_errors,
 )
 from chandlery.bench.results.descriptor import COMPONENT_ROLES
-from chandlery.bench.results.folder import read_typed_json, to_json_data, write_json
-from chandlery.bench.results.json_keys import JsonKey, as_json_dict
+from chandlery.bench.results.folder import (
+    convert_json_or_raise,
+    to_json_data,
+    write_json,
+)
+from chandlery.bench.results.upgrade import COSTS
 from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.common.documents import parse_toml, read_text
-from chandlery.common.settings import NumberRange, suggest_closest_name
+from chandlery.common.settings import suggest_closest_name
 
 DEFAULT_PRICES_PATH = Path(__file__).with_name("prices.toml")
 DEFAULT_ROLE = "default"
@@ -50,7 +54,6 @@ class Prices:
     per_core_hour: float
     per_gigabyte_sent: float
     per_gigabyte_written: float
-    cores: int
     toml_text: str
 
     def hourly_price(self, role: str) -> float:
@@ -63,11 +66,6 @@ class _UsagePrices:
     core_hour: float
     gigabyte_sent: float
     gigabyte_written: float
-
-
-@dataclass(frozen=True, slots=True)
-class _MachineSettings:
-    cores: Annotated[int, NumberRange(1, 1024)]
 
 
 def load_prices(path: Path | None) -> Prices:
@@ -88,30 +86,23 @@ def load_prices(path: Path | None) -> Prices:
 
 
 def parse_prices(text: str, where: str) -> Prices:
-    """Parse a price list. Role names are not checked, because a list stored with an old
-    run may use roles that no longer exist.
+    """Parse a price list. Role names are not checked, so that a list stored with a run
+    always loads.
     """
     with read_errors_as_bench_errors():
         fields = BenchFieldReader(parse_toml(text, where), where)
-    fields.declare_field_names(("currency", "machine_hour", "used", "machine"))
+    fields.declare_field_names(("currency", "machine_hour", "used"))
     role_prices = fields.read_raw_value("machine_hour")
     if not isinstance(role_prices, dict) or DEFAULT_ROLE not in role_prices:
         raise BenchError(f"{where}.machine_hour: prices by role and a 'default'")
     table = BenchFieldReader(role_prices, f"{where}.machine_hour")
     machine_hour = {str(role): table.read_number(str(role)) for role in role_prices}
     usage = fields.read_table("used").read_dataclass(_UsagePrices)
-    # The table [machine] is retired, but is still accepted.
-    has_machine = fields.has_field("machine")
-    cores = (
-        fields.read_table("machine").read_dataclass(_MachineSettings).cores
-        if has_machine
-        else 2
-    )
     currency = fields.read_string("currency")
     fields.reject_unknown_fields()
     sent = usage.gigabyte_sent
     written = usage.gigabyte_written
-    return Prices(currency, machine_hour, usage.core_hour, sent, written, cores, text)
+    return Prices(currency, machine_hour, usage.core_hour, sent, written, text)
 
 
 BYTES_PER_GIGABYTE = 1e9
@@ -188,16 +179,16 @@ class ComponentResourceDemand:
     written_bytes_per_order: float | None
     sent_bytes_per_order: float | None
     fsyncs_per_order: float | None
-    marginal_cpu_s_per_order: Annotated[float, JsonKey("demand_s")]
-    idle_cpu_cores: Annotated[float, JsonKey("rest_cpu_share")]
+    marginal_cpu_s_per_order: float
+    idle_cpu_cores: float
 
 
 @dataclass(frozen=True, slots=True)
 class TargetResourceDemand:
     """The resource use of all components of a target, over `order_count` orders."""
 
-    duration_s: Annotated[float, JsonKey("seconds")]
-    order_count: Annotated[int, JsonKey("orders")]
+    duration_s: float
+    order_count: int
     components: tuple[ComponentResourceDemand, ...]
 
     @property
@@ -250,11 +241,11 @@ class OrderCost:
     `cost_by_daily_order_count` gives the cost per order on machines rented by the hour.
     """
 
-    hourly_machine_cost: Annotated[float, JsonKey("machines_per_hour")]
-    resource_usage_cost: Annotated[float, JsonKey("used")]
-    unmeasured_resources: Annotated[tuple[str, ...], JsonKey("without")]
-    cost_at_measured_rate: Annotated[float, JsonKey("at_measured_rate")]
-    cost_by_daily_order_count: Annotated[dict[int, float], JsonKey("by_day")]
+    hourly_machine_cost: float
+    resource_usage_cost: float
+    unmeasured_resources: tuple[str, ...]
+    cost_at_measured_rate: float
+    cost_by_daily_order_count: dict[int, float]
 
 
 def compute_order_cost(demand: TargetResourceDemand, prices: Prices) -> OrderCost:
@@ -283,7 +274,6 @@ def compute_order_cost(demand: TargetResourceDemand, prices: Prices) -> OrderCos
 
 
 COST_FILE = "cost.json"
-SCHEMA_VERSION = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -291,16 +281,12 @@ class CostResult:
     """One target's cost measurement, or the reason why it failed."""
 
     target: str
-    failure_reason: Annotated[str | None, JsonKey("missing")] = None
+    failure_reason: str | None = None
     durability: str = ""
-    resource_demand: Annotated[TargetResourceDemand | None, JsonKey("demand")] = None
-    read_errors_by_counter: Annotated[dict[str, str], JsonKey("not_measured")] = field(
-        default_factory=dict
-    )
-    success_counts_by_operation: Annotated[dict[str, int], JsonKey("mix")] = field(
-        default_factory=dict
-    )
-    unsuccessful_operation_count: Annotated[int, JsonKey("unserved")] = 0
+    resource_demand: TargetResourceDemand | None = None
+    read_errors_by_counter: dict[str, str] = field(default_factory=dict)
+    success_counts_by_operation: dict[str, int] = field(default_factory=dict)
+    unsuccessful_operation_count: int = 0
     workload: WorkloadProfile | None = None
     """The user's workload, or None for the shop."""
 
@@ -308,20 +294,18 @@ class CostResult:
 @dataclass(frozen=True, slots=True)
 class _CostFile:
     targets: list[CostResult]
-    price_list_toml: Annotated[str, JsonKey("prices")]
+    price_list_toml: str
 
 
 def save_costs(path: Path, results: Sequence[CostResult], price_list: str) -> None:
     """Write the results of a run, with the price list that was used."""
-    targets = [to_json_data(result) for result in results]
-    write_json(
-        path, {"schema": SCHEMA_VERSION, "prices": price_list, "targets": targets}
-    )
+    write_json(path, COSTS.header | to_json_data(_CostFile([*results], price_list)))
 
 
 def load_costs(path: Path) -> tuple[list[CostResult], str]:
     """Read the results and the price list from a file, or raise BenchError."""
-    cost_file: _CostFile = read_typed_json(path, _CostFile, "holds no costs")
+    problem = f"{path} is not {COSTS.description}"
+    cost_file = convert_json_or_raise(COSTS.read(path), _CostFile, problem)
     return cost_file.targets, cost_file.price_list_toml
 
 
@@ -335,9 +319,7 @@ def load_run_costs(run_folder: Path) -> tuple[list[CostResult], Prices | None]:
 
 
 def cost_as_json(result: CostResult, prices: Prices) -> dict[str, Any]:
-    """Return a target's demand and prices as JSON data. The keys of the former
-    projection are kept for the programs that read them, but have no values.
-    """
+    """Return what `bench cost --json` prints about one target."""
     if result.resource_demand is None:
         return {"target": result.target, "missing": result.failure_reason}
     price = compute_order_cost(result.resource_demand, prices)
@@ -345,14 +327,29 @@ def cost_as_json(result: CostResult, prices: Prices) -> dict[str, Any]:
         "target": result.target,
         "orders_per_s": result.resource_demand.orders_per_s,
         "components": [
-            as_json_dict(component) for component in result.resource_demand.components
+            _component_as_json(component)
+            for component in result.resource_demand.components
         ],
         "not_measured": result.read_errors_by_counter,
-        "projection": {
-            "cores": prices.cores,
-            "orders_per_s_max_apart": None,
-            "full_first": None,
-            "orders_per_s_max_together": None,
+        "price": {
+            "currency": prices.currency,
+            "machines_per_hour": price.hourly_machine_cost,
+            "used": price.resource_usage_cost,
+            "without": price.unmeasured_resources,
+            "at_measured_rate": price.cost_at_measured_rate,
+            "by_day": price.cost_by_daily_order_count,
         },
-        "price": {"currency": prices.currency, **as_json_dict(price)},
+    }
+
+
+def _component_as_json(component: ComponentResourceDemand) -> dict[str, Any]:
+    return {
+        "name": component.name,
+        "role": component.role,
+        "cpu_s_per_order": component.cpu_s_per_order,
+        "written_bytes_per_order": component.written_bytes_per_order,
+        "sent_bytes_per_order": component.sent_bytes_per_order,
+        "fsyncs_per_order": component.fsyncs_per_order,
+        "demand_s": component.marginal_cpu_s_per_order,
+        "rest_cpu_share": component.idle_cpu_cores,
     }

@@ -5,11 +5,10 @@ is attributed to the workload's counted operations, which the fields call orders
 """
 
 from dataclasses import dataclass
-from typing import Annotated, Any
+from typing import Any
 
 from chandlery.bench.analysis.costs.demand import usage_between
 from chandlery.bench.results.history import RawTrial
-from chandlery.bench.results.json_keys import JsonKey
 from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.shop import SHOP_WORKLOAD
 
@@ -37,11 +36,11 @@ class BaselineResourceUsage:
     totals per order.
     """
 
-    duration_s: Annotated[float, JsonKey("seconds")]
-    order_count: Annotated[int, JsonKey("orders")]
+    duration_s: float
+    order_count: int
     components: tuple[ComponentResourceUsage, ...]
-    excludes_external_database: Annotated[bool, JsonKey("is_partial")] = False
-    block_count: Annotated[int, JsonKey("blocks")] = 0
+    excludes_external_database: bool = False
+    block_count: int = 0
     """Number of blocks that a chain finalized in that phase."""
 
     @property

@@ -8,7 +8,6 @@ import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Annotated
 
 from chandlery.bench.analysis.failures.downtime import (
     OUTAGE_S_MIN,
@@ -31,8 +30,7 @@ from chandlery.bench.results.descriptor import (
     ROLE_FOR_WHOLE_SITE,
     STANDBY,
 )
-from chandlery.bench.results.json_keys import JsonKey
-from chandlery.bench.results.records import DetectionTimeout
+from chandlery.bench.results.records import DetectionTimeout, parse_detection_timeouts
 from chandlery.bench.workload.wording import WorkloadWording
 
 DETECTION_TIMEOUT_NAMES_BY_ROLE = {
@@ -62,15 +60,13 @@ class Outage:
     trial: TrialResult
     fault: FaultTimeline
     impact: CustomerImpact
-    observation_duration_s: Annotated[float, JsonKey("observed_s")]
+    observation_duration_s: float
     time_outside_slo_s: float | None
     """None if the target still missed the SLO after `observation_duration_s`."""
     start_after_fault_s: float
     """Seconds from the injection to the first period outside the SLO."""
     has_recovered: bool = True
-    """Whether every operation worked at the end of the observation, however slowly.
-    Results that earlier releases published know this only of orders.
-    """
+    """Whether every operation worked at the end of the observation, however slowly."""
 
     @property
     def target_name(self) -> str:
@@ -166,23 +162,16 @@ class Outage:
         return self.impact.last_disruption_s if self.impact.buyer_count else None
 
     @property
-    def has_only_longest_stall(self) -> bool:
-        """Whether an earlier release published this result. It kept no samples from
-        which to compute downtime, so the longest stall takes its place.
-        """
-        return self.impact.downtime_periods_s is None
-
-    @property
     def downtime_s(self) -> float | None:
         """The downtime, which is infinite if the target did not recover. It is None if
-        no buyer arrived, or if no stall was stored.
+        no buyer arrived, or if it was not measured.
         """
         if not self.has_recovered:
             return math.inf
         if not (self.impact.buyer_count or self.downtime_periods_s):
             return None
-        if self.has_only_longest_stall:
-            return self.longest_stall_s
+        if self.impact.downtime_periods_s is None:
+            return None
         return total_s(self.downtime_periods_s)
 
     @property
@@ -225,11 +214,9 @@ class Outage:
 
     @property
     def periods_outside_slo_s(self) -> Sequence[TimeInterval]:
-        """The periods outside the SLO, in seconds since the injection. Results of
-        earlier releases kept only the longest one.
-        """
+        """The periods outside the SLO, in seconds since the injection."""
         at_s = self.impact.fault_injected_at_s
-        periods = [(a - at_s, b - at_s) for a, b in _outage_periods(self.impact)]
+        periods = [(a - at_s, b - at_s) for a, b in self.impact.periods_outside_slo_s]
         if self.time_outside_slo_s is None:
             earlier = [
                 period for period in periods if period[1] <= self.start_after_fault_s
@@ -278,7 +265,7 @@ class Outage:
     def detection_timeout(self) -> DetectionTimeout | None:
         """The timeout that detects this failure, if it is known."""
         software = self.target.descriptor.software if self.target.descriptor else {}
-        timeouts = self.trial.typed_metadata.detection_timeouts(
+        timeouts = self.trial.typed_metadata.timeouts or parse_detection_timeouts(
             software.get(DETECTION_TIMEOUTS_KEY, "")
         )
         names = DETECTION_TIMEOUT_NAMES_BY_ROLE.get(self.fault.role, ())
@@ -292,18 +279,6 @@ class Outage:
         return None if (timeout := self.detection_timeout) is None else timeout.text
 
 
-def _outage_periods(impact: CustomerImpact) -> Sequence[TimeInterval]:
-    if impact.periods_outside_slo_s is not None:
-        return impact.periods_outside_slo_s
-    return [
-        impact.longest_disruption_period_s
-        or (
-            impact.fault_injected_at_s,
-            impact.last_affected_at_s or impact.fault_injected_at_s,
-        )
-    ]
-
-
 def outages_in_trial(target: TargetResult, trial: TrialResult) -> list[Outage]:
     """Return the outage of each fault that was injected in a trial."""
     injected = [(fault, fault.impact) for fault in trial.faults if fault.impact]
@@ -315,7 +290,7 @@ def outages_in_trial(target: TargetResult, trial: TrialResult) -> list[Outage]:
             if other.fault_injected_at_s > impact.fault_injected_at_s
         ]
         end_s = min(later_faults_s, default=trial.load_duration_s)
-        periods = _outage_periods(impact)
+        periods = impact.periods_outside_slo_s
         from_s, to_s = merge_outage_periods(impact.fault_injected_at_s, periods)[-1]
         # Ignore a short disruption at the very end of the observation period. Such a
         # disruption does not show that the target failed to recover.
@@ -377,7 +352,7 @@ def _trial_downtime_s(target: TargetResult, trial: TrialResult) -> float | None:
     if outages and not outages[-1].has_recovered:
         return math.inf
     if len(outages) < len(trial.faults) or any(
-        outage.has_only_longest_stall or outage.downtime_s is None for outage in outages
+        outage.downtime_s is None for outage in outages
     ):
         return None
     # Faults that begin together have the same periods.

@@ -23,7 +23,7 @@ from dataclasses import dataclass
 from heapq import nlargest
 from itertools import pairwise
 from statistics import median
-from typing import Annotated, Any
+from typing import Any
 
 from chandlery.bench.analysis.comparing.statistics import (
     RecoveryTimes,
@@ -69,7 +69,6 @@ from chandlery.bench.analysis.terms import (
     any_counts_toward_throughput,
 )
 from chandlery.bench.results.history import RawTrial
-from chandlery.bench.results.json_keys import JsonKey
 from chandlery.bench.results.samples import NS_PER_MS, NS_PER_S, OperationRecord
 from chandlery.bench.workload.fault_kinds import KIND_BY_NAME
 from chandlery.bench.workload.scenario import Scenario, ServiceLevelObjective
@@ -89,41 +88,30 @@ class CustomerImpact:
     when the last buyer who failed or missed the SLO was done. The module `outage`
     defines `time_outside_slo_s`. Latencies run from an order's scheduled start to its
     acknowledgement, or to the moment when the buyer gave up. An optional field is None
-    if there is no buyer to compute it from.
+    if it was not measured, or if there is no buyer to compute it from.
     """
 
-    fault_injected_at_s: Annotated[float, JsonKey("at_s")]
-    buyer_count: Annotated[int, JsonKey("buyers")]
-    failed_or_late_buyer_count: Annotated[int, JsonKey("blocked")]
-    unserved_buyer_count: Annotated[int, JsonKey("left")]
-    time_outside_slo_s: Annotated[float, JsonKey("blocked_s")]
-    last_affected_at_s: Annotated[float | None, JsonKey("blocked_to_s")]
-    median_order_latency_ms: Annotated[float | None, JsonKey("median_wait_ms")]
-    max_order_latency_ms: Annotated[float | None, JsonKey("longest_wait_ms")]
-    median_time_to_give_up_ms: Annotated[
-        float | None, JsonKey("patience_of_who_left_ms")
-    ]
-    longest_disruption_period_s: Annotated[
-        tuple[float, float] | None, JsonKey("disruption_s")
-    ] = None
-    """Start and end of the longest disruption; None in results of earlier releases."""
-    periods_outside_slo_s: Annotated[
-        tuple[TimeInterval, ...] | None, JsonKey("periods_s")
-    ] = None
-    """None in results of earlier releases."""
+    fault_injected_at_s: float
+    buyer_count: int
+    failed_or_late_buyer_count: int
+    unserved_buyer_count: int
+    time_outside_slo_s: float
+    last_affected_at_s: float | None
+    median_order_latency_ms: float | None
+    max_order_latency_ms: float | None
+    median_time_to_give_up_ms: float | None
+    longest_disruption_period_s: tuple[float, float] | None = None
+    """Start and end of the longest disruption."""
+    periods_outside_slo_s: tuple[TimeInterval, ...] = ()
     longest_stall_s: float | None = None
-    """The longest time in which buyers waited and no order was completed; None in
-    results of earlier releases.
-    """
+    """The longest time in which buyers waited and no order was completed."""
     downtime_periods_s: tuple[TimeInterval, ...] | None = None
-    """The periods that the module `downtime` defines; None in results of earlier
-    releases.
-    """
+    """The periods that the module `downtime` defines."""
     stall_threshold_s: float | None = None
     """The length up to which a stall was not counted as downtime."""
     last_disruption_s: float | None = None
     """Seconds from the fault until the last outage had ended and the operations had
-    stopped failing, but at least the downtime; None in results of earlier releases.
+    stopped failing, but at least the downtime.
     """
     failing_operations: tuple[str, ...] = ()
     """The operations that worked before the first fault, but not at the end."""
@@ -371,23 +359,23 @@ class FaultTimeline:
     kind: str
     component: str
     role: str
-    injected_at_s: Annotated[float | None, JsonKey("asked_s")]
-    component_down_at_s: Annotated[float | None, JsonKey("dead_s")]
-    running_again_at_s: Annotated[float | None, JsonKey("running_s")]
-    not_injected_reason: Annotated[str | None, JsonKey("not_run")]
-    recovery_times: Annotated[RecoveryTimes | None, JsonKey("recovery")]
-    failed_request_count: Annotated[int, JsonKey("requests_failed")]
-    unsuccessful_operation_count: Annotated[int, JsonKey("operations_unserved")]
-    last_request_failure_at_s: Annotated[float | None, JsonKey("last_failure_s")]
-    worst_1s_success_rate: Annotated[float | None, JsonKey("worst_second_share")]
-    worst_10s_success_rate: Annotated[float | None, JsonKey("worst_10_s_share")]
-    worst_60s_success_rate: Annotated[float | None, JsonKey("worst_60_s_share")]
-    session_count: Annotated[int, JsonKey("shoppers")]
-    successful_session_count: Annotated[int, JsonKey("shoppers_served")]
-    max_order_latency_ms: Annotated[float | None, JsonKey("slowest_order_ms")]
+    injected_at_s: float | None
+    component_down_at_s: float | None
+    running_again_at_s: float | None
+    not_injected_reason: str | None
+    recovery_times: RecoveryTimes | None
+    failed_request_count: int
+    unsuccessful_operation_count: int
+    last_request_failure_at_s: float | None
+    worst_1s_success_rate: float | None
+    worst_10s_success_rate: float | None
+    worst_60s_success_rate: float | None
+    session_count: int
+    successful_session_count: int
+    max_order_latency_ms: float | None
     impact: CustomerImpact | None = None
     """The fault's effect on buyers, or None if it was not injected."""
-    accepts_orders_at_end: Annotated[bool | None, JsonKey("sells_again")] = None
+    accepts_orders_at_end: bool | None = None
     """Whether any of the last order requests succeeded.
 
     Other operations are ignored, because reads can succeed while writing is still
@@ -406,7 +394,7 @@ class FaultTimeline:
     """
     offered_orders_by_second: tuple[tuple[int, int], ...] = ()
     """The buyers who wanted to order in each second of the load, including those who
-    failed at an earlier step. It is empty in results of earlier releases.
+    failed at an earlier step.
     """
     disaster: DisasterOutcome | None = None
     """The further outcomes of a disaster that took effect."""

@@ -22,7 +22,7 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from pathlib import Path
 from statistics import median
-from typing import Annotated, Any
+from typing import Any
 
 from chandlery.bench.analysis.comparing.statistics import (
     RECOVERED_P99_RATIO_MAX,
@@ -46,13 +46,17 @@ from chandlery.bench.analysis.failures.recovery import (
     failure_shares,
     measure_recovery,
 )
-from chandlery.bench.results.folder import read_typed_json, to_json_data, write_json
-from chandlery.bench.results.json_keys import JsonKey, as_json_dict
+from chandlery.bench.results.folder import (
+    convert_json_or_raise,
+    to_json_data,
+    write_json,
+)
 from chandlery.bench.results.samples import (
     BROWSER_ACTION_KINDS,
     BrowserAction,
     OperationRecord,
 )
+from chandlery.bench.results.upgrade import SPOF
 from chandlery.bench.workload.profile import WorkloadProfile
 
 NOTICEABLE_DELAY_MS = 250.0
@@ -80,24 +84,34 @@ class OperationVerdict:
     SLO.
     """
 
-    impact: Annotated[OperationImpact, JsonKey("word")]
-    request_count: Annotated[int, JsonKey("asked")]
-    success_count: Annotated[int, JsonKey("ok")]
+    impact: OperationImpact
+    request_count: int
+    success_count: int
     p99_ms: float | None
     outage_s: float
     last_affected_s: float | None = None
     longest_stall_s: float | None = None
-    """None in results of earlier releases, whose `outage_s` is the longest stall."""
     downtime_s: float | None = None
-    failed_count: Annotated[int | None, JsonKey("failed")] = None
-    slow_count: Annotated[int | None, JsonKey("slow")] = None
+    failed_count: int | None = None
+    slow_count: int | None = None
     """The counts are of operations, with their retries. A slow one succeeded, but took
-    over SLO_MS. These three figures are None in results of earlier releases.
+    over SLO_MS. These three figures are None if they were not measured.
     """
 
     def as_json(self) -> dict[str, Any]:
         """Return the verdict as JSON data."""
-        return {**as_json_dict(self), "word": self.impact.value}
+        return {
+            "word": self.impact.value,
+            "asked": self.request_count,
+            "ok": self.success_count,
+            "p99_ms": self.p99_ms,
+            "outage_s": self.outage_s,
+            "last_affected_s": self.last_affected_s,
+            "longest_stall_s": self.longest_stall_s,
+            "downtime_s": self.downtime_s,
+            "failed": self.failed_count,
+            "slow": self.slow_count,
+        }
 
 
 @dataclass(frozen=True, slots=True)
@@ -263,9 +277,9 @@ class BrowserImpact:
     `failed_page_load_count` counts the actions during which the page failed to load.
     """
 
-    max_extra_delay_s_by_action: Annotated[dict[str, float], JsonKey("without_s")]
-    failed_page_load_count: Annotated[int, JsonKey("pages_lost")] = 0
-    orders_duplicated: Annotated[int, JsonKey("orders_doubled")] = 0
+    max_extra_delay_s_by_action: dict[str, float]
+    failed_page_load_count: int = 0
+    orders_duplicated: int = 0
     orders_lost: int = 0
 
 
@@ -333,7 +347,6 @@ def count_duplicated_and_lost_orders(
 
 
 SPOF_FILE = "spof.json"
-SCHEMA_VERSION = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -347,24 +360,22 @@ class FaultResult:
 
     component: str
     role: str
-    replication_role: Annotated[str, JsonKey("office")]
-    fault_kind: Annotated[str, JsonKey("fault")]
-    component_selector: Annotated[str, JsonKey("asked")] = ""
-    injection_method: Annotated[str, JsonKey("method")] = ""
-    not_injected_reason: Annotated[str | None, JsonKey("not_run")] = None
-    stage_folder_name: Annotated[str, JsonKey("stage")] = ""
-    began_at_s: Annotated[float, JsonKey("begun_s")] = 0.0
-    ended_at_s: Annotated[float, JsonKey("ended_s")] = 0.0
-    observed_until_s: Annotated[float, JsonKey("watched_to_s")] = 0.0
-    recovery_time_s: Annotated[float | None, JsonKey("well_again_s")] = None
+    replication_role: str
+    fault_kind: str
+    component_selector: str = ""
+    injection_method: str = ""
+    not_injected_reason: str | None = None
+    stage_folder_name: str = ""
+    began_at_s: float = 0.0
+    ended_at_s: float = 0.0
+    observed_until_s: float = 0.0
+    recovery_time_s: float | None = None
     """Seconds from the end of the fault to recovery, or None if none was observed."""
-    verdicts_by_operation: Annotated[
-        dict[str, OperationVerdict], JsonKey("operations")
-    ] = field(default_factory=dict)
-    lost_orders: Annotated[tuple[str, ...], JsonKey("lost")] = ()
-    duplicated_orders: Annotated[tuple[str, ...], JsonKey("duplicated")] = ()
+    verdicts_by_operation: dict[str, OperationVerdict] = field(default_factory=dict)
+    lost_orders: tuple[str, ...] = ()
+    duplicated_orders: tuple[str, ...] = ()
     # The effect on browser users; measured only with `--shopper browser`.
-    browser_impact: Annotated[BrowserImpact | None, JsonKey("seen")] = None
+    browser_impact: BrowserImpact | None = None
     counted_verdict: OperationVerdict | None = None
     """The verdict on all counted operations together, if there are several."""
     lost_operations: tuple[str, ...] = ()
@@ -400,14 +411,10 @@ class SpofMatrix:
     target: str
     durability: str
     operations: tuple[str, ...]
-    fault_results: Annotated[tuple[FaultResult, ...], JsonKey("cells")]
-    failure_reason: Annotated[str | None, JsonKey("missing")] = None
-    baseline_p99_ms_by_operation: Annotated[
-        dict[str, float | None], JsonKey("usual_p99_ms")
-    ] = field(default_factory=dict)
-    baseline_s_by_browser_action: Annotated[
-        dict[str, float], JsonKey("page_usual_s")
-    ] = field(default_factory=dict)
+    fault_results: tuple[FaultResult, ...]
+    failure_reason: str | None = None
+    baseline_p99_ms_by_operation: dict[str, float | None] = field(default_factory=dict)
+    baseline_s_by_browser_action: dict[str, float] = field(default_factory=dict)
     """The usual duration of each browser action without faults."""
     workload: WorkloadProfile | None = None
     """The user's workload, or None for the shop."""
@@ -425,42 +432,66 @@ class SpofMatrix:
         return list(dict.fromkeys(names))
 
 
-@dataclass(frozen=True, slots=True)
-class _SpofFile:
-    targets: list[SpofMatrix]
-
-
 def save_spof_matrices(path: Path, matrices: Sequence[SpofMatrix]) -> None:
     """Write the single-point-of-failure results of all targets to a JSON file."""
-    write_json(
-        path,
-        {"schema": SCHEMA_VERSION, "targets": [*map(spof_matrix_as_json, matrices)]},
-    )
+    write_json(path, {**SPOF.header, "targets": to_json_data(matrices)})
 
 
 def spof_matrix_as_json(matrix: SpofMatrix) -> dict[str, Any]:
-    """Return one target's fault results as JSON data, including the list of its single
-    points of failure.
-    """
-    data: dict[str, Any] = {
-        **to_json_data(matrix),
+    """Return what `bench spof --json` prints about one target."""
+    data = {
+        "target": matrix.target,
+        "durability": matrix.durability,
+        "operations": matrix.operations,
+        "cells": [*map(_fault_result_as_json, matrix.fault_results)],
+        "missing": matrix.failure_reason,
+        "usual_p99_ms": matrix.baseline_p99_ms_by_operation,
+        "workload": to_json_data(matrix.workload),
+        "sessions_per_s": matrix.sessions_per_s,
         "single_points": matrix.single_points_of_failure,
     }
-    if not matrix.baseline_s_by_browser_action:
-        del data["page_usual_s"]
-    for result, entry in zip(matrix.fault_results, data["cells"], strict=True):
-        entry["worst"] = result.worst_impact.value
-        if result.browser_impact is None:
-            del entry["seen"]
+    if matrix.baseline_s_by_browser_action:
+        data["page_usual_s"] = matrix.baseline_s_by_browser_action
+    return data
+
+
+def _fault_result_as_json(result: FaultResult) -> dict[str, Any]:
+    verdicts = result.verdicts_by_operation
+    data: dict[str, Any] = {
+        "component": result.component,
+        "role": result.role,
+        "office": result.replication_role,
+        "fault": result.fault_kind,
+        "asked": result.component_selector,
+        "method": result.injection_method,
+        "not_run": result.not_injected_reason,
+        "stage": result.stage_folder_name,
+        "begun_s": result.began_at_s,
+        "ended_s": result.ended_at_s,
+        "watched_to_s": result.observed_until_s,
+        "well_again_s": result.recovery_time_s,
+        "operations": {name: one.as_json() for name, one in verdicts.items()},
+        "lost": result.lost_orders,
+        "duplicated": result.duplicated_orders,
+        "counted_verdict": result.counted_verdict and result.counted_verdict.as_json(),
+        "lost_operations": result.lost_operations,
+        "not_audited_reason": result.not_audited_reason,
+        "worst": result.worst_impact.value,
+    }
+    if (impact := result.browser_impact) is not None:
+        data["seen"] = {
+            "without_s": impact.max_extra_delay_s_by_action,
+            "pages_lost": impact.failed_page_load_count,
+            "orders_doubled": impact.orders_duplicated,
+            "orders_lost": impact.orders_lost,
+        }
     return data
 
 
 def load_spof_matrices(path: Path) -> list[SpofMatrix]:
-    """Read the results that `save_spof_matrices` wrote. Raises BenchError if the file
-    is invalid.
-    """
-    spof_file: _SpofFile = read_typed_json(path, _SpofFile, "is not a matrix")
-    return spof_file.targets
+    """Read the results that `save_spof_matrices` wrote. Raises BenchError."""
+    stored = SPOF.read(path).get("targets")
+    return convert_json_or_raise(stored, list[SpofMatrix], f"{path} is not a matrix")
 
 
 def load_run_matrices(folder: Path) -> list[SpofMatrix]:

@@ -36,7 +36,7 @@ class Recommendation:
 
 def analyse_recommendation(result: RunResult, run: RunSetup) -> Recommendation:
     """Decide what a run recommends."""
-    targets = [] if result.has_only_medians else result.measured_targets
+    targets = result.measured_targets
     eligible = (t.name for t in targets if disqualification_of(result, t) is None)
     return Recommendation(
         run=run,

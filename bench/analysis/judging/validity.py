@@ -27,7 +27,7 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import accumulate
-from typing import Annotated, Any
+from typing import Any
 
 from chandlery.bench.analysis.comparing.statistics import (
     nearest_rank_quantile_ms,
@@ -41,7 +41,6 @@ from chandlery.bench.analysis.latency.objective import (
 )
 from chandlery.bench.results.folder import HEAL_FAILED_EVENT, INJECT_FAILED_EVENT
 from chandlery.bench.results.history import RawTrial, filter_records
-from chandlery.bench.results.json_keys import JsonKey
 from chandlery.bench.results.samples import (
     NS_PER_S,
     WORKLOAD_ERROR_PREFIX,
@@ -68,10 +67,10 @@ class ValidityCheck:
     """One validity check of a trial: a measured value and its allowed maximum."""
 
     name: str
-    measured_value: Annotated[float, JsonKey("found")]
-    max_allowed_value: Annotated[float, JsonKey("allowed")]
+    measured_value: float
+    max_allowed_value: float
     unit: str
-    custom_description: Annotated[str, JsonKey("words")] = ""
+    custom_description: str = ""
     """A description that replaces the generated `result_sentence`, if set."""
 
     @property
@@ -228,7 +227,7 @@ def trial_disturbance_checks(raw: RawTrial) -> list[ValidityCheck]:
         checks.append(
             ValidityCheck("failed commands", len(errors), 0, "times", "; ".join(errors))
         )
-    if (silence_s := raw.typed_metadata.host_unresponsive_s) is not None:
+    if (silence_s := raw.typed_metadata.host_silence_s) is not None:
         checks.append(
             ValidityCheck(
                 "silence of a host", silence_s, UNRESPONSIVE_HOST_LIMIT_S, "s"
@@ -238,7 +237,7 @@ def trial_disturbance_checks(raw: RawTrial) -> list[ValidityCheck]:
         checks.append(
             ValidityCheck("parts touched by hand", raw.manual_action_count, 0, "times")
         )
-    if (end_s := raw.typed_metadata.interrupted_at_s) is not None:
+    if (end_s := raw.typed_metadata.interrupted_s) is not None:
         description = (
             f"interrupted after {end_s:.0f} s of load: the trial is incomplete"
         )
@@ -345,18 +344,16 @@ class MachineLoad:
     `failed_load_generator_checks` is based on the default limits.
     """
 
-    total_cores: Annotated[float | None, JsonKey("cores")]
-    cores_used_by_target: Annotated[float | None, JsonKey("target_cores")]
-    cores_used_by_other_programs: Annotated[float | None, JsonKey("other_cores")]
-    failed_load_generator_checks: Annotated[tuple[ValidityCheck, ...], JsonKey("late")]
-    cores_used_by_load_generator: Annotated[
-        float | None, JsonKey("generator_cores")
-    ] = None
-    load_generator_saturated_s: Annotated[int, JsonKey("full_after_fault_s")] = 0
+    total_cores: float | None
+    cores_used_by_target: float | None
+    cores_used_by_other_programs: float | None
+    failed_load_generator_checks: tuple[ValidityCheck, ...]
+    cores_used_by_load_generator: float | None = None
+    load_generator_saturated_s: int = 0
     """Number of seconds, after the first fault, in which a load generator exceeded its
     CPU limit.
     """
-    max_competing_cpu_fraction: Annotated[float, JsonKey("busiest_host_share")] = 0.0
+    max_competing_cpu_fraction: float = 0.0
     """The largest fraction of a cluster host's cores used by other programs."""
 
     @property

@@ -170,9 +170,7 @@ def _measurement_findings(result: RunResult, target: TargetResult) -> Iterator[F
         yield Finding(Criterion.MEASURED, target, is_measured)
     else:  # Measuring again would not help.
         yield Finding(Criterion.SEVERAL_SERVERS, target, False)
-    # Earlier releases left no sign of an interruption but the unfinished trial.
-    has_whole_trials = all(trial.interrupted_at_s is None for trial in target.trials)
-    if not result.manifest.get("is_finished", has_whole_trials):
+    if not result.typed_manifest.is_finished:
         yield Finding(Criterion.FINISHED, target, None)
     # The trial that is missing from the medians may have been the worst.
     for trial in target.unrepeated_invalid_trials:

@@ -310,7 +310,7 @@ def _at_first_sweep_rate(
     """
     sweep = result.scenario.knee
     p99 = result.metrics["order_latency_ms_p99"]
-    if sweep is None or run.allowance.limit_method:
+    if sweep is None or run.allowance.method:
         return {}
     latencies = {}
     for target in result.targets:

@@ -24,12 +24,11 @@ import os
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Annotated, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from chandlery.bench.analysis.comparing.statistics import nearest_rank_quantile_ms
 from chandlery.bench.analysis.latency.pauses import GeneratorPauses
 from chandlery.bench.analysis.terms import workload_wording
-from chandlery.bench.results.json_keys import JsonKey
 from chandlery.bench.results.samples import (
     NS_PER_MS,
     NS_PER_S,
@@ -79,9 +78,9 @@ class FailureCount:
 
     operation: str
     reason: str
-    count_before_fault: Annotated[int, JsonKey("quiet")]
-    count_after_fault: Annotated[int, JsonKey("broken")]
-    is_caused_by_load_generator: Annotated[bool, JsonKey("is_own")] = False
+    count_before_fault: int
+    count_after_fault: int
+    is_caused_by_load_generator: bool = False
 
 
 def count_failures(
@@ -214,8 +213,8 @@ class SuccessAndLatencyStats:
     """
 
     count: int
-    success_count: Annotated[int, JsonKey("ok")]
-    latency_at_slo_quantile_ms: Annotated[float | None, JsonKey("quantile_ms")]
+    success_count: int
+    latency_at_slo_quantile_ms: float | None
 
     @property
     def success_fraction(self) -> float:
@@ -229,10 +228,10 @@ class SloVerdict:
     `reasons_not_met` describes what was missed, or why there is no verdict.
     """
 
-    is_met: Annotated[bool | None, JsonKey("held")]
-    order_stats: Annotated[SuccessAndLatencyStats, JsonKey("orders")]
-    session_stats: Annotated[SuccessAndLatencyStats, JsonKey("visits")]
-    reasons_not_met: Annotated[tuple[str, ...], JsonKey("misses")] = ()
+    is_met: bool | None
+    order_stats: SuccessAndLatencyStats
+    session_stats: SuccessAndLatencyStats
+    reasons_not_met: tuple[str, ...] = ()
 
 
 def judged_load_names(scenario: Scenario) -> list[str]:

@@ -43,7 +43,7 @@ def analyse_regions(result: RunResult, run: RunSetup) -> Regions:
         run,
         {t.name: [_region_latency(t, load, site) for site in sites] for t in targets},
         all(
-            trial.typed_metadata.delay_emulation_method == LINKS_DELAYED_PER_PACKET
+            trial.typed_metadata.links == LINKS_DELAYED_PER_PACKET
             for target in targets
             for trial in target.trials
         ),

@@ -2,12 +2,10 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Annotated
 
 from chandlery.bench.analysis.comparing.statistics import (
     LatencyHistogram,
 )
-from chandlery.bench.results.json_keys import JsonKey
 from chandlery.bench.results.samples import OperationRecord
 from chandlery.bench.workload.scenario import (
     Scenario,
@@ -25,12 +23,12 @@ class SiteResult:
     """
 
     name: str
-    order_count: Annotated[int, JsonKey("orders")]
-    read_p50_ms: Annotated[float | None, JsonKey("look_ms")]
-    order_p50_ms: Annotated[float | None, JsonKey("order_ms")]
+    order_count: int
+    read_p50_ms: float | None
+    order_p50_ms: float | None
     order_p95_ms: float | None
-    sessions_after_fault: Annotated[int, JsonKey("after_fault")]
-    sessions_served_after_fault: Annotated[int, JsonKey("served_after")]
+    sessions_after_fault: int
+    sessions_served_after_fault: int
     page_p50_ms: float | None = None
 
 

@@ -4,7 +4,7 @@
     for target in throughput.targets.values():
         print(target.name, target.peak and target.peak.orders_per_s)
 
-Early releases counted no peak. The highest rate that they sustained takes its place.
+If no peak was counted, the highest sustained rate takes its place.
 """
 
 import math
@@ -175,7 +175,7 @@ def analyse_throughput(result: RunResult, run: RunSetup) -> Throughput:
         machine_drift=max(speeds) / min(speeds) - 1 if len(speeds) > 1 else None,
         steps_by_mix={mix: scaling_steps(result, mix) for mix in scenario.mix_names},
         steps=steps,
-        growths=backend_growths(steps, run.allowance.cores_per_server),
+        growths=backend_growths(steps, run.allowance.cores),
         projections=[*project_architectures(result)],
         projection_checks=[*check_projection_accuracy(result)],
         projection_errors=largest_projection_errors(result),
@@ -323,14 +323,14 @@ def cpu_limited_servers(target: TargetResult) -> Sequence[ServerLoad]:
     loads = [counted.server_loads for counted in target.peak_rounds]
     loads += [probe.server_loads for probe in target.probes]
     servers = next(filter(None, loads), ())
-    return [server for server in servers if server.allowed_cores]
+    return [server for server in servers if server.allowance]
 
 
 def _peak_cpu_ms_per_order(target: TargetResult) -> float | None:
     peak = target.peak()
     if peak is None or not peak.server_loads or target.unmetered_components_text:
         return None
-    cores = [sum(s.used_cores for s in counted.server_loads) for counted in peak.rounds]
+    cores = [sum(s.cores for s in counted.server_loads) for counted in peak.rounds]
     return 1000 * median(cores) / peak.orders_per_s
 
 
@@ -354,7 +354,5 @@ def _cpu_points_from_sweep(target: TargetResult) -> Iterator[CpuPoint]:
         probe for probe in target.probes if probe.sustained and probe.server_loads
     ]
     for _, probes in sorted(probes_by_rate(sustained).items()):
-        cores = (
-            sum(server.used_cores for server in probe.server_loads) for probe in probes
-        )
+        cores = (sum(server.cores for server in probe.server_loads) for probe in probes)
         yield median(probe.orders_per_s for probe in probes), median(cores)

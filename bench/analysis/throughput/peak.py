@@ -145,7 +145,7 @@ class Peak:
 
     def cpu_s_per_session(self, server: ServerLoad) -> float:
         """Return the CPU demand of one of `server_loads`."""
-        return server.used_cores / self.median_round.sessions_per_s
+        return server.cores / self.median_round.sessions_per_s
 
     @property
     def lower_bound_reason(self) -> str:

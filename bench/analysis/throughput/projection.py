@@ -26,7 +26,6 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from statistics import mean
-from typing import Annotated
 
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.throughput.peak import Peak
@@ -36,7 +35,6 @@ from chandlery.bench.analysis.throughput.scaling import (
 )
 from chandlery.bench.analysis.throughput.sweep import SATURATED_CPU_FRACTION
 from chandlery.bench.results.folder import CPU_MS_PER_READ_KEY
-from chandlery.bench.results.json_keys import JsonKey
 from chandlery.bench.workload.scenario import Scenario
 from chandlery.bench.workload.shop import SHOP_WORKLOAD
 
@@ -140,9 +138,9 @@ def fit_capacity_model(
     if not _has_equal_servers(peak):
         return None
     bottleneck = peak.bottleneck
-    if bottleneck is None or not bottleneck.allowed_cores:
+    if bottleneck is None or not bottleneck.allowance:
         return None
-    if bottleneck.used_cores < SATURATED_CPU_FRACTION * bottleneck.allowed_cores:
+    if bottleneck.cores < SATURATED_CPU_FRACTION * bottleneck.allowance:
         return None
     counts = Counter(server.role for server in peak.server_loads)
     read_role = FOLLOWER_ROLE if FOLLOWER_ROLE in counts else VALIDATOR_ROLE
@@ -150,7 +148,7 @@ def fit_capacity_model(
     demands = {}
     busiest_cores = 0.0
     for role, count in counts.items():
-        used = [s.used_cores for s in peak.server_loads if s.role == role]
+        used = [s.cores for s in peak.server_loads if s.role == role]
         # Of the databases, only the primary matters, which is the busiest.
         cores = max(used) if role == "database" else mean(used)
         busiest_cores = max(busiest_cores, cores)
@@ -159,14 +157,14 @@ def fit_capacity_model(
         if role == read_role:
             shared_s = min(total_s, read_s)
         demands[role] = RoleCpuDemand((total_s - shared_s) / count, shared_s)
-    usable = busiest_cores / bottleneck.allowed_cores
+    usable = busiest_cores / bottleneck.allowance
     return CapacityModel(
-        target.name, dict(counts), bottleneck.allowed_cores, demands, usable, peak.mix
+        target.name, dict(counts), bottleneck.allowance, demands, usable, peak.mix
     )
 
 
 def _has_equal_servers(peak: Peak) -> bool:
-    return len({server.allowed_cores for server in peak.server_loads}) == 1
+    return len({server.allowance for server in peak.server_loads}) == 1
 
 
 def _expected_orders_per_s(result: RunResult, peak: Peak) -> float:
@@ -208,7 +206,7 @@ class ProjectionAccuracy:
     """A projection of a target from the model of another, and the target's peak."""
 
     target: str
-    fitted_on_target: Annotated[str, JsonKey("fitted_on")]
+    fitted_on: str
     projected_orders_per_s: float
     measured_orders_per_s: float
     mix: str = ""
@@ -260,7 +258,7 @@ def largest_projection_errors(result: RunResult) -> dict[str, float]:
 def confirmed_capacity_models(result: RunResult) -> list[CapacityModel]:
     """Return the models that were checked, and whose architecture no check refutes."""
     errors = largest_projection_errors(result)
-    checked = {(c.fitted_on_target, c.mix) for c in check_projection_accuracy(result)}
+    checked = {(c.fitted_on, c.mix) for c in check_projection_accuracy(result)}
     return [
         model
         for model in fit_capacity_models(result)
@@ -271,19 +269,19 @@ def confirmed_capacity_models(result: RunResult) -> list[CapacityModel]:
 
 @dataclass(frozen=True, slots=True)
 class CapacityProjection:
-    """What one architecture can carry on servers with `cores_per_server` cores.
+    """What one architecture can carry on servers with `cores` cores.
 
-    `server_count_by_daily_visits` maps each of PROJECTED_DAILY_VISITS to the number of
+    `servers` maps each of PROJECTED_DAILY_VISITS to the number of
     servers that its holiday peak needs, or to None if no number is enough. At
-    `max_visits_per_day`, the role `bottleneck_role` is saturated, and adding servers
+    `visits_per_day_max`, the role `bottleneck` is saturated, and adding servers
     gains nothing.
     """
 
     target: str
-    cores_per_server: Annotated[float, JsonKey("cores")]
-    server_count_by_daily_visits: Annotated[dict[int, int | None], JsonKey("servers")]
-    max_visits_per_day: Annotated[float, JsonKey("visits_per_day_max")]
-    bottleneck_role: Annotated[str, JsonKey("bottleneck")]
+    cores: float
+    servers: dict[int, int | None]
+    visits_per_day_max: float
+    bottleneck: str
     mix: str = ""
 
 

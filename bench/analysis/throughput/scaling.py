@@ -58,17 +58,17 @@ class ScalingStep:
     @property
     def cores(self) -> float:
         """The CPU allowance of the smallest server, or 0 if it is unknown."""
-        return min((s.allowed_cores or 0.0 for s in self.servers), default=0.0)
+        return min((s.allowance or 0.0 for s in self.servers), default=0.0)
 
     def cores_for(self, role: str) -> float:
         """Return the CPU allowance of a role's servers, or `cores` if there is none."""
-        sizes = (s.allowed_cores or 0.0 for s in self.servers if s.role == role)
+        sizes = (s.allowance or 0.0 for s in self.servers if s.role == role)
         return max(sizes, default=self.cores)
 
     @property
     def total_cores(self) -> float:
         """The CPU allowance of all servers together."""
-        return sum(server.allowed_cores or 0.0 for server in self.servers)
+        return sum(server.allowance or 0.0 for server in self.servers)
 
     @property
     def saturated_role(self) -> str:
@@ -194,9 +194,8 @@ def scaling_steps(result: RunResult, mix: str | None = None) -> list[ScalingStep
         if peak is not None:
             loads = peak.server_loads
         else:
-            # A stored run of an earlier release has only the probes of a load sweep.
             loads = next((p.server_loads for p in target.probes if p.server_loads), [])
-        servers = [server for server in loads if server.allowed_cores]
+        servers = [server for server in loads if server.allowance]
         trials = target.valid_trials_at(result.load_level_names[0])
         reads = (trial.operations.get(result.workload.main_read) for trial in trials)
         read_ms = known_median(r.latency.quantiles_ms.get(0.5) for r in reads if r)

@@ -23,7 +23,6 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from statistics import median
-from typing import Annotated
 
 from chandlery.bench.analysis.comparing.statistics import (
     LatencyHistogram,
@@ -47,7 +46,6 @@ from chandlery.bench.analysis.observations import LimitHitCount, limits_hit_in_t
 from chandlery.bench.analysis.terms import workload_wording
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.history import RawTrial
-from chandlery.bench.results.json_keys import JsonKey
 from chandlery.bench.results.samples import NS_PER_S, OperationRecord
 from chandlery.bench.workload.scenario import (
     LoadGeneratorLimits,
@@ -81,13 +79,13 @@ class ServerLoad:
 
     name: str
     role: str
-    used_cores: Annotated[float, JsonKey("cores")]
-    allowed_cores: Annotated[float | None, JsonKey("allowance")] = None
+    cores: float
+    allowance: float | None = None
 
     @property
     def utilization(self) -> float | None:
         """The fraction of its allowance that the server used, if it had one."""
-        return self.used_cores / self.allowed_cores if self.allowed_cores else None
+        return self.cores / self.allowance if self.allowance else None
 
     @property
     def is_saturated(self) -> bool:
@@ -110,20 +108,18 @@ class ProbeResult:
     offered_orders_per_s: float
     goodput_orders_per_s: float
     order_p50_ms: float | None
-    latency_at_slo_quantile_ms: Annotated[float | None, JsonKey("order_quantile_ms")]
-    backlog_in_first_third: Annotated[float, JsonKey("backlog_first")]
-    min_backlog_in_last_third: Annotated[float, JsonKey("backlog_last")]
-    aborted_at_s: Annotated[float | None, JsonKey("given_up_s")]
-    validity_checks: Annotated[list[ValidityCheck], JsonKey("gates")]
-    reasons_not_sustained: Annotated[list[str], JsonKey("reasons")]
+    latency_at_slo_quantile_ms: float | None
+    backlog_in_first_third: float
+    min_backlog_in_last_third: float
+    aborted_at_s: float | None
+    validity_checks: list[ValidityCheck]
+    reasons_not_sustained: list[str]
     limits_hit: list[LimitHitCount] = field(default_factory=list)
     completed_orders_per_s: float | None = None
-    server_loads: Annotated[list[ServerLoad], JsonKey("servers")] = field(
-        default_factory=list
-    )
-    machine_cpu_fraction: Annotated[float | None, JsonKey("machine_share")] = None
+    server_loads: list[ServerLoad] = field(default_factory=list)
+    machine_cpu_fraction: float | None = None
     blocks_per_s: float = 0.0
-    rate_unit: Annotated[str, JsonKey("unit")] = SHOP_WORDING.rate_unit
+    rate_unit: str = SHOP_WORDING.rate_unit
     peak_fraction: float | None = None
     """The entry of `knee.steps`, or None in a stored sweep without a peak."""
 
@@ -199,7 +195,7 @@ def disturbance_from_checks(checks: Sequence[ValidityCheck]) -> str:
 def judge_probe(raw: RawTrial, scenario: Scenario, number: int) -> ProbeResult:
     """Judge whether the target sustained the rate of one load sweep measurement."""
     rate = raw.typed_metadata.sessions_per_s
-    given_up_s = raw.typed_metadata.aborted_at_s
+    given_up_s = raw.typed_metadata.given_up_s
     if rate is None:
         raise BenchError(
             f"probe {number} does not record its rate", ExitCode.STORAGE_ERROR
@@ -501,14 +497,10 @@ class MaxSustainedThroughput:
 
     sessions_per_s: float
     orders_per_s: float
-    unsustained_sessions_per_s: Annotated[
-        float | None, JsonKey("refused_sessions_per_s")
-    ]
-    unsustained_orders_per_s: Annotated[float | None, JsonKey("refused_per_s")]
-    load_generator_cores_used: Annotated[
-        float | None, JsonKey("generator_cpu_share")
-    ] = None
-    inconclusive_reason: Annotated[str, JsonKey("undecided")] = ""
+    unsustained_sessions_per_s: float | None
+    unsustained_orders_per_s: float | None
+    load_generator_cores_used: float | None = None
+    inconclusive_reason: str = ""
     bottleneck: ServerLoad | None = None
 
 
@@ -578,4 +570,4 @@ def find_bottleneck(probes: Sequence[ProbeResult]) -> ServerLoad | None:
 
 def busiest_server(servers: Sequence[ServerLoad]) -> ServerLoad | None:
     """Return the server that used the most CPU, relative to its allowance if any."""
-    return max(servers, key=lambda s: s.utilization or s.used_cores, default=None)
+    return max(servers, key=lambda s: s.utilization or s.cores, default=None)

@@ -29,7 +29,7 @@ def tier_usage(raw: RawTrial, start_s: float, end_s: float) -> TierUsage:
     if (hits := counters.get("cache_hits")) is not None:
         lookups = hits + counters["cache_misses"]
         hit_ratio = hits / max(lookups, 1)
-        sessions = raw.typed_metadata.session_totals.started_session_count
+        sessions = raw.typed_metadata.load.sessions
         lookups_per_session = lookups / max(sessions, 1)
     edge_ratio = edge_hit_ratio(raw, start_s, end_s)
     return TierUsage(standby_share, hit_ratio, lookups_per_session, edge_ratio)

@@ -54,25 +54,27 @@ def fault_experiment_title(fault: FaultResults) -> str:
     return capitalized(name)
 
 
-def downtime_label(outages: Iterable[Outage]) -> str:
-    """Return the name of the figure that `downtime_cell` shows for these outages."""
-    if any(outage.has_only_longest_stall for outage in outages):
-        return "Longest stall"
-    return "Downtime"
-
-
 def format_downtime(seconds: float) -> str:
     """Format downtime to a tenth of a second, which is about its accuracy."""
     return format_seconds(round(seconds, 1) or round(seconds, 2))
+
+
+def unmeasured_downtime_cell(longest_stall_s: float | None) -> ReportCell:
+    """Return the cell of a downtime that was not measured, with what is known."""
+    if longest_stall_s is None:
+        return ReportCell(NOT_MEASURED)
+    return ReportCell(
+        f"{NOT_MEASURED} (longest stall {format_downtime(longest_stall_s)})"
+    )
 
 
 def downtime_cell(outage: Outage) -> ReportCell:
     """Return a table cell with the downtime, or with the reason why there is none."""
     downtime_s = outage.downtime_s
     if downtime_s is None:
-        if outage.impact.buyer_count:
-            return ReportCell(NOT_MEASURED)
-        return ReportCell(f"no {outage.wording.client_noun} arrived")
+        if not outage.impact.buyer_count:
+            return ReportCell(f"no {outage.wording.client_noun} arrived")
+        return unmeasured_downtime_cell(outage.longest_stall_s)
     if math.isinf(downtime_s):
         observed = format_number(outage.observation_duration_s, 2)
         return ReportCell(f"no recovery within {observed} s", None, "bad")

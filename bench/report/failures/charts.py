@@ -19,7 +19,6 @@ from chandlery.bench.report.colours import FAULT_COLOUR, target_colours
 from chandlery.bench.report.drawing import Drawing
 from chandlery.bench.report.failures.cells import (
     downtime_cell,
-    downtime_label,
     fault_experiment_title,
     format_served_share,
     time_to_normal_cell,
@@ -137,16 +136,13 @@ def _outcome_text(outage: Outage) -> str:
     text = downtime_cell(outage).text
     if outage.downtime_s is None or math.isinf(outage.downtime_s):
         return text
-    label = downtime_label([outage]).lower()
-    return f"{label} {text}" if outage.downtime_s else "no downtime"
+    return f"downtime {text}" if outage.downtime_s else "no downtime"
 
 
 def _fault_marks_text(outages: Sequence[Outage]) -> str:
     """Explain what `_shade_downtime` draws."""
     if not outages:
         return ""
-    if any(outage.has_only_longest_stall for outage in outages):
-        return "Red line: the fault. Shaded: downtime that did not end."
     return "Red line: the fault. Shaded: downtime."
 
 

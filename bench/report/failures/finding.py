@@ -22,7 +22,6 @@ from chandlery.bench.report.failures.cells import (
     describe_fault_conditions,
     describe_trial_count,
     downtime_cell,
-    downtime_label,
     fault_experiment_title,
     fault_name,
     format_served_share,
@@ -103,12 +102,11 @@ def failure_finding(failures: FailureFindings) -> Finding | None:
         "Lines span the trials." if any(bar.spread for bar in bars) else "",
         standings.tie_note,
     ]
-    label = downtime_label(main.outages)
     return Finding(
         key="failure",
         title="Failure tolerance",
         sentence=standings.sentence(f"{opening}, "),
-        measure=f"{label} (no completed {run.wording.plural_noun}); lower is better",
+        measure=f"Downtime (no completed {run.wording.plural_noun}); lower is better",
         bars=bars,
         note=_conditions_note(shown),
         spread_note=" ".join(filter(None, notes)),
@@ -171,10 +169,9 @@ def short_lease_caveat(timeouts: Iterable[DetectionTimeout | None]) -> str:
 
 
 def _by_downtime(run: RunSetup, fault: FaultResults) -> Standings:
-    is_total = downtime_label(fault.outages) == "Downtime"
     return Standings(
         [_downtime_entry(run, *pair) for pair in _with_setups(run, fault)],
-        "downtime" if is_total else "continuous downtime",
+        "downtime",
         run.margin,
         obstacle="" if fault.has_equal_load else UNEQUAL_LOADS,
     )
@@ -274,8 +271,6 @@ def database_recovery_sentence(failures: FailureFindings, outage: Outage) -> str
             return f"{text}, too late in the trial to see whether {name} recovers."
         return f"{text}; {name} was not when the trial ended {left_s:.0f} s later."
     service_s = outage.time_to_normal_s
-    if service_s is None:  # An earlier release published this result.
-        service_s = max((end_s for _, end_s in outage.downtime_periods_s), default=0.0)
     if not service_s:
         return f"{text}."
     if service_s - database_s > margin_s:

@@ -25,7 +25,6 @@ from chandlery.bench.report.failures.cells import (
     describe_fault_conditions,
     describe_trial_count,
     downtime_cell,
-    downtime_label,
     failing_operations_text,
     fault_experiment_title,
     faulted_component_label,
@@ -101,8 +100,7 @@ def failure_summary_rows(failures: FailureFindings) -> list[ReportRow]:
     if others and not busy:
         rows = _main_fault_rows(failures, others.pop(0))
     if others:
-        label = downtime_label(o for fault in others for o in fault.outages)
-        title = f"{label} after other failures"
+        title = "Downtime after other failures"
         is_one_load = len({fault.load_name for fault in others}) == 1
         is_one_rate = is_one_load or all(fault.has_own_trial for fault in others)
         if is_one_rate and others[0].has_equal_load:
@@ -190,7 +188,7 @@ def _database_back_cell(outage: Outage) -> str:
 
 def _main_fault_rows(failures: FailureFindings, fault: FaultResults) -> list[ReportRow]:
     run = failures.run
-    rows = [_row(downtime_label(fault.outages), fault, downtime_cell)]
+    rows = [_row("Downtime", fault, downtime_cell)]
     rows += _failing_operations_rows(run, fault)
     if any(outage.database_back_after_s is not None for outage in fault.outages):
         rows.append(_row("Database back after", fault, _database_back_cell))
@@ -345,7 +343,7 @@ def _downtime_blocks(
     outages = [outage for fault in faults for outage in fault.outages]
     columns: dict[str, CellMaker] = {
         "component": faulted_component_label,
-        downtime_label(outages).lower(): downtime_cell,
+        "downtime": downtime_cell,
         f"all {wording.affected_plural}": lambda outage: (
             f"{outage.impact.buyer_count:,}"
         ),
@@ -361,10 +359,7 @@ def _downtime_blocks(
         f"{wording.singular_noun} completed"
     )
     sentences = [
-        f"A stall is a {stall}. This run's data holds at most the longest stall, so "
-        "the total downtime may be higher."
-        if any(outage.has_only_longest_stall for outage in outages)
-        else f"Downtime is the total {stall}. The brief pauses of a slow target do not "
+        f"Downtime is the total {stall}. The brief pauses of a slow target do not "
         "add up."
     ]
     if thresholds_s := [*filter(None, (o.impact.stall_threshold_s for o in outages))]:

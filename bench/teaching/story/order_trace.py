@@ -9,12 +9,11 @@ machine and share its clock.
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Any
 
 import orjson
 
 from chandlery.bench.results.descriptor import TargetDescriptor, component_label
-from chandlery.bench.results.json_keys import JsonKey, as_json_dict
 from chandlery.bench.results.samples import NS_PER_MS, NS_PER_S, OperationRecord
 from chandlery.bench.running.session import SteadyLoadSession
 from chandlery.bench.teaching.lab.diagrams import (
@@ -34,9 +33,9 @@ STORAGE_ROLES = ("database", "server")
 class TraceStep:
     """One component's step in a purchase, and its duration."""
 
-    component_label: Annotated[str, JsonKey("who")]
-    description: Annotated[str, JsonKey("does")]
-    duration_ms: Annotated[float, JsonKey("ms")]
+    component_label: str
+    description: str
+    duration_ms: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +48,11 @@ class OrderTrace:
 
     def as_json(self) -> dict[str, Any]:
         """Return the trace as JSON data."""
-        return as_json_dict(self)
+        steps = [
+            {"who": s.component_label, "does": s.description, "ms": s.duration_ms}
+            for s in self.steps
+        ]
+        return {"order": self.order, "total_ms": self.total_ms, "steps": steps}
 
 
 def trace_order(

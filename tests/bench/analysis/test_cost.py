@@ -26,7 +26,7 @@ from chandlery.bench.report.costs import _component_blocks, format_costs
 from tests.bench.reporting import as_html
 from tests.common.wording import mentions
 
-PRICES = Prices("EUR", {"default": 0.36, "database": 0.72}, 0.36, 2.0, 4.0, 2, "")
+PRICES = Prices("EUR", {"default": 0.36, "database": 0.72}, 0.36, 2.0, 4.0, "")
 
 
 def usage(role: str, seconds: float, cpu_s: float, **more: float) -> ResourceUsage:
@@ -99,13 +99,6 @@ def test_order_cost_is_resource_usage_multiplied_by_the_listed_prices() -> None:
     assert price.resource_usage_cost == pytest.approx(used)
     assert price.cost_at_measured_rate == pytest.approx(1.08 / 3600 / 5)
     assert price.cost_by_daily_order_count[1_000] == pytest.approx(1.08 * 24 / 1_000)
-
-
-def test_price_list_with_the_legacy_machine_section_is_still_accepted() -> None:
-    text = DEFAULT_PRICES_PATH.read_text() + "[machine]\ncores = 8\n"
-    assert parse_prices(text, "prices.toml").cores == 8
-    with pytest.raises(BenchError, match=r"whole number.* 2\.5"):
-        parse_prices(text.replace("cores = 8", "cores = 2.5"), "prices.toml")
 
 
 def test_default_price_list_is_valid_and_labelled_as_example() -> None:
@@ -246,5 +239,5 @@ def test_cost_report_is_recomputed_when_the_stored_price_list_changes(
 
 def test_loading_a_cost_file_without_results_raises_an_error(tmp_path: Path) -> None:
     (tmp_path / COST_FILE).write_text("{}")
-    with pytest.raises(BenchError, match="no costs"):
+    with pytest.raises(BenchError, match="not a list of costs"):
         load_costs(tmp_path / COST_FILE)

@@ -66,7 +66,7 @@ def disaster_run(root, target, events, lost=(), health=()):
     trial = run.trial_folder(target, 1)
     (trial / "events.jsonl").write_text("".join(json.dumps(e) + "\n" for e in events))
     audit = read_json(trial / "audit.json")
-    audit["orders"] = [o for o in audit["orders"] if int(o["order"]) not in lost]
+    audit["orders"] = [o for o in audit["orders"] if int(o["order_id"]) not in lost]
     write_json(trial / "audit.json", audit)
     metadata = read_json(trial / "trial.json")
     metadata["reads"] = "proof" if target.endswith("proven") else "node"

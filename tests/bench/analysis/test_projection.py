@@ -3,6 +3,7 @@
 import dataclasses
 import json
 import re
+from dataclasses import asdict
 from statistics import mean
 
 import pytest
@@ -38,7 +39,6 @@ from chandlery.bench.results.allowance import (
     CpuAllowance,
 )
 from chandlery.bench.results.document import as_markdown, as_terminal_lines
-from chandlery.bench.results.json_keys import as_json_dict
 from chandlery.bench.workload.scenario import (
     HOLIDAY_LOAD_CURVE,
     SessionKind,
@@ -93,7 +93,7 @@ def projected_targets(result):
 def result(tmp_path_factory):
     run = make_series(tmp_path_factory.mktemp("run"), {n: [5.0] for n in SETUPS})
     manifest = json.loads((run.path / "manifest.json").read_text())
-    manifest[CPU_ALLOWANCE_KEY] = as_json_dict(
+    manifest[CPU_ALLOWANCE_KEY] = asdict(
         CpuAllowance(CPU_LIMITED_BY_QUOTA, CORES, 0.6, "")
     )
     manifest["scenario_source"] += "\n[knee]\n"
@@ -106,7 +106,7 @@ def result(tmp_path_factory):
 
 def test_each_model_is_checked_on_the_other_setups_of_its_architecture(result):
     errors = {
-        (check.fitted_on_target, check.target): check.relative_error
+        (check.fitted_on, check.target): check.relative_error
         for check in check_projection_accuracy(result)
     }
     assert errors.pop(("validators-4", "validators-7")) == pytest.approx(0.25)
@@ -116,11 +116,11 @@ def test_each_model_is_checked_on_the_other_setups_of_its_architecture(result):
 
 def test_the_projection_adds_web_servers_until_the_database_is_saturated(result):
     shop, _, seven = project_architectures(result, CORES)
-    assert [*shop.server_count_by_daily_visits.values()] == [3, 3, 5]
-    assert shop.bottleneck_role == "database"
-    peak_orders_per_s = shop.max_visits_per_day * DAILY_VISITS_TO_PEAK_RATE_FACTOR / 2
+    assert [*shop.servers.values()] == [3, 3, 5]
+    assert shop.bottleneck == "database"
+    peak_orders_per_s = shop.visits_per_day_max * DAILY_VISITS_TO_PEAK_RATE_FACTOR / 2
     assert peak_orders_per_s == pytest.approx(125)
-    assert [*seven.server_count_by_daily_visits.values()] == [7, 7, None]
+    assert [*seven.servers.values()] == [7, 7, None]
 
 
 def test_server_size_that_was_not_measured_is_not_projected(result):
@@ -305,7 +305,7 @@ def test_targets_are_ranked_by_throughput_only_under_equal_cpu_limits(result):
     result = changed(result, "replicated-web-4", speed=0.8)
     assert "grew 2.5-fold" in opening_summary(findings_of(result))[1]
     manifest = result.manifest | {
-        CPU_ALLOWANCE_KEY: as_json_dict(CpuAllowance(reason_not_limited="no root"))
+        CPU_ALLOWANCE_KEY: asdict(CpuAllowance(reason="no root"))
     }
     shared = dataclasses.replace(result, manifest=manifest)
     assert not re.search(

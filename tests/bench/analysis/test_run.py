@@ -9,8 +9,6 @@ from chandlery.bench.analysis.judging.validity import ValidityCheck
 from chandlery.bench.analysis.run import RunResult, analyse_run
 from chandlery.bench.analysis.throughput.sweep import (
     ProbeResult,
-    max_sustained_rate,
-    rates_with_majority_verdict,
 )
 from chandlery.bench.results.folder import MANUAL_ACTIONS_FILE
 from tests.bench.made_run import make_run, make_series
@@ -64,10 +62,7 @@ MISSED = probe(400, why="slow")
 def test_report_shows_max_throughput_for_each_latency_limit(
     result: RunResult, probes: list[ProbeResult], shown: tuple[str, ...]
 ) -> None:
-    knee = max_sustained_rate(rates_with_majority_verdict(probes))
-    target = replace(
-        result.targets[0], probes=probes, max_sustained_sessions_per_s=knee
-    )
+    target = replace(result.targets[0], probes=probes)
     run = replace(result, targets=[target])
     labels = ("p95 within 100 ms", "p95 within 3 s", "Limited by")
     assert tuple(cell(run, label, "single") for label in labels) == shown

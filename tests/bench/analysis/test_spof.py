@@ -118,13 +118,12 @@ def test_downtime_that_ended_only_with_the_fault_is_a_lower_bound():
     assert "kill at least 19.3 s" in printed(stopped)
 
 
-@pytest.mark.parametrize("times_s", [(11.0,), (25.0, 26.0, 11.0)])
-def test_longest_stall_of_an_earlier_release_is_not_called_downtime(times_s):
-    old = OperationVerdict(OperationImpact.DEGRADED, 100, 90, 12.5, *times_s)
+def test_longest_stall_is_not_shown_as_downtime():
+    old = OperationVerdict(OperationImpact.DEGRADED, 100, 90, 12.5, 25.0, 26.0, 11.0)
     fault = cell("db1", OperationImpact.WORKS, OperationImpact.WORKS)
     text = printed(replace(fault, verdicts_by_operation={"place_order": old}))
-    assert mentions(text, "longest stall", "kill 11 s")
-    assert "down" not in text
+    assert mentions(text, "not measured (longest stall 11 s)")
+    assert "(down" not in text
 
 
 def test_spof_table_shows_the_fault_impact_measured_in_a_browser(

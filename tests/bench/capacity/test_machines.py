@@ -138,8 +138,8 @@ def test_all_targets_get_equal_servers_or_no_allowance(
 ):
     core_of = machine(groups, **options)
     plan = machine_plan.choose_run_cpu_allowance(QUICK, SPECS, False, asked)
-    assert (plan.limit_method, plan.cores_per_server) == (method, cores)
-    assert bool(plan.reason_not_limited) == (not method)
+    assert (plan.method, plan.cores) == (method, cores)
+    assert bool(plan.reason) == (not method)
     workers = machine_plan.default_worker_settings(QUICK, plan)
     assert (workers.count if workers else 1) == generators
     notices = " ".join(machine_plan.allowance_notices(plan, workers))

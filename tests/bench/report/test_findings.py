@@ -30,7 +30,8 @@ from chandlery.bench.report.standings import (
 from chandlery.bench.report.throughput import throughput_finding, throughput_rows
 from chandlery.bench.results.allowance import CPU_ALLOWANCE_KEY, CPU_LIMITED_BY_QUOTA
 from chandlery.bench.results.document import ReportTable, as_terminal_lines
-from chandlery.bench.results.folder import RunFolder
+from chandlery.bench.results.folder import RunFolder, to_json_data
+from chandlery.bench.results.records import parse_detection_timeouts
 from chandlery.bench.workload.scenario import LoadLevel, SessionMix, SweepSettings
 from tests.bench.made_run import make_run, make_series
 from tests.bench.released_runs import released_run
@@ -287,7 +288,8 @@ def with_timeouts(result, *trials):
             model,
             load_name=load,
             faults=[replace(fault, role=role) for fault in model.faults],
-            raw_metadata=model.raw_metadata | {"detection": timeout},
+            raw_metadata=model.raw_metadata
+            | {"timeouts": to_json_data(parse_detection_timeouts(timeout or ""))},
         )
         by_target.setdefault(name, []).append(trial)
     targets = [replace(chain, name=n, trials=own) for n, own in by_target.items()]
@@ -393,7 +395,7 @@ def test_cpu_limit_and_equal_timeouts_are_as_prominent_as_the_rankings():
 def test_throughput_claims_no_common_cpu_limit_if_one_setup_has_larger_servers():
     result = released_run("standard")
     first, *others = result.targets
-    cores = 2 * result.cpu_allowance.cores_per_server
+    cores = 2 * result.cpu_allowance.cores
     larger = [ServerLoad("server", "server", cores, cores)]
     rounds = [replace(counted, server_loads=larger) for counted in first.peak_rounds]
     first = replace(first, peak_rounds=rounds, probes=[])

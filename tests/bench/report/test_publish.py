@@ -9,7 +9,7 @@ from statistics import mean
 import pytest
 
 from chandlery.bench.analysis.findings import findings_of
-from chandlery.bench.analysis.published import FIGURES_FILE, RESULTS_FILE, read_run
+from chandlery.bench.analysis.published import read_run
 from chandlery.bench.analysis.run import analyse_run
 from chandlery.bench.commands.runs import publish_report
 from chandlery.bench.report.caveats import all_caveats
@@ -17,8 +17,12 @@ from chandlery.bench.report.charts import daily_load_chart
 from chandlery.bench.report.figures import medians_as_json
 from chandlery.bench.report.markdown import escape_markdown
 from chandlery.bench.report.page import headline_charts, html_report, markdown_report
-from chandlery.bench.report.summary import MEDIANS_ONLY_NOTE
-from chandlery.bench.results.folder import RunFolder, read_json
+from chandlery.bench.results.folder import (
+    FIGURES_FILE,
+    RESULTS_FILE,
+    RunFolder,
+    read_json,
+)
 from tests.bench.made_run import ORDERS_PER_S, make_run, make_series
 from tests.bench.released_runs import released_run
 from tests.bench.test_cli import bench
@@ -40,7 +44,6 @@ def test_published_reports_match_those_regenerated_from_stored_results(runs) -> 
     for path, text in republish.render_pages(runs).items():
         assert path.read_text() == text, "run `make republish`"
     for run in runs.values():
-        assert not run.has_only_medians
         medians = json.loads(json.dumps(medians_as_json(findings_of(run))))
         assert read_json(run.folder / FIGURES_FILE) == medians
         charts = {
@@ -172,8 +175,12 @@ def test_run_published_by_an_older_release_is_republished_with_its_medians(
     run = make_series(tmp_path / "runs", waits)
     folder = publish_report(analyse_run(run), tmp_path / "page").parent
     (folder / RESULTS_FILE).unlink()
-    page = publish_report(read_run(RunFolder.open(folder)), folder).read_text()
-    assert MEDIANS_ONLY_NOTE in page
+    original = (folder / FIGURES_FILE).read_bytes()
+    for _ in range(2):
+        page = publish_report(read_run(RunFolder.open(folder)), folder).read_text()
+    assert (folder / "original-figures.json").read_bytes() == original
+    assert "only medians were kept" in page
+    assert "| Disk writes per order, kB | not measured |" in page
     assert re.search(r"p50, ms \| 10 \[10, 10\] \| 80(\.1)? \[", page)
 
 
@@ -186,9 +193,9 @@ def test_released_results_keep_their_sustained_rates_and_longest_stalls(tmp_path
         markdown_report(findings_of(result)),
         html_report(findings_of(result)),
     ):
-        for text in ("Maximum sustained", "90.1 to 100", "Longest stall", "22.5 s"):
+        for text in ("Maximum sustained", "90.1 to 100", "longest stall 22.5 s"):
             assert text in page
-    stalls = "| Longest stall | no recovery within 42 s | 22.5 s | 0.6 s |"
+    stalls = "| no recovery within 42 s | not measured (longest stall 22.5 s) |"
     assert stalls in markdown_report(findings_of(result))
     assert bench("gate", str(tmp_path)).returncode == 0
 

@@ -86,7 +86,8 @@ def refuses(trial: Path) -> None:
     rewritten("history.jsonl", refused)(trial)
     audit = read_json(trial / "audit.json")
     write_json(
-        trial / "audit.json", {**audit, "orders": [], "held": "0", "stock_taken": 0}
+        trial / "audit.json",
+        {**audit, "orders": [], "total_funds_held": "0", "sold_item_count": 0},
     )
 
 

@@ -1,6 +1,5 @@
 """Tests of the typed records of a run."""
 
-from dataclasses import asdict
 from pathlib import Path
 
 import pytest
@@ -36,7 +35,7 @@ def test_fields_missing_from_old_manifests_and_trial_records_get_defaults() -> N
     manifest = Manifest.from_json(EARLIEST)
     assert manifest.target_as_requested("single") == "single"
     assert manifest.external_targets == []
-    assert not manifest.cpu_allowance.limit_method
+    assert not manifest.allowance.method
     assert manifest.remote_generator_pool is None
     trial = TrialMetadata.from_json({"seed": 1, "load": {"sessions": 3, "dropped": 1}})
     assert (trial.load_name, trial.repetition) == (DEFAULT_LOAD_LEVEL.name, 1)
@@ -54,15 +53,6 @@ def test_detection_timeouts_are_parsed_into_seconds() -> None:
         ("name servers", 1.5),
         ("a watchdog", None),
     ]
-
-
-def test_structured_detection_timeouts_override_those_parsed_from_text() -> None:
-    stored = parse_detection_timeouts("lease 30 s")
-    trial = TrialMetadata.from_json(
-        {"timeouts": [*map(asdict, stored)], "detection": "x 1 s"}
-    )
-    assert trial.detection_timeouts("lease 20 s") == stored
-    assert TrialMetadata().detection_timeouts("lease 20 s")[0].seconds == 20
 
 
 def test_a_damaged_manifest_is_refused_with_its_path(tmp_path: Path) -> None:

@@ -158,16 +158,18 @@ def test_scenario_inherits_the_settings_of_the_shipped_scenario_it_extends(
         written(tmp_path, 'extends = "quik"')
 
 
-def test_fully_specified_scenario_file_is_not_merged_with_defaults(
+def test_otherwise_complete_scenario_file_gets_the_same_defaults(
     tmp_path: Path,
 ) -> None:
     text = QUICK.replace('client = "httptools"', "").replace("jitter = 0.5", "")
     scenario = written(tmp_path, text)
-    assert (scenario.source, scenario.client, scenario.retry.jitter) == (
-        text,
-        "aiohttp",
-        0,
-    )
+    assert (scenario.client, scenario.retry.jitter) == ("httptools", 0.5)
+
+
+def test_knee_keys_without_effect_are_dropped(tmp_path: Path) -> None:
+    keys = "resolution", "probes_max", "factor", "repeats", "sessions_per_s_min"
+    scenario = extend(tmp_path, "quick", "".join(f"knee.{k} = 2\n" for k in keys))
+    assert scenario.source == extend(tmp_path, "quick", "").source
 
 
 def test_all_errors_in_a_scenario_file_are_reported_together(tmp_path: Path) -> None:
@@ -339,18 +341,6 @@ def test_inherited_settings_do_not_defeat_those_of_the_file(tmp_path: Path) -> N
     scenario = extend(tmp_path, "standard", settings)
     assert {(f.hold_s, f.skip_targets) for f in scenario.faults} == {(None, ())}
     assert not scenario.mixes
-
-
-@pytest.mark.parametrize(
-    ("name", "target"),
-    [("scaling", "horizontal-web-1"), ("matched", "redundant-detect-20s")],
-)
-def test_former_target_is_inherited_if_a_fault_names_it(tmp_path, name, target) -> None:
-    fault = f'fault = [{{kind = "kill", targets = ["{target}"]}}]'
-    shipped = extend(tmp_path, name, "").targets
-    assert extend(tmp_path, name, fault).targets == (*shipped, target)
-    skip = f'fault = [{{kind = "kill", trial = "x", skip_targets = ["{target}"]}}]'
-    assert extend(tmp_path, name, skip).targets == (*shipped, target)
 
 
 def test_own_mix_replaces_an_inherited_one_of_its_name(tmp_path):
