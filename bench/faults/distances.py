@@ -160,9 +160,9 @@ class SiteNetwork:
             ),
         }
 
-    async def _dial(self, site: int, source: str | None, port: int) -> StreamPair:
+    async def _dial(self, site: int, source: str, port: int) -> StreamPair:
         """Connect a component to a port at a site, as `distances.c` would."""
-        source_site = self.site_by_component.get(source or "", site)
+        source_site = self.site_by_component[source]
         if source_site == site:
             return await dial((LOOPBACK_HOST, port))
         connection = socket.socket()

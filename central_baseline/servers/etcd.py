@@ -69,6 +69,11 @@ class Member:
     def peer_url(self) -> str:
         return f"https://{self.host}:{self.relay_port or self.peer_port}"
 
+    @property
+    def member_list_url(self) -> str:
+        """Unlike the client port, the peer port responds without a majority."""
+        return f"https://{self.host}:{self.peer_port}/members"
+
     def find_in(self, records: list[MemberRecord]) -> MemberRecord | None:
         return next((one for one in records if self.peer_url in one["peerURLs"]), None)
 
@@ -209,12 +214,10 @@ class Membership:
         raise _NotYet("no majority of the members admits it")
 
     async def _ask_for_members(self, member: Member) -> list[MemberRecord] | None:
-        """Return None if the member is empty, and [] if it does not respond. Unlike the
-        client port, the peer port responds without a majority.
-        """
+        """Return None if the member is empty, and [] if it does not respond."""
         try:
             records: list[MemberRecord] | None = await self._request(
-                f"{member.peer_url}/members"
+                member.member_list_url
             )
         except REQUEST_ERRORS:
             return []
@@ -240,19 +243,22 @@ class Membership:
         return [f"--initial-cluster={cluster}"]
 
     async def is_serving(self) -> bool:
-        """Return whether the member and a majority can answer a request."""
+        """Return whether the member and a majority can answer a request. The first
+        member also removes those that the shop has given up, which count as failed.
+        """
         try:
             url = f"{self._config.own.client_url}/v3/kv/range"
             await self._request(url, {"key": "AA=="})
+            if self._config.own == self._config.members[0]:
+                await self._remove_surplus_members()
         except REQUEST_ERRORS:
             return False
         return True
 
-    async def remove_surplus_members(self) -> None:
-        """Remove the members that the shop has given up, which count as failed ones."""
+    async def _remove_surplus_members(self) -> None:
         own = self._config.own
         urls = {member.peer_url for member in self._config.members}
-        for record in await self._request(f"{own.peer_url}/members"):
+        for record in await self._request(own.member_list_url):
             if urls.isdisjoint(record["peerURLs"]):
                 await self._change(own, "remove", {"ID": str(record["id"])})
 
@@ -305,7 +311,3 @@ class EtcdServer(ThirdPartyServer):
 
     async def is_ready(self) -> bool:
         return await self._membership.is_serving()
-
-    async def after_ready(self) -> None:
-        if self._config.own == self._config.members[0]:
-            await self._membership.remove_surplus_members()

@@ -119,6 +119,35 @@ async def test_echo_between_emulated_regions_takes_the_configured_round_trip_tim
         await distances.stop()
 
 
+async def test_etcd_members_reach_each_other_over_the_link_between_their_sites(
+    tmp_path: Path,
+) -> None:
+    sites = parse_sites_option("virginia,frankfurt")
+    stands = {"db1": 0, "near": 0, "far": 1}
+    distances = await SiteNetwork.open(tmp_path, sites, stands, tries_wires=False)
+    ports = distances.environment["CHANDLERY_ETCD_RELAYS"].removeprefix("db1=")
+    advertised, own = ports.split(":")
+    distances.environment = {}  # Like etcd, these programs do not load the library.
+    server = await started(distances, "db1", SERVER.replace(", 0)", f", {own})"))
+    client = f"open('/proc/self/comm', 'w').write('etcd')\n{CLIENT}"
+    try:
+        assert server.stdout is not None
+        await server.stdout.readline()
+        distances.enable_delays()
+
+        async def quickest_s(component: str) -> float:
+            process = await started(distances, component, client, advertised, "5")
+            return min(map(float, (await process.communicate())[0].split()))
+
+        round_trip_s = sites[0].round_trips_ms[1] / 1000
+        await assert_round_trips(partial(quickest_s, "near"), 0, round_trip_s)
+        await assert_round_trips(partial(quickest_s, "far"), 1, round_trip_s)
+    finally:
+        server.kill()
+        await server.wait()
+        await distances.stop()
+
+
 async def test_latency_emulation_falls_back_to_relays_without_network_namespaces(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
