@@ -287,7 +287,7 @@ def _add_maintenance_commands(commands: Subparsers) -> None:
     copy = commands.add_parser(
         "copy",
         help="copy orders, customers and delivery keys into another topology that has "
-        "no orders",
+        "no orders, and leave the source read-only",
     )
     add_deployment_selector(copy)
     copy.add_argument(
@@ -494,11 +494,16 @@ def run_up(arguments: argparse.Namespace) -> int:
         if arguments.json:
             print(json.dumps(result))
             return 0
-        from chandlery.central_baseline.operations import owner_login_url
+        from chandlery.central_baseline.operations import (
+            describe_moved_shop,
+            owner_login_url,
+        )
 
         lines = [f"{arguments.rung} is up at {', '.join(result['urls'])}"]
         if settings.service is None:
             lines.append(f"  owner  {owner_login_url(folder, result['urls'][0])}")
+        if (layout := DirectoryLayout(folder)).moved_file.exists():
+            lines.append(f"  note   {describe_moved_shop(layout)}")
     print(*lines, sep="\n")
     print(f"  folder {result['folder']}")
     print(
@@ -626,14 +631,17 @@ def run_restart(arguments: argparse.Namespace) -> int:
 
 
 def run_copy_orders(arguments: argparse.Namespace) -> int:
-    """Copy all orders to another shop deployment, and print the number of orders."""
-    from chandlery.central_baseline import operations as operating
+    """Move a shop to another deployment, and print the number of orders."""
+    from chandlery.central_baseline.config import DirectoryLayout
+    from chandlery.central_baseline.copying import copy_orders_between_deployments
+    from chandlery.central_baseline.operations import describe_moved_shop
 
     _, folder = find_deployment(arguments)
-    count = operating.copy_orders_between_deployments(folder, arguments.to)
+    count = copy_orders_between_deployments(folder, arguments.to)
     summary = (
         f"copied {count:,} order{'' if count == 1 else 's'}; "
-        f"{arguments.to / 'delivery.pem'} is now the source's delivery key"
+        f"{arguments.to / 'delivery.pem'} is now the source's delivery key\n"
+        + describe_moved_shop(DirectoryLayout(folder))
     )
     print(json.dumps({"orders": count}) if arguments.json else summary)
     return 0

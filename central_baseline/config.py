@@ -289,6 +289,7 @@ class DirectoryLayout:
         self.admin_config_file = self.folder / "admin.json"
         self.settings_file = self.runtime_dir / "settings.json"
         self.copy_lock_file = self.runtime_dir / "copy.lock"
+        self.moved_file = self.folder / "moved.json"
         self._lock_file = self.runtime_dir / "lock"
         self._topology_file = self.folder / "rung.json"
         self._secrets_file = self.folder / "secrets.json"

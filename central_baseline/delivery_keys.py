@@ -6,30 +6,31 @@ key is ever overwritten unless such a file holds it.
 """
 
 import hashlib
-import logging
 from pathlib import Path
+from shlex import quote
 
 from chandlery.central_baseline.errors import StorageError, UnsafeOperationError
-from chandlery.common.documents import UnreadableInputError
+from chandlery.common.documents import UnreadableInputError, read_json
 from chandlery.common.durable_files import PRIVATE_MODE, write_durably
 from chandlery.common.keystore import load_delivery_key, uncompressed_public_key
 from chandlery.common.user_files import write_private_file
 
-LOG = logging.getLogger(__name__)
 KEY_FILE = "delivery.pem"
 KEY_FILE_PATTERN = "delivery*.pem"
 
 
 def public_key_for_delivery_addresses(folder: Path) -> str:
-    """Return the public key with which the storefront encrypts delivery addresses,
-    creating the key pair if it is missing.
+    """Return the public key with which the storefront encrypts delivery addresses.
+
+    A new shop gets a new key. Raises StorageError if a shop has lost its key.
     """
     path = folder / KEY_FILE
-    if not path.exists() and (folder / "descriptor.json").exists():
-        LOG.warning(
-            "%s is missing, so the shop gets a new key. Keep the former one: only it "
-            "opens the addresses that were saved until now",
-            path,
+    if not path.exists() and _has_had_shop(folder):
+        raise StorageError(
+            f"{path} is missing, and only it opens the customers' saved addresses. "
+            "Restore it from your backup. To give up those addresses, create a new key "
+            "with `openssl genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256 "
+            f"-out {quote(str(path))}`, and ask the customers to enter them again"
         )
     try:
         key = load_delivery_key(path, private=False)
@@ -40,6 +41,13 @@ def public_key_for_delivery_addresses(folder: Path) -> str:
     except OSError as error:
         raise StorageError(f"{path} cannot be written: {error.strerror}") from error
     return "0x" + uncompressed_public_key(key.public_key()).hex()
+
+
+def _has_had_shop(folder: Path) -> bool:
+    """A user's service has a descriptor too, but no key."""
+    admin = folder / "admin.json"
+    is_service = admin.exists() and "service" in read_json(admin)
+    return (folder / "descriptor.json").exists() and not is_service
 
 
 def key_files(folder: Path) -> set[Path]:

@@ -1,5 +1,5 @@
 """Operator tasks on a running shop deployment: status, database switchover, rolling
-restart, password reset codes, and copying the data to another deployment.
+restart, the owner's login link and password reset codes.
 
 For each server that is down, the status report explains what still works and what one
 more failure would break.
@@ -9,28 +9,18 @@ interrupts service for at most one leader election. A database node is restarted
 after the previously restarted node is a synchronous standby again. If the database
 cluster is unhealthy, the operation is refused with an error that says why.
 
-Copying uses PostgreSQL's own tools. `pg_dump` reads a snapshot of the old shop, and
-`psql` loads it in one transaction into a new shop that has no orders. Orders placed in
-the old shop after the snapshot are not copied, so the operator must stop the old shop's
-traffic first. The copied accounts reuse the ids of the new shop's own accounts, so no
-request or cached session may outlive the copy: the new shop's web servers are stopped
-meanwhile, and start again with the old shop's delivery key.
-
 Source: Patroni 4.1 documentation, "REST API" (/cluster, /switchover).
 """
 
 import asyncio
 import base64
-import fcntl
 import json
 import subprocess
-import tempfile
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
 from pathlib import Path
-from typing import IO, Any
+from typing import Any
 
 import aiohttp
 
@@ -46,14 +36,10 @@ from chandlery.central_baseline.database_status import (
 )
 from chandlery.central_baseline.db.database import (
     ELECTION_TIMEOUT_S,
-    LOCK_TIMEOUT_MS,
     MAX_FALLBACK_STALENESS_S,
 )
-from chandlery.central_baseline.delivery_keys import KEY_FILE, KeyTransfer
-from chandlery.central_baseline.dsn import DEFAULT_DATABASE_NAMES
 from chandlery.central_baseline.errors import (
     CentralError,
-    StorageError,
     UnsafeOperationError,
     UsageError,
 )
@@ -76,7 +62,6 @@ from chandlery.central_baseline.servers.patroni import (
 from chandlery.central_baseline.servers.postgres import SUPERUSER
 from chandlery.common.documents import UnreadableInputError, did_you_mean_hint
 from chandlery.common.http_client import fetch
-from chandlery.common.processes.children import ControlRequestError
 from chandlery.common.processes.control import (
     request_over_new_connection,
     send_blocking_request,
@@ -131,7 +116,18 @@ def deployment_status(folder: Path) -> dict[str, Any]:
         leader_lease_s=admin_config.get("leader_lease_s", LEADER_LEASE_S),
         dcs=admin_config.get("dcs", "own"),
     )
+    if layout.moved_file.exists():
+        meaning.append(describe_moved_shop(layout))
     return {**status, "meaning": meaning}
+
+
+def describe_moved_shop(layout: DirectoryLayout) -> str:
+    """Say that a shop has been copied, and how it can sell again."""
+    return (
+        f"the shop in {layout.folder} is read-only for its customers, because it has "
+        f"moved. To sell there again, delete its {layout.moved_file.name}, and restart "
+        "it with 'down' and 'up'"
+    )
 
 
 def status_lines(rung: str, found: dict[str, Any]) -> list[str]:
@@ -472,12 +468,11 @@ def request_password_reset_code(folder: Path, name: str) -> dict[str, Any]:
 
 
 def owner_login_url(folder: Path, url: str) -> str:
-    """Return a storefront URL that signs in as the owner.
+    """Return a storefront URL that signs in as the present owner.
 
     The session token is in the URL's fragment, which browsers do not send to servers.
     """
-    payload = {"prefix": "owner-", "count": 1, "roles": ["owner", "moulder", "courier"]}
-    (owner,) = _post_to_admin_api(folder, "/admin/provision", payload)["accounts"]
+    owner = _post_to_admin_api(folder, "/admin/owner", {})
     return f"{url.rstrip('/')}/#token={owner['token']}"
 
 
@@ -523,222 +518,6 @@ def format_reset_instructions(code: dict[str, Any]) -> str:
         f"{code['code']} lets {code['name']} choose a new password, once, until\n"
         f"{expiry}: on the shop's page, under Account. Give it to nobody else."
     )
-
-
-# Seconds for which a failing `pg_dump` is retried, because the cluster may be electing
-# a new primary.
-PG_DUMP_RETRY_TIMEOUT_S = 40.0
-# This table is left out when copying a shop's data, because the target database has its
-# own record of applied migrations.
-SCHEMA_VERSIONS_TABLE = "schema_versions"
-DESTINATION_NOT_EMPTY_MESSAGE = "it has orders of its own"
-# The target serves nobody during the copy, so it must not wait for a lock forever.
-COPY_LOCK_TIMEOUT_S = 20
-# Other clients use the tables in any order, so no order of locks avoids deadlocks.
-# PostgreSQL aborts the transaction that detects a deadlock. The copy therefore checks
-# for one later than they do.
-COPY_DEADLOCK_TIMEOUT_MS = 2 * LOCK_TIMEOUT_MS
-# Seconds allowed for stopping the web servers, and again for starting them.
-WEB_SERVERS_TIMEOUT_S = 300.0
-# A statement can outlive the web server that sent it.
-END_WEB_CONNECTIONS_SQL = f"""DO $$ BEGIN
-    PERFORM pg_terminate_backend(pid, {LOCK_TIMEOUT_MS}) FROM pg_stat_activity
-    WHERE usename = '{DEFAULT_DATABASE_NAMES.web_role}';
-END $$"""
-REFUSE_ORDERS_SQL = f"""DO $$ BEGIN
-    IF EXISTS (SELECT FROM orders) THEN
-        RAISE EXCEPTION '{DESTINATION_NOT_EMPTY_MESSAGE}';
-    END IF;
-END $$"""
-TRUNCATE_TARGET_DATABASE_SQL = f"""DO $$ DECLARE
-    shop_tables text := (
-        SELECT string_agg(quote_ident(tablename), ', ' ORDER BY tablename)
-        FROM pg_tables WHERE schemaname = 'public'
-        AND tablename <> '{SCHEMA_VERSIONS_TABLE}');
-BEGIN
-    EXECUTE 'LOCK TABLE ' || shop_tables;
-    IF EXISTS (SELECT FROM orders) THEN
-        RAISE EXCEPTION '{DESTINATION_NOT_EMPTY_MESSAGE}';
-    END IF;
-    EXECUTE 'TRUNCATE ' || shop_tables;
-END $$"""
-# A source with a schema before 0006 has no case-folded names. This statement derives
-# them as that migration does.
-FILL_LOGIN_NAMES_SQL = """
-UPDATE public.accounts SET login = lower(name COLLATE "C")
-WHERE NOT EXISTS (SELECT FROM public.accounts WHERE login IS NOT NULL) AND id IN (
-    SELECT min(id) FROM public.accounts WHERE name <> 'till' AND closed_at_s IS NULL
-    GROUP BY lower(name COLLATE "C"))
-"""
-COUNT_ORDERS_SQL = "SELECT count(*) FROM public.orders"
-PSQL_QUIET_OPTIONS = ("--no-psqlrc", "--quiet", "--tuples-only", "--no-align")
-PSQL_SINGLE_TRANSACTION_OPTIONS = ("--single-transaction", "--set=ON_ERROR_STOP=1")
-# psql exits with these codes after a failed statement, and then it has not committed.
-PSQL_STATEMENT_ERROR_CODES = (1, 3)
-
-
-def copy_orders_between_deployments(source: Path, target: Path) -> int:
-    """Copy orders, customers and delivery keys to the topology in `target`, and return
-    the order count.
-
-    Raises UnsafeOperationError if the target already has orders or the source has no
-    delivery key, and CentralError if the dump or the restore fails.
-    """
-    for folder in (source, target):
-        _check_can_copy_orders(DirectoryLayout(folder))
-    if source.samefile(target):
-        raise UsageError("the source and the destination are the same directory")
-    layout = DirectoryLayout(target)
-    # The dump goes to a file, because it may not fit in memory. The file has no name,
-    # so a killed command leaves no customer data behind.
-    with _copy_lock(layout) as lock, tempfile.TemporaryFile() as dump:
-        keys = KeyTransfer(source, target)
-        # This early check avoids interrupting a shop that is in use.
-        _check_load(layout, _run_transaction(layout, f"--command={REFUSE_ORDERS_SQL}"))
-        _dump_shop_data(DirectoryLayout(source), dump)
-        with _web_servers_stopped(layout, lock):
-            try:
-                return _load_shop(layout, keys, dump, lock)
-            except OSError as error:
-                raise StorageError(f"cannot copy into {target}: {error}") from None
-
-
-def _load_shop(
-    layout: DirectoryLayout, keys: KeyTransfer, dump: IO[bytes], lock: IO[bytes]
-) -> int:
-    # The keys come first, so that no interruption leaves addresses without their key.
-    keys.apply()
-    # On macOS, opening /dev/fd/N duplicates the descriptor, and so shares its offset.
-    dump.seek(0)
-    with tempfile.TemporaryFile() as output:
-        # If this process is killed, psql finishes the copy. It therefore inherits the
-        # lock, and writes its results to a file instead of a pipe.
-        result = _run_transaction(
-            layout,
-            f"--output=/dev/fd/{output.fileno()}",
-            f"--command=SET LOCAL deadlock_timeout = '{COPY_DEADLOCK_TIMEOUT_MS}ms'",
-            f"--command={END_WEB_CONNECTIONS_SQL}",
-            f"--command={TRUNCATE_TARGET_DATABASE_SQL}",
-            f"--file=/dev/fd/{dump.fileno()}",
-            f"--command={FILL_LOGIN_NAMES_SQL}",
-            "--command=ANALYZE public.orders, public.events, public.accounts",
-            f"--command={COUNT_ORDERS_SQL}",
-            pass_fds=(dump.fileno(), output.fileno(), lock.fileno()),
-        )
-        output.seek(0)
-        printed = output.read()
-    if result.returncode in PSQL_STATEMENT_ERROR_CODES:
-        keys.undo()
-    elif result.returncode:
-        raise CentralError(
-            f"the copy was interrupted, and {layout.folder} has either all of it or "
-            f"only the source's {KEY_FILE}; repeat the command: {result.stderr.strip()}"
-        )
-    _check_load(layout, result)
-    return int(printed.split()[-1])
-
-
-def _run_transaction(
-    layout: DirectoryLayout, *steps: str, pass_fds: Sequence[int] = ()
-) -> "subprocess.CompletedProcess[str]":
-    return run_postgres_tool(
-        layout,
-        "psql",
-        *PSQL_QUIET_OPTIONS,
-        *PSQL_SINGLE_TRANSACTION_OPTIONS,
-        "--command=SET TRANSACTION ISOLATION LEVEL READ COMMITTED",
-        f"--command=SET LOCAL lock_timeout = '{COPY_LOCK_TIMEOUT_S}s'",
-        *steps,
-        pass_fds=pass_fds,
-    )
-
-
-def _check_load(
-    layout: DirectoryLayout, result: "subprocess.CompletedProcess[str]"
-) -> None:
-    unchanged = f"{layout.folder} was left as it is"
-    if DESTINATION_NOT_EMPTY_MESSAGE in result.stderr:
-        raise UnsafeOperationError(f"{unchanged}: {DESTINATION_NOT_EMPTY_MESSAGE}")
-    if result.returncode:
-        raise CentralError(f"{unchanged}: {result.stderr.strip()}")
-
-
-@contextmanager
-def _copy_lock(layout: DirectoryLayout) -> Iterator[IO[bytes]]:
-    with layout.copy_lock_file.open("ab") as lock:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise UnsafeOperationError(
-                f"another copy into {layout.folder} is in progress"
-            ) from None
-        yield lock
-
-
-@contextmanager
-def _web_servers_stopped(layout: DirectoryLayout, lock: IO[bytes]) -> Iterator[None]:
-    """Keep a shop's web servers stopped during the block. Then close `lock`, and wait
-    until the supervisor has started them again.
-    """
-    socket = layout.control_socket
-    try:
-        send_blocking_request(
-            socket,
-            "stop_web_servers",
-            WEB_SERVERS_TIMEOUT_S,
-            while_locked=str(layout.copy_lock_file),
-        )
-    except ControlRequestError as error:
-        reason = str(error)
-        if reason.startswith("unknown op"):
-            reason = "it runs an earlier release; restart it with 'down' and 'up'"
-        raise UnsafeOperationError(
-            f"{layout.folder} was left as it is, because its web servers cannot be "
-            f"stopped for the copy: {reason}"
-        ) from None
-    try:
-        yield
-    finally:
-        lock.close()
-        send_blocking_request(socket, "await_web_servers", WEB_SERVERS_TIMEOUT_S)
-
-
-def _check_can_copy_orders(layout: DirectoryLayout) -> None:
-    if not layout.is_locked() or not layout.admin_config_file.exists():
-        raise CentralError(
-            f"nothing is running in {layout.folder}: start it with 'chandlery central "
-            "up'"
-        )
-    layout.require_builtin_shop()
-    if (read_json_if_exists(layout.settings_file) or {}).get("database_dsn"):
-        raise UsageError(
-            f"the topology in {layout.folder} uses an existing PostgreSQL server, so "
-            f"only its {KEY_FILE} has to be copied: stop it, put that file into the "
-            "new directory, and start the other topology there with the "
-            "same --database-dsn and --database-name"
-        )
-
-
-def _dump_shop_data(layout: DirectoryLayout, dump: IO[bytes]) -> None:
-    """Write the shop's data as SQL to a file. Retry while there is no primary."""
-    deadline = time.monotonic() + PG_DUMP_RETRY_TIMEOUT_S
-    # Make the dump disable triggers while it is loaded, because the source database has
-    # already validated these rows.
-    flags = (
-        "--data-only",
-        "--disable-triggers",
-        f"--exclude-table={SCHEMA_VERSIONS_TABLE}",
-        "--no-sync",
-        f"--file=/dev/fd/{dump.fileno()}",
-    )
-    while (
-        result := run_postgres_tool(layout, "pg_dump", *flags, pass_fds=[dump.fileno()])
-    ).returncode:
-        if time.monotonic() > deadline:
-            raise CentralError(f"cannot dump {layout.folder}: {result.stderr.strip()}")
-        dump.seek(0)
-        dump.truncate()
-        time.sleep(DATABASE_POLL_INTERVAL_S)
 
 
 def run_postgres_tool(

@@ -152,7 +152,7 @@ class Supervisor(ComponentSupervisor):
     operations = (
         *ComponentSupervisor.operations,
         "scale",
-        "stop_web_servers",
+        "suspend_web_servers",
         "await_web_servers",
         "prepare_again",
     )
@@ -293,8 +293,9 @@ class Supervisor(ComponentSupervisor):
 
     async def handle_request(self, op: str, request: dict[str, Any]) -> dict[str, Any]:
         """Handle one request from the control socket, including `scale`."""
-        if op == "stop_web_servers":
-            await self._stop_web_servers(Path(request["while_locked"]))
+        if op == "suspend_web_servers":
+            lock_file = Path(request["while_locked"])
+            await self._stop_web_servers(lock_file, request["may_be_down"])
             return {}
         if op == "await_web_servers":
             await self._await_web_servers()
@@ -321,32 +322,39 @@ class Supervisor(ComponentSupervisor):
             await scaler.scale(self, count)
         return {"count": count}
 
-    async def _stop_web_servers(self, lock_file: Path) -> None:
+    async def _stop_web_servers(self, lock_file: Path, may_be_down: bool) -> None:
         """Stop the shop's web servers, and return once their processes have exited.
 
         They start again when nobody holds `lock_file` any more. The kernel releases
-        that lock, so a client that is killed cannot leave the shop stopped.
+        that lock, so a client that is killed cannot leave the shop stopped. A web
+        server that is not running is an error, unless `may_be_down`.
         """
         if self._web_stop_task is not None:
             await asyncio.wait([self._web_stop_task])
         stopped = asyncio.get_running_loop().create_future()
-        task = asyncio.create_task(self._keep_web_servers_stopped(lock_file, stopped))
+        task = asyncio.create_task(
+            self._keep_web_servers_stopped(lock_file, may_be_down, stopped)
+        )
         self._web_stop_task = task
         await asyncio.wait([stopped, task], return_when=asyncio.FIRST_COMPLETED)
         if task.done():
             await self._await_web_servers()
 
     async def _keep_web_servers_stopped(
-        self, lock_file: Path, stopped: "asyncio.Future[None]"
+        self, lock_file: Path, may_be_down: bool, stopped: "asyncio.Future[None]"
     ) -> None:
         async with self._web_tier_lock, AsyncExitStack() as stack:
-            for component in list(self.components.values()):
+            down = (RunState.STOPPED, RunState.DEAD) if may_be_down else ()
+            # A paused component is refused, and so comes before any other is stopped.
+            for component in sorted(
+                self.components.values(), key=lambda c: c.state is not RunState.PAUSED
+            ):
                 servers = [
                     server
                     for server in component.server_processes
                     if getattr(server, "serves_shop", False)
                 ]
-                if servers:
+                if servers and component.state not in down:
                     await stack.enter_async_context(component.without(servers))
             self.log_callback(
                 f"the web servers are stopped while {lock_file} is locked"

@@ -111,8 +111,9 @@ CENTRAL_ROOMS = {
     "manifests": 6,
     "operations": 7,
     "benchmark": 7,
-    "cli": 8,
-    "__main__": 9,
+    "copying": 8,
+    "cli": 9,
+    "__main__": 10,
 }
 ROOMS = {
     "node": NODE_ROOMS,

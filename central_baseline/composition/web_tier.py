@@ -55,6 +55,7 @@ from chandlery.central_baseline.config import (
     MAX_APP_SERVERS,
     DeploymentSecrets,
     DirectoryLayout,
+    read_json_if_exists,
 )
 from chandlery.central_baseline.delivery_keys import (
     KEY_FILE,
@@ -165,7 +166,11 @@ class WebServer(PythonServer):
         self._shop_folder = folder.parent
 
     async def prepare(self, run: CommandRunner) -> None:
-        """Write the settings with the present delivery key, which a copy replaces."""
+        """Write the settings with what a copy changes: the delivery key of its target,
+        and the accounts that have moved away from its source.
+        """
+        moved = read_json_if_exists(DirectoryLayout(self._shop_folder).moved_file)
+        self._settings_json["last_moved_account"] = (moved or {}).get("last_account", 0)
         if (self._shop_folder / KEY_FILE).exists():
             key = public_key_for_delivery_addresses(self._shop_folder)
             self._settings_json["page"]["delivery_key"] = key
@@ -275,6 +280,7 @@ class WebTier:
                 connections=size.db_pool_size,
                 reading_connections=size.pool_size_for_reads_on_primary,
                 drain_s=DRAIN_DURATION_S if self.topology.has_load_balancer else 0.0,
+                is_behind_balancer=self.topology.has_load_balancer,
                 share_port=size.worker_count > 1,
                 replica_dsns=self.database.replica_dsns,
                 cache_address=self.cache_address,

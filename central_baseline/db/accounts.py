@@ -14,6 +14,7 @@ Revenue earned before the transfer still belongs to the old owner.
 """
 
 import hashlib
+import itertools
 import secrets
 import unicodedata
 from collections.abc import Sequence
@@ -67,7 +68,8 @@ SELECT id FROM made
 """
 # This statement creates or updates accounts in bulk. The `login` column holds the
 # case-folded account name. The column is left NULL if another account already has the
-# same case-folded name.
+# same case-folded name. An account with a password belongs to whoever chose it, so it
+# is neither changed nor returned.
 _PROVISION_ACCOUNTS_SQL = """
 INSERT INTO accounts (name, login, roles, delivery)
 SELECT name, CASE WHEN NOT EXISTS (SELECT FROM accounts a WHERE a.login = new.login)
@@ -75,6 +77,7 @@ SELECT name, CASE WHEN NOT EXISTS (SELECT FROM accounts a WHERE a.login = new.lo
 FROM unnest($1::text[], $2::text[]) AS new (name, login)
 ON CONFLICT (name) DO UPDATE SET roles = excluded.roles,
     delivery = coalesce(excluded.delivery, accounts.delivery)
+WHERE accounts.password_hash IS NULL
 RETURNING id, name
 """
 
@@ -296,7 +299,8 @@ async def provision_accounts(
     token) for each account.
 
     If an account already exists, it keeps its id. Its roles and delivery address are
-    set to the given values, but it keeps its address if `delivery` is None.
+    set to the given values, but it keeps its address if `delivery` is None. If one has
+    a password, NameTakenError is raised and nothing changes.
     """
     try:
         return await _insert_accounts(database, names, roles, delivery)
@@ -319,6 +323,8 @@ async def _insert_accounts(
             _PROVISION_ACCOUNTS_SQL, names, logins, roles, delivery
         )
         ids = {row["name"]: row["id"] for row in rows}
+        if registered := [name for name in names if name not in ids]:
+            raise NameTakenError(registered[0])
         sweep = _DELETE_EXPIRED_SESSIONS_TEMPLATE.format(created=len(names))
         await connection.execute(
             f"WITH {sweep} INSERT INTO sessions (token_hash, "
@@ -491,6 +497,29 @@ _GRANT_OWNER_SQL = """
 UPDATE accounts SET roles = array_append(array_remove(roles, 'owner'), 'owner')
 WHERE id = $1 RETURNING id, name, roles
 """
+# Provisioning can add further owners. A person's own account comes before those.
+_PRESENT_OWNER_SQL = """
+SELECT id, name, roles FROM accounts WHERE 'owner' = ANY(roles)
+ORDER BY password_hash IS NULL, id LIMIT 1
+"""
+_CREATE_OWNER_SQL = """
+INSERT INTO accounts (name, login, roles) VALUES ($1, $1, '{owner,moulder,courier}')
+ON CONFLICT DO NOTHING RETURNING id, name, roles
+"""
+
+
+@retry_on_conflict
+async def find_or_create_owner(database: Database) -> Account:
+    """Return the shop's present owner. A shop without one gets a new account with all
+    roles, under the first free name of `owner-0`, `owner-1` and so on.
+    """
+    async with database.transaction() as connection:
+        await connection.execute(_LOCK_SHOP_STATE_SQL)
+        row = await connection.fetchrow(_PRESENT_OWNER_SQL)
+        numbers = itertools.count()
+        while row is None:
+            row = await connection.fetchrow(_CREATE_OWNER_SQL, f"owner-{next(numbers)}")
+    return account_from_row(row)
 
 
 @retry_on_conflict

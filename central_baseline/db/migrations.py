@@ -78,6 +78,7 @@ GRANT SELECT, INSERT, UPDATE
     ON shop_state, options, skus, accounts, sessions, orders, events, withdrawals
     TO "{web}";
 GRANT DELETE ON sessions TO "{web}";
+GRANT SELECT, INSERT, UPDATE, DELETE ON login_failures TO "{web}";
 GRANT SELECT ON schema_versions TO "{web}";
 GRANT USAGE
     ON SEQUENCE accounts_id_seq, orders_id_seq, events_id_seq, withdrawals_id_seq

@@ -965,6 +965,7 @@ class _DeploymentModelBuilder:
             connections=topology.web_sizing.db_pool_size,
             reading_connections=topology.web_sizing.pool_size_for_reads_on_primary,
             drain_s=DRAIN_DURATION_S if topology.has_load_balancer else 0.0,
+            is_behind_balancer=topology.has_load_balancer,
             share_port=workers > 1,
             replica_dsns=tuple(
                 self._format_shop_dsn("shop", secrets.rung.shop, node.postgres_address)

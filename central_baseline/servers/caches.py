@@ -5,12 +5,15 @@ origin server fails, nginx serves stale copies for as long as their Cache-Contro
 allows. The catalogue is cached for as long as the origin's headers allow. Other API
 requests are forwarded uncached, and no request is retried. The X-Cache-Status response
 header shows whether the cache was used. In front of a user's service, nginx forwards
-every path, and caches only the responses whose headers allow it.
+every path and WebSockets, and caches only the responses whose headers allow it. The
+response to a request with a cookie is stored only if it says `public`.
 
-nginx refreshes the catalogue with one request at a time. The origin's
+nginx refreshes a file or the catalogue with one request at a time. The origin's
 `stale-while-revalidate` lets it serve other visitors meanwhile. After a failed refresh,
 a circuit breaker makes further ones fail at once, so that `stale-if-error` applies
-without a wait, and lets one request through per CATALOGUE_RETRY_S.
+without a wait, and lets one request through per CATALOGUE_RETRY_S. The setting
+`proxy_cache_use_stale updating` has no time limit, and must not be used: after a worker
+died during a refresh, it would serve the old copy forever.
 
 Valkey keeps everything in memory. It listens on a Unix socket, or on a TCP port with a
 password for several hosts or a user's service. If Valkey fails, the shop reads from the
@@ -36,8 +39,8 @@ from chandlery.common.processes.children import Command
 # least the `stale-if-error` time in the files' Cache-Control header.
 CACHE_RETENTION_S = 86400
 CATALOGUE_RETRY_S = 3
-"""Seconds between two refreshes of the catalogue while they fail. It is also their
-timeout: an origin that works responds within 2 s, even without its database.
+"""Seconds between two refreshes while they fail. It is also their timeout: an origin
+that works responds within 2 s, even without its database.
 """
 MAX_EDGE_CONNECTIONS = 4096
 """Maximum number of an edge's connections, to both its clients and its origin."""
@@ -120,11 +123,11 @@ _SHOP_LOCATIONS = f"""\
             proxy_pass http://$catalogue_source;
             proxy_cache edge;
             proxy_cache_key $uri;
+            proxy_no_cache $may_be_personal;
             proxy_cache_lock on;
             # A customer who has just written must see that write.
             proxy_cache_bypass $http_x_written $cookie_written;
-            # The origin's stale-if-error covers only a failed connection. Do not add
-            # `updating`, which would serve a copy of any age after an idle period.
+            # The origin's stale-if-error covers only a failed connection.
             proxy_cache_use_stale http_500 http_502 http_503 http_504;
             proxy_read_timeout {CATALOGUE_RETRY_S}s;
             # The origin repeats a request's id, which must not reach other visitors.
@@ -150,20 +153,30 @@ _CUSTOM_APP_MAPS = """\
 _CUSTOM_APP_LOCATIONS = """\
         add_header X-Cache-Status $upstream_cache_status always;
         underscores_in_headers on;
-        location / {
+        client_max_body_size 0;
+        # Accept response headers as large as the load balancer does.
+        proxy_buffer_size 16k;
+        proxy_buffers 8 16k;
+        location @websocket {
             proxy_pass http://origin;
-            client_max_body_size 0;
-            # Accept response headers as large as the load balancer does.
-            proxy_buffer_size 16k;
-            proxy_buffers 8 16k;
+            proxy_set_header Connection upgrade;
+            proxy_set_header Upgrade websocket;
+            proxy_set_header Host $http_host;
+            proxy_read_timeout 1h;
+        }
+        location / {
+            error_page 418 = @websocket;
+            if ($http_upgrade ~* ^websocket$) { return 418; }
+            proxy_pass http://origin;
             proxy_set_header Connection "";
             # The service needs the port for its redirects and its CSRF checks.
             proxy_set_header Host $http_host;
             proxy_cache edge;
-            # The default key omits the host name, which may select a tenant.
-            proxy_cache_key "$http_host $request_uri";
+            # The default key omits the host name, which may select a tenant. A page
+            # for visitors without a cookie may be wrong for those with one.
+            proxy_cache_key "$has_cookie $http_host $request_uri";
             proxy_cache_bypass $http_authorization;
-            proxy_no_cache $http_authorization $has_unreliable_vary;
+            proxy_no_cache $http_authorization $may_be_personal $has_unreliable_vary;
         }
 """
 
@@ -184,6 +197,8 @@ def edge_config(place: EdgeServerSettings) -> str:
     return f"""\
 worker_processes 1;
 pid nginx.pid;
+# An open WebSocket must not keep a stopping worker alive.
+worker_shutdown_timeout 15s;
 error_log stderr warn;
 worker_rlimit_nofile {MAX_EDGE_CONNECTIONS};
 events {{ worker_connections {MAX_EDGE_CONNECTIONS}; }}
@@ -197,6 +212,15 @@ http {{
     upstream origin {{
         server {place.origin_address} max_conns={MAX_FORWARDED_REQUESTS};
         keepalive 256;
+    }}
+    map $http_cookie $has_cookie {{
+        "" 0;
+        default 1;
+    }}
+    map $has_cookie,$upstream_http_cache_control $may_be_personal {{
+        volatile;
+        "~*, *public *(,|$)" 0;
+        default $has_cookie;
     }}
 {definitions}\
     proxy_http_version 1.1;
@@ -256,15 +280,16 @@ def static_cache_config(place: EdgeServerSettings) -> str:
     return f"{_STATIC_CACHE_TEMPLATE}add_header X-Edge {place.region} always;\n"
 
 
-_STATIC_CACHE_TEMPLATE = """\
-proxy_pass http://origin;
+_STATIC_CACHE_TEMPLATE = f"""\
+proxy_pass http://refresh;
+proxy_read_timeout {CATALOGUE_RETRY_S}s;
 proxy_cache edge;
 proxy_cache_key "$host$uri$is_args$args";
+proxy_no_cache $may_be_personal;
 proxy_cache_valid 200 60s;
 proxy_cache_lock on;
 proxy_cache_revalidate on;
-proxy_cache_use_stale error timeout updating http_500 http_502 http_503 http_504;
-proxy_cache_background_update on;
+proxy_cache_use_stale error timeout http_500 http_502 http_503 http_504;
 proxy_ignore_headers Set-Cookie;
 proxy_hide_header Set-Cookie;
 add_header X-Cache-Status $upstream_cache_status always;

@@ -260,6 +260,10 @@ SHOP_BACKEND_CONFIG = """\
     http-check disable-on-404
     http-check expect status 200
 """
+CLIENT_ADDRESS_RULE = """\
+    # Wrong passwords are counted per address, so a client must not choose its own.
+    http-request set-header X-Forwarded-For %[src]
+"""
 CUSTOM_APP_BACKEND_CONFIG = """\
     # The service may close idle connections, and any of its routes may be a write.
     http-reuse safe
@@ -291,7 +295,8 @@ def _backend_rules(settings: BalancerSettings, backend: str) -> str:
     if backend == READ_BACKEND_NAME:
         return _load_shedding_rule(MAX_QUEUED_READS) + SHOP_BACKEND_CONFIG
     if settings.custom_app_health_path is None:
-        return _load_shedding_rule(MAX_QUEUED_REQUESTS) + SHOP_BACKEND_CONFIG
+        shedding = _load_shedding_rule(MAX_QUEUED_REQUESTS)
+        return shedding + CLIENT_ADDRESS_RULE + SHOP_BACKEND_CONFIG
     return (
         READ_METHODS_ACL
         + _load_shedding_rule(MAX_QUEUED_READS, "is_read ")
@@ -354,6 +359,7 @@ global
     timeout connect {place.health_check_timing.connect_timeout_ms}ms
     timeout client 75s
     timeout server 15s
+    timeout tunnel 1h
     timeout queue 1s
     timeout http-request 10s
     timeout http-keep-alive 75s

@@ -15,6 +15,10 @@ from chandlery.central_baseline.db.accounts import (
     NameTakenError,
     normalize_login_name,
 )
+from chandlery.central_baseline.db.logins import (
+    LOGIN_FAILURE_WINDOW_S,
+    admit_login_attempt,
+)
 from chandlery.central_baseline.web import sessions
 from chandlery.central_baseline.web.messages import (
     BOOLEAN_FIELD,
@@ -34,6 +38,7 @@ from chandlery.central_baseline.web.services import (
     authenticate_request,
     choose_read_database,
     get_shared_services,
+    shop_moved_error,
 )
 from chandlery.central_baseline.web.sessions import (
     SESSION_COOKIE,
@@ -76,6 +81,8 @@ async def register_account(request: web.Request) -> web.Response:
     """Create a customer account and sign it in."""
     services = get_shared_services(request)
     body = await read_body(request, BODY_FIELDS_TO_REGISTER_OR_LOG_IN)
+    if services.settings.last_moved_account:
+        raise shop_moved_error()
     name = _validate_new_account_name(body["name"])
     password_hash = await services.password_verifier.hash(
         _validate_new_password(body, "password")
@@ -89,18 +96,20 @@ async def register_account(request: web.Request) -> web.Response:
         # this name successfully in an earlier request, but never received the response.
         message = "choose another name, or sign in if you have just chosen it"
         raise ApiError(409, "name_taken", message) from error
-    return _login_response(account, token, 201)
+    return _login_response(request, account, token, 201)
 
 
 async def log_in(request: web.Request) -> web.Response:
     """Open a session. A failure does not reveal whether the name exists."""
     services = get_shared_services(request)
     account = await _authenticate_with_password(
-        services, **await read_body(request, BODY_FIELDS_TO_REGISTER_OR_LOG_IN)
+        request, **await read_body(request, BODY_FIELDS_TO_REGISTER_OR_LOG_IN)
     )
     if account is None:
         raise not_signed_in_error("name or password is wrong")
-    return _login_response(account, await services.sessions.open_session(account), 200)
+    return _login_response(
+        request, account, await services.sessions.open_session(account), 200
+    )
 
 
 async def log_out(request: web.Request) -> web.Response:
@@ -122,15 +131,17 @@ async def change_password(request: web.Request) -> web.Response:
     account = await accounts.find_account_by_reset_code(
         services.read_router.primary, name, password
     )
-    account = account or await _authenticate_with_password(services, name, password)
+    account = account or await _authenticate_with_password(request, name, password)
     if account is None:
         raise _wrong_password_error()
+    if account.id <= services.settings.last_moved_account:
+        raise shop_moved_error()
     password_hash = await services.password_verifier.hash(new_password)
     token = await accounts.change_password(
         services.primary_database, account.id, password_hash
     )
     await services.sessions.evict_account_and_wait_for_peers(account.id)
-    return _login_response(account, token, 200)
+    return _login_response(request, account, token, 200)
 
 
 async def close_account(request: web.Request) -> web.Response:
@@ -138,7 +149,7 @@ async def close_account(request: web.Request) -> web.Response:
     services, caller = await authenticate_request(request)
     body = await read_body(request, {"password": PASSWORD_FIELD})
     if (
-        await _authenticate_with_password(services, caller.name, body["password"])
+        await _authenticate_with_password(request, caller.name, body["password"])
         is None
     ):
         raise _wrong_password_error()
@@ -199,16 +210,31 @@ async def withdraw_balance(request: web.Request) -> web.Response:
 
 
 async def _authenticate_with_password(
-    services: SharedServices, name: str, password: str
+    request: web.Request, name: str, password: str
 ) -> Account | None:
-    """Return the account if both name and password are correct, or else None."""
+    """Return the account if both name and password are correct, or else None. Raises a
+    429 ApiError after too many failures.
+    """
+    services = get_shared_services(request)
     credentials = await accounts.find_account_by_name(
         services.read_router.primary, name
     )
     account, password_hash = credentials or (None, None)
     is_match = await services.password_verifier.is_password_correct(
-        normalize_login_name(name), password, password_hash
+        password, password_hash
     )
+    address = request.remote or ""
+    if services.settings.is_behind_balancer:
+        address = request.headers.get("X-Forwarded-For", address)
+    if not await admit_login_attempt(
+        services.primary_database, normalize_login_name(name), address, is_match
+    ):
+        raise ApiError(
+            429,
+            "too_many_attempts",
+            "too many wrong passwords for this name; wait a minute",
+            {"Retry-After": str(LOGIN_FAILURE_WINDOW_S)},
+        )
     return account if is_match else None
 
 
@@ -248,11 +274,13 @@ def _logout_response() -> web.Response:
     return response
 
 
-def _login_response(account: Account, token: str, status: int) -> web.Response:
+def _login_response(
+    request: web.Request, account: Account, token: str, status: int
+) -> web.Response:
     document = account_to_json(account)
     document.update(token=token, csrf_token=csrf_token(token))
     response = json_response(document, status)
-    set_session_cookie(response, token)
+    set_session_cookie(request, response, token)
     return response
 
 

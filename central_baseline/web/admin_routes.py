@@ -52,6 +52,7 @@ HEALTH_CHECK_PATHS = ("/health", "/ready")
 
 def add_admin_routes(router: web.UrlDispatcher) -> None:
     router.add_post("/admin/provision", provision_accounts)
+    router.add_post("/admin/owner", sign_in_as_owner)
     router.add_post("/admin/codes", issue_password_reset_code)
     router.add_get("/admin/orders", list_all_orders)
     router.add_get("/admin/addresses", list_delivery_addresses)
@@ -77,9 +78,13 @@ async def provision_accounts(request: web.Request) -> web.Response:
         if role not in {ShopRole.OWNER, ShopRole.MOULDER, ShopRole.COURIER}:
             raise bad_request_error(f"there is no role '{role[:40]}'")
     names = [f"{prefix}{number}" for number in range(count)]
-    new_accounts = await accounts.provision_accounts(
-        services.primary_database, names, roles, delivery
-    )
+    try:
+        new_accounts = await accounts.provision_accounts(
+            services.primary_database, names, roles, delivery
+        )
+    except accounts.NameTakenError as name:
+        message = f"somebody has registered '{name}'; choose another prefix"
+        raise ApiError(409, "name_taken", message) from None
     return json_response(
         {
             "accounts": [
@@ -88,6 +93,14 @@ async def provision_accounts(request: web.Request) -> web.Response:
             ]
         }
     )
+
+
+async def sign_in_as_owner(request: web.Request) -> web.Response:
+    """Return a session token for the shop's present owner."""
+    services = _require_admin_token(request)
+    owner = await accounts.find_or_create_owner(services.primary_database)
+    token = await services.sessions.open_session(owner)
+    return json_response({"account": str(owner.id), "name": owner.name, "token": token})
 
 
 async def issue_password_reset_code(request: web.Request) -> web.Response:

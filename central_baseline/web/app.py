@@ -44,6 +44,7 @@ from chandlery.central_baseline.shop.catalogue_view import (
 )
 from chandlery.central_baseline.shop.order_service import OrderService
 from chandlery.central_baseline.web import admin_routes, openapi
+from chandlery.central_baseline.web.catalogue import EDGE_REFRESH_S_MAX
 from chandlery.central_baseline.web.listener import TcpListener
 from chandlery.central_baseline.web.messages import (
     MAX_BATCH_BODY_BYTES,
@@ -240,7 +241,8 @@ def run(settings: WebSettings) -> None:
 
 STATIC_FILE_HEADERS = {
     "Cache-Control": (
-        "public, max-age=60, stale-while-revalidate=600, stale-if-error=86400"
+        f"public, max-age=60, stale-while-revalidate={EDGE_REFRESH_S_MAX}, "
+        "stale-if-error=86400"
     ),
     "Referrer-Policy": "same-origin",
     **BASE_SECURITY_HEADERS,

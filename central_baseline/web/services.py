@@ -56,6 +56,7 @@ from chandlery.central_baseline.web.sessions import (
     SESSION_COOKIE,
     PasswordVerifier,
     SessionStore,
+    is_https,
 )
 from chandlery.central_baseline.web.settings import WebSettings
 from chandlery.common.redaction import format_redacted_traceback
@@ -272,7 +273,19 @@ async def authenticate_request(request: web.Request) -> tuple[SharedServices, Ac
     Raises an ApiError (an HTTP error response) if the request has no valid session.
     """
     services = get_shared_services(request)
-    return services, await services.sessions.authenticate(request)
+    account = await services.sessions.authenticate(request)
+    is_moved = account.id <= services.settings.last_moved_account
+    if is_moved and request.method not in SAFE_METHODS and request.path != SESSION_PATH:
+        raise shop_moved_error()
+    return services, account
+
+
+def shop_moved_error() -> ApiError:
+    """The status tells a client to repeat its purchase with the same reference, because
+    an earlier attempt may be among the copied orders.
+    """
+    message = "this shop has moved, and accepts no changes at this address"
+    return ApiError(503, "shop_moved", message, {"Retry-After": RETRY_AFTER_S})
 
 
 MAX_REQUESTS_IN_FLIGHT = 512
@@ -296,6 +309,7 @@ HEALTH_CHECK_PATHS = frozenset({"/health", "/live", "/ready"})
 # A price quote changes nothing, so this route counts as a read although its method is
 # POST.
 QUOTE_PATH = "/api/quote"
+SESSION_PATH = "/api/session"
 
 ERROR_LOG = logging.getLogger("chandlery.web")
 
@@ -416,6 +430,7 @@ def _record_time_of_last_write(
             now_ms,
             max_age=LAST_WRITE_TIME_COOKIE_MAX_AGE_S,
             httponly=True,
+            secure=is_https(request),
             samesite="Lax",
         )
 

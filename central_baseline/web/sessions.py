@@ -28,7 +28,6 @@ from typing import TypeVar
 from aiohttp import web
 from argon2 import PasswordHasher
 from argon2.exceptions import InvalidHashError, VerificationError
-from cachetools import FIFOCache
 
 from chandlery.central_baseline.db import accounts
 from chandlery.central_baseline.db.accounts import Account
@@ -197,7 +196,21 @@ def csrf_token(token: str) -> str:
     return hashlib.blake2b(b"csrf " + token.encode(), digest_size=16).hexdigest()
 
 
-def set_session_cookie(response: web.Response, token: str) -> None:
+def is_https(request: web.Request) -> bool:
+    """Return whether the browser or a proxy says that the client used HTTPS. A client
+    that lies about this affects only its own cookies.
+    """
+    schemes = (
+        request.headers.get("Origin", ""),
+        request.headers.get("X-Forwarded-Proto", ""),
+        *(proxy.get("proto", "") for proxy in request.forwarded),
+    )
+    return any(scheme.lower().startswith("https") for scheme in schemes)
+
+
+def set_session_cookie(
+    request: web.Request, response: web.Response, token: str
+) -> None:
     """Set the session cookie, which scripts cannot read and cross-site forms do not
     send.
     """
@@ -206,6 +219,7 @@ def set_session_cookie(response: web.Response, token: str) -> None:
         token,
         max_age=accounts.SESSION_LIFETIME_HOURS * 3600,
         httponly=True,
+        secure=is_https(request),
         samesite="Lax",
         path="/",
     )
@@ -242,11 +256,6 @@ def not_signed_in_error(message: str) -> ApiError:
 
 HASHING_THREADS = 2
 MAX_PENDING_PASSWORD_HASHES = 32
-# Maximum number of failed logins per account name within `LOGIN_FAILURE_WINDOW_S`
-# seconds.
-MAX_LOGIN_FAILURES = 5
-LOGIN_FAILURE_WINDOW_S = 60.0
-MAX_TRACKED_LOGIN_NAMES = 10_000
 MIN_PASSWORD_LENGTH = 10
 MAX_PASSWORD_LENGTH = 128
 # Maximum length of a password before Unicode normalization, when an accented letter may
@@ -262,7 +271,7 @@ def normalize_password(password: str) -> str:
 
 
 class PasswordVerifier:
-    """Hashes and verifies passwords, and rate-limits failed logins per name."""
+    """Hashes and verifies passwords."""
 
     def __init__(self) -> None:
         self._hasher = PasswordHasher(time_cost=2, memory_cost=19 * 1024, parallelism=1)
@@ -270,9 +279,6 @@ class PasswordVerifier:
             HASHING_THREADS, thread_name_prefix="argon2"
         )
         self._pending_hash_count = 0
-        self._login_failures_by_name = FIFOCache[str, tuple[float, int]](
-            MAX_TRACKED_LOGIN_NAMES
-        )
         # A login with an unknown name is checked against this hash, so that timing does
         # not reveal whether an account exists.
         self._dummy_hash = self._hasher.hash("nobody has this password")
@@ -283,25 +289,12 @@ class PasswordVerifier:
             self._hasher.hash, normalize_password(password)
         )
 
-    async def is_password_correct(
-        self, name: str, password: str, encoded: str | None
-    ) -> bool:
-        """Return True if the password matches the hash `encoded`.
-
-        Raises a 429 ApiError after too many failed attempts for `name`.
-        """
-        self._enforce_login_failure_limit(name)
+    async def is_password_correct(self, password: str, encoded: str | None) -> bool:
+        """Return True if the password matches the hash `encoded`."""
         is_match = await self._run_in_thread(
             self._any_encoding_matches_hash, encoded or self._dummy_hash, password
         )
-        # Concurrent guesses may have reached the limit during hashing. A correct
-        # password is refused too, so that the response does not reveal the result.
-        self._enforce_login_failure_limit(name)
-        if is_match and encoded is not None:
-            self._login_failures_by_name.pop(name, None)
-            return True
-        self._record_login_failure(name)
-        return False
+        return is_match and encoded is not None
 
     def close(self) -> None:
         self._hashing_pool.shutdown(wait=False, cancel_futures=True)
@@ -337,19 +330,3 @@ class PasswordVerifier:
             return self._hasher.verify(password_hash, password)
         except (VerificationError, InvalidHashError):
             return False
-
-    def _enforce_login_failure_limit(self, name: str) -> None:
-        start_s, count = self._login_failures_by_name.get(name, (0.0, 0))
-        if time.monotonic() - start_s > LOGIN_FAILURE_WINDOW_S:
-            self._login_failures_by_name.pop(name, None)
-        elif count >= MAX_LOGIN_FAILURES:
-            raise ApiError(
-                429,
-                "too_many_attempts",
-                "too many wrong passwords for this name; wait a minute",
-                {"Retry-After": str(int(LOGIN_FAILURE_WINDOW_S))},
-            )
-
-    def _record_login_failure(self, name: str) -> None:
-        start_s, count = self._login_failures_by_name.get(name, (time.monotonic(), 0))
-        self._login_failures_by_name[name] = (start_s, count + 1)

@@ -92,6 +92,11 @@ class WebSettings:
     # This gives the load balancer time to stop routing to it. Use 0 if there is no load
     # balancer.
     drain_s: Annotated[float, DURATION_FIELD_CHECK] = 0.0
+    # True if only load balancers reach the port. They set X-Forwarded-For.
+    is_behind_balancer: bool = False
+    # The accounts up to this id have been copied to another shop. Unless it is 0, they
+    # can only read, and nobody can register.
+    last_moved_account: int = 0
     share_port: bool = False  # True if several worker processes share the port.
     replica_dsns: Annotated[tuple[str, ...], DSN_LIST_FIELD_CHECK] = ()
     cache_address: Annotated[str, CACHE_ADDRESS_FIELD_CHECK] | None = None

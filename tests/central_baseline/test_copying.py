@@ -14,27 +14,42 @@ import aiohttp
 import asyncpg
 import pytest
 
-from chandlery.central_baseline import daemon, operations
+from chandlery.central_baseline import copying, daemon
 from chandlery.central_baseline.config import DirectoryLayout
+from chandlery.central_baseline.copying import copy_orders_between_deployments
 from chandlery.central_baseline.delivery_keys import KeyTransfer, key_files
 from chandlery.central_baseline.errors import (
     CentralError,
     UnsafeOperationError,
     UsageError,
 )
-from chandlery.central_baseline.operations import copy_orders_between_deployments
+from chandlery.central_baseline.operations import deployment_status
 from chandlery.common.documents import write_json
 from chandlery.common.keystore import load_delivery_key
 from chandlery.shop_contract.keys import (
     decrypt_delivery_address,
     encrypt_delivery_address,
 )
-from tests.central_baseline.client import Client, UpRung, client_of
+from tests.central_baseline.client import Client, UpRung, client_of, fresh_reference
 from tests.central_baseline.conftest import up
 from tests.central_baseline.locks import run_into_deadlock, start_until_blocked
+from tests.central_baseline.waiting import until
 from tests.central_baseline.web_shop import superuser_dsn
 
 NINA = {"name": "nina", "password": "a long enough password"}
+
+
+@pytest.fixture
+async def shop(shop):
+    """Yield the shared shop, and let it sell again afterwards."""
+    yield shop
+    if shop.rung.layout.moved_file.exists():
+        await sell_again(shop.rung)
+
+
+async def sell_again(rung):
+    rung.layout.moved_file.unlink()
+    await rung.control("restart", component="app1")
 
 
 @pytest.fixture
@@ -152,11 +167,47 @@ async def test_orders_and_accounts_are_copied_only_into_a_shop_without_orders(
         assert len(await client.all_orders()) == len(before) + 1
 
 
+async def test_every_order_that_the_source_acknowledges_is_copied(shop, bigger):
+    tokens = await shop.provision(4)
+    acknowledged, reasons = set(), set()
+
+    async def buy_until_refused(token):
+        while not (is_copied and reasons):
+            reference = fresh_reference()
+            with suppress(aiohttp.ClientError):
+                answer = await shop.buy(token, reference)
+                if answer.status == 201:
+                    acknowledged.add(reference)
+                elif is_copied:
+                    reasons.add(answer.reason)
+            await asyncio.sleep(0.02)
+
+    is_copied = False
+    async with asyncio.timeout(120), asyncio.TaskGroup() as buyers:
+        for token in tokens:
+            buyers.create_task(buy_until_refused(token))
+        await until(lambda: len(acknowledged) > len(tokens))
+        await copy(shop.rung, bigger)
+        is_copied = True
+    async with client_of(bigger) as client:
+        assert acknowledged <= {o["reference"] for o in await client.all_orders()}
+    assert reasons == {"shop_moved"}
+    await shop.rung.control("restart", component="app1")
+    assert (await shop.buy(tokens[0])).reason == "shop_moved"
+    assert (await shop.ask("POST", "/api/withdraw", {}, tokens[0])).status == 503
+    assert (await shop.ask("POST", "/api/accounts", NINA)).reason == "shop_moved"
+    assert (await shop.ask("GET", "/api/orders", token=tokens[0])).status == 200
+    status = await asyncio.to_thread(deployment_status, shop.rung.folder)
+    assert "moved.json" in status["meaning"][-1]
+    await sell_again(shop.rung)
+    assert (await shop.buy(tokens[0])).status == 201
+
+
 async def test_copy_works_where_the_tools_share_the_offsets_of_its_files(
     shop, bigger, monkeypatch
 ):
     """This imitates /dev/fd on macOS. The first dump also fails halfway."""
-    run_tool = operations.run_postgres_tool
+    run_tool = copying.run_postgres_tool
     failures = [subprocess.CompletedProcess([], 1, "", "the primary is gone")]
 
     def run_with_shared_offsets(layout, tool, *args, pass_fds=()):
@@ -172,7 +223,7 @@ async def test_copy_works_where_the_tools_share_the_offsets_of_its_files(
             os.lseek(descriptor, 0, os.SEEK_END)
         return result
 
-    monkeypatch.setattr(operations, "run_postgres_tool", run_with_shared_offsets)
+    monkeypatch.setattr(copying, "run_postgres_tool", run_with_shared_offsets)
     [token] = await shop.provision()
     assert (await shop.buy(token)).status == 201
     assert await copy(shop.rung, bigger) == len(await shop.all_orders())
@@ -201,11 +252,11 @@ async def test_order_that_commits_while_the_copy_waits_is_kept(
                 "FROM skus, shop_state WHERE (shape, size, scent) = (0, 0, 0)",
                 b"r" * 32,
             )
-            copying = await start_until_blocked(
+            attempt = await start_until_blocked(
                 copy(shop.rung, bigger), request_in_progress
             )
         with pytest.raises(UnsafeOperationError, match="orders of its own"):
-            await copying
+            await attempt
         [order] = await client.all_orders()
         assert order["reference"] == "0x" + (b"r" * 32).hex()
 
@@ -213,7 +264,8 @@ async def test_order_that_commits_while_the_copy_waits_is_kept(
 async def test_copy_gives_up_if_a_transaction_keeps_a_table_locked(
     shop, bigger, request_in_progress, monkeypatch
 ):
-    monkeypatch.setattr(operations, "COPY_LOCK_TIMEOUT_S", 1)
+    monkeypatch.setattr(copying, "COPY_LOCK_TIMEOUT_S", 1)
+    [customer] = await shop.provision()
     async with client_of(bigger) as client:
         [token] = await client.provision()
         keys = keys_in(bigger.folder)
@@ -223,11 +275,12 @@ async def test_copy_gives_up_if_a_transaction_keeps_a_table_locked(
                 await asyncio.wait_for(copy(shop.rung, bigger), 60)
         assert (await client.buy(token)).status == 201
         assert keys_in(bigger.folder) == keys
+    assert (await shop.buy(customer)).status == 201
 
 
 async def test_request_in_progress_never_acts_as_a_copied_customer(shop, bigger):
     await shop.provision()
-    body = json.dumps({"delivery": "0xbad0"}).encode()
+    body = json.dumps({"delivery": "0xbaba"}).encode()
     is_copied = asyncio.Event()
 
     async def late_body():
@@ -252,7 +305,7 @@ async def test_request_in_progress_never_acts_as_a_copied_customer(shop, bigger)
             assert (await request).status >= 400
         assert (await client.ask("GET", "/api/profile", token=token)).status == 401
         addresses = (await client.admin("GET", "/admin/addresses")).body["addresses"]
-        assert "0xbad0" not in addresses.values()
+        assert "0xbaba" not in addresses.values()
 
 
 async def test_killed_copy_keeps_requests_away_until_it_ends_and_leaves_a_whole_shop(
@@ -276,6 +329,8 @@ async def test_killed_copy_keeps_requests_away_until_it_ends_and_leaves_a_whole_
             assert (await client.ask("GET", "/live")).status >= 500
         async with asyncio.timeout(60):
             await bigger.control("await_web_servers")
+            await shop.rung.control("await_web_servers")
+        assert (await shop.buy(token)).reason == "shop_moved"
         assert await ship(client, staff, order) == "1 Wick Lane"
 
 
@@ -283,7 +338,7 @@ async def test_names_copied_from_an_older_schema_are_case_insensitive(
     bigger, request_in_progress
 ):
     await request_in_progress.execute("INSERT INTO accounts (name) VALUES ('Nina')")
-    await request_in_progress.execute(operations.FILL_LOGIN_NAMES_SQL)
+    await request_in_progress.execute(copying.FILL_LOGIN_NAMES_SQL)
     async with client_of(bigger) as client:
         assert (await client.ask("POST", "/api/accounts", NINA)).reason == "name_taken"
 

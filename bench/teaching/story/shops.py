@@ -166,10 +166,11 @@ class RunningShop:
             p.name == primary and p.state == "running" for p in components
         )
         for component in components:
-            if component.role not in STORAGE_ROLES or component.state == "running":
+            if component.state == "running":
                 continue
-            if has_primary:
-                # The copy tries each database in turn, and would wait for a silent one.
+            if has_primary or component.role not in STORAGE_ROLES:
+                # The copy would wait for a silent database, and cannot stop a silent
+                # web server.
                 if component.state == "paused":
                     await self._deployment_observer.apply_action(component.name, "kill")
             else:

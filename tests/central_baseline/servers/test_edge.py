@@ -1,4 +1,4 @@
-"""Tests of how a real nginx edge caches the catalogue of an origin that fails."""
+"""Tests of how a real nginx edge caches, also if its origin fails."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import aiohttp
+import psutil
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
@@ -18,6 +19,7 @@ from chandlery.central_baseline.servers.caches import (
     EdgeServer,
     EdgeServerSettings,
 )
+from chandlery.central_baseline.web.app import STATIC_FILE_HEADERS
 from chandlery.central_baseline.web.catalogue import (
     EDGE_CATALOGUE_TTL_S,
     catalogue_headers,
@@ -76,6 +78,7 @@ async def edge_in_front_of(
     (port,) = find_free_ports(1)
     app = web.Application()
     app.router.add_get("/api/catalogue", handler)
+    app.router.add_get("/static/app.js", handler)
     app.router.add_post("/api/orders", handler)
     meter = ResourceMeter(str(tmp_path))
     async with TestServer(app) as origin:
@@ -192,3 +195,58 @@ async def test_service_response_is_cached_per_host_and_per_varying_header(
         for status in ("MISS", "HIT"):
             for host in "bc":
                 assert await read({"Host": host}) == (f"{host} nobody", status)
+
+
+@pytest.mark.parametrize("runs_custom_app", [False, True])
+async def test_response_to_a_request_with_a_cookie_is_shared_only_if_public(
+    tmp_path, runs_custom_app
+):
+    shop = Shop("")
+    ann, bob = {"Cookie": "login=ann"}, {"Cookie": "login=bob"}
+    async with edge_in_front_of(shop.respond, tmp_path, runs_custom_app) as url:
+        for shop.edge_url in (url, url.replace("api/catalogue", "static/app.js")):
+            for shop.cache_control in ("max-age=600", "max-age=600, x-public"):
+                assert [(await shop.read(c))[1] for c in (ann, bob)] == ["MISS"] * 2
+            shop.cache_control = "max-age=600, Public"
+            assert [(await shop.read(c))[1] for c in (ann, bob)] == ["MISS", "HIT"]
+
+
+async def test_customer_with_a_cookie_does_not_get_the_page_for_visitors(tmp_path):
+    shop = Shop("", cache_control="max-age=600")
+    async with edge_in_front_of(shop.respond, tmp_path, True) as shop.edge_url:
+        assert [await shop.read() for _ in range(2)] == [("1", "MISS"), ("1", "HIT")]
+        assert await shop.read({"Cookie": "login=ann"}) == ("2", "MISS")
+
+
+async def test_websocket_of_a_service_passes_the_edge(tmp_path):
+    async def echo(request):
+        socket = web.WebSocketResponse()
+        await socket.prepare(request)
+        await socket.send_str(f"{request.path_qs} {await socket.receive_str()}")
+        return socket
+
+    async with (
+        edge_in_front_of(echo, tmp_path, runs_custom_app=True) as url,
+        aiohttp.ClientSession() as http,
+        http.ws_connect(f"{url}?room=1") as socket,
+    ):
+        await socket.send_str("hello")
+        assert await socket.receive_str() == "/api/catalogue?room=1 hello"
+
+
+async def test_page_is_refreshed_after_a_worker_died_during_its_refresh(shop, tmp_path):
+    shop.edge_url = shop.edge_url.replace("api/catalogue", "static/app.js")
+    shop.cache_control = STATIC_FILE_HEADERS["Cache-Control"].replace("=60,", "=1,")
+    await shop.read()
+    await asyncio.sleep(2.1)
+    shop.failure = "silence"
+    refresh = asyncio.create_task(shop.read())
+    await until(lambda: shop.waiting)
+    master = psutil.Process(int((tmp_path / "edge/nginx.pid").read_text()))
+    for worker in master.children():
+        worker.kill()
+    await asyncio.gather(refresh, return_exceptions=True)
+    shop.failure = ""
+    async with asyncio.timeout(30):
+        while (await shop.read())[0] == "1":  # noqa: ASYNC110
+            await asyncio.sleep(0.2)

@@ -1,18 +1,12 @@
-"""Tests of an app server's session cache and login limit."""
+"""Tests of an app server's session cache."""
 
-import asyncio
-from contextlib import closing
 from typing import Any
 
 import pytest
 from aiohttp.test_utils import make_mocked_request
 
 from chandlery.central_baseline.web.messages import ApiError
-from chandlery.central_baseline.web.sessions import (
-    MAX_LOGIN_FAILURES,
-    PasswordVerifier,
-    SessionStore,
-)
+from chandlery.central_baseline.web.sessions import SessionStore
 
 REQUEST = make_mocked_request("GET", "/", {"Authorization": "Bearer word"})
 
@@ -80,26 +74,6 @@ async def test_session_evicted_during_its_lookup_is_not_cached(
     await sessions.authenticate(REQUEST)
     with pytest.raises(ApiError, match="ended"):
         await sessions.authenticate(REQUEST)
-
-
-async def log_in_concurrently(passwords: list[str]) -> list[Any]:
-    """Return each login's verdict or error status. The password is "right"."""
-    with closing(PasswordVerifier()) as verifier:
-        encoded = await verifier.hash("right")
-        logins = [verifier.is_password_correct("anna", p, encoded) for p in passwords]
-        results = await asyncio.gather(*logins, return_exceptions=True)
-    return [r.status if isinstance(r, ApiError) else r for r in results]
-
-
-async def test_concurrent_guesses_beyond_the_failure_limit_get_429() -> None:
-    results = await log_in_concurrently(["wrong"] * 2 * MAX_LOGIN_FAILURES + ["right"])
-    assert results.count(False) == MAX_LOGIN_FAILURES
-    assert results[-1] == 429
-
-
-async def test_concurrent_correct_logins_all_succeed() -> None:
-    count = 2 * MAX_LOGIN_FAILURES
-    assert await log_in_concurrently(["right"] * count) == [True] * count
 
 
 @pytest.mark.parametrize("is_first_poll", [True, False], ids=["startup", "restore"])

@@ -47,6 +47,7 @@ export const REASONS = {
   overloaded: "The shop is overloaded. This attempt did nothing; try again in a moment.",
   database_unavailable:
     "The shop cannot reach its books. This attempt did nothing; try again in a moment.",
+  shop_moved: "The shop has moved. This attempt did nothing; try again later, or at its new address.",
   outcome_unknown:
     "The shop gave no clear answer, so this may or may not have been done. Check before you do it again.",
   no_answer: "The shop is not answering at the moment. Try again later.",

@@ -17,7 +17,7 @@ const WRITTEN_MS = 10_000; // Edges forward requests with that header, so it is 
 const USUAL_AGE_S = 4; // The catalogue may be this old without any failure.
 const TIMEOUT_MS = 15_000;
 const COMMIT_MS = 1_000; // A write waits for its commit, so it is late only after this long.
-const NOTHING_DONE = ["overloaded", "database_unavailable"]; // 5xx errors that had no effect.
+const NOTHING_DONE = ["overloaded", "database_unavailable", "shop_moved"]; // 5xx errors that had no effect.
 
 export const tokenOf = () => inTab.get(TOKEN) ?? inBrowser.get(SESSION);
 const currentSession = () => tokenOf() ?? inBrowser.get(CSRF);
