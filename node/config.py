@@ -52,6 +52,8 @@ NON_CONFIG_ENV_VAR_HELP = {
     "SERVICE_DISKS": "Set by the benchmark for `central up --service`: the disk of "
     "each web server.",
     "PASSWORD": "The password of key files, instead of a prompt or a password file.",
+    "FEE_CAP": "The highest fee, in ether, that a command signs for a transaction or "
+    "for a shop's whole deployment (default: 1).",
     "DEBUG": "If not empty, errors are printed with their traceback.",
     "INTERPRETED": "If not empty, the node runs from source even if it is compiled.",
     "POSTGRES_BIN": "The PostgreSQL program to use, or its directory.",

@@ -18,6 +18,7 @@ from eth_account.signers.local import LocalAccount
 from eth_utils.address import to_canonical_address, to_checksum_address
 
 from chandlery.common.documents import UnreadableInputError, read_json
+from chandlery.common.ethereum.fees import validate_fee
 from chandlery.common.user_files import write_with_backup
 from chandlery.shop_contract.artifact import encode_call, load_artifact
 from chandlery.shop_contract.jsonrpc import (
@@ -106,9 +107,11 @@ def deploy_shop(
     """
     sender = TransactionSender(rpc, owner, timeout_s)
     report(f"deploying the contract as {owner.address} on chain {sender.chain_id}")
+    calls = list(encode_shop_setup_calls(opening))
     try:
         code = select_shop_creation_code(rpc)
         gas = sender.gas_limit_for(b"", code, DEPLOY_GAS_LIMIT)
+        sender.validate_fee(gas + sum(call_gas for _, call_gas in calls))
         deploy_receipt = sender.wait_for_receipt(sender.send(b"", code, gas))
     except RpcRejectedError as refusal:
         if "insufficient funds" not in str(refusal):
@@ -118,7 +121,6 @@ def deploy_shop(
             "the accounts in accounts.json are funded"
         ) from None
     address = to_checksum_address(deploy_receipt["contractAddress"])
-    calls = list(encode_shop_setup_calls(opening))
     report(f"opening the shop at {address}: {len(calls)} transactions")
     try:
         contract = to_canonical_address(address)
@@ -210,8 +212,13 @@ class TransactionSender:
             return usual  # Sending the transaction reports what is wrong with it.
         return usual if estimate <= usual else estimate + estimate // 10
 
+    def validate_fee(self, gas: int) -> None:
+        """Raise ShopError if this much gas could cost more than the fee cap."""
+        validate_fee(gas, max(self._fee_fields.values()), ShopError)
+
     def send(self, to: bytes, data: bytes, gas: int, value: int = 0) -> str:
         """Send a transaction and return its hash. An empty `to` creates a contract."""
+        self.validate_fee(gas)
         fields: dict[str, Any] = {
             "chainId": self.chain_id,
             "nonce": self._next_nonce,

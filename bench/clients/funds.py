@@ -61,7 +61,9 @@ def non_urgent_fees(fees: Fees) -> Fees:
     if fees.priority_fee is None:
         return fees
     max_fee = fees.max_fee // MAX_FEE_TO_GAS_PRICE_RATIO * NON_URGENT_MAX_FEE_FACTOR
-    return Fees(fees.chain_id, max_fee, min(fees.priority_fee, max_fee))
+    return Fees(
+        fees.chain_id, max_fee, min(fees.priority_fee, max_fee), fees.named_price
+    )
 
 
 async def read_balances_or_nonces(

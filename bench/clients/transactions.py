@@ -54,12 +54,12 @@ async def read_fees(nodes: NodeClient) -> Fees:
     price = int(await nodes.call_any_node("eth_gasPrice"), 16)
     newest = await nodes.call_any_node("eth_getBlockByNumber", "latest", False)
     if "baseFeePerGas" not in newest:  # the chain predates the London fork
-        return Fees(chain_id, price, None)
+        return Fees(chain_id, price, None, price)
     priority = int(await nodes.call_any_node("eth_maxPriorityFeePerGas"), 16)
     # Cap the priority fee at the maximum fee. Some nodes suggest a priority fee even
     # when gas is free.
     max_fee = price * MAX_FEE_TO_GAS_PRICE_RATIO
-    return Fees(chain_id, max_fee, min(priority, max_fee))
+    return Fees(chain_id, max_fee, min(priority, max_fee), max(price, priority))
 
 
 def read_funders(path: Path) -> list[Account]:

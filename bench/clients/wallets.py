@@ -21,8 +21,10 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import accumulate, islice
 
+from chandlery.bench.errors import BenchError
 from chandlery.bench.workload.schedule import Session
 from chandlery.common.ethereum import rlp, secp256k1
+from chandlery.common.ethereum.fees import fee_cap_wei, validate_fee
 from chandlery.common.ethereum.keccak import keccak256
 
 DYNAMIC_FEE_TX_TYPE = b"\x02"
@@ -39,11 +41,13 @@ class Fees:
     """The chain id and the fee limits, in wei, for signing transactions.
 
     `priority_fee` is None on a chain without EIP-1559. `max_fee` is then the gas price.
+    `named_price` is what a node asked for per gas, without the headroom of `max_fee`.
     """
 
     chain_id: int
     max_fee: int
     priority_fee: int | None
+    named_price: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,8 +84,12 @@ class Account:
     def sign(
         self, fees: Fees, nonce: int, call: "UnsignedTransaction"
     ) -> SignedTransaction:
-        """Sign one transaction."""
-        call_fields: RlpItems = [fees.max_fee, call.gas, call.to, call.value, call.data]
+        """Sign one transaction. Raises BenchError if the node's price exceeds the fee
+        cap. The headroom for rising prices ends at that cap.
+        """
+        validate_fee(call.gas, fees.named_price, BenchError)
+        max_fee = min(fees.max_fee, fee_cap_wei() // max(call.gas, 1))
+        call_fields: RlpItems = [max_fee, call.gas, call.to, call.value, call.data]
         # Legacy transaction (EIP-155): the chain id is part of the signed payload, and
         # is also encoded in the signature's v value.
         if fees.priority_fee is None:
@@ -94,7 +102,7 @@ class Account:
             fields: RlpItems = [
                 fees.chain_id,
                 nonce,
-                fees.priority_fee,
+                min(fees.priority_fee, max_fee),
                 *call_fields,
                 [],
             ]

@@ -11,6 +11,7 @@ from chandlery.common.commands import (
     CommandError,
     ExitCode,
 )
+from chandlery.common.ethereum.fees import fee_cap_wei, validate_fee
 from chandlery.common.jsonrpc import NoResponseError, RpcResponseError, call
 from chandlery.common.node_urls import check_node_genesis_hash
 from chandlery.common.timing import wait_until
@@ -124,8 +125,11 @@ newest blocks may be in transit.
 
 
 def estimate_wei_needed_by_candidate(url: str) -> int:
-    """Return the wei with which a candidate can pay for accepting and for voting."""
-    return VOTES_TO_BUDGET_GAS_FOR * VOTE_GAS_LIMIT * int(call(url, "eth_gasPrice"), 16)
+    """Return the wei with which a candidate can pay for accepting and for voting.
+    The node names the price, so the amount is limited like a fee.
+    """
+    price = int(call(url, "eth_gasPrice"), 16)
+    return min(VOTES_TO_BUDGET_GAS_FOR * VOTE_GAS_LIMIT * price, fee_cap_wei())
 
 
 def send_tx_with_node_key(
@@ -158,13 +162,15 @@ def send_tx_with_node_key(
     # the reason.
     call(url, "eth_call", tx_request, "latest")
     tip = int(call(url, "eth_maxPriorityFeePerGas"), 16)
+    max_fee = 2 * int(call(url, "eth_gasPrice"), 16)
+    validate_fee(gas, max(tip, max_fee))
     transaction = {
         **tx_request,
         "nonce": int(call(url, "eth_getTransactionCount", sender, "pending"), 16),
         "chainId": chain_id,
         "gas": gas,
         "maxPriorityFeePerGas": tip,
-        "maxFeePerGas": 2 * int(call(url, "eth_gasPrice"), 16),
+        "maxFeePerGas": max_fee,
     }
     signed = Account.sign_transaction(transaction, key.secret)
     tx_hash = call(url, "eth_sendRawTransaction", signed.raw_transaction.to_0x_hex())

@@ -198,6 +198,18 @@ def test_lagging_nodes_that_respond_first_cannot_hide_an_order(
     assert number in listed
 
 
+def test_page_signs_no_absurd_fee_even_if_all_nodes_name_it(ask, nodes, chain_shop):
+    before = order_count(chain_shop)
+    for node in nodes:
+        node.lie = _in("eth_gasPrice eth_maxPriorityFeePerGas", lambda _: hex(10**13))
+    try:
+        reason = ask(f"try {{ {BUY} }} catch (error) {{ return error.reason; }}")
+    finally:
+        for node in nodes:
+            node.lie = truth
+    assert (reason, order_count(chain_shop)) == ("fee_too_high", before)
+
+
 def order_count(shop: ChainShop) -> int:
     call = {"to": shop.shop, "data": "0x" + encode_call("order_count").hex()}
     return int(shop.rpc.call("eth_call", call, "latest"), 16)

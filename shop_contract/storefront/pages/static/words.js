@@ -19,6 +19,7 @@ export const REASONS = {
   out_of_stock: "There are not that many of these candles left.",
   missing_delivery: "Where should it go? Please enter a delivery address.",
   delivery_too_long: "The delivery address is too long.",
+  delivery_not_encrypted: "The shop accepts only encrypted delivery addresses.",
   wrong_payment: "The price has changed since you saw it. This attempt ordered nothing.",
   empty_batch: "There is nothing to change.",
   batch_too_large: "That is too much at once.",
@@ -79,6 +80,7 @@ export const REASONS = {
   wrong_chain:
     "Your wallet is on another network, so nothing was sent. Choose this shop's network in the wallet.",
   insufficient_funds: "The account does not hold enough money for this and its fee.",
+  fee_too_high: "The network asks for an unreasonable fee, so nothing was sent. Try again later.",
   no_secure_context:
     "You cannot order here, because this connection is not secure enough to protect your address. Open the page with https, or on the computer that runs the shop.",
 };

@@ -14,6 +14,7 @@ const KEPT_AS = "chandlery demo key";
 const PLAY = "chandlery play money"; // The key that the page generated.
 const IS_OUT = "chandlery play money is put away";
 export const SHARED_NAMES = [PLAY, IS_OUT]; // In localStorage, where other tabs change them.
+const FEE_CAP = 10n ** 18n; // One ether, as in the commands. A browser wallet shows its fee itself.
 const INTERNAL_ERROR = -32603; // This JSON-RPC error does not say whether the call had an effect.
 
 export class DemoSigner {
@@ -53,6 +54,7 @@ export class DemoSigner {
       value,
       data,
     };
+    if (gas * fields.maxFee > FEE_CAP) throw refusal("fee_too_high");
     const raw = await signTransaction(fields, this.#secret);
     const hash = toHex(keccak_256(raw));
     note({ hash, nonce: "0x" + nonce.toString(16) });
