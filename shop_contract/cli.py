@@ -269,7 +269,7 @@ def run_receipt_command(arguments: argparse.Namespace) -> int:
     genesis = (arguments.network or Path()) / "genesis.json"
     print(f"wrote {arguments.out}; verify it offline with:\n")
     receipt_arg, genesis_arg = (quote(str(path)) for path in (arguments.out, genesis))
-    print(f"    chandlery verify {receipt_arg} --trust {genesis_arg}")
+    print(f"    chandlery verify {receipt_arg} --trust {genesis_arg} --shop {shop}")
     if not genesis.exists():
         print(
             "\nGet the network's genesis.json from a source that you trust. This "

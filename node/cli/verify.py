@@ -11,6 +11,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from chandlery.common.commands import CommandError, ExitCode, add_json_flag, print_json
+from chandlery.common.documents import (
+    UnreadableInputError,
+    parse_json,
+    read_bytes,
+    read_json,
+)
 from chandlery.node.cli.arguments import (
     add_trusted_genesis_arguments,
     load_trusted_genesis,
@@ -40,7 +46,8 @@ def configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--shop",
         metavar="ADDRESS",
-        help="also check that the receipt belongs to the shop with this address",
+        help="the address of the shop that the receipt must belong to (default: the "
+        "one in shop.json beside the genesis file)",
     )
     add_json_flag(parser)
     parser.set_defaults(run=run)
@@ -48,10 +55,8 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Verify the receipt and print the result. The exit code is 1 if it is invalid."""
-    from chandlery.common.documents import UnreadableInputError, parse_json, read_bytes
     from chandlery.node.chain.proofs import ProofInvalid, verify_order_receipt
 
-    shop = None if arguments.shop is None else parse_account_address(arguments.shop)
     genesis = load_trusted_genesis(arguments)
     receipt = read_bytes(arguments.receipt)
     try:
@@ -60,7 +65,7 @@ def run(arguments: argparse.Namespace) -> int:
         raise CommandError(f"the receipt is not JSON: {error}") from None
     try:
         order = verify_order_receipt(document, genesis)
-        if shop not in (None, order.shop_address):
+        if order.shop_address != _trusted_shop(arguments):
             raise ProofInvalid(
                 f"shop: the receipt belongs to the shop at 0x{order.shop_address.hex()}"
             )
@@ -75,6 +80,22 @@ def run(arguments: argparse.Namespace) -> int:
     else:
         _print_proven_order(order, genesis.digest)
     return int(ExitCode.OK)
+
+
+def _trusted_shop(arguments: argparse.Namespace) -> bytes:
+    """Return the shop's address. The receipt cannot vouch for it, because anybody can
+    deploy a contract that emits the same events.
+    """
+    if arguments.shop is not None:
+        return parse_account_address(arguments.shop)
+    path = arguments.trust.with_name("shop.json")
+    config = read_json(path) if path.exists() else None
+    if not isinstance(config, dict) or "address" not in config:
+        raise CommandError(
+            "any contract can issue such a receipt, so give the address of the shop's "
+            "contract with --shop ADDRESS; it is in the link to the shop"
+        )
+    return parse_account_address(str(config["address"]))
 
 
 def _proven_order_json(order: "ProvenOrder") -> dict[str, Any]:

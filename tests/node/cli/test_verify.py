@@ -29,6 +29,7 @@ def files(tmp_path: Path) -> tuple[Path, Path]:
     receipt, genesis = tmp_path / "order.json", tmp_path / "genesis.json"
     receipt.write_text(json.dumps(document_of(chain, (1, 0), (2, 0))))
     genesis.write_text(json.dumps(chain.genesis.to_json()))
+    (tmp_path / "shop.json").write_text(json.dumps({"address": f"0x{SHOP.hex()}"}))
     return receipt, genesis
 
 
@@ -78,6 +79,16 @@ def test_verify_rejects_a_receipt_that_is_not_from_the_given_shop_address(
     assert said.startswith("INVALID  shop:")
 
 
+def test_receipt_is_not_valid_unless_the_user_names_its_shop(files, capsys):
+    receipt, genesis = files
+    config = genesis.with_name("shop.json")
+    config.write_text(json.dumps({"address": "0x" + "12" * 20}))
+    assert verify(capsys, receipt, "--trust", genesis)[0] == 1
+    config.unlink()
+    code, said = verify(capsys, receipt, "--trust", genesis)
+    assert (code, "--shop" in said, "VALID" in said) == (2, True, False)
+
+
 @pytest.mark.parametrize("shop", ["0x12", f"0x{SHOP.hex()[:-1]}", "the candle shop"])
 def test_malformed_shop_address_exits_with_code_2(
     files: tuple[Path, Path], capsys: pytest.CaptureFixture[str], shop: str
@@ -124,6 +135,7 @@ def test_receipt_is_invalid_until_user_trusts_the_emergency_validator_change(
     receipt, genesis = tmp_path / "order.json", tmp_path / "genesis.json"
     receipt.write_text(json.dumps(document_of(chain, (3, 0))))
     genesis.write_text(json.dumps(chain.genesis.to_json()))
+    (tmp_path / "shop.json").write_text(json.dumps({"address": f"0x{SHOP.hex()}"}))
     code, said = verify(capsys, receipt, "--trust", genesis)
     assert code == 1
     assert said.startswith("INVALID ")

@@ -136,7 +136,8 @@ def test_order_receipt_downloaded_from_the_storefront_verifies_offline(
     saved = tmp_path / f"order-{number}.json"
     buyer.until(saved.exists, "the downloaded receipt")
     printed = f"chandlery verify {saved.name} --trust {genesis.name}"
-    assert buyer.text("#proof code") == printed
+    shop = ("--shop", chain_shop.shop.lower())
+    assert buyer.text("#proof code").lower() == " ".join((printed, *shop))
     kept = tmp_path / "from-the-command.json"
     caught_up([chain_shop.urls[2], *chain_shop.urls])
     made = chandlery(
@@ -149,14 +150,14 @@ def test_order_receipt_downloaded_from_the_storefront_verifies_offline(
         == json.loads(kept.read_text())["events"]
     )
     for receipt in (saved, kept):
-        checked = chandlery("verify", receipt, "--trust", genesis)
+        checked = chandlery("verify", receipt, "--trust", genesis, *shop)
         assert checked.returncode == 0, checked.stdout
         assert mentions(checked.stdout, "VALID", f"order {number}")
         assert "cancelled" in checked.stdout
     told = json.loads(saved.read_text())
     told["events"][0]["quantity"] = 3
     saved.write_text(json.dumps(told))
-    forged = chandlery("verify", saved, "--trust", genesis)
+    forged = chandlery("verify", saved, "--trust", genesis, *shop)
     assert forged.returncode == 1
     assert mentions(forged.stdout, "INVALID", "events", "'quantity' is 1")
 

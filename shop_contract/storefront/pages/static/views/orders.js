@@ -335,11 +335,11 @@ function proofPart(app, order, records) {
     "For experts: the proof of this order",
     h("p", {}, proofWords(app.world)),
     records,
-    app.world.contract.state.isProven ? checkingPart(file, genesis, button) : null,
+    app.world.contract.state.isProven ? checkingPart(file, genesis, app.world.config.shop.address, button) : null,
   );
 }
 
-const checkingPart = (file, genesis, button) => [
+const checkingPart = (file, genesis, shop, button) => [
   h(
     "p",
     {},
@@ -347,7 +347,7 @@ const checkingPart = (file, genesis, button) => [
     genesis,
     ", which names the first validators. Then run the free program chandlery in the folder that holds both files:",
   ),
-  h("p", {}, h("code", {}, `chandlery verify ${file} --trust genesis.json`)),
+  h("p", {}, h("code", {}, `chandlery verify ${file} --trust genesis.json --shop ${shop}`)),
   button,
 ];
 
