@@ -370,7 +370,7 @@ def _add_run_arguments(parser: argparse.ArgumentParser) -> None:
         default="",
         metavar="ADDRESS",
         help="generate load on the workers of this dask.distributed scheduler, such "
-        "as tcp://HOST:8786",
+        "as tls://HOST:8786",
     )
     _add_cluster_argument(parser)
     _add_sites_argument(parser)

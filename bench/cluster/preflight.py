@@ -160,14 +160,13 @@ async def preflight(
                 f"{join_with_and(plan.generator_hosts)}: use `dask worker --nworkers`",
             )
         await _PreflightChecks(plan, specs, actors, problems).run()
-        is_encrypted = actors.dask_client.scheduler.address.startswith("tls://")
     problems.raise_all()
     terminal.print_line(
         f"{format_count(len(hosts), 'host')} passed the preflight checks"
     )
     for line in (
         *plan.placement_summary_lines,
-        *_cluster_warnings(plan, scenario, is_encrypted),
+        *_cluster_warnings(plan, scenario),
     ):
         terminal.print_line(line)
     return plan
@@ -262,15 +261,8 @@ def _plan_placement(
     )
 
 
-def _cluster_warnings(
-    plan: ClusterPlan, scenario: Scenario, is_encrypted: bool
-) -> list[str]:
+def _cluster_warnings(plan: ClusterPlan, scenario: Scenario) -> list[str]:
     lines = []
-    if not is_encrypted:
-        lines.append(
-            "warning: the cluster has no TLS, so anybody who can reach it can run code "
-            "on its hosts (docs/cluster.md)"
-        )
     hosts = plan.hosts.values()
     if volatile := [
         host.name

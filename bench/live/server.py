@@ -12,6 +12,7 @@ invalid as a measurement.
 
 import asyncio
 import os
+import secrets
 import sys
 import time
 from collections.abc import AsyncIterator, Sequence
@@ -63,11 +64,13 @@ SERVER_START_FAILED_MESSAGE = (
 )
 ARRIVAL_RATE_FILE = "rate.json"
 LISTEN_HOST = "127.0.0.1"
+REQUEST_BODY_BYTES_MAX = 4_096
 SERVER_PROCESS_NICENESS = 5
 SERVER_START_TIMEOUT_S = 10.0
 SECURITY_HEADERS = {
     "Cache-Control": "no-store",
     "Content-Security-Policy": "default-src 'self'; frame-ancestors 'none'",
+    "Referrer-Policy": "no-referrer",
     "X-Content-Type-Options": "nosniff",
 }
 PAGE_FILES = {"": "index.html"} | {
@@ -431,8 +434,6 @@ def make_app(folder: Path) -> web.Application:
     failures = BackgroundErrors()
 
     async def page(request: web.Request) -> web.Response:
-        if request.path == "/favicon.ico":
-            return web.Response(status=204)
         name = PAGE_FILES.get(request.match_info["name"])
         if name is None:
             raise web.HTTPNotFound
@@ -468,7 +469,7 @@ def make_app(folder: Path) -> web.Application:
         yield
         await run.close()
 
-    app = web.Application(middlewares=[require_local_origin], client_max_size=4_096)
+    app = web.Application()
     app.cleanup_ctx.append(close_on_exit)
     app.router.add_get("/state.json", state)
     app.router.add_post("/act", handle_action)
@@ -476,23 +477,31 @@ def make_app(folder: Path) -> web.Application:
     return app
 
 
-@web.middleware
-async def require_local_origin(
-    request: web.Request, handler: Any
-) -> web.StreamResponse:
-    """Reject cross-origin POST requests, and any request whose Host header is not a
-    loopback name.
+@asynccontextmanager
+async def serve_at_secret_url(app: web.Application, port: int) -> AsyncIterator[str]:
+    """Serve a page on loopback, and yield its URL.
+
+    The page can kill servers. Its random path keeps out the machine's other users and
+    the web sites that are open in the browser.
     """
-    own_origin = f"http://{request.host}"
-    if not request.host.startswith((f"{LISTEN_HOST}:", "localhost:")):
-        raise web.HTTPForbidden
-    if (
-        request.method == "POST"
-        and request.headers.get("Origin", own_origin) != own_origin
-    ):
-        raise web.HTTPForbidden
-    response: web.StreamResponse = await handler(request)
-    return response
+
+    async def refuse(request: web.Request) -> web.Response:
+        if request.path == "/favicon.ico":
+            return web.Response(status=204)
+        raise web.HTTPForbidden(text="Open the whole address that chandlery printed.")
+
+    path = f"/{secrets.token_urlsafe(16)}/"
+    root = web.Application(client_max_size=REQUEST_BODY_BYTES_MAX)
+    root.add_subapp(path, app)
+    root.router.add_route("*", "/{path:.*}", refuse)
+    # A browser never closes an event stream, so shutdown must not wait for it.
+    runner = web.AppRunner(root, access_log=None, shutdown_timeout=0.1)
+    await runner.setup()
+    try:
+        await web.TCPSite(runner, LISTEN_HOST, port).start()
+        yield f"http://{LISTEN_HOST}:{runner.addresses[0][1]}{path}"
+    finally:
+        await runner.cleanup()
 
 
 def json_response(document: dict[str, Any], status: int = 200) -> web.Response:
@@ -506,12 +515,9 @@ def json_response(document: dict[str, Any], status: int = 200) -> web.Response:
 
 async def serve_until_stdin_closes(folder: Path) -> None:
     """Serve until standard input ends."""
-    runner = web.AppRunner(make_app(folder), access_log=None)
-    await runner.setup()
-    await web.TCPSite(runner, LISTEN_HOST, 0).start()
-    print(f"http://{LISTEN_HOST}:{runner.addresses[0][1]}/", flush=True)
-    await asyncio.get_running_loop().run_in_executor(None, sys.stdin.buffer.read)
-    await runner.cleanup()
+    async with serve_at_secret_url(make_app(folder), 0) as url:
+        print(url, flush=True)
+        await asyncio.get_running_loop().run_in_executor(None, sys.stdin.buffer.read)
 
 
 def main() -> None:

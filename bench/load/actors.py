@@ -17,6 +17,7 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from importlib.metadata import version
+from ipaddress import ip_address
 from typing import Any, TypeVar, cast
 
 from chandlery.bench.errors import BenchError
@@ -133,6 +134,8 @@ class ActorGroup:
                 "or ask for fewer generators"
             ) from None
         identity = await self.dask_client.scheduler.identity(n_workers=-1)
+        for address in identity["workers"]:
+            _refuse_unencrypted(address)
         return dict(sorted(identity["workers"].items()))
 
     async def start_actor(self, kind: type[ActorT], worker: str, name: str) -> ActorT:
@@ -212,20 +215,22 @@ class ActorGroup:
 
 @asynccontextmanager
 async def connect_scheduler(
-    address: str, direct: bool = False
+    address: str, direct: bool = False, security: Any = None
 ) -> AsyncIterator[ActorGroup]:
     """Connect to a scheduler. With `direct`, calls go straight to its workers.
 
-    TLS certificates come from Dask's own configuration.
+    TLS certificates come from `security`, or else from Dask's own configuration.
     """
     distributed = import_distributed()
     async with AsyncExitStack() as stack:
         try:
+            _refuse_unencrypted(address)
             client = await distributed.Client(
                 address,
                 asynchronous=True,
                 timeout=DASK_CONNECT_TIMEOUT_S,
                 direct_to_workers=direct,
+                security=security,
             )
         except (OSError, ValueError, TypeError, RuntimeError) as error:
             raise BenchError(
@@ -237,6 +242,24 @@ async def connect_scheduler(
         actors = ActorGroup(client)
         stack.push_async_callback(actors.close)
         yield actors
+
+
+def _refuse_unencrypted(address: str) -> None:
+    """Raise BenchError if a Dask address is beyond loopback, and has no TLS."""
+    addressing = import_distributed().comm.addressing
+    scheme, location = addressing.parse_address(address)
+    host, _ = addressing.parse_host_port(location, default_port=0)
+    try:
+        is_local = ip_address(host).is_loopback
+    except ValueError:
+        is_local = host == "localhost"
+    if scheme not in ("tls", "wss") and not is_local:
+        raise BenchError(
+            redact_urls_in_text(f"Dask at {address} has no TLS")
+            + ", so passwords and keys would travel in the clear, and anybody could "
+            "run code there; set up TLS as in docs/cluster.md, and use tls://",
+            ExitCode.UNSAFE_OPERATION_REFUSED,
+        )
 
 
 def import_distributed() -> Any:

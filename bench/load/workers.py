@@ -1,7 +1,7 @@
 """A pool of load generators on several processes or machines, driven as one.
 
     WorkerSettings(4)                        four processes on this machine
-    WorkerSettings(None, "tcp://host:8786")  one generator on each worker of a scheduler
+    WorkerSettings(None, "tls://host:8786")  one generator on each worker of a scheduler
 
     async with open_worker_pool(settings) as pool:
         # This is used like a `LoadGenerator`.
@@ -467,7 +467,7 @@ def worker_settings_for_resume(
     if recorded["where"] == REMOTE_WORKERS_LABEL and not address:
         raise BenchError(
             f"this run had {count} generators on {REMOTE_WORKERS_LABEL}; say where it "
-            "is now with --workers tcp://HOST:PORT"
+            "is now with --workers tls://HOST:PORT"
         )
     return WorkerSettings(
         count, "" if recorded["where"] == LOCAL_WORKERS_LABEL else address, was_cluster
@@ -912,11 +912,20 @@ async def open_worker_pool(settings: WorkerSettings) -> AsyncIterator[WorkerPool
         async with connect_scheduler(settings.scheduler_address) as actors:
             yield await _wait_for_workers_and_start_pool(actors, settings.count)
         return
+    distributed = import_distributed()
+    import dask.config
+
+    # Whoever can connect to Dask can run code, so each run has its own certificate. The
+    # HTTP ports cannot be closed and ask for none, so they get no routes.
+    security = distributed.Security.temporary()
+    no_routes = {f"distributed.{p}.http.routes": [] for p in ("scheduler", "worker")}
     with (
+        dask.config.set(no_routes),
         tempfile.TemporaryDirectory(prefix="chandlery-load-") as temp_dir,
         remove_folder_if_killed(Path(temp_dir)),
     ):
-        cluster = import_distributed().LocalCluster(
+        cluster = distributed.LocalCluster(
+            security=security,
             n_workers=settings.count,
             threads_per_worker=1,
             processes=True,
@@ -937,7 +946,7 @@ async def open_worker_pool(settings: WorkerSettings) -> AsyncIterator[WorkerPool
             with _shield_children_from_sigint():
                 await stack.enter_async_context(cluster)
             async with connect_scheduler(
-                cluster.scheduler_address, direct=True
+                cluster.scheduler_address, direct=True, security=security
             ) as actors:
                 yield await _wait_for_workers_and_start_pool(actors, settings.count)
 

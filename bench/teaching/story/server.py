@@ -20,10 +20,9 @@ from aiohttp import web
 from chandlery.bench.errors import BenchError
 from chandlery.bench.live.server import (
     CONTENT_TYPES,
-    LISTEN_HOST,
     SECURITY_HEADERS,
     json_response,
-    require_local_origin,
+    serve_at_secret_url,
 )
 from chandlery.bench.progress import Terminal
 from chandlery.bench.teaching.lab.lesson_run import enable_consensus_logs_temporarily
@@ -34,7 +33,6 @@ from chandlery.bench.teaching.story.story import Story, running_story
 # Seconds to keep running after the last page was closed. This lets the presenter visit
 # another site in the same tab and come back.
 IDLE_SHUTDOWN_DELAY_S = 180.0
-REQUEST_BODY_BYTES_MAX = 4_096
 
 
 def page_files() -> dict[str, Traversable]:
@@ -61,9 +59,7 @@ class StoryPageServer:
 
     def app(self) -> web.Application:
         """Return the web application with all routes."""
-        app = web.Application(
-            middlewares=[require_local_origin], client_max_size=REQUEST_BODY_BYTES_MAX
-        )
+        app = web.Application()
         app.router.add_get("/book.json", self._serve_chapters)
         app.router.add_get("/events", self._stream_events)
         app.router.add_post("/act", self._handle_action)
@@ -77,8 +73,6 @@ class StoryPageServer:
         await self._idle_shutdown_event.wait()
 
     async def _serve_file(self, request: web.Request) -> web.Response:
-        if request.path == "/favicon.ico":
-            return web.Response(status=204)
         file = self._file_by_url_path.get(request.match_info["name"])
         if file is None:
             raise web.HTTPNotFound
@@ -136,14 +130,8 @@ async def serve_story_page(
 ) -> AsyncIterator[tuple[StoryPageServer, str]]:
     """Serve the story's page, and yield the server and its URL."""
     server = StoryPageServer(story, classroom)
-    # A browser never closes its event stream, so shutdown must not wait for it.
-    runner = web.AppRunner(server.app(), access_log=None, shutdown_timeout=0.1)
-    await runner.setup()
-    try:
-        await web.TCPSite(runner, LISTEN_HOST, port).start()
-        yield server, f"http://{LISTEN_HOST}:{runner.addresses[0][1]}/"
-    finally:
-        await runner.cleanup()
+    async with serve_at_secret_url(server.app(), port) as url:
+        yield server, url
 
 
 async def run_story(

@@ -6,9 +6,11 @@ import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
+from urllib.parse import urljoin, urlsplit
 
 import psutil
 import pytest
+from aiohttp import ClientSession
 from aiohttp.test_utils import TestClient, TestServer
 
 from chandlery.bench.analysis.run import analyse_run
@@ -16,7 +18,7 @@ from chandlery.bench.live.background_errors import (
     BackgroundErrors,
     read_background_errors,
 )
-from chandlery.bench.live.server import ArrivalRate, make_app
+from chandlery.bench.live.server import ArrivalRate, make_app, serve_at_secret_url
 from chandlery.bench.results.folder import (
     HISTORY_FILE,
     MANIFEST_FILE,
@@ -148,16 +150,21 @@ async def test_dashboard_reports_errors_from_background_tasks_and_corrupt_sample
     assert "KeyError" in caplog.text
 
 
-async def test_cross_origin_requests_to_the_live_server_are_rejected(
-    client: TestClient[Any, Any],
-) -> None:
-    other = {"Origin": "https://evil.example"}
-    assert (await client.post("/act", json={}, headers=other)).status == 403
-    named = {"Host": "evil.example"}
-    assert (await client.get("/state.json", headers=named)).status == 403
-    assert (await client.post("/act", data=b"[")).status == 400
-    page = await client.get("/")
-    assert "default-src 'self'" in page.headers["Content-Security-Policy"]
+async def test_live_page_obeys_only_requests_with_its_secret_path(run):
+    ArrivalRate(4.0).write(run.path)
+    async with (
+        serve_at_secret_url(make_app(run.path), 0) as url,
+        serve_at_secret_url(make_app(run.path), 0) as other_run,
+        ClientSession() as http,
+    ):
+        for path in ("/act", "/state.json", f"{urlsplit(other_run).path}act"):
+            assert (await http.post(urljoin(url, path), json={"rate": 1})).status == 403
+        assert ArrivalRate.read(run.path).sessions_per_s == 4
+        assert (await http.post(f"{url}act", json={"rate": 1})).status == 200
+        assert ArrivalRate.read(run.path).sessions_per_s == 1
+        assert (await http.post(f"{url}act", data=b"[")).status == 400
+        page = await http.get(url)
+        assert "default-src 'self'" in page.headers["Content-Security-Policy"]
 
 
 async def test_arrival_rate_set_from_the_dashboard_is_capped_at_the_maximum(

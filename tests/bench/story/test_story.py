@@ -12,6 +12,7 @@ from dataclasses import replace
 from itertools import chain, repeat
 from pathlib import Path
 from typing import Any
+from urllib.parse import urljoin
 
 import aiohttp
 import pytest
@@ -209,8 +210,7 @@ async def test_tutorial_server_rejects_invalid_requests_with_an_error_message(
                 status,
                 True,
             )
-        strange = {"Origin": "http://elsewhere.test"}
-        answer = await page.post(f"{address}act", json={"chapter": 1}, headers=strange)
+        answer = await page.post(urljoin(address, "/act"), json={"chapter": 1})
         assert answer.status == 403
 
 
