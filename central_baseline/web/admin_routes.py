@@ -34,6 +34,7 @@ from chandlery.central_baseline.web.orders import MAX_ORDER_ID
 from chandlery.central_baseline.web.services import SharedServices, get_shared_services
 from chandlery.common.processes.placement import SHOP_ACCESS_KEY_HEADER
 from chandlery.shop_contract.rules import RejectionReason, ShopRole
+from chandlery.shop_contract.rules.orders import delivery_address_rejection
 
 # One request can provision at most this many accounts.
 MAX_PROVISIONED_ACCOUNTS = 5_000
@@ -77,6 +78,8 @@ async def provision_accounts(request: web.Request) -> web.Response:
     for role in roles:
         if role not in {ShopRole.OWNER, ShopRole.MOULDER, ShopRole.COURIER}:
             raise bad_request_error(f"there is no role '{role[:40]}'")
+    if delivery is not None and (reason := delivery_address_rejection(delivery)):
+        raise api_error_for_rejection(reason)
     names = [f"{prefix}{number}" for number in range(count)]
     try:
         new_accounts = await accounts.provision_accounts(

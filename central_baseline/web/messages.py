@@ -51,6 +51,7 @@ ORDER_NOT_PLACED_REASONS: frozenset[str] = frozenset(
         RejectionReason.OUT_OF_STOCK,
         RejectionReason.MISSING_DELIVERY,
         RejectionReason.DELIVERY_TOO_LONG,
+        RejectionReason.DELIVERY_NOT_ENCRYPTED,
         RejectionReason.WRONG_PAYMENT,
         RejectionReason.EMPTY_BATCH,
         RejectionReason.BATCH_TOO_LARGE,

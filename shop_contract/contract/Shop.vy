@@ -24,7 +24,8 @@
           shop; a revert without a word means that the calldata was malformed.
         - Checks run in a fixed sequence: order, caller, status, time, values.
         - Delivery data arrives sealed for the shop's published key. The contract keeps
-          its hash and logs the envelope; it cannot tell what is inside.
+          its hash and logs the envelope. It refuses plain text by its first bytes, and
+          cannot tell what is inside an envelope.
      Storage is packed by hand: placing an order writes three new slots (a fourth if it
      carries its own envelope) and changes two.
 """
@@ -400,7 +401,7 @@ def set_profile(delivery: Bytes[_DELIVERY_CALLDATA]):
     """
     assert len(delivery) > 0, "missing_delivery"
     assert len(delivery) <= MAX_DELIVERY_BYTES, "delivery_too_long"
-    digest: bytes32 = keccak256(delivery)
+    digest: bytes32 = self._envelope_digest(delivery)
     self.profile[msg.sender] = digest
     log ProfileChanged(account=msg.sender, digest=digest, envelope=delivery)
 
@@ -821,11 +822,27 @@ def _take(request: OrderRequest) -> (uint256, uint256):
 
 
 @internal
+@pure
+def _envelope_digest(delivery: Bytes[_DELIVERY_CALLDATA]) -> bytes32:
+    """
+    @dev Hash delivery data that is not empty. It must begin like an envelope (01 04) or
+         like a pointer to one (02), or else be a filler of one repeated byte.
+    """
+    rest: uint256 = len(delivery) - 1
+    if rest > 0:
+        start: uint256 = convert(slice(delivery, 0, 2), uint256)
+        if start != 1 * 256 + 4 and start >> 8 != 2:
+            head: bytes32 = keccak256(slice(delivery, 0, rest))
+            assert head == keccak256(slice(delivery, 1, rest)), "delivery_not_encrypted"
+    return keccak256(delivery)
+
+
+@internal
 def _seal(order_id: uint256, delivery: Bytes[_DELIVERY_CALLDATA]):
     """
     @dev Keep the hash of the caller's envelope for this order, and log the envelope.
     """
-    digest: bytes32 = keccak256(delivery)
+    digest: bytes32 = self._envelope_digest(delivery)
     self._order_digest[order_id] = digest
     log OrderDelivery(
         order_id=order_id, buyer=msg.sender, digest=digest, envelope=delivery

@@ -280,12 +280,15 @@ def delivery_address_rejection(delivery: bytes) -> RejectionReason | None:
     """Return the reason for rejecting an encrypted delivery address, or None if it is
     acceptable.
 
-    Only the length can be checked, because the content is encrypted.
+    It must begin like an envelope or like a pointer to one (see keys.py), which no text
+    does. Tests and load generators may send a filler of one repeated byte instead.
     """
     if not delivery:
         return RejectionReason.MISSING_DELIVERY
     if len(delivery) > MAX_ENCRYPTED_ADDRESS_BYTES:
         return RejectionReason.DELIVERY_TOO_LONG
+    if not delivery.startswith((b"\x01\x04", b"\x02")) and len(set(delivery)) > 1:
+        return RejectionReason.DELIVERY_NOT_ENCRYPTED
     return None
 
 
@@ -440,10 +443,11 @@ def place_unpaid_order(
     price_quote = quote(sku, request.quantity, request.maximum_price)
     if isinstance(price_quote, Rejection):
         return price_quote
-    if len(request.delivery) > MAX_ENCRYPTED_ADDRESS_BYTES:
-        return Rejection(RejectionReason.DELIVERY_TOO_LONG)
-    if not request.delivery and not situation.has_saved_address:
-        return Rejection(RejectionReason.MISSING_DELIVERY)
+    uses_saved_address = situation.has_saved_address and not request.delivery
+    if not uses_saved_address and (
+        reason := delivery_address_rejection(request.delivery)
+    ):
+        return Rejection(reason)
     order = Order(
         buyer=buyer,
         reference=request.reference,

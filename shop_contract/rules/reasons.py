@@ -31,6 +31,7 @@ class RejectionReason(StrEnum):
     # Neither the order nor the buyer's profile has a delivery address.
     MISSING_DELIVERY = "missing_delivery"
     DELIVERY_TOO_LONG = "delivery_too_long"
+    DELIVERY_NOT_ENCRYPTED = "delivery_not_encrypted"
     # The payment is not equal to the order's total price.
     WRONG_PAYMENT = "wrong_payment"
     EMPTY_BATCH = "empty_batch"

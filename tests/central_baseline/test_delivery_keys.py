@@ -10,6 +10,7 @@ from chandlery.central_baseline.delivery_keys import public_key_for_delivery_add
 from chandlery.central_baseline.errors import StorageError
 
 
+@pytest.mark.needs("openssl")
 def test_shop_that_lost_its_key_is_refused_until_it_gets_one(tmp_path):
     folder = tmp_path / "Ann's shop"
     folder.mkdir()

@@ -72,7 +72,7 @@ class Customer:
         for node in nodes:
             rpc = self._connect(node)
             price = self._view(rpc, "sku", *DESIGN)["price"]
-            reference, delivery = os.urandom(32), os.urandom(8)
+            reference, delivery = os.urandom(32), b"\1\4" + os.urandom(8)
             order = encode_call("place", *DESIGN, 1, price, reference, delivery)
             shop = bytes.fromhex(self._shop[2:])
             sender = TransactionSender(rpc, self._account, WAIT_S)

@@ -18,7 +18,8 @@ from chandlery.shop_contract.rules.reasons import CLAIM_WINDOW_S, DELIVERY_WINDO
 from tests.shop_contract.chain_shop import EvmShop
 
 TABLE = Path(shop_contract.__file__).parent / "gas.json"
-ENVELOPE = bytes(range(1, 193))  # the length of a sealed address
+ENVELOPE = b"\1\4" + bytes(range(3, 193))  # the length of a sealed address
+OTHER_ENVELOPE = b"\1\4" + bytes(range(4, 194))
 
 
 class _Meter:
@@ -65,11 +66,11 @@ def measure() -> dict[str, int]:
     meter.quiet("alice", "cancel", 1)
     meter.place(name="place, envelope of 192 bytes")
     meter.do("alice", "set_profile", ENVELOPE, label="set_profile, first")
-    meter.do("alice", "set_profile", ENVELOPE[::-1], label="set_profile, change")
+    meter.do("alice", "set_profile", OTHER_ENVELOPE, label="set_profile, change")
     meter.place(b"", "place, to the profile's address")
     meter.batch(16, ENVELOPE, "place_batch of 16, envelopes of 192 bytes")
     meter.batch(16, b"", "place_batch of 16, to the profile's address")
-    meter.do("alice", "redirect", 2, ENVELOPE[::-1], label="redirect")
+    meter.do("alice", "redirect", 2, OTHER_ENVELOPE, label="redirect")
     meter.do("alice", "cancel", 2)
     meter.do("alice", "withdraw")
     _from_mould_to_release(meter)

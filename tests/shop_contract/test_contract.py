@@ -34,7 +34,7 @@ PILLAR = Design(0, 0, 0)
 
 
 def request(number: int, design: Design = PILLAR, **kwargs: Any) -> Any:
-    fields = {"quantity": 2, "maximum_price": 2500, "delivery": b"sealed", **kwargs}
+    fields = {"quantity": 2, "maximum_price": 2500, "delivery": b"\1\4sealed", **kwargs}
     reference = number.to_bytes(32, "big")
     return request_to_abi_tuple(OrderRequest(design, reference=reference, **fields))
 
@@ -105,8 +105,8 @@ def test_placing_an_order_emits_order_and_delivery_events(chain: EvmShop) -> Non
             {
                 "order_id": 1,
                 "buyer": "alice",
-                "digest": keccak(b"sealed"),
-                "envelope": b"sealed",
+                "digest": keccak(b"\1\4sealed"),
+                "envelope": b"\1\4sealed",
             },
         ),
     ]
@@ -115,8 +115,12 @@ def test_placing_an_order_emits_order_and_delivery_events(chain: EvmShop) -> Non
 def test_order_to_the_buyers_saved_address_emits_only_the_order_placed_event(
     chain: EvmShop,
 ) -> None:
-    profile = events(chain, "alice", encode_call("set_profile", b"home"))
-    fields = {"account": "alice", "digest": keccak(b"home"), "envelope": b"home"}
+    profile = events(chain, "alice", encode_call("set_profile", b"\1\4home"))
+    fields = {
+        "account": "alice",
+        "digest": keccak(b"\1\4home"),
+        "envelope": b"\1\4home",
+    }
     assert profile == [("ProfileChanged", fields)]
     call = encode_call("place", *request(1, delivery=b""))
     assert [name for name, _ in events(chain, "alice", call, 2000)] == ["OrderPlaced"]
@@ -255,7 +259,7 @@ def test_only_the_owner_can_set_the_key_that_encrypts_delivery_addresses(
 
 
 def test_order_view_returns_all_current_order_fields(chain: EvmShop) -> None:
-    chain.transact("alice", encode_call("set_profile", b"home"))
+    chain.transact("alice", encode_call("set_profile", b"\1\4home"))
     call = encode_call("place", *request(1, Design(0, 1, 1), quantity=3, delivery=b""))
     assert chain.transact("alice", call, 7500).success
     order = {
@@ -270,13 +274,13 @@ def test_order_view_returns_all_current_order_fields(chain: EvmShop) -> None:
         "placed_at": START_S,
         "status": 2,
         "deadline": START_S + 7 * DAY,
-        "delivery_digest": keccak(b"home"),
+        "delivery_digest": keccak(b"\1\4home"),
     }
     assert view(chain, "order", 1) == order
-    chain.transact("alice", encode_call("set_profile", b"new home"))
-    assert view(chain, "order", 1)["delivery_digest"] == keccak(b"new home")
-    chain.transact("alice", encode_call("redirect", 1, b"a friend"))
-    redirected = {**order, "delivery_digest": keccak(b"a friend")}
+    chain.transact("alice", encode_call("set_profile", b"\1\4new home"))
+    assert view(chain, "order", 1)["delivery_digest"] == keccak(b"\1\4new home")
+    chain.transact("alice", encode_call("redirect", 1, b"\1\4a friend"))
+    redirected = {**order, "delivery_digest": keccak(b"\1\4a friend")}
     assert view(chain, "order", 1) == redirected
     chain.wait(DAY)
     chain.transact("moulder", encode_call("mould", 1))
@@ -288,12 +292,14 @@ def test_order_keeps_the_digest_of_its_latest_delivery_address(chain: EvmShop) -
     def digest(number: int) -> bytes:
         return bytes(view(chain, "order", number)["delivery_digest"])
 
-    chain.transact("alice", encode_call("set_profile", b"home"))
-    chain.transact("alice", encode_call("place", *request(1, delivery=b"work")), 2000)
+    chain.transact("alice", encode_call("set_profile", b"\1\4home"))
+    chain.transact(
+        "alice", encode_call("place", *request(1, delivery=b"\1\4work")), 2000
+    )
     chain.transact("alice", encode_call("place", *request(2, delivery=b"")), 2000)
-    assert (digest(1), digest(2)) == (keccak(b"work"), keccak(b"home"))
+    assert (digest(1), digest(2)) == (keccak(b"\1\4work"), keccak(b"\1\4home"))
     for number in (1, 2):
-        for envelope in (b"a friend", b"another friend", b"home again"):
+        for envelope in (b"\1\4a friend", b"\1\4another friend", b"\1\4home again"):
             call = encode_call("redirect", number, envelope)
             assert events(chain, "alice", call) == [
                 (
@@ -308,8 +314,8 @@ def test_order_keeps_the_digest_of_its_latest_delivery_address(chain: EvmShop) -
             ]
             assert digest(number) == keccak(envelope)
     # The profile's address applies only to orders that have none of their own.
-    chain.transact("alice", encode_call("set_profile", b"moved"))
-    assert digest(1) == digest(2) == keccak(b"home again")
+    chain.transact("alice", encode_call("set_profile", b"\1\4moved"))
+    assert digest(1) == digest(2) == keccak(b"\1\4home again")
 
 
 def test_unknown_order_reads_as_zero_values(chain: EvmShop) -> None:

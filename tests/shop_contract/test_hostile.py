@@ -19,7 +19,7 @@ DESIGN = Design(0, 0, 0)
 
 
 def request(number: int) -> OrderRequest:
-    return OrderRequest(DESIGN, 1, 1000, number.to_bytes(32, "big"), b"sealed")
+    return OrderRequest(DESIGN, 1, 1000, number.to_bytes(32, "big"), b"\1\4sealed")
 
 
 @pytest.fixture
@@ -85,8 +85,8 @@ REENTRIES = {
     "withdraw": (encode_call("withdraw"), 0),
     "withdraw to another": (encode_call("withdraw", b"\x09" * 20), 0),
     "cancel": (encode_call("cancel", 3), 0),
-    "redirect": (encode_call("redirect", 3, b"elsewhere"), 0),
-    "profile": (encode_call("set_profile", b"elsewhere"), 0),
+    "redirect": (encode_call("redirect", 3, b"\1\4elsewhere"), 0),
+    "profile": (encode_call("set_profile", b"\1\4elsewhere"), 0),
     "place": (encode_call("place", *request_to_abi_tuple(request(4))), 0),
     "place and pay": (encode_call("place", *request_to_abi_tuple(request(4))), 1000),
     "batch": (encode_call("place_batch", [request_to_abi_tuple(request(4))]), 1000),

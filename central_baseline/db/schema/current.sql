@@ -506,6 +506,12 @@ ALTER TABLE public.events ALTER COLUMN id ADD GENERATED ALWAYS AS IDENTITY (
     CACHE 1
 );
 
+CREATE TABLE public.login_failures (
+    key bytea NOT NULL,
+    failures integer NOT NULL,
+    expires_at timestamp with time zone NOT NULL
+);
+
 CREATE TABLE public.options (
     kind text NOT NULL,
     id smallint NOT NULL,
@@ -590,6 +596,9 @@ ALTER TABLE ONLY public.accounts
 ALTER TABLE ONLY public.events
     ADD CONSTRAINT events_pkey PRIMARY KEY (id);
 
+ALTER TABLE ONLY public.login_failures
+    ADD CONSTRAINT login_failures_pkey PRIMARY KEY (key);
+
 ALTER TABLE ONLY public.options
     ADD CONSTRAINT options_pkey PRIMARY KEY (kind, id);
 
@@ -615,6 +624,8 @@ ALTER TABLE ONLY public.withdrawals
     ADD CONSTRAINT withdrawals_pkey PRIMARY KEY (id);
 
 CREATE INDEX events_of_order ON public.events USING btree (order_id);
+
+CREATE INDEX login_failures_expiry ON public.login_failures USING btree (expires_at);
 
 CREATE INDEX orders_by_status ON public.orders USING btree (status, id);
 
@@ -667,6 +678,8 @@ GRANT SELECT,INSERT,UPDATE ON TABLE public.events TO shop;
 GRANT SELECT ON TABLE public.events TO auditor;
 
 GRANT USAGE ON SEQUENCE public.events_id_seq TO shop;
+
+GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE public.login_failures TO shop;
 
 GRANT SELECT,INSERT,UPDATE ON TABLE public.options TO shop;
 GRANT SELECT ON TABLE public.options TO auditor;

@@ -1,6 +1,7 @@
 """Tests of the rule that decides whether an address change was lost."""
 
 from dataclasses import replace
+from hashlib import shake_128
 
 import pytest
 
@@ -94,3 +95,9 @@ async def test_unreadable_addresses_are_not_audited():
 def test_addresses_are_stored_with_the_audit(tmp_path):
     write_json(tmp_path / "audit.json", audit_json(holding(1)))
     assert read_audit(tmp_path / "audit.json") == holding(1)
+
+
+def test_stored_run_whose_addresses_lack_an_envelopes_prefix_passes():
+    digest = keccak256(shake_128(b"address/1/3").digest(125)).hex()
+    audit = replace(WITHOUT_ADDRESSES, addresses=(StoredAddress(7, digest),))
+    assert address_check([change(1, 0, 1)], audit).passed

@@ -31,6 +31,7 @@ from chandlery.bench.workload.shop import (
     ENCRYPTED_ADDRESS_BYTES,
     fake_encrypted_address,
 )
+from chandlery.shop_contract.rules.orders import delivery_address_rejection
 
 QUICK = load_scenario(find_scenario("quick"))
 
@@ -99,6 +100,7 @@ def test_planned_sessions_stay_within_the_limits_of_the_scenario() -> None:
 def test_fake_delivery_address_is_deterministic_per_session_and_version() -> None:
     assert fake_encrypted_address(1, 0) == fake_encrypted_address(1, 0)
     assert len({fake_encrypted_address(s, v) for s in range(3) for v in range(3)}) == 9
+    assert delivery_address_rejection(fake_encrypted_address(1, 1)) is None
     assert len(fake_encrypted_address(1, 1)) == ENCRYPTED_ADDRESS_BYTES
 
 

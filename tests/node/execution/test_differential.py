@@ -172,7 +172,7 @@ def test_executors_agree_on_shop_contract_orders(tmp_path):
         assert call("alice", "add_option", kind, "plain")
     assert call("alice", "set_prices", [(0, 0, 0, 1_000)])
     assert call("alice", "adjust_stock", [(0, 0, 0, 3)])
-    assert call("bob", "set_profile", b"sealed" * 10)
+    assert call("bob", "set_profile", b"\1\4sealed" * 10)
     order = (0, 0, 0, 1, 2_000)
     assert [
         call("bob", "place", *order, keccak256(bytes((n,))), b"", value=1_000)

@@ -188,7 +188,7 @@ def test_payment_other_than_the_order_total_is_rejected(amount: int) -> None:
 
 
 def test_delivery_address_change_keeps_status_and_deadline() -> None:
-    moved = redirect_delivery(order(OrderStatus.MOULDING), b"sealed", BUYER, 0)
+    moved = redirect_delivery(order(OrderStatus.MOULDING), b"\1\4sealed", BUYER, 0)
     assert moved == TransitionResult(order(OrderStatus.MOULDING))
 
 
@@ -210,7 +210,7 @@ SEEN = PurchaseContext(
 
 
 def want(number: int, quantity: int = 1, design: Design = CHEAP) -> OrderRequest:
-    return OrderRequest(design, quantity, 25, number.to_bytes(32, "big"), b"sealed")
+    return OrderRequest(design, quantity, 25, number.to_bytes(32, "big"), b"\1\4sealed")
 
 
 def test_batch_purchase_marks_every_order_paid_with_a_deadline() -> None:
@@ -306,7 +306,7 @@ PRICE = 4_000_000_000_000_000
 
 def request(name: int, quantity: int = 1) -> OrderRequest:
     reference = name.to_bytes(32, "big")
-    return OrderRequest(Design(0, 0, 0), quantity, PRICE, reference, b"sealed")
+    return OrderRequest(Design(0, 0, 0), quantity, PRICE, reference, b"\1\4sealed")
 
 
 @pytest.fixture
@@ -330,7 +330,7 @@ def test_rejected_batch_of_orders_leaves_the_shop_state_unchanged(
 
 
 def test_order_with_a_too_short_idempotency_key_is_rejected(shop: ModelShop) -> None:
-    short = OrderRequest(Design(0, 0, 0), 1, PRICE, b"short", b"sealed")
+    short = OrderRequest(Design(0, 0, 0), 1, PRICE, b"short", b"\1\4sealed")
     assert shop.place("alice", short, PRICE) == Rejection(
         RejectionReason.MISSING_REFERENCE
     )

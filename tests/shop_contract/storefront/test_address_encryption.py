@@ -137,7 +137,7 @@ def test_unencrypted_delivery_address_is_found_in_the_files_of_every_node(
     planted = f"{secrets.token_hex(12)} Open Square"
     customer = Account.from_key(chain_shop.keys[4])
     sender = TransactionSender(chain_shop.rpc, customer, 30)
-    call = encode_call("set_profile", planted.encode())
+    call = encode_call("set_profile", b"\1\4" + planted.encode())
     sender.wait_for_receipt(
         sender.send(bytes.fromhex(chain_shop.shop[2:]), call, 200_000)
     )

@@ -105,7 +105,7 @@ def test_transaction_that_can_no_longer_be_mined_is_reported_as_failed(
     sender = TransactionSender(
         chain_shop.rpc, Account.from_key(chain_shop.keys[BUYER]), 30
     )
-    call = encode_call("set_profile", b"sealed")
+    call = encode_call("set_profile", b"\1\4sealed")
     sender.wait_for_receipt(
         sender.send(bytes.fromhex(chain_shop.shop[2:]), call, 200_000)
     )

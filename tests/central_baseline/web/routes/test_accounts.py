@@ -85,7 +85,7 @@ async def test_cookie_authenticated_write_requires_the_csrf_token(shop: Client) 
     made = (await shop.ask("POST", "/api/accounts", credentials)).body
     cookie = {"Cookie": f"session={made['token']}"}
     assert (await shop.ask("GET", "/api/profile", headers=cookie)).status == 200
-    body = {"delivery": "0x0102"}
+    body = {"delivery": "0x0104"}
     forged = await shop.ask("PUT", "/api/profile/delivery", body, headers=cookie)
     assert (forged.status, forged.reason) == (403, "csrf_token_missing")
     guessed = {**cookie, "X-CSRF-Token": "0" * 32}

@@ -193,6 +193,12 @@ async def test_admin_routes_require_the_admin_token(shop: Client) -> None:
         assert reply.status == 401
 
 
+async def test_provisioning_refuses_an_address_in_plain_text(shop):
+    body = {"prefix": "plain-", "count": 1, "delivery": "0x" + b"1 Wick Lane".hex()}
+    refused = await shop.admin("POST", "/admin/provision", body)
+    assert (refused.status, refused.reason) == (422, "delivery_not_encrypted")
+
+
 async def test_repeated_bulk_account_creation_returns_the_same_accounts(
     shop: Client,
 ) -> None:

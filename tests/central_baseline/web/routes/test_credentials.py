@@ -160,7 +160,7 @@ async def test_reusing_a_closed_account_name_gives_no_access_to_its_orders(
     name = fresh_name()
     made = (await register(shop, name)).body
     token = made["token"]
-    body = {"delivery": "0x0102"}
+    body = {"delivery": "0x0104"}
     assert (await shop.ask("PUT", "/api/profile/delivery", body, token)).status == 200
     order = (await shop.buy(token)).body
     password = {"password": PASSWORD}
@@ -205,9 +205,9 @@ async def test_closed_account_cannot_buy_through_a_cached_session(
     close = "UPDATE accounts SET closed_at_s = 1 WHERE name = $1"
     await sql.execute(close, name)
     await sql.close()
-    bought = await shop.buy(made["token"], delivery="0x0102")
+    bought = await shop.buy(made["token"], delivery="0x0104")
     assert (bought.status, bought.body["error"]["placed"]) == (409, False)
-    body = {"delivery": "0x0102"}
+    body = {"delivery": "0x0104"}
     moved = await shop.ask("PUT", "/api/profile/delivery", body, made["token"])
     assert moved.status == 401
 
