@@ -918,9 +918,9 @@ async def open_worker_pool(settings: WorkerSettings) -> AsyncIterator[WorkerPool
     # Whoever can connect to Dask can run code, so each run has its own certificate. The
     # HTTP ports cannot be closed and ask for none, so they get no routes.
     security = distributed.Security.temporary()
-    no_routes = {f"distributed.{p}.http.routes": [] for p in ("scheduler", "worker")}
     with (
-        dask.config.set(no_routes),
+        dask.config.set({"distributed.scheduler.http.routes": []}),
+        dask.config.set({"distributed.worker.http.routes": []}),
         tempfile.TemporaryDirectory(prefix="chandlery-load-") as temp_dir,
         remove_folder_if_killed(Path(temp_dir)),
     ):

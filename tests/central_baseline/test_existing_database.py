@@ -4,6 +4,7 @@ data.
 
 import asyncio
 import os
+import re
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -194,6 +195,8 @@ async def test_upgrading_an_old_shop_leaves_unrelated_objects_unchanged(
     await create_shop_database_and_roles(server.url(), PASSWORDS)
     released = migrations.load_migration_files()[:3]
     with monkeypatch.context() as patch:
+        grants = re.sub(".*login_failures.*", "", migrations._GRANTS_SQL)
+        patch.setattr(migrations, "_GRANTS_SQL", grants)
         patch.setattr(migrations, "load_migration_files", lambda: released)
         await migrations.migrate(server.url(database="shop"))
     server.sql("CREATE TABLE salaries (amount serial)", database="shop")

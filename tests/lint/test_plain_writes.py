@@ -41,7 +41,7 @@ LOGS_AND_LOCKS = {
     "bench/targets/processes.py": 1,
     "central_baseline/composition/web_tier.py": 1,
     "central_baseline/config.py": 2,
-    "central_baseline/operations.py": 1,
+    "central_baseline/copying.py": 1,
     "central_baseline/servers/installer.py": 1,
     "chandlery_common/log_files.py": 2,
     "chandlery_common/processes/launching.py": 1,

@@ -5,6 +5,7 @@ its migrations.
 import asyncio
 import hashlib
 import os
+import re
 from collections.abc import AsyncIterator
 from dataclasses import replace
 
@@ -137,6 +138,8 @@ async def older(
     place = superuser_dsn(shop.rung.layout, shop.rung.admin["dsn"]).rpartition("/")[0]
     released = load_migration_files()[: request.param]
     with monkeypatch.context() as patch:
+        grants = re.sub(".*login_failures.*", "", migrations._GRANTS_SQL)
+        patch.setattr(migrations, "_GRANTS_SQL", grants)
         patch.setattr(migrations, "load_migration_files", lambda: released)
         await migrate(f"{place}/{name}")
     database = Database(f"{place}/{name}", 2, "test")
@@ -241,7 +244,7 @@ async def test_migration_waits_less_for_a_lock_than_the_requests_behind_it(
     dsn, database = older
     files = load_migration_files()
     record = "CREATE TABLE limits AS SELECT name, setting FROM pg_settings"
-    files[-1] = replace(files[-1], sql=record)
+    files[-1] = replace(files[-1], sql=f"{files[-1].sql}{record}")
     monkeypatch.setattr(migrations, "load_migration_files", lambda: files)
     await migrate(dsn)
     limits = dict(await database.read("SELECT name, setting FROM limits"))
