@@ -184,10 +184,6 @@ class P2pConfig:
     """Maximum number of connected non-validator nodes that have no invitation. It
     applies only if the network's genesis lets anyone connect. 0 allows none.
     """
-    standby_ms: NonNegativeCount = 25
-    """An obsolete setting. It is accepted, so that old files still load, but has no
-    effect.
-    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -405,6 +401,8 @@ MIN_RETAINED_BLOCKS = 512
 """Minimum value of `keep_blocks`. A snapshot needs the newest 257 blocks. The rest is a
 margin, because the node keeps deleting old blocks while a snapshot is written.
 """
+DROPPED_KEYS = {("p2p", "standby_ms")}
+"""Keys that stored files may have, but that set nothing."""
 CONFIG_SECTION_CLASSES: dict[str, Any] = {
     f.name: f.default_factory for f in fields(NodeConfig) if f.name != "directory"
 }
@@ -582,6 +580,8 @@ def flatten_sections(data: Mapping[str, Any], source: str) -> SettingsWithSource
             raise ConfigError(f"{source}: {problem}")
         known_keys = {f.name for f in fields(CONFIG_SECTION_CLASSES[section])}
         for key, value in content.items():
+            if (section, key) in DROPPED_KEYS:
+                continue
             if key not in known_keys:
                 raise ConfigError(
                     f"{source} [{section}]: "

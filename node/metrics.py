@@ -59,7 +59,6 @@ COUNTER_DEFINITIONS = {
     "proposed_blocks": ("validator", "final blocks, by proposer"),
     "missed_blocks": ("validator", "turns to propose that a validator missed"),
     "late_messages": ("kind", "consensus messages for heights that were already final"),
-    "standby": ("outcome", "retired: it has no samples"),
     "evidence": ("kind", "double signatures detected since the start"),
     "pool_refused": ("reason", "transactions not admitted, by reason"),
     "pool_dropped": ("reason", "transactions dropped from the pool, by reason"),

@@ -33,6 +33,7 @@ from chandlery.node.transport.frames import (
     encode_frame,
 )
 from chandlery.node.transport.handshake import (
+    USER_AGENT,
     ChainIdentity,
     Hello,
     answer_challenge,
@@ -182,7 +183,10 @@ class Flooder:
             try:
                 socket = await session.ws_connect(
                     f"https://{self.host}:{self.port}/peer",
-                    headers={"Authorization": proof.authorization_header()},
+                    headers={
+                        "Authorization": proof.authorization_header(),
+                        "User-Agent": USER_AGENT,
+                    },
                     max_msg_size=0,
                 )
             except aiohttp.WSServerHandshakeError:

@@ -5,31 +5,14 @@
 
 Signing is deterministic (RFC 6979) and produces low-s signatures. The C interface is
 called directly, because it is more stable than the Python packages that wrap it. The
-library comes from btclib-secp256k1 or, if that is missing, from coincurve (which has no
-wheels for Python 3.14).
+library comes from btclib-secp256k1.
 
 Source: secp256k1.h and secp256k1_recovery.h of bitcoin-core/secp256k1.
 """
 
-from typing import Any
+from btclib_secp256k1 import ffi, lib
+from btclib_secp256k1.context import ctx as _context
 
-
-def _load_library() -> tuple[Any, Any, Any]:
-    """Import libsecp256k1. Return its cffi `ffi` and `lib` objects and a thread-safe
-    secp256k1 context.
-    """
-    try:
-        import btclib_secp256k1
-        from btclib_secp256k1.context import ctx
-    except ImportError:
-        import coincurve
-        import coincurve._libsecp256k1 as library
-
-        return library.ffi, library.lib, coincurve.GLOBAL_CONTEXT.ctx
-    return btclib_secp256k1.ffi, btclib_secp256k1.lib, ctx
-
-
-ffi, lib, _context = _load_library()
 CURVE_ORDER = 0xFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFEBAAEDCE6AF48A03BBFD25E8CD0364141
 _FORMAT_FLAG_BY_KEY_LENGTH = {33: 0x102, 65: 0x002}
 """Maps the length of a serialized public key to the library's flag for that format

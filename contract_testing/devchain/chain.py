@@ -612,7 +612,7 @@ class MiningChain(Chain):
                 is_long = blocks - index > MAX_EMPTY_BLOCKS_TO_EXECUTE
                 # Skipped blocks would raise a base fee of zero after a full block.
                 keeps_fee = self.head.base_fee_per_gas or not self.head.gas_used
-                if is_idle and is_long and keeps_fee and self.executor.can_skip:
+                if is_idle and is_long and keeps_fee:
                     self.apply_and_publish_change(
                         ("skip", (self.head.number + blocks - index - 1, spacing_s))
                     )

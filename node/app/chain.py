@@ -45,7 +45,6 @@ from chandlery.node.storage.block_store import SqliteBlockStore
 from chandlery.node.storage.checked_store import CheckedBlockStore
 from chandlery.node.storage.log_index import LogIndex
 from chandlery.node.storage.system import set_os_thread_name
-from chandlery.node.transport.handshake import advertised_wire_version
 from chandlery.node.transport.mesh import PeerDetails
 from chandlery.node.txpool.pool import TxPool
 
@@ -428,12 +427,6 @@ class NodeChain(Chain):
             clock.wall_s(),
             self._get_peer_details(),
         )
-        for row in status["validators"]:
-            # In this node's own row, report the peer protocol version that the node
-            # advertises. The node advertises a lower version if its EVM executor lacks
-            # the newest hard forks.
-            if row["self"]:
-                row["wire_version"] = advertised_wire_version(self.executor.newest_fork)
         disk = self._disk_monitor.status() if self._disk_monitor else None
         if self.not_signing_reason:
             status["consensus"] |= {

@@ -5,8 +5,7 @@
     for sentence in describe_faults(status): ...  # faults
     for sentence in informational_messages(status): ...  # not faults
 
-Each sentence states the problem, its duration or size, and the remedy. Statuses from
-earlier releases lack some fields; a missing field counts as healthy.
+Each sentence states the problem, its duration or size, and the remedy.
 """
 
 import time
@@ -86,7 +85,7 @@ def clock_skew_findings(
     range_text = (
         f"{least_s:.0f} to {most_s:.0f}" if most_s < inf else f"over {least_s:.0f}"
     )
-    limit_s = status.get("max_clock_drift_s", 15)
+    limit_s = status["max_clock_drift_s"]
     for clock, offset_s, remedy in offsets:
         if least_s < abs(offset_s) <= most_s:
             side = "ahead of" if offset_s > 0 else "behind"
@@ -106,7 +105,7 @@ dominates transaction latency, and the operator is told about the delay.
 def rtt_ms_by_validator_pair(status: NodeStatusJson) -> dict[tuple[str, str], float]:
     """Return the known round-trip times between pairs of validators."""
     rtts = dict[tuple[str, str], float]()
-    local_address = status.get("node", "")
+    local_address = status["node"]
     for row in status["validators"]:
         reported_rtts = dict(row.get("round_trips_ms") or {})
         if not row.get("self") and (rtt_ms := row.get("round_trip_ms")) is not None:
@@ -128,7 +127,7 @@ def min_network_latency_ms(status: NodeStatusJson) -> float | None:
     """
     rtts = rtt_ms_by_validator_pair(status)
     quorum = int(status["quorum"])
-    local_address = status.get("node", "")
+    local_address = status["node"]
     members = [row["address"] for row in status["validators"] if row["connected"]]
     if len(members) < quorum:
         return None
@@ -365,7 +364,7 @@ def describe_faults(status: NodeStatusJson) -> list[str]:
     serious first.
     """
     messages = [finding.message for finding in find_all_faults(status)]
-    if messages or status.get("ready", True) or status.get("starts_in_s"):
+    if messages or status["ready"] or status.get("starts_in_s"):
         return messages
     return [
         "this node is not ready: too few peers confirm that block "
@@ -380,10 +379,7 @@ def is_chain_halted(status: NodeStatusJson) -> bool:
 
 def has_signing_quorum(status: NodeStatusJson) -> bool:
     """Return whether enough validators sign to produce a block."""
-    signer_count = sum(
-        row.get("has_log", True) and row.get("signs", True)
-        for row in status["validators"]
-    )
+    signer_count = sum(row["has_log"] and row["signs"] for row in status["validators"])
     return signer_count >= status["quorum"]
 
 
@@ -392,7 +388,7 @@ def is_converging(status: NodeStatusJson) -> bool:
     reconnection.
     """
     return (
-        not status.get("ready", True)
+        not status["ready"]
         or bool(_absent_validators(status))
         or any(_peer_and_sync_findings(status))
         or any(_diagnose_local_signing(status))
@@ -598,24 +594,20 @@ def _is_validator_absent(
     the finalized blocks as evidence.
     """
     if row.get("self"):
-        return not row.get("has_log", True)
-    if not row.get("signs", True):
+        return not row["has_log"]
+    if not row["signs"]:
         return True
     is_observable = row["connected"] or is_validator
     is_silent = status["consensus"]["round"] > 0 and not row["present"]
     # Until the block is overdue, the validator's round change may still be on its way.
-    if is_observable and is_silent and status["head"]["overdue"]:
-        return True
-    # Older releases do not report the `signs` field. In their status, a validator
-    # counts as absent if it is not connected.
-    return is_validator and not row["connected"] and "signs" not in row
+    return is_observable and is_silent and status["head"]["overdue"]
 
 
 def _describe_absence(row: ValidatorStatus, status: NodeStatusJson) -> str:
     """Return a missing validator's address and what is known about its absence."""
     address = row["address"]
     evidence = []
-    if not row.get("has_log", True):
+    if not row["has_log"]:
         evidence.append(
             "lost its safety log and does not sign: it resumes automatically after "
             "`chandlery join --key`, and otherwise needs `chandlery recover`"
@@ -860,14 +852,14 @@ def _public_port_findings(status: NodeStatusJson) -> Iterator[Finding]:
 
 
 def _non_validator_notices(status: NodeStatusJson) -> Iterator[Finding]:
-    if status.get("role") == "removed":
+    if status["role"] == "removed":
         yield Finding(
             "removed",
             "this node was removed from the validators: it follows the chain and "
             f"signs nothing; `chandlery validators propose {status['node']}` proposes "
             "it again",
         )
-    elif status.get("role") == "follower":
+    elif status["role"] == "follower":
         yield Finding("follower", "this node follows the chain; it is not a validator")
 
 
@@ -892,12 +884,9 @@ def _version_mismatch_notices(status: NodeStatusJson) -> Iterator[Finding]:
     }
     for address, version in versions.items():
         if local_version and version and version != local_version:
-            version_label = (
-                "an earlier version" if version == "earlier" else f"version {version}"
-            )
             yield Finding(
                 f"version of {address}",
-                f"{address} runs {version_label} and this node runs {local_version}: "
+                f"{address} runs version {version} and this node runs {local_version}: "
                 "upgrade the nodes one at a time",
             )
 
@@ -920,16 +909,7 @@ def _future_timestamp_findings(status: NodeStatusJson) -> Iterator[Finding]:
 
 
 def _is_validator(status: NodeStatusJson) -> bool:
-    """Return whether the node is a validator.
-
-    Older releases do not report the `role` field, so for them the answer is inferred
-    from the `signing` text.
-    """
-    if "role" in status:
-        return bool(status["role"] == "validator")
-    return not str(status["consensus"]["signing"]).startswith(
-        ("observer", "not one of")
-    )
+    return status["role"] == "validator"
 
 
 def _is_own_key_used_elsewhere(status: NodeStatusJson) -> bool:

@@ -128,10 +128,6 @@ from chandlery.node.storage.spare_files import (
 )
 from chandlery.node.storage.system import SystemClock, start_worker_threads
 from chandlery.node.transport.certificates import renew_certificate_if_damaged
-from chandlery.node.transport.handshake import (
-    USER_AGENT_FORMAT,
-    advertised_wire_version,
-)
 from chandlery.node.transport.mesh import Mesh
 from chandlery.node.transport.settings import PeerAllowlist
 from chandlery.node.txpool.pool import TxPool
@@ -561,8 +557,6 @@ def _open_node_components(
     verifier = Secp256k1Verifier()
     domain = SigningDomain(genesis.chain_id, genesis.digest)
     mesh = _create_peer_mesh(config, key, genesis, tls_dir, invitations, store)
-    agent = USER_AGENT_FORMAT.format(advertised_wire_version(executor.newest_fork))
-    mesh.settings = replace(mesh.settings, user_agent=agent)
     mesh.address_book.restore_saved_records(known_nodes.load(domain, verifier))
     on_event = None
     if config.log.events:

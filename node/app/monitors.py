@@ -62,7 +62,7 @@ class StallMonitor:
         if not status["head"]["overdue"]:
             # The node is still catching up, so the blocks that it receives may be old.
             # They do not show that the chain has resumed.
-            if not status.get("ready", True):
+            if not status["ready"]:
                 return None
             stalled_s = self._current_stall_duration_s
             self._current_stall_duration_s = 0.0
@@ -196,9 +196,9 @@ def _is_problem_resolved(subject: str, status: NodeStatusJson) -> bool:
         MISSING_PEER_LINKS_FINDING_ID: all(row["connected"] for row in others),
         NO_PEERS_FINDING_ID: bool(status["peers"]),
         NOT_DIALLABLE_FINDING_ID: bool(status.get("endpoint")),
-        CATCHING_UP_FINDING_ID: status.get("ready", True),
-        NEEDS_SNAPSHOT_FINDING_ID: status.get("ready", True),
-        NOT_SIGNING_FINDING_ID: signing == "yes" or status.get("role") != "validator",
+        CATCHING_UP_FINDING_ID: status["ready"],
+        NEEDS_SNAPSHOT_FINDING_ID: status["ready"],
+        NOT_SIGNING_FINDING_ID: signing == "yes" or status["role"] != "validator",
         DISK_NEARLY_FULL_FINDING_ID: bool(disk and not disk["is_low"]),
         TLS_CERTIFICATE_FINDING_ID: status.get("certificate_days_left") is not None,
     }

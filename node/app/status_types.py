@@ -1,7 +1,6 @@
 """The types of the result of `qbft_status`. They are plain dictionaries at run time.
 
-Hashes and addresses are 0x-prefixed hex. A node of an earlier release lacks some keys,
-so code that reads another node's status uses `get` for all but the oldest ones.
+Hashes and addresses are 0x-prefixed hex.
 """
 
 from typing import Any, NotRequired, TypedDict, cast
@@ -49,7 +48,7 @@ class ValidatorStatus(TypedDict):
     connected: bool
     present: bool
     heard: list[str]
-    signs: NotRequired[bool]
+    signs: bool
     signed_height: int | None
     signed_age_s: float | None
     has_log: bool
@@ -116,7 +115,7 @@ class NodeStatusJson(TypedDict):
     """The status of a validator or follower."""
 
     node: str
-    role: NotRequired[str]
+    role: str
     version: str
     chain_id: int
     genesis_hash: str
@@ -125,7 +124,7 @@ class NodeStatusJson(TypedDict):
     continued: list[ChainRestartStatus]
     starts_in_s: float | None
     max_clock_drift_s: int
-    settings: NotRequired[ChainSettingsJson]
+    settings: ChainSettingsJson
     next_settings: ChainSettingsJson | None
     consensus: ConsensusStatus
     quorum: int
@@ -153,7 +152,13 @@ class NodeStatusJson(TypedDict):
     damage: NotRequired[DamageStatus]
 
 
-STATUS_FIELD_TYPES = {"head": dict, "consensus": dict, "pool": dict, "validators": list}
+STATUS_FIELD_TYPES = {
+    "head": dict,
+    "consensus": dict,
+    "pool": dict,
+    "validators": list,
+    "settings": dict,
+}
 
 
 def validate_node_status(status: Any, url: str) -> NodeStatusJson:

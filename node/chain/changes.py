@@ -41,7 +41,7 @@ storage word.
 """
 
 
-MIN_WIRE_VERSION_BY_FORK = {"prague": 4, "osaka": 5}
+MIN_WIRE_VERSION_BY_FORK = {"prague": 7, "osaka": 7}
 """Maps each hard fork to the lowest peer protocol version that supports it.
 
 When you add a fork, implement it in both EVM executors. Also increase
@@ -54,16 +54,6 @@ class ReleaseTooOld(Exception):
     """The chain has switched to rules that this release does not implement."""
 
     exit_code = 3
-
-    @classmethod
-    def for_fork(cls, fork: ForkActivation, what: str) -> "ReleaseTooOld":
-        """Create the error for an active hard fork that the installed software does not
-        support. `what` is the name of that software in the error message.
-        """
-        return cls(
-            f"from block {fork.height} on, this chain runs {fork.fork}, which {what} "
-            "does not support: install a newer version and restart"
-        )
 
 
 class StateReader(Protocol):
@@ -160,8 +150,10 @@ class ChainSettingsChange(NamedTuple):
         try:
             return Hardfork(self.fork)
         except ValueError:
-            activation = ForkActivation(self.height, self.fork_name)
-            raise ReleaseTooOld.for_fork(activation, "this release") from None
+            raise ReleaseTooOld(
+                f"from block {self.height} on, this chain runs {self.fork_name}, which "
+                "this release does not support: install a newer version and restart"
+            ) from None
 
     def apply_to_config(self, genesis: ConsensusConfig) -> ConsensusConfig:
         """Return the genesis consensus settings with this change's values applied.

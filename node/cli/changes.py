@@ -414,13 +414,7 @@ def _is_voting_contract_deployed(url: str) -> bool:
 
 
 def _fetch_node_status(url: str) -> NodeStatusJson:
-    status = validate_node_status(call(url, "qbft_status"), url)
-    if "settings" not in status:
-        raise CommandError(
-            f"{url} runs an earlier release, which cannot change settings: upgrade it",
-            ExitCode.CHECK_FAILED,
-        )
-    return status
+    return validate_node_status(call(url, "qbft_status"), url)
 
 
 def _votes_by_proposal(url: str) -> dict[int, list[str]]:

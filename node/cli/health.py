@@ -79,7 +79,7 @@ class Diagnosis:
             return True
         # An isolated node sees a halt even while the others make blocks, and followers
         # notice a real one later than validators.
-        validators = [s for s in statuses if s.get("role") == "validator"]
+        validators = [s for s in statuses if s["role"] == "validator"]
         return all(map(is_chain_halted, validators or statuses))
 
 
@@ -190,7 +190,7 @@ def _network_findings(
         statuses.values(),
         key=lambda s: (
             s["head"]["height"],
-            s.get("role") == "validator",
+            s["role"] == "validator",
             len(s["peers"]),
         ),
     )
@@ -198,7 +198,7 @@ def _network_findings(
         name
         for name, status in statuses.items()
         if any(row["self"] for row in status["validators"])
-        and status["consensus"].get("can_sign", True)
+        and status["consensus"]["can_sign"]
     ]
     largest_group = len(faults.largest_connected_group(signers))
     findings = []

@@ -339,7 +339,7 @@ def _node_row(seen: "NodeObservation") -> dict[str, Any]:
         row["validators"] = len(status["validators"])
         is_member = any(member["self"] for member in status["validators"])
         row["role"] = VALIDATOR_ROLE if is_member else FOLLOWER_ROLE
-        if is_member and not status["consensus"].get("can_sign", True):
+        if is_member and not status["consensus"]["can_sign"]:
             row["silent"] = status["consensus"]["signing"]
         row["starts"] = describe_genesis_countdown(status)
     return row

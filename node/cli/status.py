@@ -78,7 +78,7 @@ def run(arguments: argparse.Namespace) -> int:
                 row["address"],
                 _format_yes_no(row["connected"]),
                 _format_rtt(row),
-                "-" if row.get("self") else _format_yes_no(row.get("signs", True)),
+                "-" if row.get("self") else _format_yes_no(row["signs"]),
                 ", ".join(row["heard"]) or "-",
             )
             for row in status["validators"]
@@ -126,11 +126,11 @@ def status_summary_rows(status: NodeStatusJson) -> list[tuple[str, str]]:
         ("chain", str(status["chain_id"])),
         ("head", f"{head['height']}  {head['hash']}  {head['age_s']:.1f} s old"),
         ("consensus", f"height {consensus['height']}, round {consensus['round']}"),
-        ("role", status.get("role", "-")),
+        ("role", status["role"]),
         ("signing", consensus["signing"]),
         ("executor", status["executor"]),
         ("node", "compiled" if status.get("compiled") else "interpreted"),
-        ("hard fork", status.get("settings", {}).get("fork", "-")),
+        ("hard fork", status["settings"]["fork"]),
         ("pool", f"{status['pool']['executable']} executable"),
         ("peers", str(len(status["peers"]))),
         *(

@@ -15,7 +15,6 @@ from chandlery.common.ethereum import rlp
 from chandlery.node.chain.binding import BodyMismatch
 from chandlery.node.chain.block import (
     Block,
-    Header,
 )
 from chandlery.node.consensus.codec import MAX_PROPOSAL_TRANSACTIONS
 from chandlery.node.consensus.effects import (
@@ -30,7 +29,6 @@ from chandlery.node.driver.context import (
 )
 from chandlery.node.gossip.gossip import OutgoingMessage, TransactionFetcher
 from chandlery.node.gossip.messages import (
-    FIRST_VERSION_VERIFYING_BEFORE_RELAY,
     BlockByDigest,
     GetBlockByDigest,
     Transactions,
@@ -196,11 +194,7 @@ class BodyFetcher:
         hashes_match = (
             verified.reference.transaction_hashes == reference.transaction_hashes
         )
-        if (
-            not hashes_match
-            and sender
-            and self._is_peer_accountable_for_tx_hashes(sender, reference.header)
-        ):
+        if not hashes_match and sender:
             reason = "its PROPOSAL lists transactions other than those of the block"
             self._context.ports.network.report(sender, reason)
         return verified
@@ -234,17 +228,6 @@ class BodyFetcher:
         if not verified.size_limit_violation(self._context):
             proposal = replace(newest, block=verified.reference)
             self._context.ports.network.send(peer, proposal)
-
-    def _is_peer_accountable_for_tx_hashes(
-        self, sender: Address, header: Header
-    ) -> bool:
-        """Return whether an honest `sender` knows the true hashes of this block."""
-        return any(
-            sender == header.coinbase
-            or peer.wire_version >= FIRST_VERSION_VERIFYING_BEFORE_RELAY
-            for peer in self._context.ports.network.peers()
-            if peer.address == sender
-        )
 
     async def _get_or_fetch_block(
         self, digest: Hash32, fetch: Callable[[], Awaitable[VerifiedBlock]]

@@ -16,7 +16,6 @@ from typing import Any, Generic, Protocol, TypeVar
 from chandlery.node.chain.binding import validate_body
 from chandlery.node.chain.block import Block, HeaderRules
 from chandlery.node.chain.changes import (
-    ReleaseTooOld,
     SettingsSchedule,
     read_settings_changes,
 )
@@ -425,8 +424,6 @@ class DriverSettings:
     """
     public_url: str = ""
     """The URL of this node's public JSON-RPC port. If set, it is announced to peers."""
-    standby_ms: int = 0
-    """A retired setting, which is accepted and ignored."""
     time_budget_ms: int = 0
     """Raises the CPU time budget of a transaction above the chain's default."""
 
@@ -567,10 +564,6 @@ class DriverContext:
         consensus = self.settings_schedule.settings_at(self.head_height + 1)
         if consensus == self.consensus_config:
             return
-        executor = self.ports.executor
-        if consensus.initial_evm_rules.fork > executor.newest_fork:
-            label = f"this node's {executor.name} executor"
-            raise ReleaseTooOld.for_fork(consensus.fork_schedule[0], label)
         log.info("settings from block %d on: %s", self.head_height + 1, consensus)
         self.consensus_config, self.header_rules = consensus, consensus.header_rules
         self.ports.on_consensus_settings_changed(consensus)

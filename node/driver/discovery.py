@@ -8,7 +8,6 @@ from chandlery.node.driver.context import DriverContext
 from chandlery.node.driver.ports import PeerInfo
 from chandlery.node.gossip.gossip import TransactionGossip
 from chandlery.node.gossip.messages import (
-    FIRST_VERSION_WITH_NODE_RECORDS,
     NodeRecords,
     Unlinked,
 )
@@ -72,7 +71,7 @@ class PeerExchange:
     def on_connected(self, peer: Address) -> None:
         """Send all known node address records to a newly connected peer."""
         info = self._peer_info(peer)
-        if info is not None and info.wire_version >= FIRST_VERSION_WITH_NODE_RECORDS:
+        if info is not None:
             records = tuple(self._address_book.all_records(self._unix_time_ms))
             observed_ip = canonical_ip(info.endpoint) if info.inbound else ""
             self._context.ports.network.send(peer, NodeRecords(observed_ip, records))
@@ -145,7 +144,7 @@ class PeerExchange:
             new_records = tuple(
                 record for record, source in due_records if source != peer.address
             )
-            if new_records and peer.wire_version >= FIRST_VERSION_WITH_NODE_RECORDS:
+            if new_records:
                 context.ports.network.send(peer.address, NodeRecords("", new_records))
         if due_records:
             context.tasks.spawn(self._save_address_records())

@@ -169,7 +169,6 @@ class DriverMetrics:
             "late_messages": dict(self.late_message_counts),
             "pool_refused": dict(self.refused_transaction_counts),
             "evidence": dict(self.equivocation_counts),
-            "standby": {},  # This metric is retired, but dashboards may still name it.
         }
 
     def histograms(self) -> dict[str, dict[str, Histogram]]:

@@ -97,11 +97,6 @@ class DevExecutor(Executor, Protocol):
         """
         ...
 
-    @property
-    def can_skip(self) -> bool:
-        """Whether `skip_to` is available. Older builds of the Rust executor lack it."""
-        ...
-
     def skip_to(self, number: int, digests: Sequence[Hash32]) -> None:
         """Advance to block `number` without executing the empty blocks in between.
         `digests` are the hashes of the most recent skipped blocks, oldest first.

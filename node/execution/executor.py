@@ -37,7 +37,6 @@ from enum import StrEnum
 from typing import Any, Protocol, runtime_checkable
 
 from chandlery.node.chain.block import Header, HeaderRules, derive_prev_randao
-from chandlery.node.chain.hardforks import Hardfork
 from chandlery.node.chain.transaction import TxSummary
 from chandlery.node.damage import DataDamaged
 from chandlery.node.primitives.types import Address, Hash32
@@ -478,11 +477,6 @@ class Executor(Protocol):
     """Builds, executes and commits blocks. `name` is "pyevm" or "native"."""
 
     name: str
-
-    @property
-    def newest_fork(self) -> Hardfork:
-        """The newest hard fork to which this executor can upgrade a running chain."""
-        ...
 
     @property
     def head(self) -> tuple[int, Hash32]:

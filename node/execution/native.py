@@ -12,19 +12,16 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache, partial, wraps
 from pathlib import Path
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, ParamSpec, TypeVar, cast
 
 import chandlery_native
 
-from chandlery.common.install_info import rust_extension_install_hint
 from chandlery.node.chain.block import Header
 from chandlery.node.chain.genesis import Genesis
 from chandlery.node.chain.genesis_state import GenesisAccount
-from chandlery.node.chain.hardforks import Hardfork
 from chandlery.node.chain.transaction import TxSummary
 from chandlery.node.execution.calls import BaseStateView
 from chandlery.node.execution.chunks import (
-    EXPORT_START_CURSOR,
     ChunkInvalid,
     StateChunk,
 )
@@ -70,7 +67,6 @@ MAX_STATE_CHANGES_TO_REWIND = 50_000
 simulated block. Undoing them takes about half a second.
 """
 FILE_PAGES_PER_SLICE = 1_024
-TRIE_LEAVES_PER_SLICE = 1_000
 DAMAGE_MESSAGE = "the state store is damaged"
 """The words with which the Rust package reports a failed check."""
 IO_ERROR_MESSAGE = "(os error 5)"
@@ -85,24 +81,6 @@ _REWIND_LOCK = threading.Lock()
 # levels of JSON for each of up to 1,024 call frames, which exceeds Python's default
 # limit.
 sys.setrecursionlimit(max(sys.getrecursionlimit(), 4_000))
-
-
-def _warn_if_transactions_have_no_time_budget() -> None:
-    if not hasattr(chandlery_native, "HAS_CPU_BUDGET"):
-        log.warning(
-            "this older build of the native executor cannot stop a slow transaction, "
-            "which then delays all others: %s",
-            rust_extension_install_hint(),
-        )
-
-
-def _warn_if_old_states_are_unchecked() -> None:
-    if not hasattr(chandlery_native.Executor, "verify"):
-        log.warning(
-            "this older build of the native executor does not notice damage to stored "
-            "code and old states: %s",
-            rust_extension_install_hint(),
-        )
 
 
 def _to_executor_failure(error: Exception) -> ExecutorFailed:
@@ -132,22 +110,10 @@ def _reads_state(
     return read
 
 
-def _warn_if_balances_may_overflow(genesis: Genesis) -> None:
-    if hasattr(chandlery_native, "CHECKS_OVERFLOW"):
-        return
-    if sum(account.balance for account in genesis.alloc.values()) > MAX_WORD:
-        log.warning(
-            "a balance on this chain can exceed 256 bits, and this older build of the "
-            "native executor then loses ether and disagrees with other nodes: %s",
-            rust_extension_install_hint(),
-        )
-
-
 class NativeExecutor:
     """The `Executor` implementation in Rust, which is based on the revm library."""
 
     name = "native"
-    newest_fork = Hardfork(min(chandlery_native.NEWEST_FORK, max(Hardfork)))
 
     def __init__(
         self,
@@ -161,10 +127,6 @@ class NativeExecutor:
         another chain.
         """
         state_settings = settings or StateSettings()
-        _warn_if_balances_may_overflow(genesis)
-        if directory is not None:
-            _warn_if_transactions_have_no_time_budget()
-            _warn_if_old_states_are_unchecked()
         try:
             self._native_executor = chandlery_native.Executor(
                 directory,
@@ -176,9 +138,7 @@ class NativeExecutor:
                 memory_bytes=state_settings.memory_budget_bytes,
                 threads=state_settings.thread_count,
             )
-            if state_settings.is_archive_node and hasattr(
-                self._native_executor, "extend_index"
-            ):
+            if state_settings.is_archive_node:
                 self._index_history()
         except (chandlery_native.Usage, chandlery_native.Broken) as error:
             raise _to_read_failure(error) from error
@@ -186,7 +146,7 @@ class NativeExecutor:
     def _index_history(self) -> None:
         """Bring the index of historical state up to date.
 
-        The index lacks the blocks that were stored by an earlier release or while
+        The index lacks the blocks that were stored before it existed, or while
         archive mode was off. Progress is saved to disk, so an interrupted run resumes.
         """
         head_height, _ = self.head
@@ -217,16 +177,11 @@ class NativeExecutor:
     @property
     def damage(self) -> str:
         """A description of the first damage that any read has found, or ""."""
-        return getattr(self._native_executor, "damage", None) or ""
+        return cast("str | None", self._native_executor.damage) or ""
 
     @_reads_state
     def verify_slice(self, cursor: bytes) -> bytes | None:
         """Check the next pages of the state file against their checksums."""
-        # Older builds of the Rust package check only the trie, when they load it.
-        if not hasattr(self._native_executor, "verify"):
-            view = self.view(self.committed_head[1])
-            start = cursor or EXPORT_START_CURSOR
-            return view.export(start, TRIE_LEAVES_PER_SLICE).next_cursor
         first = int.from_bytes(cursor)
         page: int | None = self._native_executor.verify(first, FILE_PAGES_PER_SLICE)
         return None if page is None else page.to_bytes(8)
@@ -284,13 +239,8 @@ class NativeExecutor:
         rebuild that block's trie. This takes time in proportion to the changes since
         that block, and may raise StateTooOldToRebuild.
         """
-        # Executors for development chains and older builds of the Rust package have no
-        # index of historical state, so fall back to the plain `view` method.
-        opener = getattr(
-            self._native_executor, "indexed_view", self._native_executor.view
-        )
-        native_view = self._open_native_view(opener, digest)
-        if getattr(native_view, "has_trie", True):
+        native_view = self._open_native_view(self._native_executor.indexed_view, digest)
+        if native_view.has_trie:
             return NativeStateView(native_view)
         open_recent = cache(partial(self._open_view_with_trie_if_recent, digest))
         return NativeStateView(
@@ -366,12 +316,9 @@ class NativeStateView(BaseStateView):
         return self._open_rewound_view() if self._open_rewound_view else self._native
 
     def set_ancestor_block_hashes(self, number: int, digests: Sequence[Hash32]) -> None:
-        # Older builds of the Rust package lack this method.
-        if hasattr(self._native, "with_ancestors"):
-            self._native = self._native.with_ancestors(number, list(digests))
+        self._native = self._native.with_ancestors(number, list(digests))
 
     def export(self, cursor: bytes, leaves: int) -> StateChunk:
-        _require_snapshot_support()
         return StateChunk(
             *_call_native(lambda: self._native_view_with_trie().export(cursor, leaves))
         )
@@ -434,19 +381,16 @@ class NativeStateView(BaseStateView):
 
     @_reads_state
     def try_inline_call(self, call: Call, block: Header) -> bytes | None:
-        # Older builds of the Rust package lack this method.
-        run = getattr(self._native, "output_with_any_gas", None)
-        return run(_to_native_call(call), _to_native_block_env(block)) if run else None
+        output: bytes | None = self._native.output_with_any_gas(
+            _to_native_call(call), _to_native_block_env(block)
+        )
+        return output
 
     @_reads_state
     def access_list(
         self, call: Call, env: BlockEnv, overrides: StateOverrides
     ) -> tuple[CallResult, AccessList]:
         scratch = self._native.scratch(_to_native_block_env(env))
-        # Older builds of the Rust package lack `access_list`, so use the Python
-        # version.
-        if not hasattr(scratch, "access_list"):
-            return super().access_list(call, env, overrides)
         if overrides:
             scratch.edit(to_native_overrides(overrides))
         call_result, entries = scratch.access_list(
@@ -553,7 +497,6 @@ class NativeSnapshotImporter:
     """Imports a state snapshot into the Rust executor's storage."""
 
     def __init__(self, directory: Path, genesis: Hash32) -> None:
-        _require_snapshot_support()
         self._native_importer = _call_native(
             lambda: chandlery_native.Importer(directory, genesis)
         )
@@ -573,14 +516,6 @@ class NativeSnapshotImporter:
         self._native_importer.close()
 
 
-def _require_snapshot_support() -> None:
-    if not hasattr(chandlery_native, "Importer"):
-        raise ExecutorFailed(
-            "this native executor is too old for snapshots: "
-            f"{rust_extension_install_hint()}"
-        )
-
-
 def _to_tx_error(item: tuple[Hash32, str, str]) -> TxError:
     digest, kind, message = item
     return TxError(digest, ErrorKind(kind), message)
@@ -595,8 +530,6 @@ def _to_native_block_env(env: BlockEnv | Header) -> tuple[Any, ...]:
         env.base_fee_per_gas,
         env.prev_randao,
     )
-    # Pass the excess blob gas only if it is not zero, because older builds of the Rust
-    # package do not accept that field.
     return (fields, env.excess_blob_gas) if env.excess_blob_gas else fields
 
 
@@ -720,15 +653,21 @@ class NativeDevExecutor(NativeExecutor):
         except (chandlery_native.Usage, chandlery_native.Broken) as error:
             raise _to_executor_failure(error) from error
 
+    @property
+    def damage(self) -> str:
+        """Always "", because nothing is stored."""
+        return ""
+
+    def view(self, digest: Hash32) -> NativeStateView:
+        """Return a view of a committed block's state, which always has its trie."""
+        opener = self._native_executor.view
+        return NativeStateView(self._open_native_view(opener, digest))
+
     def edit(self, changes: Mapping[Address, AccountOverride]) -> None:
         try:
             self._native_executor.edit(to_native_overrides(changes))
         except chandlery_native.Broken as error:
             raise _to_executor_failure(error) from error
-
-    @property
-    def can_skip(self) -> bool:
-        return hasattr(self._native_executor, "skip_to")
 
     def skip_to(self, number: int, digests: Sequence[Hash32]) -> None:
         try:
@@ -786,12 +725,11 @@ class ForkedNativeExecutor(NativeDevExecutor):
         ExecutorFailed.
         """
         self.number_ahead = number_ahead
-        extra_args = {"number_ahead": number_ahead} if number_ahead else {}
         document = {**genesis.to_json(), "alloc": {}, "txGasCap": has_gas_cap}
         encoded = json.dumps(document).encode()
         try:
             self._native_executor = chandlery_native.DevExecutor(
-                encoded, first.encoded, forked=first.digest, **extra_args
+                encoded, first.encoded, forked=first.digest, number_ahead=number_ahead
             )
         except (chandlery_native.Usage, chandlery_native.Broken) as error:
             raise _to_executor_failure(error) from error

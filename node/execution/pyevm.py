@@ -28,7 +28,7 @@ from chandlery.node.chain.block import MAX_BASE_FEE_WEI, Block, Header
 from chandlery.node.chain.contracts import VALIDATOR_CONTRACT_ADDRESS
 from chandlery.node.chain.genesis import Genesis
 from chandlery.node.chain.genesis_state import GenesisAccount
-from chandlery.node.chain.hardforks import EvmRules, Hardfork
+from chandlery.node.chain.hardforks import EvmRules
 from chandlery.node.chain.transaction import TxSummary
 from chandlery.node.execution.dev import (
     EvmRulesWithoutTxGasCap,
@@ -100,7 +100,6 @@ class PyEvmExecutor:
     """The reference `Executor`, which runs on py-evm and needs no Rust."""
 
     name = "pyevm"
-    newest_fork = Hardfork.OSAKA
 
     def __init__(
         self,
@@ -622,8 +621,6 @@ class PyEvmDevExecutor(PyEvmExecutor):
     """The py-evm executor for development chains. Its states are in memory and can be
     edited.
     """
-
-    can_skip = True
 
     def __init__(
         self,

@@ -9,9 +9,11 @@ import logging
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import closing
+from importlib import import_module
 from importlib.util import find_spec
 from itertools import count
 from pathlib import Path
+from types import ModuleType
 
 from chandlery.common.install_info import pip_install_hint, rust_extension_install_hint
 from chandlery.node.chain.block import Block, Header
@@ -30,17 +32,15 @@ from chandlery.node.primitives.types import Address, Hash32
 
 EXECUTOR_KINDS = ("auto", "native", "pyevm")
 NATIVE_MODULE_NAME = "chandlery_native"
+REQUIRED_NATIVE_VERSION = "0.7.0"
+"""The version in `rust/Cargo.toml`. Any other build may compute or store other results.
+"""
 STATE_CORRUPTION_MESSAGES = (
     "corrupted",
     "malformed",
     "not a database",
     "not a redb database",
     "failed to fill whole buffer",  # This error means that the file is truncated.
-)
-
-ROLLUP_BLOCK_NUMBERS_WARNING = (
-    "contracts see the rollup's own block numbers, not those of the chain below: for "
-    "these take a newer build of the native executor, or the executor pyevm"
 )
 
 log = logging.getLogger("chandlery")
@@ -169,18 +169,6 @@ def open_forked_executor(
     represents the remote block at the fork point. `number_ahead` is the offset that the
     NUMBER opcode adds to the block height. Raises ExecutorUnavailable.
     """
-    if (
-        number_ahead
-        and choose_executor(kind) == "native"
-        and _lacks_block_number_offset()
-    ):
-        if kind == "auto":
-            kind = "pyevm"
-        else:
-            logging.getLogger("chandlery.dev").warning(
-                "fork: %s", ROLLUP_BLOCK_NUMBERS_WARNING
-            )
-            number_ahead = 0
     if choose_executor(kind) == "native":
         from chandlery.node.execution.native import ForkedNativeExecutor
 
@@ -196,27 +184,28 @@ def open_forked_executor(
 def choose_executor(kind: str) -> str:
     """Return the executor to use, "native" or "pyevm", for a setting that may also be
     "auto". Raises ExecutorUnavailable if the executor is unknown, not installed or
-    outdated.
+    of another version.
     """
     if kind not in EXECUTOR_KINDS:
         raise ExecutorUnavailable(
             f"unknown executor {kind!r}: choose one of {', '.join(EXECUTOR_KINDS)}"
         )
     if kind == "auto":
-        has_native = (
-            find_spec(NATIVE_MODULE_NAME) and not _is_native_executor_outdated()
-        )
-        return "native" if has_native else "pyevm"
+        if find_spec(NATIVE_MODULE_NAME) is None:
+            return "pyevm"
+        kind = "native"
     if kind == "native" and find_spec(NATIVE_MODULE_NAME) is None:
         raise ExecutorUnavailable(
             f"the native executor is not installed: {rust_extension_install_hint()}, "
             "or choose the executor pyevm"
         )
-    if kind == "native" and _is_native_executor_outdated():
-        raise ExecutorUnavailable(
-            "the native executor here is an older build: "
-            f"{rust_extension_install_hint()}, or choose the executor pyevm"
-        )
+    if kind == "native":
+        version = _version_of(import_module(NATIVE_MODULE_NAME))
+        if version != REQUIRED_NATIVE_VERSION:
+            raise ExecutorUnavailable(
+                f"the native executor has version {version}, but chandlery needs "
+                f"{REQUIRED_NATIVE_VERSION}: {rust_extension_install_hint()}"
+            )
     if kind == "pyevm" and find_spec("eth") is None:
         raise ExecutorUnavailable(
             f"py-evm is not installed: {pip_install_hint('py-evm')}, or choose native"
@@ -224,21 +213,15 @@ def choose_executor(kind: str) -> str:
     return kind
 
 
-def _is_native_executor_outdated() -> bool:
-    """Return whether the installed native executor is too old for this release."""
-    import chandlery_native
-
-    return not hasattr(chandlery_native, "Scratch")
+def _version_of(native: ModuleType) -> str:
+    return getattr(native, "__version__", "unknown")
 
 
-def _lacks_block_number_offset() -> bool:
-    """Return whether the installed Rust executor is too old to support `number_ahead`,
-    an offset for the NUMBER opcode.
-    """
-    import chandlery_native
-
-    signature = chandlery_native.DevExecutor.__text_signature__ or ""
-    return "number_ahead" not in signature
+def _loaded_native_module() -> ModuleType | None:
+    """Return the Rust package if it is loaded and has the required version."""
+    native = sys.modules.get(NATIVE_MODULE_NAME)
+    is_usable = native is not None and _version_of(native) == REQUIRED_NATIVE_VERSION
+    return native if is_usable else None
 
 
 def check_executor_suits_validator(name: str, genesis: Genesis) -> None:
@@ -337,13 +320,8 @@ def select_crypto_backend(wanted: str) -> None:
     """Select the Rust package's cryptography implementation according to the setting
     `[executor] crypto`. A SIMD implementation that fails its self-test is not used.
     """
-    native = sys.modules.get("chandlery_native")
+    native = _loaded_native_module()
     if native is None:
-        return
-    if not hasattr(native, "select_crypto"):
-        if wanted == "library":
-            remedy = rust_extension_install_hint()
-            log.warning("this native executor ignores [executor] crypto: %s", remedy)
         return
     selected, failed = native.select_crypto(wanted)
     if failed:
@@ -354,7 +332,7 @@ def native_cpu_seconds() -> dict[str, float]:
     """Return the native package's CPU seconds per phase (recover, execute, roots,
     commit, checkpoint) over all threads, or {} if the package is not loaded.
     """
-    native = sys.modules.get("chandlery_native")
+    native = _loaded_native_module()
     if native is None:
         return {}
     return {phase: ns / 1e9 for phase, ns in native.phases().items()}
@@ -362,8 +340,8 @@ def native_cpu_seconds() -> dict[str, float]:
 
 def ordered_trie_root(items: Sequence[bytes]) -> Hash32:
     """Return the trie root of transactions or receipts, using Rust if it is loaded."""
-    native = sys.modules.get("chandlery_native")
-    return Hash32(getattr(native, "list_root", trie.ordered_trie_root)(items))
+    native = _loaded_native_module()
+    return Hash32(native.list_root(items) if native else trie.ordered_trie_root(items))
 
 
 def encode_receipts_as_json_in_rust(
@@ -376,9 +354,8 @@ def encode_receipts_as_json_in_rust(
     Return None if the Rust package is not available or the block has blobs. The caller
     must then use `node.rpc.formats`. Raises ValueError for malformed input.
     """
-    native = sys.modules.get("chandlery_native")
-    # The Rust package is not loaded, or is too old to have this function.
-    if not hasattr(native, "receipts_json"):
+    native = _loaded_native_module()
+    if native is None:
         return None
     header = block.header
     if header.blob_gas_used:
@@ -389,7 +366,6 @@ def encode_receipts_as_json_in_rust(
         header.timestamp,
         header.base_fee_per_gas,
     )
-    assert native is not None
     try:
         encoded: bytes = native.receipts_json(
             block_fields, block.transactions, receipts, senders

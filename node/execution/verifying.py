@@ -58,7 +58,6 @@ class VerifyingExecutor:
         ]
         self._initial_head_heights = (first.head[0], second.head[0])
         self.name = f"{first.name}, verified with {second.name}"
-        self.newest_fork = min(first.newest_fork, second.newest_fork)
 
     @property
     def head(self) -> tuple[int, Hash32]:

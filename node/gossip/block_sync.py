@@ -227,8 +227,8 @@ class BlockSync:
         return self._peers[peer].oldest_block_height if peer in self._peers else 1
 
     def peer_lacks_next_block(self, peer: Address) -> bool:
-        """Return whether the peer says that it lacks the block after this node's head.
-        Older releases announce no oldest block, and send an empty response instead.
+        """Return whether the peer says that it lacks the block after this node's head,
+        by the oldest block that it announced or by an empty response.
         """
         peer_state = self._peers.get(peer)
         next_height = self.head_header.number + 1

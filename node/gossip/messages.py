@@ -9,16 +9,6 @@ from chandlery.node.primitives.types import Address, Hash32
 MAX_BATCH_TRANSACTIONS = 4_096
 MAX_BATCH_BYTES = 1_000_000
 MAX_NODE_RECORDS_PER_MESSAGE = 1_024
-FIRST_VERSION_WITH_NODE_RECORDS = 4
-"""The first version of the peer protocol that supports the NodeRecords message."""
-FIRST_VERSION_REPORTING_OLDEST_BLOCK = 6
-"""The first version of the peer protocol that supports the OldestBlock message."""
-FIRST_VERSION_VERIFYING_BEFORE_RELAY = 6
-"""The first version of the peer protocol in which a node checks a PROPOSAL's
-transaction hashes before it passes them on.
-"""
-FIRST_VERSION_WITH_DROP_NOTICES = 7
-"""The first version of the peer protocol that supports DropNotices and its request."""
 FIRST_VERSION_WITH_REPAIR = 8
 """The first version of the peer protocol that has messages to repair stored data."""
 SNAPSHOT_PART_BYTES = 1_000_000

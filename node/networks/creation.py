@@ -14,7 +14,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from chandlery.common.documents import UnreadableInputError, read_toml
 from chandlery.common.durable_files import (
     flush_tree,
     make_folder,
@@ -38,31 +37,7 @@ def is_free_for_network(directory: Path) -> bool:
     # A backup of a node that has run may lack its lock file.
     if any(directory.glob("node*/LOCK")) or any(directory.glob("node*/state/*")):
         return False
-    is_marked = (directory / CREATING_MARKER_FILE).exists()
-    return is_marked or _is_unfinished_without_marker(directory)
-
-
-def _is_unfinished_without_marker(directory: Path) -> bool:
-    """Recognize the leftovers of earlier releases. They wrote an empty genesis.json
-    first, then .gitignore and accounts.json, then one node after another, and
-    descriptor.json last.
-    """
-    names = {path.name for path in directory.iterdir()} - {"supervisor.log"}
-    if "descriptor.json" in names or "genesis.json" not in names:
-        return False
-    if not all(map(CREATED_NAME_PATTERN.fullmatch, names)):
-        return False
-    if not any(directory.glob("node*")):
-        return not (directory / "genesis.json").stat().st_size or (
-            ".gitignore" in names and (directory / ".gitignore").read_bytes() == b"*\n"
-        )
-    if not {".gitignore", "accounts.json"} <= names:
-        return False  # An operator has put these nodes next to their genesis.
-    try:
-        peers = read_toml(directory / "node1/node.toml")["p2p"]["peers"]
-    except (UnreadableInputError, KeyError):
-        peers = []
-    return len(list(directory.glob("node*/VERSION"))) < len(peers) + 1
+    return (directory / CREATING_MARKER_FILE).exists()
 
 
 @contextmanager

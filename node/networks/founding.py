@@ -69,7 +69,6 @@ from chandlery.node.storage.directory import StateDirectory, chown_to_directory_
 from chandlery.node.storage.keystore import (
     KEY_FILE,
     create_node_key,
-    is_key_unused,
     read_node_key_address,
 )
 from chandlery.node.transport.certificates import renew_certificate_if_damaged
@@ -148,9 +147,7 @@ def create_node(
     existing key to reuse. Raises NetworkError or ConfigError.
     """
     config_path = directory / "node.toml"
-    has_key = (directory / KEY_FILE).exists()
-    # Earlier releases wrote the key first, so an interruption left it without settings.
-    if has_key and (key or config_path.exists() or not is_key_unused(directory)):
+    if (directory / KEY_FILE).exists():
         raise NetworkError(
             f"{directory} has a key already, which is never replaced; its line is "
             f"printed by `chandlery node line {directory}`"
@@ -198,8 +195,7 @@ def create_node(
     else:
         write_node_toml(directory, {**p2p_settings, **(settings or {})})
     # The key comes last, so that the command can be repeated until the node is whole.
-    if not has_key:
-        create_node_key(directory, key=key)
+    create_node_key(directory, key=key)
     return FoundingValidator(read_node_key_address(directory), target.endpoint.lower())
 
 

@@ -97,7 +97,7 @@ def _is_validator_signing(status: dict[str, Any]) -> bool:
     consensus = status["consensus"]
     # A validator with a safety log still abstains at heights that it may have signed.
     is_active = consensus["signing"] == "yes" or consensus["proposer"] is None
-    return is_active and consensus.get("can_sign", True)
+    return is_active and consensus["can_sign"]
 
 
 class RunningNetwork:
@@ -256,7 +256,7 @@ class RunningNetwork:
         self, status: dict[str, Any] | None, name: str
     ) -> None:
         """Refuse a candidate that would raise the quorum without signing."""
-        if status is not None and not status["consensus"].get("can_sign", True):
+        if status is not None and not status["consensus"]["can_sign"]:
             raise CommandError(
                 f"{name} stays a follower, because it cannot sign and could halt the "
                 f"chain: {status['consensus']['signing']}",

@@ -269,17 +269,11 @@ class NetworkSupervisor(Supervisor):
 
 def active_link_faults(directory: Path) -> LinkFaults:
     """Return the faults in a running network's links. Raises ControlRequestError if no
-    supervisor runs, or if it is too old to change its network.
+    supervisor runs.
     """
     response = send_blocking_request(
         directory / CONTROL_SOCKET_FILE, "list", sampled=False
     )
-    if "faults" not in response:
-        quoted_dir = quote(str(directory))
-        raise ControlRequestError(
-            f"an earlier release runs this network; restart it with `chandlery network "
-            f"down {quoted_dir}` and `chandlery network up {quoted_dir}`"
-        )
     return LinkFaults(**response["faults"])
 
 
@@ -367,11 +361,10 @@ def stop_background_network(directory: Path) -> list[str]:
     socket = directory / CONTROL_SOCKET_FILE
     rows = send_blocking_request(socket, "list")["components"]
     running = [row["name"] for row in rows if row["pid"] is not None]
-    # Supervisors of earlier releases do not return a pid.
-    pid = send_blocking_request(socket, "shutdown").get("pid")
+    pid = send_blocking_request(socket, "shutdown")["pid"]
 
     def has_ended() -> bool:
-        return not (socket.exists() or (pid is not None and is_process_alive(pid)))
+        return not (socket.exists() or is_process_alive(pid))
 
     try:
         wait_until(has_ended, "its end", STOP_TIMEOUT_S, START_STOP_POLL_INTERVAL_S)

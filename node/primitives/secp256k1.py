@@ -6,7 +6,6 @@ is installed, it speeds up recovery for addresses that sign repeatedly.
 """
 
 import secrets
-from typing import Protocol
 
 from chandlery.common.ethereum import secp256k1
 from chandlery.node.primitives.keccak import keccak256
@@ -52,17 +51,8 @@ class PrivateKey:
         return f"PrivateKey(address=0x{self.address.hex()})"
 
 
-class PublicKey(Protocol):
-    """A public key object from a library, such as coincurve.PublicKey."""
-
-    def format(self, compressed: bool) -> bytes:
-        """Return the serialized curve point."""
-        ...
-
-
-def public_key_address(key: bytes | PublicKey) -> Address:
-    """Return the address of a public key; as bytes, the key must be uncompressed."""
-    point = key if isinstance(key, bytes) else key.format(compressed=False)
+def public_key_address(point: bytes) -> Address:
+    """Return the address of an uncompressed public key."""
     return Address(keccak256(point[1:])[12:])
 
 

@@ -184,7 +184,7 @@ class Dialer:
     async def _connect_and_serve(self, target: DialTarget) -> None:
         """Dial, authenticate, and serve the connection until it ends."""
         proof, fingerprint = await self._authenticate(target)
-        agent = self._mesh.settings.user_agent or USER_AGENT
+        agent = USER_AGENT
         if self._mesh.slots.is_follower_with_outbound_peer:
             agent = f"{agent} {LOW_PRIORITY_PEER_TAG}"
         headers = {"Authorization": proof.authorization_header(), "User-Agent": agent}
@@ -197,7 +197,13 @@ class Dialer:
             if suggested := response.headers.get_all(ALTERNATIVE_PEERS_HEADER):
                 raise PeerLimitReached(text, tuple(suggested[0].split()))
             raise HandshakeRefused(text, response.status_code != 409)
-        wire_version = parse_wire_version(" ".join(response.headers.get_all("Server")))
+        try:
+            wire_version = parse_wire_version(
+                " ".join(response.headers.get_all("Server"))
+            )
+        except HandshakeRefused as refusal:
+            await link.close(str(refusal), limits.HANDSHAKE_TIMEOUT_S)
+            raise
         await self._serve_peer_connection(
             Peer(target.address, target.endpoint, False, link, wire_version)
         )

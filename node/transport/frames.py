@@ -42,9 +42,6 @@ from chandlery.node.driver.ports import WireMessage
 from chandlery.node.gossip.drop_notices import DropCause, DropNotice
 from chandlery.node.gossip.gossip import MAX_REQUEST_HASHES
 from chandlery.node.gossip.messages import (
-    FIRST_VERSION_REPORTING_OLDEST_BLOCK,
-    FIRST_VERSION_WITH_DROP_NOTICES,
-    FIRST_VERSION_WITH_NODE_RECORDS,
     FIRST_VERSION_WITH_REPAIR,
     MAX_BATCH_TRANSACTIONS,
     MAX_BLOCKS_PER_RESPONSE,
@@ -223,21 +220,12 @@ class FrameKind(IntEnum):
 
 
 MIN_WIRE_VERSION_BY_MESSAGE_TYPE: dict[type, int] = {
-    Unlinked: 3,
-    CollectSignatures: 3,
-    CollectedSignatures: 3,
-    NodeRecords: FIRST_VERSION_WITH_NODE_RECORDS,
-    OldestBlock: FIRST_VERSION_REPORTING_OLDEST_BLOCK,
-    GetDropNotices: FIRST_VERSION_WITH_DROP_NOTICES,
-    DropNotices: FIRST_VERSION_WITH_DROP_NOTICES,
     GetBlockCopy: FIRST_VERSION_WITH_REPAIR,
     BlockCopy: FIRST_VERSION_WITH_REPAIR,
     GetSnapshotPart: FIRST_VERSION_WITH_REPAIR,
     SnapshotPart: FIRST_VERSION_WITH_REPAIR,
 }
-"""For each message type that older releases lack, the peer protocol version that
-introduced it.
-"""
+"""The protocol version that introduced each message type that a peer may lack."""
 
 
 class FramePriority(IntEnum):

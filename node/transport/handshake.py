@@ -31,9 +31,7 @@ from dataclasses import dataclass
 import msgpack
 
 from chandlery.common.ethereum import rlp
-from chandlery.node.chain.changes import MIN_WIRE_VERSION_BY_FORK
 from chandlery.node.chain.genesis import Genesis
-from chandlery.node.chain.hardforks import Hardfork
 from chandlery.node.chain.validators import SignatureVerifier, Signer
 from chandlery.node.consensus.codec import WIRE_VERSION
 from chandlery.node.primitives.keccak import keccak256
@@ -69,11 +67,11 @@ Increase this number for each new message type
 (`MIN_WIRE_VERSION_BY_FORK`). If older releases cannot safely ignore a change, increase
 WIRE_VERSION instead. Nodes refuse peers with a different WIRE_VERSION.
 """
-USER_AGENT_FORMAT = "chandlery wire/{}"
-USER_AGENT = USER_AGENT_FORMAT.format(LATEST_WIRE_VERSION)
+OLDEST_WIRE_VERSION = 7
+"""The oldest version that a peer may have, so that nodes can be upgraded in turn."""
+USER_AGENT = f"chandlery wire/{LATEST_WIRE_VERSION}"
 """The value of the User-Agent and Server headers in the WebSocket upgrade. It
-advertises this node's peer protocol version. The first release of chandlery neither
-sends nor reads a version in these headers.
+advertises this node's peer protocol version.
 """
 LOW_PRIORITY_PEER_TAG = "spare"
 """A word that a non-validator appends to its User-Agent header if it already has
@@ -223,27 +221,18 @@ def decode_proof(header: str) -> ClientProof:
     return proof
 
 
-def advertised_wire_version(newest_fork: Hardfork) -> int:
-    """Return the peer protocol version to advertise.
-
-    Each protocol version tells peers that this node supports certain hard forks. This
-    node's executor supports forks only up to `newest_fork`, so the version is lowered
-    if it would promise a later fork.
-    """
-    version_caps = [
-        min_version - 1
-        for name, min_version in MIN_WIRE_VERSION_BY_FORK.items()
-        if Hardfork[name.upper()] > newest_fork
-    ]
-    return min([LATEST_WIRE_VERSION, *version_caps])
-
-
 def parse_wire_version(agent: str) -> int:
     """Return the peer protocol version that a peer advertises in its User-Agent or
-    Server header, or the base version if it advertises none.
+    Server header. Raises HandshakeRefused if it is too old or missing.
     """
     match = WIRE_VERSION_PATTERN.search(agent)
-    return max(WIRE_VERSION, int(match[1])) if match else WIRE_VERSION
+    if match is None or int(match[1]) < OLDEST_WIRE_VERSION:
+        raise HandshakeRefused(
+            f"peer protocol version {OLDEST_WIRE_VERSION} or newer is needed: upgrade "
+            "chandlery on the node with the older release",
+            kind="old protocol version",
+        )
+    return int(match[1])
 
 
 def validate_chain_identity(ours: ChainIdentity, theirs: ChainIdentity) -> None:

@@ -385,19 +385,16 @@ class Listener:
         self._mesh.validate_member(proof.hello.address)
         address = self._handshake.verify_client_proof(proof, _now_ms())
         agent = request.headers.get("User-Agent", "")
+        wire_version = parse_wire_version(agent)
         self._mesh.validate_inbound(address, LOW_PRIORITY_PEER_TAG in agent.split())
         connection.mark_authenticated()
         try:
-            link = WebSocketLink.accept(
-                request, self._mesh.settings.user_agent or USER_AGENT
-            )
+            link = WebSocketLink.accept(request, USER_AGENT)
         except HandshakeRefused:
             connection.abort("")
             raise
         self._throttle.on_authenticated(connection.remote_ip)
-        peer = Peer(
-            address, connection.remote_ip, True, link, parse_wire_version(agent)
-        )
+        peer = Peer(address, connection.remote_ip, True, link, wire_version)
         start_s = time.monotonic()
         try:
             await self._serve_peer_connection(peer)

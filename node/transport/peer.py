@@ -8,8 +8,7 @@ full or when it keeps exceeding its frame rate. Reading pauses when a peer excee
 byte rate, and a follower's bursts are paced.
 
 Peers exchange their version, clock and round-trip times in unsolicited pongs (RFC 6455,
-5.5.3), which older releases ignore. Every release answers pings, which measure the
-round-trip time.
+5.5.3). Pings measure the round-trip time.
 """
 
 import asyncio
@@ -25,10 +24,10 @@ from typing import Any
 from websockets.frames import Opcode
 
 from chandlery.common.timing import TokenBucket
-from chandlery.node.consensus.codec import WIRE_VERSION
 from chandlery.node.primitives.types import Address
 from chandlery.node.transport import limits, rate_limits
 from chandlery.node.transport.frames import FrameError, FramePriority
+from chandlery.node.transport.handshake import LATEST_WIRE_VERSION
 from chandlery.node.transport.link import WebSocketLink
 
 VERSION_ANNOUNCEMENT_PATTERN = re.compile(
@@ -42,10 +41,6 @@ RTT_REPORT_PATTERN = re.compile(rb"round trips( [0-9a-f]{8}:[0-9]{1,6}){1,8}")
 to other nodes. Each entry is a node's address prefix and a time in milliseconds.
 """
 SOFTWARE_VERSION = version("chandlery")
-UNANNOUNCED_VERSION_LABEL = "earlier"
-"""The placeholder that is shown as the software version of a peer whose release is too
-old to announce its version.
-"""
 
 
 class Peer:
@@ -62,7 +57,7 @@ class Peer:
         endpoint: str,
         inbound: bool,
         link: WebSocketLink,
-        wire_version: int = WIRE_VERSION,
+        wire_version: int = LATEST_WIRE_VERSION,
     ) -> None:
         self.address = address
         self.endpoint = endpoint
@@ -355,9 +350,6 @@ class Peer:
             is_initial = number <= limits.CLOCK_OFFSET_SAMPLE_COUNT
             await asyncio.sleep(
                 initial_s if is_initial else limits.VERSION_ANNOUNCE_INTERVAL_S
-            )
-            self.software_version = self.software_version or (
-                "" if is_initial else UNANNOUNCED_VERSION_LABEL
             )
             if rtts_ms := list(self.rtts_to_report().items()):
                 offset = number * limits.MAX_RTTS_PER_PONG % len(rtts_ms)

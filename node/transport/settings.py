@@ -50,10 +50,6 @@ class MeshSettings:
     uses_tls: bool
     max_peers: int
     max_followers: int
-    user_agent: str = ""
-    """The value of the User-Agent and Server headers in the WebSocket upgrade. If it is
-    empty, `handshake.USER_AGENT` is used.
-    """
 
     @classmethod
     def from_config(cls, config: P2pConfig, own: Address) -> "MeshSettings":

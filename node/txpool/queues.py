@@ -37,8 +37,6 @@ class RefusalReason(StrEnum):
     REPLACEMENT_UNDERPRICED = "replacement transaction underpriced"
     INSUFFICIENT_FUNDS = "insufficient funds for gas * price + value"
     EXCEEDS_BLOCK_GAS_LIMIT = "exceeds block gas limit"
-    # Only nodes of earlier releases give this reason.
-    EXCEEDS_TX_GAS_CAP = "exceeds the gas that one transaction may use"
     OVERSIZED = "oversized data"
     POOL_FULL = "txpool is full"
     SENDER_LIMIT = "account limit exceeded"

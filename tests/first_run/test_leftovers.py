@@ -76,12 +76,12 @@ def test_network_is_created_after_a_crash_at_any_write(tmp_path):
         assert [can_sign(node.directory) for node in read_network(folder)] == [True]
 
 
-def test_unmarked_partial_network_is_set_aside_with_its_keys(tmp_path):
+def test_partial_network_is_set_aside_with_its_keys(tmp_path):
     create_network(tmp_path, NetworkPlan(validators=2, rpc_port=0, p2p_port=0))
     key = (tmp_path / "node1/key.json").read_bytes()
     (tmp_path / "descriptor.json").unlink()
     assert not is_free_for_network(tmp_path)
-    shutil.rmtree(tmp_path / "node2")
+    (tmp_path / CREATING_MARKER_FILE).touch()
     create_network(tmp_path, PLAN)
     assert (tmp_path / "interrupted/1/node1/key.json").read_bytes() == key
 
@@ -116,12 +116,6 @@ def test_node_is_created_after_a_crash_at_any_write(tmp_path):
             create_node(folder, "127.0.0.1")
         assert load_node_key(folder).address == read_node_key_address(folder)
         assert (folder / "node.toml").exists()
-
-
-def test_unused_key_without_settings_is_kept_and_gets_them(tmp_path):
-    founder = create_node(tmp_path, "127.0.0.1")
-    (tmp_path / "node.toml").unlink()
-    assert create_node(tmp_path, "127.0.0.1") == founder
 
 
 @pytest.mark.slow

@@ -151,7 +151,7 @@ def test_missing_config_file_error_suggests_init(tmp_path: Path) -> None:
         (section, field.name)
         for section, record in CONFIG_SECTION_CLASSES.items()
         for field in fields(record)
-        if type(field.default) is int and field.name != "standby_ms"
+        if type(field.default) is int
     ],
 )
 def test_config_value_of_zero_has_the_effect_documented_for_that_setting(
@@ -178,3 +178,8 @@ def test_config_accepts_empty_rpc_host_empty_cors_origin_and_huge_gas_cap(
     )
     rpc = load_config(tmp_path, environment={}).rpc
     assert (rpc.host, rpc.cors_origins, rpc.call_gas_cap) == ("", ("",), 2**64)
+
+
+def test_stored_setting_without_effect_is_dropped(tmp_path: Path) -> None:
+    (tmp_path / "node.toml").write_text("[p2p]\nstandby_ms = 25\nport = 7\n")
+    assert load_config(tmp_path, environment={}).p2p.port == 7

@@ -62,7 +62,6 @@ SETTINGS_CHANGE_DELAY_BLOCKS = 3
 """Number of blocks before a settings change takes effect. It is small, so that changes
 happen while faults are active.
 """
-NEWEST_FORK = max(Hardfork)
 CHAIN_SETTINGS_CHOICES = (
     (1_000, 50, 1_000, 45_000_000),
     (700, 100, 1_500, 20_000_000),
@@ -288,7 +287,6 @@ class LedgerExecutor:
     """One node's simulated transaction executor, which replaces the EVM."""
 
     name = "ledger"
-    newest_fork = NEWEST_FORK
 
     def __init__(
         self,

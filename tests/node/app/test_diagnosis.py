@@ -13,7 +13,7 @@ from chandlery.node.app.diagnosis import (
     min_network_latency_ms,
 )
 from tests.common.wording import mentions
-from tests.node.app.statuses import LATER, MEMBERS, early, follower, standing, well
+from tests.node.app.statuses import LATER, early, follower, standing, well
 
 GONE = {"signs": False, "connected": False, "signed_height": 5, "signed_age_s": 130.0}
 FAULTS: dict[str, tuple[dict[str, Any], tuple[str, ...]]] = {
@@ -56,13 +56,13 @@ FAULTS: dict[str, tuple[dict[str, Any], tuple[str, ...]]] = {
         ("no block", "60 s", "clocks differ"),
     ),
     "new settings that one does not know": (
-        well(next_settings=LATER, rows={"0xbb": {"wire_version": 3}}),
+        well(next_settings=LATER, rows={"0xbb": {"wire_version": None}}),
         ("block 50", "0xbb would stop", "would continue", "upgrade"),
     ),
     "new settings that too few know": (
         well(
             next_settings=LATER,
-            rows={"0xbb": {"wire_version": 3}, "0xcc": {"wire_version": None}},
+            rows={"0xbb": {"wire_version": None}, "0xcc": {"wire_version": None}},
         ),
         ("0xbb, 0xcc would stop", "2 would be left", "3 are needed"),
     ),
@@ -70,10 +70,10 @@ FAULTS: dict[str, tuple[dict[str, Any], tuple[str, ...]]] = {
         well(next_settings={**LATER, "fork": "fork 77"}),
         ("0xaa, 0xbb, 0xcc, 0xdd would stop",),
     ),
-    "a hard fork that one does not know": (
+    "a hard fork while one is not connected": (
         well(
             next_settings={**LATER, "fork": "osaka"},
-            rows={address: {"wire_version": 5} for address in MEMBERS[:3]},
+            rows={"0xdd": {"wire_version": None}},
         ),
         ("block 50", "where 0xdd would stop"),
     ),
@@ -246,10 +246,6 @@ REMARKS: dict[str, tuple[dict[str, Any], tuple[str, ...]]] = {
         well(rows={"0xbb": {"version": "1.3"}}, peers=[]),
         ("0xbb", "version 1.3", "1.2"),
     ),
-    "an earlier version": (
-        well(rows={"0xbb": {"version": "earlier"}}, peers=[]),
-        ("0xbb", "earlier version", "1.2", "upgrade"),
-    ),
     "new settings": (
         well(next_settings=LATER),
         ("block 50", "41 blocks", "gas_limit 60000000", "30000000"),
@@ -276,21 +272,6 @@ def test_informational_node_status_is_reported_as_a_notice_and_not_as_a_fault(
 
 def test_diagnosis_of_a_healthy_validator_has_no_notices() -> None:
     assert informational_messages(well()) == []
-
-
-def test_missing_validator_is_diagnosed_from_an_older_status_format() -> None:
-    status = {
-        "head": {"height": 9, "age_s": 0.4, "expected_s": 5.0, "overdue": False},
-        "consensus": {"height": 10, "round": 0, "next_timer_s": 1.0, "signing": "yes"},
-        "quorum": 3,
-        "validators": [
-            {"address": a, "connected": a != "0xdd", "present": False}
-            for a in ("0xaa", "0xbb", "0xcc", "0xdd")
-        ],
-    }
-    [sentence] = describe_faults(status)
-    assert mentions(sentence, "1 of 4", "0xdd", "one more loss")
-    assert informational_messages(status) == []
 
 
 def test_node_before_genesis_time_is_healthy_and_reports_start_time() -> None:

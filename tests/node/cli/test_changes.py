@@ -19,7 +19,7 @@ from tests.common.wording import mentions
 from tests.node.app.statuses import LATER, MEMBERS, well
 
 WORD = ChainSettingsChange.from_json(LATER).as_storage_word
-OLD = {"wire_version": 3}
+OLD = {"wire_version": None}
 
 
 @pytest.fixture
@@ -199,7 +199,7 @@ def test_gas_limit_too_high_for_this_machine_is_reported(
     )
 
 
-NEW = {address: {"wire_version": 5} for address in MEMBERS}
+NEW = {address: {"wire_version": 7} for address in MEMBERS}
 
 
 def test_hardfork_proposal_requires_all_validators_to_be_upgraded(
@@ -208,7 +208,7 @@ def test_hardfork_proposal_requires_all_validators_to_be_upgraded(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     words = ("propose", "--at", "50", "--hardfork", "osaka")
-    show(monkeypatch, well(rows={**NEW, "0xbb": {"wire_version": 4}}), {})
+    show(monkeypatch, well(rows={**NEW, "0xbb": {"wire_version": None}}), {})
     assert run(*words) == 1
     assert "0xbb would stop at block 50" in capsys.readouterr().err
     assert not sent
@@ -244,7 +244,7 @@ def test_list_shows_validators_that_a_proposed_hardfork_would_stop(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     osaka = ChainSettingsChange.from_json({**LATER, "fork": "osaka"}).as_storage_word
-    rows = {**NEW, "0xdd": {"wire_version": 4}}
+    rows = {**NEW, "0xdd": {"wire_version": None}}
     show(monkeypatch, well(rows=rows), {osaka: ["0xaa"]})
     assert main(["changes", "list"]) == 0
     told = capsys.readouterr().out

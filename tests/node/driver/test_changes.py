@@ -141,20 +141,12 @@ async def test_live_and_syncing_nodes_apply_new_chain_config_at_activation_heigh
             assert code_at(node, COUNTED) == (255).to_bytes(32, "big")
 
 
-@pytest.mark.parametrize(
-    ("fork", "newest", "says"),
-    [
-        (77, Hardfork.OSAKA, r"fork 77, which this release .* install a newer"),
-        (Hardfork.OSAKA, Hardfork.PRAGUE, "osaka, which this node's pyevm"),
-    ],
-)
 async def test_node_stops_one_block_before_a_hardfork_that_it_does_not_support(
-    tmp_path: Path, fork: int, newest: Hardfork, says: str
+    tmp_path: Path,
 ) -> None:
     cluster = Cluster(tmp_path, 1, FREE)
     [node] = cluster.nodes
     async with cluster:
-        node.executor.newest_fork = newest
         deployment = signed(
             node, 0, CREATE2_DEPLOYER, CREATE2_SALT + settings_contract_initcode()
         )
@@ -163,10 +155,12 @@ async def test_node_stops_one_block_before_a_hardfork_that_it_does_not_support(
             FREE, node.driver.head.header.number + MIN_ACTIVATION_DELAY_BLOCKS + 5
         )
         data = keccak256(b"want(uint256)")[:4]
-        data += change._replace(fork=fork).as_storage_word.to_bytes(32, "big")
+        data += change._replace(fork=77).as_storage_word.to_bytes(32, "big")
         await node.include([signed(node, 1, SETTINGS_CONTRACT_ADDRESS, data)])
         await grow(node, change.height - 2)
         await node.driver.submit_transactions([signed(node, 2, CREATE2_DEPLOYER, b"")])
-        with pytest.raises(ReleaseTooOld, match=says):
+        with pytest.raises(
+            ReleaseTooOld, match=r"fork 77, which this release .* install a newer"
+        ):
             await node.running
         assert node.driver.head.header.number == change.height - 1

@@ -163,13 +163,6 @@ async def test_node_without_configured_address_publishes_no_address_record() -> 
     assert node.book.all_records(WALL_S * 1000) == []
 
 
-async def test_node_addresses_are_not_sent_to_a_peer_with_an_older_protocol() -> None:
-    node = Node("own.example:1")
-    node.connect(ANNA, "10.0.0.2", wire=3)
-    node.pass_ms(RECORD_FORWARD_DELAY_MS)
-    assert node.network.sent == []
-
-
 async def test_peer_sending_forged_address_record_is_penalized() -> None:
     node = Node()
     node.connect(ANNA, "10.0.0.2")

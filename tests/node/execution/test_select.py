@@ -2,6 +2,8 @@
 
 import subprocess
 import sys
+import tomllib
+from types import SimpleNamespace
 
 import pytest
 
@@ -12,6 +14,7 @@ from chandlery.node.execution.select import (
     choose_executor,
     open_executor,
 )
+from tests.lint.sources import ROOT
 from tests.node.execution.local_chain import genesis_for
 
 
@@ -24,7 +27,8 @@ def test_automatic_executor_selection_prefers_native_and_falls_back_to_py_evm(
     monkeypatch,
 ):
     monkeypatch.setattr(select, "find_spec", without())
-    monkeypatch.setattr(select, "_is_native_executor_outdated", lambda: False)
+    native = SimpleNamespace(__version__=select.REQUIRED_NATIVE_VERSION)
+    monkeypatch.setitem(sys.modules, "chandlery_native", native)
     assert choose_executor("auto") == "native"
     monkeypatch.setattr(select, "find_spec", without("chandlery_native"))
     assert choose_executor("auto") == "pyevm"
@@ -46,12 +50,24 @@ def test_unavailable_executor_error_explains_how_to_fix_it(
         choose_executor(kind)
 
 
-def test_outdated_native_build_is_not_used(monkeypatch):
-    native = pytest.importorskip("chandlery_native", reason="no native executor")
-    monkeypatch.delattr(native, "Scratch")
-    assert choose_executor("auto") == "pyevm"
-    with pytest.raises(ExecutorUnavailable, match="older build: run `make native`"):
-        choose_executor("native")
+@pytest.mark.parametrize("kind", ["auto", "native"])
+@pytest.mark.parametrize("version", ["0.6.0", "99.0.0"])
+def test_native_executor_of_another_version_is_refused_and_never_called(
+    monkeypatch, kind, version
+):
+    monkeypatch.setattr(select, "find_spec", without())
+    native = SimpleNamespace(__version__=version)
+    monkeypatch.setitem(sys.modules, "chandlery_native", native)
+    with pytest.raises(ExecutorUnavailable, match=f"{version}.*: run `make native`"):
+        choose_executor(kind)
+    assert choose_executor("pyevm") == "pyevm"
+    select.select_crypto_backend("avx2")
+    assert select.native_cpu_seconds() == {}
+
+
+def test_required_native_version_is_that_of_the_rust_sources():
+    cargo = tomllib.loads((ROOT / "node/execution/rust/Cargo.toml").read_text())
+    assert cargo["workspace"]["package"]["version"] == select.REQUIRED_NATIVE_VERSION
 
 
 def test_cross_checking_an_executor_against_the_same_kind_is_rejected(tmp_path):

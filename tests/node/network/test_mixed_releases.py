@@ -20,13 +20,13 @@ from tests.lint.sources import ROOT
 from tests.node.driver.cluster import CHAIN_ID, CUSTOMERS, transfer
 from tests.node.network.test_mixed_executors import ask
 
-RELEASE = "3af6467"
+RELEASE = "70e6cac"
 DEADLINE_S = 240.0
 DISTURBED_BLOCKS = 6
 NODE = f"""
 import runpy
 from chandlery.node.consensus.messages import CommitMessage, ProposalMessage
-from chandlery.node.transport.handshake import AGENT
+from chandlery.node.transport.handshake import USER_AGENT
 from chandlery.node.transport.mesh import Mesh
 
 def lossy(mesh, peers, message, enqueue=Mesh._enqueue):
@@ -39,7 +39,7 @@ def lossy(mesh, peers, message, enqueue=Mesh._enqueue):
             return
     enqueue(mesh, peers, message)
 
-print(AGENT, flush=True)
+print(USER_AGENT, flush=True)
 Mesh._enqueue = lossy
 runpy.run_module("chandlery", run_name="__main__")
 """
@@ -113,7 +113,7 @@ def test_old_and_new_releases_both_finalize_blocks_proposed_a_second_time(
         DEADLINE_S,
     )
     outputs = [(place.directory / "output").read_text() for place in places]
-    assert ["wire/5\n" in output for output in outputs] == [True, True, False, False]
+    assert ["wire/7\n" in output for output in outputs] == [True, True, False, False]
     for output in ("".join(outputs[:2]), "".join(outputs[2:])):
         assert any(f"proposed again {final[2:]}" in output for final in finals)
         assert "connected, 3 peers" in output

@@ -1,29 +1,29 @@
 """Tests of both sides of the handshake, and of wire version negotiation."""
 
+import asyncio
 from dataclasses import replace
 from pathlib import Path
 
 import msgpack
 import pytest
 
-from chandlery.node.chain.changes import MIN_WIRE_VERSION_BY_FORK, ChainSettingsChange
-from chandlery.node.chain.hardforks import Hardfork
+from chandlery.common.timing import wait_until
+from chandlery.node.chain.changes import MIN_WIRE_VERSION_BY_FORK
+from chandlery.node.chain.hardforks import HARDFORKS_FOR_NEW_NETWORKS
 from chandlery.node.chain.validators import Secp256k1Verifier
 from chandlery.node.consensus.codec import WIRE_VERSION
-from chandlery.node.gossip.messages import Unlinked
+from chandlery.node.gossip.messages import GetBlockCopy
 from chandlery.node.primitives.types import Address, Hash32, Signature
 from chandlery.node.transport import dialer, listener
 from chandlery.node.transport.handshake import (
     LATEST_WIRE_VERSION,
     USER_AGENT,
-    USER_AGENT_FORMAT,
     ChainIdentity,
     Challenge,
     ClientProof,
     HandshakeRefused,
     Hello,
     ServerHandshake,
-    advertised_wire_version,
     answer_challenge,
     decode_challenge,
     decode_hello,
@@ -32,8 +32,6 @@ from chandlery.node.transport.handshake import (
     validate_chain_identity,
 )
 from chandlery.node.transport.limits import NONCE_LIFETIME_MS
-from chandlery.node.transport.settings import DialTarget
-from tests.node.execution.local_chain import PRAGUE
 from tests.node.transport.loopback import KEYS, STATUS, genesis_of, loopback
 
 IDENTITY = ChainIdentity.from_genesis(genesis_of(KEYS[:2]))
@@ -236,21 +234,10 @@ def test_hello_with_maximum_field_values_fits_size_limit() -> None:
 
 # Peers announce which messages they understand, but the first release does not.
 
-FIRST_RELEASE = "Python/3.11 aiohttp/3.12.15"
-"""The first release's agent string, as client and as server."""
-
 
 @pytest.mark.parametrize(
     ("agent", "version"),
-    [
-        (USER_AGENT, LATEST_WIRE_VERSION),
-        ("chandlery wire/7 more/1", 7),
-        ("", WIRE_VERSION),
-        (FIRST_RELEASE, WIRE_VERSION),
-        ("wire/1", WIRE_VERSION),
-        ("wire/x firewire/9", WIRE_VERSION),
-        (f"wire/{'9' * 32}", WIRE_VERSION),
-    ],
+    [(USER_AGENT, LATEST_WIRE_VERSION), ("chandlery wire/7 more/1", 7)],
 )
 def test_protocol_version_is_parsed_from_the_peer_user_agent_string(
     agent: str, version: int
@@ -258,60 +245,55 @@ def test_protocol_version_is_parsed_from_the_peer_user_agent_string(
     assert parse_wire_version(agent) == version
 
 
+@pytest.mark.parametrize(
+    "agent", ["", "chandlery wire/6", "wire/x firewire/9", f"wire/{'9' * 32}"]
+)
+def test_old_or_missing_protocol_version_is_refused(agent: str) -> None:
+    with pytest.raises(HandshakeRefused, match="version 7 or newer"):
+        parse_wire_version(agent)
+
+
 @pytest.mark.parametrize("side", [dialer, listener])
-async def test_peer_on_an_old_protocol_version_is_not_sent_newer_message_types(
+async def test_peer_on_version_6_is_not_connected(
+    tmp_path: Path,
+    side: object,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    monkeypatch.setattr(side, "USER_AGENT", "chandlery wire/6")
+    caplog.set_level("INFO")
+    async with loopback(tmp_path) as network:
+        server = await network.start(KEYS[0])
+        client = await network.start(KEYS[1], dial=[server])
+        await asyncio.to_thread(
+            wait_until, lambda: "version 7 or newer" in caplog.text, "the refusal", 60
+        )
+        assert not (server if side is dialer else client).mesh.peers()
+
+
+@pytest.mark.parametrize("side", [dialer, listener])
+async def test_peer_on_version_7_is_not_sent_newer_message_types(
     tmp_path: Path, side: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The first release treats an unknown message as a violation and disconnects."""
-    monkeypatch.setattr(side, "USER_AGENT", FIRST_RELEASE)
+    """A peer treats an unknown message as a violation and disconnects."""
+    monkeypatch.setattr(side, "USER_AGENT", "chandlery wire/7")
+    request = GetBlockCopy(1, 1)
     async with loopback(tmp_path) as network:
         one, other = await network.start_all()
         is_old = one.mesh.peers()[0].inbound == (side is listener)
         old, new = (one, other) if is_old else (other, one)
-        assert new.mesh.peers()[0].wire_version == WIRE_VERSION
+        assert new.mesh.peers()[0].wire_version == 7
         assert old.mesh.peers()[0].wire_version == LATEST_WIRE_VERSION
-        new.mesh.broadcast(Unlinked(()))
-        new.mesh.send(old.address, Unlinked(()))
+        new.mesh.broadcast(request)
+        new.mesh.send(old.address, request)
         new.mesh.broadcast(STATUS)
-        old.mesh.broadcast(Unlinked(()))
+        old.mesh.broadcast(request)
         await old.inbox.until(lambda: bool(old.inbox.messages))
         await new.inbox.until(lambda: bool(new.inbox.messages))
         assert old.inbox.messages == [(new.address, STATUS)]
-        assert new.inbox.messages == [(old.address, Unlinked(()))]
+        assert new.inbox.messages == [(old.address, request)]
 
 
-def test_advertised_protocol_version_identifies_the_supported_hardfork() -> None:
-    """The native executor may be an older build than the node."""
-    assert (
-        advertised_wire_version(max(Hardfork))
-        == LATEST_WIRE_VERSION
-        >= max(MIN_WIRE_VERSION_BY_FORK.values())
-    )
-    change = ChainSettingsChange.from_consensus_config(PRAGUE, 50)
-    for fork in (Hardfork.PRAGUE, Hardfork.OSAKA):
-        told = parse_wire_version(
-            USER_AGENT_FORMAT.format(advertised_wire_version(fork))
-        )
-        assert change.is_supported_by_wire_version(told)
-        osaka = change._replace(fork=Hardfork.OSAKA)
-        assert osaka.is_supported_by_wire_version(told) == (fork == Hardfork.OSAKA)
-
-
-async def test_node_advertises_configured_wire_version_as_client_and_server(
-    tmp_path: Path,
-) -> None:
-    """The agent string applies to both the client and the server role."""
-    async with loopback(tmp_path, KEYS[:3]) as network:
-        older = await network.start(KEYS[0])
-        older.mesh.settings = replace(
-            older.mesh.settings, user_agent=USER_AGENT_FORMAT.format(4)
-        )
-        other = await network.start(KEYS[1], dial=[older])
-        await other.inbox.until(lambda: other.sees(older))
-        third = await network.start(KEYS[2])
-        target = DialTarget(third.address, "127.0.0.1", third.mesh.port)
-        older.mesh._dialer.start_dialling_peer(target)
-        await third.inbox.until(lambda: third.sees(older))
-        for node in (other, third):
-            [told] = [peer.wire_version for peer in node.mesh.peers()]
-            assert told == 4
+def test_this_protocol_version_supports_every_hard_fork() -> None:
+    assert MIN_WIRE_VERSION_BY_FORK.keys() == set(HARDFORKS_FOR_NEW_NETWORKS)
+    assert max(MIN_WIRE_VERSION_BY_FORK.values()) <= LATEST_WIRE_VERSION

@@ -50,6 +50,7 @@ from chandlery.node.transport.certificates import (
 from chandlery.node.transport.frames import FrameKind, encode_frame
 from chandlery.node.transport.handshake import (
     HELLO_FIELD_COUNT,
+    USER_AGENT,
     ChainIdentity,
     ClientProof,
     Hello,
@@ -119,7 +120,7 @@ class Hostile:
         """Open the WebSocket. Raises aiohttp.WSServerHandshakeError if refused."""
         websocket = await self._session.ws_connect(
             f"{self._url}/peer",
-            headers={"Authorization": header},
+            headers={"Authorization": header, "User-Agent": USER_AGENT},
             max_msg_size=0,
             autoping=autoping,
         )
