@@ -103,6 +103,10 @@ class DevExecutor(Executor, Protocol):
         """
         ...
 
+    def remember_sender(self, transaction: Hash32, sender: Address) -> None:
+        """Note who has just signed a transaction, which may save recovering that."""
+        ...
+
     def mark(self) -> int:
         """Return a snapshot id of the latest state for `rewind`, in constant time."""
         ...

@@ -33,7 +33,7 @@ Both executors then apply these rules:
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from enum import StrEnum
+from enum import IntEnum, StrEnum
 from typing import Any, Protocol, runtime_checkable
 
 from chandlery.node.chain.block import Header, HeaderRules, derive_prev_randao
@@ -65,6 +65,9 @@ WITHDRAWAL_REQUEST_CONTRACT = Address(
 CONSOLIDATION_REQUEST_CONTRACT = Address(
     bytes.fromhex("0000bbddc7ce488642fb579f8b00f3a590007251")
 )
+CONSOLE_ADDRESS = Address(b"console.log".rjust(20, b"\0"))
+"""The address that Hardhat's and Foundry's console.log and Vyper's print call."""
+LAST_PRECOMPILE_ADDRESS = Address((0x100).to_bytes(20))
 
 
 class ErrorKind(StrEnum):
@@ -180,6 +183,25 @@ class BuildLimits:
     """
 
 
+class Observed(IntEnum):
+    """The bits with which an executor notes what the code did, even in a frame that was
+    reverted. A dev chain repeats or traces an execution only if they give a reason.
+    """
+
+    SENDER_BALANCE = 1
+    """It read the balance of the transaction's sender, or raised it to 2^255 wei."""
+    FEES = 2
+    """It read the gas price or the base fee."""
+    TIME = 4
+    """It read the block's timestamp."""
+    CONSOLE = 8
+    """It called CONSOLE_ADDRESS."""
+    ABSENT_PRECOMPILE = 16
+    """It called an address up to LAST_PRECOMPILE_ADDRESS that has no precompile."""
+    HALT = 32
+    """A frame failed other than by REVERT. For a call, only inner frames need count."""
+
+
 @dataclass(frozen=True, slots=True)
 class ExecutionResult:
     """The result of executing a block.
@@ -199,6 +221,10 @@ class ExecutionResult:
     validators: tuple[Address, ...] | None
     touched: tuple[tuple[Address, int, int], ...] = ()
     """The address, nonce and balance of each sender after the block."""
+    observed: int = field(default=0, compare=False)
+    """The `Observed` bits of all transactions, without the system calls."""
+    last_output: bytes = field(default=b"", compare=False)
+    """The return or revert data of the last transaction."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -316,6 +342,8 @@ class CallResult:
     """The gas used before refunds."""
     trace: Any = None
     """The tracer's output in geth's format, if the call was traced."""
+    observed: int = field(default=0, compare=False)
+    """The call's `Observed` bits."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -559,7 +559,8 @@ def _to_built_block(item: tuple[Any, ...]) -> BuiltBlock:
 
 
 def _to_execution_result(item: tuple[Any, ...]) -> ExecutionResult:
-    digest, root, receipts, gas_used, created, validators, touched = item
+    digest, root, receipts, gas_used, created, validators, touched = item[:7]
+    observed, last_output = item[7:]
     return ExecutionResult(
         digest=digest,
         state_root=root,
@@ -568,6 +569,8 @@ def _to_execution_result(item: tuple[Any, ...]) -> ExecutionResult:
         created=tuple(created),
         validators=None if validators is None else tuple(validators),
         touched=tuple(touched),
+        observed=observed,
+        last_output=last_output,
     )
 
 
@@ -592,7 +595,7 @@ def _native_blob_fields(call: Call) -> tuple[Any, ...]:
 
 
 def _to_call_result(item: tuple[Any, ...]) -> CallResult:
-    output, gas_used, reason, logs, gas_spent, trace = item
+    output, gas_used, reason, logs, gas_spent, trace, observed = item
     return CallResult(
         output,
         gas_used,
@@ -600,6 +603,7 @@ def _to_call_result(item: tuple[Any, ...]) -> CallResult:
         tuple((address, tuple(topics), data) for address, topics, data in logs),
         gas_spent,
         None if trace is None else _parse_trace(trace),
+        observed,
     )
 
 
@@ -674,6 +678,9 @@ class NativeDevExecutor(NativeExecutor):
             self._native_executor.skip_to(number, list(digests))
         except chandlery_native.Broken as error:
             raise _to_executor_failure(error) from error
+
+    def remember_sender(self, transaction: Hash32, sender: Address) -> None:
+        self._native_executor.remember_sender(transaction, sender)
 
     def mark(self) -> int:
         return int(self._native_executor.mark())

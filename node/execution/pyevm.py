@@ -651,6 +651,9 @@ class PyEvmDevExecutor(PyEvmExecutor):
         )
         self._uncommitted_blocks.clear()
 
+    def remember_sender(self, transaction: Hash32, sender: Address) -> None:
+        """Do nothing, because recovery is a small part of this executor's work."""
+
     def skip_to(self, number: int, digests: Sequence[Hash32]) -> None:
         newest = self._latest_block_record()
         for height, digest in enumerate(digests, number - len(digests) + 1):

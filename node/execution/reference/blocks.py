@@ -44,6 +44,7 @@ from chandlery.node.execution.executor import (
     ExecutionResult,
     ExecutionTimeout,
     ExecutorFailed,
+    Observed,
 )
 from chandlery.node.execution.reference.machine import (
     MAX_WORD,
@@ -109,6 +110,7 @@ class TransactionOutcome(NamedTuple):
     error: str
     """Empty on success, and otherwise "revert" or the EVM's error message."""
     call_frame: Any
+    observed: int
 
 
 def run_transaction(
@@ -130,6 +132,7 @@ def _execute_transaction(
     blob_fee = tx.blob_gas * state.blob_base_fee
     world.add_balance(sender, -tx.gas_limit * price - blob_fee)
     state.prepaid_gas_wei = {sender: tx.gas_limit * price}
+    state.observed = 0
     state.increment_nonce(sender)
     frame = run_message(state, validated, price)
     gas_used = gas_used_after_refunds(tx, frame, state.execution_context.rules.fork)
@@ -188,7 +191,12 @@ def frame_outcome(frame: Any, gas_used: int) -> TransactionOutcome:
         Log(address, tuple(Hash32(topic.to_bytes(32, "big")) for topic in topics), data)
         for address, topics, data in frame.get_log_entries()
     )
-    return TransactionOutcome(gas_used, logs, new_address, frame.output, error, frame)
+    observed = frame.state.observed | (
+        Observed.HALT if error not in ("", "revert") else 0
+    )
+    return TransactionOutcome(
+        gas_used, logs, new_address, frame.output, error, frame, observed
+    )
 
 
 def gas_used_after_refunds(
@@ -316,6 +324,8 @@ class BlockExecution:
     total_gas_used: int = 0
     blob_gas_used: int = 0
     bloom: int = 0
+    observed: int = 0
+    last_output: bytes = b""
 
     def __post_init__(self) -> None:
         self.evm_state = PyEvmStateAdapter(self.world_state, self.context)
@@ -383,6 +393,8 @@ class BlockExecution:
         self.gas_used_per_transaction.append(outcome.gas_used)
         self.created_contract_addresses.append(outcome.created_contract_address)
         self.senders[admitted.sender] = None
+        self.observed |= outcome.observed
+        self.last_output = outcome.output
         return outcome
 
     @contextmanager
@@ -567,6 +579,8 @@ def to_execution_result(
         created=tuple(execution.created_contract_addresses),
         validators=finished.validators,
         touched=finished.sender_nonces_and_balances,
+        observed=execution.observed,
+        last_output=execution.last_output,
     )
 
 

@@ -30,6 +30,11 @@ from eth.vm.forks.prague.state import PragueState
 from eth.vm.memory import Memory
 
 from chandlery.node.chain.hardforks import BlobRules, EvmRules
+from chandlery.node.execution.executor import (
+    CONSOLE_ADDRESS,
+    LAST_PRECOMPILE_ADDRESS,
+    Observed,
+)
 from chandlery.node.execution.reference.opcodes import (
     BalanceOverflow,
     BytecodeStream,
@@ -96,6 +101,8 @@ class PyEvmStateAdapter(PragueState):
         self.prepaid_gas_wei: Mapping[Address, int] = {}
         """The amount that the current transaction's sender has paid for its gas limit.
         """
+        self.observed = 0
+        """The `Observed` bits of the running transaction."""
         self.opcodes = opcode_table(context.rules)
         self.precompiles = precompiles_for_fork(context.rules.fork)
 
@@ -107,6 +114,15 @@ class PyEvmStateAdapter(PragueState):
         return BlobRules.for_fork(context.rules.fork).base_fee_per_blob_gas(
             context.excess_blob_gas
         )
+
+    def note_call(self, address: Address) -> None:
+        """Note a call of console.log or of a precompile that this hard fork lacks."""
+        if address == CONSOLE_ADDRESS:
+            self.observed |= Observed.CONSOLE
+        elif (
+            b"" < address <= LAST_PRECOMPILE_ADDRESS and address not in self.precompiles
+        ):
+            self.observed |= Observed.ABSENT_PRECOMPILE
 
     def get_ancestor_hash(self, block_number: int) -> Hash32:
         depth = self.execution_context.block_number - block_number
@@ -146,10 +162,13 @@ class PyEvmStateAdapter(PragueState):
         """Return whether an account can hold `value` more wei. The transaction's sender
         must leave room for the refund of its unused gas.
         """
+        total = self.get_balance(address) + value
+        if address in self.prepaid_gas_wei and total > MAX_WORD // 2:
+            self.observed |= Observed.SENDER_BALANCE
         reserved = (
             self.prepaid_gas_wei.get(address, 0) if self.uses_current_rules else 0
         )
-        return self.get_balance(address) + value + reserved <= MAX_WORD
+        return total + reserved <= MAX_WORD
 
     def set_balance(self, address: Address, balance: int) -> None:
         self.world.set_balance(address, balance)
@@ -384,6 +403,8 @@ class ReferenceComputation(PragueComputation):
         transaction_context: TransactionContextAPI,
         parent_computation: ComputationAPI | None = None,
     ) -> ComputationAPI:
+        state.note_call(message.to)
+        state.note_call(message.code_address)
         snapshot = state.snapshot()
         if message.should_transfer_value and message.value:
             if state.get_balance(message.sender) < message.value:
@@ -464,6 +485,7 @@ class ReferenceComputation(PragueComputation):
         except VMError as error:
             frame._error = error
             if error.burns_gas:
+                state.observed |= Observed.HALT
                 frame._gas_meter.gas_remaining = 0
             if error.erases_return_data:
                 frame.return_data = b""

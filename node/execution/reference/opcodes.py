@@ -62,6 +62,7 @@ from eth.vm.opcode import _FastOpcode
 
 from chandlery.common.ethereum import eth_keys_backend
 from chandlery.node.chain.hardforks import EvmRules, Hardfork
+from chandlery.node.execution.executor import Observed
 from chandlery.node.execution.reference import bls12_381, bn254
 from chandlery.node.execution.reference import opcodes as osaka
 from chandlery.node.execution.validation import PRAGUE_RULES
@@ -368,6 +369,15 @@ OPCODES_BY_FORK = {
     # Osaka has Prague's opcodes plus CLZ, which `opcode_table` adds.
     Hardfork.OSAKA: PRAGUE_OPCODES,
 }
+BALANCE = 0x31
+GASPRICE = 0x3A
+TIMESTAMP = 0x42
+BASEFEE = 0x48
+OBSERVED_BY_OPCODE = {
+    GASPRICE: Observed.FEES,
+    BASEFEE: Observed.FEES,
+    TIMESTAMP: Observed.TIME,
+}
 POP = 0x50
 JUMP = 0x56
 JUMPI = 0x57
@@ -493,6 +503,26 @@ def _wrap_with_code_source(call: OpcodeHandler) -> OpcodeHandler:
     return run
 
 
+def _wrap_with_note(opcode: OpcodeHandler, bit: Observed) -> OpcodeHandler:
+    def run(frame: Any) -> None:
+        frame.state.observed |= bit
+        opcode(frame)
+
+    return run
+
+
+def _wrap_with_sender_check(balance: OpcodeHandler) -> OpcodeHandler:
+    """Make BALANCE note that it reads the balance of the transaction's sender."""
+
+    def run(frame: Any) -> None:
+        stack = frame._stack.values
+        if stack and stack[-1].to_bytes(32)[-20:] == frame.transaction_context.origin:
+            frame.state.observed |= Observed.SENDER_BALANCE
+        balance(frame)
+
+    return run
+
+
 class BalanceOverflow(VMError):
     """An account cannot hold the ether that is sent to it."""
 
@@ -585,6 +615,9 @@ def opcode_table(rules: EvmRules) -> list[OpcodeHandler]:
     table[JUMPDEST] = _wrap_with_gas_charge(_jumpdest, GAS_JUMPDEST)
     for value in (CALLCODE, DELEGATECALL):
         table[value] = _wrap_with_code_source(table[value])
+    table[BALANCE] = _wrap_with_sender_check(table[BALANCE])
+    for value, bit in OBSERVED_BY_OPCODE.items():
+        table[value] = _wrap_with_note(table[value], bit)
     table[SELFDESTRUCT] = _wrap_with_overflow_check(table[SELFDESTRUCT])
     if rules.fork >= Hardfork.OSAKA:
         table[CLZ] = _wrap_with_gas_charge(clz, GAS_CLZ)

@@ -282,6 +282,7 @@ def _to_call_result(
         logs=tuple((log.address, log.topics, log.data) for log in outcome.logs),
         gas_used_before_refunds=call.gas - outcome.call_frame._gas_meter.gas_remaining,
         trace=trace,
+        observed=outcome.observed,
     )
 
 

@@ -32,6 +32,7 @@ use crate::machine::{
     BEACON_ROOTS, CONSOLIDATION_REQUESTS, Env, HISTORY_STORAGE, WITHDRAWAL_REQUESTS,
     context, forget_empty, system_since,
 };
+use crate::observed::HALT;
 use crate::phases::{Phase, Span};
 use crate::state::State;
 use crate::store::{Position, Store};
@@ -67,6 +68,10 @@ pub struct Results {
     pub total_gas: u64,
     pub blob_gas: u64,
     pub bloom: Bloom,
+    /// The bits of `observed` for all transactions.
+    pub observed: u8,
+    /// The return or revert data of the last transaction.
+    pub last_output: Bytes,
 }
 
 /// A completed execution whose roots have not been computed yet.
@@ -216,6 +221,7 @@ impl<'a> Execution<'a> {
         self.check(tx).map_err(Failed::Refused)?;
         self.machine.ctx.cfg.disable_eip3607 = tx.is_impersonated;
         self.forget_empty(tx);
+        self.machine.take_observed(); // System calls do not count.
         let ran = self.machine.transact_within(tx.env.clone(), budget);
         self.note(tx, ran)
     }
@@ -235,6 +241,11 @@ impl<'a> Execution<'a> {
         results.blob_gas += blob_gas(&tx.env);
         results.gas_used.push(gas);
         results.created.push(result.created_address());
+        results.observed |= self.machine.take_observed();
+        if result.is_halt() {
+            results.observed |= HALT;
+        }
+        results.last_output = result.output().cloned().unwrap_or_default();
         let succeeded = result.is_success();
         // A failed transaction's logs are discarded.
         let logs = if succeeded { result.into_logs() } else { Vec::new() };

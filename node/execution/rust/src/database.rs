@@ -46,6 +46,8 @@ pub struct StateDb<'a> {
     last_slot: Option<U256>,
     /// The accounts read so far that have storage but neither a nonce nor code.
     pub storage_only_accounts: Vec<Address>,
+    /// The bits of `observed` for the code that has run on this state.
+    pub observed: u8,
 }
 
 /// A cached account with its address hash. `slots` maps each slot that was read to its
@@ -103,6 +105,7 @@ impl<'a> StateDb<'a> {
             ahead: Vec::new(),
             last_slot: None,
             storage_only_accounts: Vec::new(),
+            observed: 0,
         }
     }
 

@@ -3,8 +3,8 @@
 //! revm treats an address as free if it has neither a nonce nor code. No transaction
 //! can leave storage at such an address, but a genesis or a test can. `Machine`
 //! delegates to revm except for the start of a contract creation, precompiles moved by
-//! state overrides, the KECCAK256 opcode, balances that would overflow, and the checks
-//! of a CPU time budget.
+//! state overrides, the KECCAK256 opcode, balances that would overflow, the notes of
+//! `observed`, and the checks of a CPU time budget.
 //!
 //! There is a single `Machine` type for all states and inspectors, because compiling
 //! revm once per type took a fifth of the build time.
@@ -46,6 +46,7 @@ use crate::budget::{CpuBudget, GAS_PER_CHECK};
 use crate::database::{Context, StateSource};
 use crate::error::Fault;
 use crate::keccak::{self, hash_of_pair};
+use crate::observed;
 use crate::overflow;
 use crate::watch::Watch;
 
@@ -151,6 +152,10 @@ impl<'a> Machine<'a> {
             Instruction::new(hash_memory);
         machine.instruction.instruction_table_mut()[usize::from(SELFDESTRUCT)] =
             Instruction::new(overflow::selfdestruct);
+        for (opcode, instruction) in observed::instructions() {
+            machine.instruction.instruction_table_mut()[usize::from(opcode)] =
+                instruction;
+        }
         let precompiles =
             Precompiles { standard: machine.precompiles.clone(), budget: None };
         Self { evm: machine.with_precompiles(precompiles), checks_overflow: true }
@@ -179,6 +184,11 @@ impl<'a> Machine<'a> {
     /// Returns the state that this machine reads.
     pub fn source(&mut self) -> &mut (dyn StateSource<'a> + 'a) {
         &mut *self.evm.ctx.journaled_state.database
+    }
+
+    /// Returns and clears the bits of `observed`.
+    pub fn take_observed(&mut self) -> u8 {
+        std::mem::take(&mut self.source().state().observed)
     }
 
     /// Returns a creation's target address if the creation reaches the collision check
@@ -281,6 +291,13 @@ impl<'a> EvmTr for Machine<'a> {
         &mut self,
         init: FrameInit,
     ) -> Result<FrameInitResult<'_, Frame>, ContextDbError<Context<'a>>> {
+        if let FrameInput::Call(call) = &init.frame_input {
+            let present = self.evm.precompiles.standard.precompiles;
+            observed::note_call(&mut self.evm.ctx, call, present);
+            if let Some(value) = call.transfer_value() {
+                overflow::note_payment(&mut self.evm.ctx, call.target_address, value);
+            }
+        }
         if self.checks_overflow
             && let Some(result) = overflow::failed_call(&self.evm.ctx, &init)
         {
@@ -330,6 +347,9 @@ impl<'a> EvmTr for Machine<'a> {
         &mut self,
         result: <Frame as FrameTr>::FrameResult,
     ) -> Result<Option<FrameResult>, ContextDbError<Context<'a>>> {
+        if !result.instruction_result().is_ok_or_revert() {
+            observed::note(&mut self.evm.ctx, observed::HALT);
+        }
         self.evm.frame_return_result(result)
     }
 }

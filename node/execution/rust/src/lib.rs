@@ -9,8 +9,8 @@
 //! allocator error json simd keccak parallel phases
 //! signers rawtx receipts
 //! trie state remote genesis history store saver snapshot
-//! database limit budget watch overflow evm continuation machine changes tx overlay
-//! block header version propose archive window engine dev
+//! database limit budget watch observed overflow evm continuation machine changes tx
+//! overlay block header version propose archive window engine dev
 //! view trace scratch brief statetest
 //! ```
 //!
@@ -41,6 +41,7 @@ mod json;
 pub mod keccak;
 pub mod limit;
 pub mod machine;
+mod observed;
 mod overflow;
 pub mod overlay;
 mod parallel;

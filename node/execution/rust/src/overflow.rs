@@ -17,6 +17,7 @@ use revm::interpreter::{
 use revm::primitives::constants::CALL_STACK_LIMIT;
 
 use crate::database::Context;
+use crate::observed::{SENDER_BALANCE, note};
 
 /// Returns the balance of an account that the transaction has already loaded.
 fn balance(context: &Context<'_>, address: Address) -> U256 {
@@ -32,6 +33,16 @@ fn max_balance(context: &Context<'_>, address: Address) -> U256 {
     }
     let price = context.tx.effective_gas_price(context.block.basefee.into());
     U256::MAX - U256::from(context.tx.gas_limit) * U256::from(price)
+}
+
+/// Notes a payment that brings the balance of the transaction's sender near to an
+/// overflow, because the fee may then decide whether it overflows.
+pub fn note_payment(context: &mut Context<'_>, recipient: Address, value: U256) {
+    if recipient == context.tx.caller
+        && balance(context, recipient).saturating_add(value).bit(255)
+    {
+        note(context, SENDER_BALANCE);
+    }
 }
 
 /// Returns the failed result of a call whose recipient cannot hold the value.
@@ -67,6 +78,7 @@ pub fn selfdestruct(
     let operand = interpreter.stack.peek(0).unwrap_or_default();
     let beneficiary = Address::from_word(operand.into());
     let value = balance(host, contract);
+    note_payment(host, beneficiary, value);
     let result =
         host::selfdestruct(InstructionContext { interpreter, host: &mut *host });
     if result != Err(InstructionResult::SelfDestruct) || beneficiary == contract {

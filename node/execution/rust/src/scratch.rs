@@ -74,6 +74,8 @@ pub struct Outcome {
     pub gas_spent: u64,
     /// The tracer's output as JSON.
     pub trace: Option<String>,
+    /// The bits of `observed`.
+    pub observed: u8,
 }
 
 impl Outcome {
@@ -298,7 +300,8 @@ impl Scratch {
     /// it.
     fn plain(&self, call: &Call, tx: &TxEnv) -> Result<Ended, Trouble> {
         let mut machine = Machine::new(self.context(call), Watch::default());
-        let (outcome, ran) = ended(machine.transact(tx.clone()), call.gas)?;
+        let (mut outcome, ran) = ended(machine.transact(tx.clone()), call.gas)?;
+        outcome.observed = machine.take_observed();
         drop(machine);
         match outcome.error == STACK_LIMIT {
             true => self.watched(call, tx, None),
@@ -323,6 +326,7 @@ impl Scratch {
         };
         let mut machine = Machine::new(self.context(call), watch);
         let (mut outcome, ran) = ended(machine.inspect_tx(tx.clone()), call.gas)?;
+        outcome.observed = machine.take_observed();
         if outcome.error == STACK_LIMIT && machine.inspector.clock.is_underflow() {
             outcome.error = STACK_UNDERFLOW.into();
         }

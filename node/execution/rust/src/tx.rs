@@ -312,10 +312,14 @@ impl Cache {
             return;
         };
         self.bytes -= gone.raw.len();
-        if self.senders.insert(*hash, gone.sender()).is_some() {
+        self.add_sender(*hash, gone.sender());
+    }
+
+    fn add_sender(&mut self, hash: B256, sender: Address) {
+        if self.senders.insert(hash, sender).is_some() {
             return;
         }
-        self.senders_order.push_back(*hash);
+        self.senders_order.push_back(hash);
         if self.senders_order.len() > KNOWN_SENDERS
             && let Some(oldest) = self.senders_order.pop_front()
         {
@@ -474,6 +478,12 @@ impl Checker {
     pub fn forget(&self, hashes: &[B256]) {
         let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
         hashes.iter().for_each(|hash| cache.forget(hash));
+    }
+
+    /// Notes who signed a transaction, so that its sender need not be recovered.
+    pub fn remember_sender(&self, hash: B256, sender: Address) {
+        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        cache.add_sender(hash, sender);
     }
 
     /// Runs a closure on the checker's thread pool, so that nested work uses only that

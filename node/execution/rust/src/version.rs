@@ -41,6 +41,8 @@ pub struct Executed {
     pub created: Vec<Option<Address>>,
     pub validators: Option<Vec<Address>>,
     pub touched: Vec<(Address, u64, U256)>,
+    pub observed: u8,
+    pub last_output: Bytes,
 }
 
 /// An executed block that is neither committed nor discarded.
@@ -68,6 +70,8 @@ impl Pending {
             created: finished.results.created,
             validators: validators.clone(),
             touched: finished.touched,
+            observed: finished.results.observed,
+            last_output: finished.results.last_output,
         };
         let version = Version {
             position: parent.position.followed_by(header.digest),

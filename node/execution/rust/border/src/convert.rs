@@ -31,7 +31,7 @@ type EnvFields = (u64, u64, PyBackedBytes, u64, u64, PyBackedBytes);
 /// A rejected transaction as (hash, error kind, message).
 pub type RefusalTuple<'py> = (Bound<'py, PyBytes>, &'static str, String);
 /// An executed block as (hash, state root, receipts, gas used, created contracts,
-/// validators, touched accounts).
+/// validators, touched accounts, observed bits, last output).
 pub type ExecutedTuple<'py> = (
     Bound<'py, PyBytes>,
     Bound<'py, PyBytes>,
@@ -40,6 +40,8 @@ pub type ExecutedTuple<'py> = (
     Vec<Bound<'py, PyBytes>>,
     Option<Vec<Bound<'py, PyBytes>>>,
     Vec<(Bound<'py, PyBytes>, u64, Bound<'py, PyInt>)>,
+    u8,
+    Bound<'py, PyBytes>,
 );
 /// A call as (sender, to, data, value, gas, gas price, access list, authorizations,
 /// time limit in milliseconds).
@@ -146,6 +148,8 @@ pub fn executed<'py>(py: Python<'py>, done: &Executed) -> PyResult<ExecutedTuple
         created.collect(),
         set.map(|set| set.iter().map(|at| bytes(at.as_slice())).collect()),
         touched.collect::<PyResult<_>>()?,
+        done.observed,
+        bytes(&done.last_output),
     ))
 }
 

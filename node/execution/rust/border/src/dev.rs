@@ -92,6 +92,12 @@ impl DevExecutor {
         recover(py, &self.engine, &raws)
     }
 
+    /// Notes the sender of a transaction that the dev chain has signed itself.
+    fn remember_sender(&self, hash: &[u8], sender: &[u8]) -> PyResult<()> {
+        self.engine.checker().remember_sender(hash32(hash)?, address(sender)?);
+        Ok(())
+    }
+
     fn build<'py>(
         &self,
         py: Python<'py>,

@@ -23,9 +23,10 @@ pub struct Scratch {
 
 type LogTuple<'py> =
     (Bound<'py, PyBytes>, Vec<Bound<'py, PyBytes>>, Bound<'py, PyBytes>);
-/// A call result as (output, gas used, error, logs, gas before refunds, trace JSON).
+/// A call result as (output, gas used, error, logs, gas before refunds, trace JSON,
+/// observed bits).
 type OutcomeTuple<'py> =
-    (Bound<'py, PyBytes>, u64, String, Vec<LogTuple<'py>>, u64, Option<String>);
+    (Bound<'py, PyBytes>, u64, String, Vec<LogTuple<'py>>, u64, Option<String>, u8);
 
 /// An access list as (address, slots) pairs.
 type Listed<'py> = Vec<(Bound<'py, PyBytes>, Vec<Bound<'py, PyInt>>)>;
@@ -62,8 +63,8 @@ fn outcome(py: Python<'_>, outcome: Outcome) -> OutcomeTuple<'_> {
         (bytes(log.address.as_slice()), topics, bytes(&log.data.data))
     };
     let logs = outcome.logs.iter().map(log).collect();
-    let Outcome { gas_used, gas_spent, error, trace, .. } = outcome;
-    (bytes(&outcome.output), gas_used, error, logs, gas_spent, trace)
+    let Outcome { gas_used, gas_spent, error, trace, observed, .. } = outcome;
+    (bytes(&outcome.output), gas_used, error, logs, gas_spent, trace, observed)
 }
 
 #[pymethods]
