@@ -36,25 +36,51 @@ GETTING_STARTED_COMMANDS = {
 }
 """The commands that the overview suggests to a new user, with their descriptions."""
 COMMAND_GROUPS = {
-    "local networks": ("network", "dev", "shop", "fault", "init", "start"),
-    "operating a node": (
-        "node",
-        "genesis",
-        "join",
-        "peers",
-        "validators",
-        "changes",
-        "keys",
-        "recover",
-        "snapshot",
-        "restore",
-        "gateway",
-        "compile",
-    ),
-    "inspection": ("status", "doctor", "trace", "verify"),
-    "benchmarks and teaching": ("compare", "arena", "story", "lab", "bench", "central"),
-    "simulation": ("simulate", "replay"),
+    "local networks": {
+        "network": "start, stop, change or inspect a local network of validators",
+        "dev": "run a dev chain with ten funded accounts and instant mining",
+        "shop": "deploy the candle shop on a chain, try it, and save order receipts",
+        "fault": "kill or pause a node or server, damage its data, or partition or "
+        "delay a network",
+        "init": "create the directories of a new local network",
+        "start": "run one node in the foreground",
+    },
+    "operating a node": {
+        "node": "create a node for a network with other operators",
+        "genesis": "create a network's genesis together with other operators",
+        "join": "join an existing chain with a follower node",
+        "peers": "manage which followers may connect to your node",
+        "validators": "list the validators, and vote to add or remove one",
+        "changes": "vote on a running chain's gas limit, timers and hard fork",
+        "keys": "create, import and inspect encrypted key files",
+        "recover": "recover a validator whose safety log or blocks are lost",
+        "snapshot": "back up a running or stopped node's chain and settings to a file",
+        "restore": "restore what a stopped node has lost from a snapshot",
+        "gateway": "run a local JSON-RPC endpoint that verifies nodes' responses",
+        "compile": "compile the node with mypyc, to reduce its CPU time per block",
+    },
+    "inspection": {
+        "status": "show a node's height, consensus round, peers and pool",
+        "doctor": "diagnose a node or network, and suggest how to fix each problem",
+        "trace": "show a transaction's calls, events and gas",
+        "verify": "verify an order's receipt offline, using only the genesis file",
+    },
+    "benchmarks and teaching": {
+        "compare": "benchmark the shop or your own application on PostgreSQL and on a "
+        "chain, and write a report",
+        "arena": "watch and break both backends side by side on a live page",
+        "story": "take a guided tour in the browser: how a shop grows, on real servers",
+        "lab": "run a short lesson that breaks a shop and explains what happens",
+        "bench": "run benchmarks, and report, compare or publish their results",
+        "central": "run the shop on PostgreSQL, in one of nine topologies (called "
+        "rungs)",
+    },
+    "simulation": {
+        "simulate": "simulate a network in virtual time, with faults from a seed",
+        "replay": "step through the event log of a simulation or of a node",
+    },
 }
+"""The overview's line for each command. Loading a command to ask it would be slow."""
 COMMANDS_USING_COMPILED_CODE = ("start", "simulate")
 """The commands that use the mypyc-compiled build of the node. The compiled build is
 loaded only if the command is run from the command line, not if a program calls `main`.
@@ -180,13 +206,19 @@ def _build_parser(name: str, entry: EntryPoint) -> argparse.ArgumentParser:
     return parser
 
 
+def _summary(name: str, entry: EntryPoint) -> str:
+    line = (_build_parser(name, entry).description or " ").splitlines()[0].rstrip(".")
+    return line[:1].lower() + line[1:]
+
+
 def _print_overview(commands: dict[str, EntryPoint]) -> None:
     """Print the suggested first commands, and then all commands by group."""
     grouped_names = {name for names in COMMAND_GROUPS.values() for name in names}
-    groups = {
-        **COMMAND_GROUPS,
-        THIRD_PARTY_COMMANDS_HEADING: sorted(commands.keys() - grouped_names),
+    others = {
+        name: _summary(name, commands[name])
+        for name in sorted(commands.keys() - grouped_names)
     }
+    groups = {**COMMAND_GROUPS, THIRD_PARTY_COMMANDS_HEADING: others}
     print("usage: chandlery COMMAND [ARGUMENTS]\n\ngetting started:")
     for command_line, purpose in GETTING_STARTED_COMMANDS.items():
         if command_line.split()[0] in commands:
@@ -196,7 +228,5 @@ def _print_overview(commands: dict[str, EntryPoint]) -> None:
         if installed := [name for name in names if name in commands]:
             print(f"\n{title}:")
         for name in installed:
-            description = _build_parser(name, commands[name]).description or " "
-            line = description.splitlines()[0].rstrip(".")
-            print(f"  {name:<12}{line[:1].lower()}{line[1:]}")
+            print(f"  {name:<12}{names[name]}")
     print("\nRun `chandlery COMMAND --help` for a command's arguments.")
