@@ -39,11 +39,17 @@ def enclosing_project_roots(start: Path) -> list[Path]:
     """Return the project roots from `start` up to the root of its repository."""
     roots = []
     for folder in (start, *start.absolute().parents):
-        if any((folder / name).exists() for name in PROJECT_ROOT_MARKERS):
+        markers = _root_markers_in(folder, file_revision(folder))
+        if markers:
             roots.append(folder)
-        if (folder / ".git").exists():
+        if ".git" in markers:
             break
     return roots
+
+
+@lru_cache(1_000)
+def _root_markers_in(folder: Path, _revision: FileRevision) -> frozenset[str]:
+    return frozenset(name for name in PROJECT_ROOT_MARKERS if (folder / name).exists())
 
 
 def project_root(start: Path, default: Path | None = None) -> Path:

@@ -435,8 +435,7 @@ class SmartContractProject:
         return _select_contracts_by_name(contracts, path, contract_name)
 
     def _compile_vyper(self, source: Path) -> CompiledContract:
-        modules = self._file_index[".vy"] + self._file_index[".vyi"]
-        return compile_vyper(source, self.root, modules, self.may_install_compilers)[0]
+        return compile_vyper(source, self.root, self.may_install_compilers)[0]
 
     def _find_prebuilt(
         self, path: str, contract_name: str, tools: Sequence[BuildTool]

@@ -12,7 +12,7 @@ import os
 import re
 import subprocess
 import sys
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -42,6 +42,11 @@ from chandlery.contract_testing.sources.source_map import (
     SourcesError,
     find_source,
 )
+from chandlery.contract_testing.sources.vyper_inputs import (
+    IMPORT_FILE_SUFFIXES,
+    VyperInputs,
+    find_inputs,
+)
 
 IMPORT_PATTERN = re.compile(
     r"^(?:import[ \t]+(?P<whole>[\w.]+)"
@@ -52,7 +57,6 @@ BUILTIN_MODULE_PREFIXES = ("ethereum.ercs", "math")
 """Name prefixes of Vyper's built-in modules, which get no file number in source maps.
 """
 RELEASES_WITHOUT_BUILTIN_MATH = ("0.4.0", "0.4.1")
-IMPORT_FILE_SUFFIXES = (".vy", ".vyi", ".json")
 
 SourceSpan = tuple[int, int, int]
 """An instruction's source location: (file number, first line, last line). The last line
@@ -377,8 +381,7 @@ def _read_source_lines(path: Path) -> tuple[str, ...]:
 
 
 # The compiler takes most of a second to start, so its output is cached. The cache entry
-# is invalid once the compiler, the source, an imported module or any other module in
-# the project changes.
+# is invalid once the compiler or one of the source's `VyperInputs` changes.
 
 COMPILE_TIMEOUT_S = 600
 MAX_JSON_DEPTH = 500
@@ -386,40 +389,39 @@ MAX_COMPILER_OUTPUT_BYTES = 64 * 1024 * 1024
 
 
 _LOADED_CONTRACTS: dict[
-    tuple[Path, str, tuple[Path, ...]], tuple[dict[str, str], list[CompiledContract]]
+    tuple[Path, str, tuple[Path, ...]], tuple[VyperInputs, list[CompiledContract]]
 ] = {}
-"""The digests of the inputs and the contracts of each source that this process used."""
+"""The inputs and the contracts of each source that this process used."""
 
 
 def compile_vyper(
-    source: Path, root: Path, modules: Iterable[Path], may_install: bool = False
+    source: Path, root: Path, may_install: bool = False
 ) -> list[CompiledContract]:
     """Compile the file `source` in the project `root`, or load its cached output.
 
-    `modules` are the project's Vyper files. `may_install` allows a download of the
-    compiler that the pragma asks for. Raises SourcesError with the compiler's message.
+    `may_install` allows a download of the compiler that the pragma asks for. Raises
+    SourcesError with the compiler's message.
     """
     name = os.path.relpath(source, root)
     artifact_path = root.absolute() / "compiled.json"
-    inputs = {str(path.absolute()) for path in (source, *modules)}
     search_folders = tuple(_search_folders(root, name))
     key = artifact_path, name, search_folders
-    hashes, contracts = _LOADED_CONTRACTS.get(key, ({}, []))
-    if inputs <= hashes.keys() and hashes == _source_file_hashes(hashes):
+    earlier, contracts = _LOADED_CONTRACTS.get(key, (None, []))
+    if earlier is not None and earlier.are_untouched:
+        return contracts
+    inputs = find_inputs(source, (root, *search_folders))
+    if earlier is not None and earlier.hashes == inputs.hashes:
+        _LOADED_CONTRACTS[key] = inputs, contracts
         return contracts
     compiler = select_vyper(
         name, "\n".join(_read_source_lines(source)), root, may_install
     )
     version = str(compiler.version)
     cache_path = _cache_file_path(root, name, search_folders)
-    cached = _read_cached_compiler_output(cache_path, inputs, version)
+    cached = _read_cached_compiler_output(cache_path, inputs.hashes, version)
     document = cached or run_vyper(compiler, name, root)
-    hashes = _source_file_hashes(
-        inputs
-        | {str(path) for path in source_and_import_paths(document, artifact_path)}
-    )
     if cached is None:
-        entry = {"compiler": version, "files": hashes, "told": document}
+        entry = {"compiler": version, "files": inputs.hashes, "told": document}
         write_cache_entry(cache_path, entry)
     if source.suffix == ".vyi":
         contracts = [make_abi_only_contract(name, tuple(document[name]["abi"]))]
@@ -428,7 +430,7 @@ def compile_vyper(
             replace(contract, find_changed_sources=list)
             for contract in contracts_from_vyper_output(document, artifact_path)
         ]
-    _LOADED_CONTRACTS[key] = hashes, contracts
+    _LOADED_CONTRACTS[key] = inputs, contracts
     return contracts
 
 
@@ -489,25 +491,13 @@ def _cache_file_path(root: Path, name: str, search_folders: Sequence[Path]) -> P
     return user_cache_subfolder("vyper") / f"{digest}.json"
 
 
-def _source_file_hashes(files: Iterable[str]) -> dict[str, str]:
-    digests = {}
-    for name in sorted(files):
-        try:
-            digests[name] = hashlib.sha256(Path(name).read_bytes()).hexdigest()
-        except OSError:
-            digests[name] = ""
-    return digests
-
-
 def _read_cached_compiler_output(
-    path: Path, inputs: set[str], version: str
+    path: Path, hashes: Mapping[str, str], version: str
 ) -> dict[str, Any] | None:
     """Return the cached compiler output if all of its inputs are unchanged."""
     try:
         cached = read_json(path, MAX_COMPILER_OUTPUT_BYTES, MAX_JSON_DEPTH)
-        hashes: Mapping[str, str] = cached["files"]
-        is_same = cached["compiler"] == version and inputs <= hashes.keys()
-        if is_same and hashes == _source_file_hashes(hashes):
+        if cached["compiler"] == version and cached["files"] == hashes:
             return dict(cached["told"])
     except (UnreadableInputError, LookupError, TypeError, AttributeError):
         pass

@@ -144,4 +144,4 @@ def test_compiler_timeout_raises_sources_error(
     source = tmp_path / "Slow.vy"
     source.write_text("count: public(uint256)\n")
     with pytest.raises(SourcesError, match="timed out"):
-        compile_vyper(source, tmp_path, ())
+        compile_vyper(source, tmp_path)
