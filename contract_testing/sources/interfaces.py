@@ -9,11 +9,12 @@ Decoded strings are untrusted, so terminal control characters in them are escape
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from chandlery.contract_testing.sources import flat_abi
 from chandlery.node.primitives.keccak import keccak256, to_checksum_address
 from chandlery.node.primitives.types import Address
 
 SELECTOR_BYTES = 4
-WORD_BYTES = 32
+WORD_BYTES = flat_abi.WORD_BYTES
 MAX_BYTES_SHOWN_PER_VALUE = 64
 MAX_STRING_CHARACTERS_SHOWN = 200
 
@@ -228,11 +229,15 @@ def _parse_parameter(item: Mapping[str, Any]) -> AbiParameter:
 def _try_decode_abi_values(
     params: Sequence[AbiParameter], data: bytes
 ) -> Sequence[Any] | None:
+    kinds = [param.canonical_type for param in params]
+    if "string" not in kinds and (values := flat_abi.decode(kinds, data)) is not None:
+        pairs = zip(kinds, values, strict=True)
+        return [f"0x{v.hex()}" if kind == "address" else v for kind, v in pairs]
     from eth_abi.abi import decode  # eth_abi is slow to import.
     from eth_abi.exceptions import DecodingError, ParseError
 
     try:
-        return decode([param.canonical_type for param in params], data)
+        return decode(kinds, data)
     except (DecodingError, ParseError, ValueError, OverflowError):
         return None
 

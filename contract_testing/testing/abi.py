@@ -14,7 +14,9 @@ from functools import cache, lru_cache
 from operator import itemgetter
 from typing import Any, Self, TypeAlias, TypeGuard
 
-from chandlery.contract_testing.sources.interfaces import WORD_BYTES, AbiParameter
+from chandlery.contract_testing.sources import flat_abi
+from chandlery.contract_testing.sources.flat_abi import BITS_BY_WORD_TYPE, WORD_BYTES
+from chandlery.contract_testing.sources.interfaces import AbiParameter
 from chandlery.contract_testing.testing.comparable import (
     AmountComparableInt,
     HexComparableBytes,
@@ -28,12 +30,6 @@ INT_OR_BYTES_TYPE_PATTERN = re.compile(r"(uint|int|bytes)(\d*)")
 ABI_TYPES_ENCODED_AS_BYTES = {"string": "bytes", "function": "bytes24"}
 """Maps an ABI type to the bytes type with which it is encoded and decoded. Strings are
 handled as bytes because a Solidity string need not be valid UTF-8.
-"""
-BITS_BY_WORD_TYPE = {"bool": 1, "address": 160} | {
-    f"uint{bits}": bits for bits in range(8, 257, 8)
-}
-"""The types that are encoded as one unsigned word. Most calls have no others, and then
-skip eth_abi, which would take longer than their execution.
 """
 MAX_REPR_CHARACTERS = 100
 MAX_CACHED_ADDRESSES = 10_000
@@ -81,7 +77,7 @@ class Address(HasAddress, str):
 
 def _address_hex_digits(value: object) -> str | None:
     """Return the lower-case hex digits of an address or account, or else None."""
-    if not isinstance(value, str | tuple | Mapping):
+    if isinstance(value, HasAddress) or not isinstance(value, str | tuple | Mapping):
         value = getattr(value, "address", value)
     if isinstance(value, bytes) and len(value) == 20:
         return bytes(value).hex()
@@ -236,13 +232,9 @@ def encode(parameters: Sequence[AbiParameter], values: Sequence[Any]) -> bytes:
     """ABI-encode one value for each parameter. Raises ArgumentError."""
     keyed_values = zip(parameters, values, parameter_names(parameters), strict=True)
     valid_values = [validate_argument(*args) for args in keyed_values]
-    if all(parameter.canonical_type in BITS_BY_WORD_TYPE for parameter in parameters):
-        return b"".join(
-            value.rjust(WORD_BYTES, b"\0")
-            if isinstance(value, bytes)
-            else value.to_bytes(WORD_BYTES)
-            for value in valid_values
-        )
+    kinds = [parameter.canonical_type for parameter in parameters]
+    if flat_abi.FLAT_TYPES.issuperset(kinds):
+        return flat_abi.encode(kinds, valid_values)
     from eth_abi.abi import encode  # eth_abi is slow to import.
 
     return encode(_eth_abi_type_names(parameters), valid_values)
@@ -305,13 +297,16 @@ def decode_word(kind: str, data: bytes) -> Any:
 
 def decode(parameters: Sequence[AbiParameter], data: bytes) -> Struct:
     """Decode ABI data into a Struct. Raises ValueError if the data does not match."""
-    from eth_abi.abi import decode
-    from eth_abi.exceptions import DecodingError
+    kinds = [parameter.canonical_type for parameter in parameters]
+    decoded: Sequence[Any] | None = flat_abi.decode(kinds, data)
+    if decoded is None:
+        from eth_abi.abi import decode
+        from eth_abi.exceptions import DecodingError
 
-    try:
-        decoded = decode(_eth_abi_type_names(parameters), data)
-    except (DecodingError, OverflowError) as error:
-        raise ValueError(str(error)) from None
+        try:
+            decoded = decode(_eth_abi_type_names(parameters), data)
+        except (DecodingError, OverflowError) as error:
+            raise ValueError(str(error)) from None
     return make_struct(
         parameter_names(parameters), list(map(to_python_value, parameters, decoded))
     )
@@ -346,10 +341,10 @@ def to_python_value(parameter: AbiParameter, value: Any) -> Any:
         return make_struct(parameter_names(parameter.components), values)
     if parameter.canonical_type == "string":
         return value.decode(errors="surrogateescape")
-    if isinstance(value, bytes):
-        return HexComparableBytes(value)
     if parameter.canonical_type == "address":
         return to_address(value)
+    if isinstance(value, bytes):
+        return HexComparableBytes(value)
     return AmountComparableInt(value) if _is_integer(value) else value
 
 
@@ -407,6 +402,10 @@ def validate_struct_fields(keys: Sequence[str], value: Any) -> Sequence[Any]:
 def _validate_scalar_argument(kind: str, value: Any) -> Any:
     if kind == "address":
         return _validate_address(value)
+    if kind == "bool":
+        if not isinstance(value, bool):
+            raise ValueError("expected a bool")
+        return value
     if kind == "string":
         if not isinstance(value, str):
             raise ValueError("expected a str")
@@ -421,7 +420,7 @@ def _validate_scalar_argument(kind: str, value: Any) -> Any:
     from eth_abi.abi import is_encodable
 
     if not is_encodable(kind, value):
-        raise ValueError("expected a bool" if kind == "bool" else "expected a Decimal")
+        raise ValueError("expected a Decimal")
     return value
 
 
