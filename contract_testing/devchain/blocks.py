@@ -7,13 +7,14 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from chandlery.common.ethereum import rlp
+from chandlery.contract_testing.devchain.logs import MemoryLogIndex
 from chandlery.contract_testing.devchain.skipped import SkippedBlocks
 from chandlery.node.chain.block import Block, Header, HeaderRules
 from chandlery.node.chain.genesis import Genesis
 from chandlery.node.chain.hardforks import GAS_PER_BLOB, BlobRules, Hardfork
 from chandlery.node.driver.heads import BlockAndReceipts
 from chandlery.node.execution.dev import DevExecutor
-from chandlery.node.execution.executor import BuiltBlock, TxError
+from chandlery.node.execution.executor import BuiltBlock, ExecutionResult, TxError
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.txpool.queues import TransactionsForBlock
 
@@ -47,13 +48,17 @@ class SealedBlock(BlockAndReceipts):
     """The series of skipped blocks to which this block belongs, or None. Skipped blocks
     are empty blocks that the chain added without executing them.
     """
+    observed: int = 0
+    """The `Observed` bits of the block's transactions."""
+    last_output: bytes = b""
+    """The return or revert data of the last transaction."""
 
     @classmethod
     def from_executed_block(
         cls,
         executor: DevExecutor,
         block: Block,
-        receipts: tuple[bytes, ...],
+        result: ExecutionResult,
         mark: int,
     ) -> "SealedBlock":
         """Create the record of an executed block.
@@ -63,7 +68,16 @@ class SealedBlock(BlockAndReceipts):
         infos = executor.recover_senders(block.transactions)
         hashes = tuple(info.hash for info in infos)
         senders = tuple(tx.sender for tx in infos if not isinstance(tx, TxError))
-        return cls(block, receipts, hashes, senders, mark)
+        return cls(
+            block,
+            result.receipts,
+            hashes,
+            senders,
+            mark,
+            None,
+            result.observed,
+            result.last_output,
+        )
 
 
 class MinedBlocks(list[SealedBlock]):
@@ -80,7 +94,9 @@ class MinedBlocks(list[SealedBlock]):
         self.first_height = 0
         """The height of the first block."""
         self._heights_by_hash: dict[Hash32, int] = {}
-        self._transaction_locations: dict[Hash32, tuple[int, int]] = {}
+        self._transaction_locations: dict[Hash32, list[tuple[int, int]]] = {}
+        """A transaction is mined again if its sender's nonce was lowered."""
+        self.log_index = MemoryLogIndex(self)
         self._skipped_ranges: list[SkippedBlocks] = []
         for sealed in first:
             self.first_height = (
@@ -131,8 +147,9 @@ class MinedBlocks(list[SealedBlock]):
         return self[start : bisect_right(self, last, key=_block_height)]
 
     def locate_transaction(self, transaction: Hash32) -> tuple[int, int] | None:
-        """Return a mined transaction's block number and index, or None."""
-        return self._transaction_locations.get(transaction)
+        """Return a transaction's latest block number and index, or None."""
+        locations = self._transaction_locations.get(transaction)
+        return locations[-1] if locations else None
 
     def add(self, sealed: SealedBlock) -> None:
         """Append the next block."""
@@ -142,19 +159,31 @@ class MinedBlocks(list[SealedBlock]):
             self._skipped_ranges.append(sealed.skipped_block_range)
         self._heights_by_hash[sealed.block.digest] = number
         for position, tx_hash in enumerate(sealed.transaction_hashes):
-            self._transaction_locations[tx_hash] = number, position
+            locations = self._transaction_locations.setdefault(tx_hash, [])
+            locations.append((number, position))
 
     def truncate(self, height: int) -> list[SealedBlock]:
         """Remove and return the blocks above `height`."""
         removed = self.blocks_above(height)
+        self.log_index.truncate(len(self) - len(removed))
         del self[len(self) - len(removed) :]
         for sealed in removed:
             if sealed.skipped_block_range is not None:
                 self._skipped_ranges.pop()
             del self._heights_by_hash[sealed.block.digest]
             for tx_hash in sealed.transaction_hashes:
-                self._transaction_locations.pop(tx_hash, None)
+                locations = self._transaction_locations[tx_hash]
+                locations.pop()
+                if not locations:
+                    del self._transaction_locations[tx_hash]
         return removed
+
+
+def is_failed_receipt(receipt: bytes) -> bool:
+    """Return whether an encoded receipt belongs to a failed transaction."""
+    start = int(receipt[0] < 0xC0)  # A typed receipt begins with its type.
+    # The status is the first item of a list that the Bloom filter makes a long one.
+    return receipt[start + 1 + receipt[start] - 0xF7] != 1
 
 
 def _block_height(sealed: SealedBlock) -> int:

@@ -44,12 +44,14 @@ from chandlery.node.driver.heads import PubSubTopic
 from chandlery.node.driver.transactions import build_submit_results
 from chandlery.node.execution.dev import DevExecutor, RemoteChainError, is_impersonated
 from chandlery.node.execution.executor import (
+    CALL_TIME_LIMIT_MS,
     AccountOverride,
     BlockEnv,
     BlockInvalid,
     BuildLimits,
     BuiltBlock,
     ErrorKind,
+    ExecutionResult,
     StateView,
     TxError,
 )
@@ -62,6 +64,7 @@ from chandlery.node.rpc.chain import (
     Chain,
     PendingBlock,
 )
+from chandlery.node.rpc.criteria import LogCriteria
 from chandlery.node.rpc.errors import server_error
 from chandlery.node.rpc.params import BlockId
 from chandlery.node.txpool.drops import RecentDrops
@@ -71,6 +74,7 @@ from chandlery.node.txpool.queues import (
     DropReason,
     PoolEntry,
     PoolLimits,
+    TransactionsForBlock,
 )
 
 ResultT = TypeVar("ResultT")
@@ -308,6 +312,18 @@ class MiningChain(Chain):
         blocks = self.mined_blocks.blocks_between(heights.start, heights.stop - 1)
         return [sealed.header.number for sealed in blocks if sealed.transaction_hashes]
 
+    def heights_with_logs(
+        self, criteria: LogCriteria, first: int, last: int
+    ) -> Iterator[int]:
+        """Yield the heights in a range that may have a matching log, in order."""
+        return iter(self.mined_blocks.log_index.heights(criteria, first, last))
+
+    def matching_logs_at(
+        self, height: int, criteria: LogCriteria
+    ) -> list[dict[str, Any]]:
+        """Return the matching logs of a block that `heights_with_logs` has yielded."""
+        return self.mined_blocks.log_index.matching_logs(height, criteria)
+
     def resolve_height(self, block_id: BlockId) -> int | None:
         if block_id.tag == "earliest" and self.forked_block_header is None:
             # `--number` sets the first block's number.
@@ -373,6 +389,21 @@ class MiningChain(Chain):
         async with self.lock:
             return await self.run_on_worker_thread(work)
 
+    async def run_execution(
+        self, work: Callable[[], ResultT], if_light: Callable[[], ResultT | None]
+    ) -> ResultT:
+        """Run a light call on the event loop, because handing it to the worker thread
+        takes longer than the native executor does.
+        """
+        if (
+            self.executor.name == "native"
+            and self.forked_block_header is None
+            and not (self.runs_blocking_work_inline or self.lock.locked())
+            and (result := if_light()) is not None
+        ):
+            return result
+        return await self.run_blocking(work)
+
     async def run_on_worker_thread(self, work: Callable[[], ResultT]) -> ResultT:
         """Run `work` on the worker thread. The caller must hold the state lock."""
         if self.runs_blocking_work_inline and self.forked_block_header is None:
@@ -429,16 +460,21 @@ class MiningChain(Chain):
         # Wait for any block in progress, because finishing a block clears
         # `next_base_fee`.
         async with self.lock:
-            if self.block_settings.waived_base_fee is None:
-                fee = self.header_rules.base_fee_after(self.head)
-                self.block_settings = replace(self.block_settings, waived_base_fee=fee)
-            self.block_settings = replace(self.block_settings, next_base_fee=0)
+            self._waive_base_fee()
             waiter = self.transaction_intake.add([raw])
             # Restore the base fee if the transaction was rejected.
             self._update_base_fee_waiver()
         self.transaction_intake.flush()
         [result] = await waiter
         return result
+
+    def _waive_base_fee(self) -> None:
+        fee = self.block_settings.waived_base_fee
+        if fee is None:
+            fee = self.header_rules.base_fee_after(self.head)
+        self.block_settings = replace(
+            self.block_settings, next_base_fee=0, waived_base_fee=fee
+        )
 
     def _update_base_fee_waiver(self) -> None:
         """Keep the base fee at zero only while a zero-fee transaction is pending."""
@@ -635,6 +671,42 @@ class MiningChain(Chain):
         self._commit_built_block(draft, built)
         return True
 
+    async def try_mine_transaction(
+        self,
+        raw: bytes,
+        env: BlockEnv,
+        is_free: bool,
+        accepts: Callable[[ExecutionResult], bool],
+    ) -> Hash32 | None:
+        """Execute a block of one transaction, and keep it if the function `accepts`
+        its result. Return the transaction's hash, or None if nothing has changed.
+
+        The caller must hold the state lock, and the pool must be empty. `env` is the
+        next block's, whose base fee `is_free` waives. The time limit is that of a call.
+        """
+        if is_free:
+            env = replace(env, base_fee_per_gas=0)
+        [info] = self.executor.recover_senders([raw])
+        fee = env.base_fee_per_gas
+        if isinstance(info, TxError) or self.pool.limits.refusal_if_unfit_for_any_block(
+            info, len(raw), fee
+        ):
+            return None
+        limits = BuildLimits(env.gas_limit, MAX_BUILT_BLOCK_BYTES, CALL_TIME_LIMIT_MS)
+        build = partial(self.executor.build, self.head, env, (raw,), limits)
+        selection = TransactionsForBlock([info.hash], [raw])
+        mark = self.executor.mark()
+        built = await self.run_on_worker_thread(build)
+        if not (built.included_transaction_indexes and accepts(built.execution_result)):
+            self.executor.discard(built.execution_result.digest)
+            return None
+        if is_free:
+            self._waive_base_fee()
+        self.admitted_txs_topic.publish((info.hash,))
+        draft = BlockDraft(mark, env.timestamp, selection, (info.sender,), build)
+        self._commit_built_block(draft, built)
+        return info.hash
+
     async def seal_block(self) -> None:
         """Mine one block of the executable transactions."""
         async with self.lock:
@@ -738,7 +810,13 @@ class MiningChain(Chain):
             draft.senders[position] for position in built.included_transaction_indexes
         )
         sealed = SealedBlock(
-            block, result.receipts, hashes, senders, draft.pre_state_snapshot_id
+            block,
+            result.receipts,
+            hashes,
+            senders,
+            draft.pre_state_snapshot_id,
+            observed=result.observed,
+            last_output=result.last_output,
         )
         self.mined_blocks.add(sealed)
         self.publish_chain_change(("block", block))
@@ -883,9 +961,7 @@ class MiningChain(Chain):
         result = self.executor.execute(block.encode())
         self.executor.commit(result.digest)
         self.mined_blocks.add(
-            SealedBlock.from_executed_block(
-                self.executor, block, result.receipts, snapshot_id
-            )
+            SealedBlock.from_executed_block(self.executor, block, result, snapshot_id)
         )
 
     def _append_unexecuted_empty_blocks(self, last_height: int, spacing_s: int) -> None:

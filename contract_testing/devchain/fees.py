@@ -10,11 +10,15 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, cast
 
+import orjson
+
 from chandlery.contract_testing.devchain.chain import MiningChain
 from chandlery.node.chain.hardforks import GAS_PER_BLOB
 from chandlery.node.chain.transaction import Transaction
 from chandlery.node.execution.calls import estimate_gas
 from chandlery.node.execution.executor import (
+    CONSOLE_ADDRESS,
+    LAST_PRECOMPILE_ADDRESS,
     AccountOverride,
     BlockEnv,
     Call,
@@ -24,15 +28,30 @@ from chandlery.node.execution.executor import (
     TracerConfig,
     WritableStateCopy,
 )
+from chandlery.node.rpc.cache import MAX_CALL_BYTES_TO_EXECUTE_INLINE
 from chandlery.node.rpc.call_arguments import (
     EIP1559_FEE_FIELDS,
     PreparedCall,
     raise_on_call_failure,
 )
-from chandlery.node.rpc.errors import server_error
+from chandlery.node.rpc.errors import RpcError
 from chandlery.node.rpc.methods.state import StateMethods
-from chandlery.node.rpc.params import MAX_UINT256, BlockId, Params
+from chandlery.node.rpc.params import (
+    LATEST_BLOCK,
+    MAX_UINT256,
+    BlockId,
+    Params,
+    parse_address,
+)
 from chandlery.node.rpc.signing import SUGGESTED_PRIORITY_FEE_WEI, fill_transaction
+
+
+class ObservedFailure(RpcError):
+    """The error of a failed execution, with its `Observed` bits."""
+
+    def __init__(self, error: RpcError, observed: int) -> None:
+        super().__init__(error.code, error.message, error.data)
+        self.observed = observed
 
 
 def apply_gas_price_to_call(
@@ -146,10 +165,8 @@ async def fill_transaction_with_fees(
                 call, max_fee_per_blob_gas=chain.blob_base_fee(env.excess_blob_gas)
             )
         priced_view = StateViewWithGasPrice(view, simulation_gas_price(tx, env))
-        gas = await chain.run_blocking(lambda: priced_view.estimate_gas(call, env, {}))
-        if isinstance(gas, CallResult):
-            raise_on_call_failure(gas)
-            raise server_error("gas required exceeds allowance")
+        prepared = PreparedCall(cast("StateView", priced_view), call, env, {})
+        gas = await prepared.estimate_gas(chain)
         request = {**request, "gas": hex(gas)}
     _, tx = await fill_transaction(chain, request, gas_cap)
     return tx
@@ -161,16 +178,53 @@ class EthCallHandlersWithFees(StateMethods):
     An estimate without fee fields sees the default fees of eth_sendTransaction.
     """
 
-    applies_fees_to_eth_call = False
-    """Whether eth_call also sees those fees, instead of zero as in geth."""
+    _chain: MiningChain
+    serves_tests = False
+    """Whether eth_call also sees those fees, instead of zero as in geth, and an
+    estimate on the latest block sees the time to which a test has moved the clock.
+    """
+    observed_by_calls = 0
+    """The `Observed` bits of all successful calls since this was reset."""
+
+    def try_short_call(self, raw: Any) -> str | None:
+        """Return the output of an eth_call that a validator would run on its event
+        loop, and otherwise None. Such a call has no inner calls that need a trace.
+        """
+        if self.serves_tests or self._chain.forked_block_header is not None:
+            return None
+        params = orjson.dumps(raw)
+        if len(params) > MAX_CALL_BYTES_TO_EXECUTE_INLINE:
+            return None
+        output = self.try_eth_call_inline(params)
+        if output is None:
+            return None
+        called = parse_address(raw[0]["to"], "to")
+        is_observed = called <= LAST_PRECOMPILE_ADDRESS or called == CONSOLE_ADDRESS
+        return None if is_observed else output[1:-1].decode()
+
+    async def run_call(self, prepared: PreparedCall) -> CallResult:
+        """Run a call and return its result, which may be a failure."""
+        return await prepared.run_off_event_loop(
+            self._chain, lambda: prepared.state_view.call(*prepared.args_for_state_view)
+        )
+
+    async def successful_call(self, raw: Any) -> CallResult:
+        """Run an eth_call with the parameters `raw`. Raises RpcError if it fails."""
+        result = await self.run_call(await self._prepare_call_from_params(raw))
+        try:
+            raise_on_call_failure(result)
+        except RpcError as error:
+            raise ObservedFailure(error, result.observed) from None
+        self.observed_by_calls |= result.observed
+        return result
+
+    async def estimate_gas(self, raw: Any) -> str:
+        prepared = await self.prepare_call_or_estimate(raw, is_estimate=True)
+        return hex(await prepared.estimate_gas(self._chain))
 
     async def _prepare_call_from_params(self, raw: Any) -> PreparedCall:
         params = Params(raw, 4)
-        prepare = (
-            self._prepare_call
-            if self.applies_fees_to_eth_call
-            else super()._prepare_call
-        )
+        prepare = self._prepare_call if self.serves_tests else super()._prepare_call
         return await prepare(params, params.block_id(1))
 
     async def _prepare_call(
@@ -206,4 +260,16 @@ class EthCallHandlersWithFees(StateMethods):
             return await self._prepare_call_from_params(raw)
         params = Params(raw, 4)
         block_id = None if params.raw_value(1) is None else params.block_id(1)
-        return await self._prepare_call(params, block_id)
+        prepared = await self._prepare_call(params, block_id)
+        chain = self._chain
+        # web3.py estimates the gas of each transaction on the latest block.
+        if (
+            self.serves_tests
+            and block_id == LATEST_BLOCK
+            and chain.clock.state.is_adjusted_since_last_block
+            and params.object(3, optional=True).get("time") is None
+        ):
+            timestamp = chain.clock.next_timestamp(chain.head.timestamp)
+            env = replace(prepared.block_env, timestamp=timestamp)
+            return prepared._replace(block_env=env)
+        return prepared

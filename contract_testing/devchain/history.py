@@ -453,7 +453,7 @@ def remine_block(
     executor.commit(built.execution_result.digest)
     block = Block.decode(built.block)
     return SealedBlock.from_executed_block(
-        executor, block, built.execution_result.receipts, snapshot_id
+        executor, block, built.execution_result, snapshot_id
     )
 
 

@@ -251,10 +251,7 @@ class DevNode:
             chain, keys, wallet, limits[0]
         )
         for table in (
-            {
-                "eth_call": self.eth_call_methods.call,
-                "eth_estimateGas": self.eth_call_methods.estimate_gas,
-            },
+            {"eth_estimateGas": self.eth_call_methods.estimate_gas},
             wallet.method_table(),
             MiningMethods(self.snapshots, self.interval_miner, wallet).method_table(),
             cheats.method_table(),

@@ -20,10 +20,12 @@ from chandlery.common.ethereum.reverts import (
     PANIC_SELECTOR,
     revert_reason,
 )
-from chandlery.contract_testing.devchain.blocks import ChainChange
 from chandlery.contract_testing.devchain.chain import MiningChain
 from chandlery.contract_testing.devchain.cheats import CheatMethods
-from chandlery.contract_testing.devchain.fees import EthCallHandlersWithFees
+from chandlery.contract_testing.devchain.fees import (
+    EthCallHandlersWithFees,
+    ObservedFailure,
+)
 from chandlery.contract_testing.devchain.frames import (
     FailedCall,
     OpcodeSteps,
@@ -41,7 +43,6 @@ from chandlery.contract_testing.devchain.later_forks import (
     has_invalid_opcode,
 )
 from chandlery.contract_testing.devchain.traces import (
-    CONSOLE_ADDRESS_SUFFIX,
     ContractsInTrace,
     call_tree_lines,
     extract_console_log_lines,
@@ -53,8 +54,13 @@ from chandlery.node.chain.block import Block, decode_receipt, gas_used_per_trans
 from chandlery.node.chain.hardforks import Hardfork
 from chandlery.node.chain.transaction import decode_transaction
 from chandlery.node.driver.heads import BlockAndReceipts, PubSubTopic
-from chandlery.node.execution.executor import StateView, TracerConfig, UnknownState
-from chandlery.node.primitives.types import Address, Hash32
+from chandlery.node.execution.executor import (
+    Observed,
+    StateView,
+    TracerConfig,
+    UnknownState,
+)
+from chandlery.node.primitives.types import Address, Hash32, hex_data
 from chandlery.node.rpc.call_arguments import PreparedCall
 from chandlery.node.rpc.dispatch import HandlersByMethod, RpcMethodHandler
 from chandlery.node.rpc.errors import EXECUTION_REVERTED, RpcError, server_error
@@ -105,21 +111,13 @@ class CapturedTrace(NamedTuple):
 
 
 class ExecutionExplainer:
-    """Traces transactions and calls to explain their output and failures.
-
-    `uses_console_log` is True once any contract on the chain may use console.log.
-    """
+    """Traces transactions and calls to explain their output and failures."""
 
     def __init__(self, chain: MiningChain, sources: ContractRegistry) -> None:
         self._chain = chain
         self._contract_registry = sources
         self._trace_subscriber: Callable[[CapturedTrace], None] | None = None
         self._subscriber_needs_opcode_trace = False
-        codes = (account.code for account in chain.genesis.alloc.values())
-        self.uses_console_log = any(CONSOLE_ADDRESS_SUFFIX in code for code in codes)
-        for sealed in chain.mined_blocks:
-            self._detect_console_log(("block", sealed.block))
-        chain.chain_change_topic.subscribe(self._detect_console_log)
 
     def subscribe_to_traces(
         self, call: Callable[[CapturedTrace], None], with_steps: bool
@@ -130,13 +128,17 @@ class ExecutionExplainer:
         self._trace_subscriber = call
         self._subscriber_needs_opcode_trace = with_steps
 
-    @property
-    def must_trace_successful_calls(self) -> bool:
-        """Whether successful transactions and calls must be traced as well."""
-        return (
-            self.uses_console_log
-            or self._trace_subscriber is not None
-            or self._is_behind_latest_hardfork
+    def must_trace(self, observed: int) -> bool:
+        """Return whether an execution with these `Observed` bits must be traced at
+        once: for a subscriber, for console output, or for hints about the hard fork.
+        """
+        return bool(
+            self._trace_subscriber is not None
+            or observed & Observed.CONSOLE
+            or (
+                observed & (Observed.ABSENT_PRECOMPILE | Observed.HALT)
+                and self._is_behind_latest_hardfork
+            )
         )
 
     @property
@@ -156,28 +158,9 @@ class ExecutionExplainer:
         return self._is_behind_latest_hardfork and has_invalid_opcode(trace)
 
     @property
-    def has_source_maps(self) -> bool:
-        """Whether any contract's source lines are known."""
-        return bool(self._contract_registry)
-
-    def _detect_console_log(self, change: ChainChange) -> None:
-        """Set `self.uses_console_log` if new contract code may use console.log.
-
-        Such code contains the console.log address, so this method searches new blocks
-        and state edits for that address. Until it is found, successful transactions
-        need not be traced for console output.
-        """
-        kind, content = change
-        if self.uses_console_log:
-            return
-        if kind == "block":
-            self.uses_console_log = any(
-                CONSOLE_ADDRESS_SUFFIX in raw for raw in content.transactions
-            )
-        elif kind == "edit":
-            self.uses_console_log = any(
-                CONSOLE_ADDRESS_SUFFIX in (c.code or b"") for c in content.values()
-            )
+    def explains_failures(self) -> bool:
+        """Whether a failed call's trace may show a source line or a hint."""
+        return bool(self._contract_registry) or self._is_behind_latest_hardfork
 
     async def explain_block(self, block: Block) -> list[ExecutionExplanation]:
         """Return the console output and failure reason of each transaction in a block.
@@ -286,8 +269,7 @@ class ExecutionExplainer:
 def trace_last_steps(trace: TracedCallRunner, refusal: type[Exception]) -> Any:
     """Return a call's opcode trace, or only its end if it is too long.
 
-    `trace` raises `refusal` for such a trace. So does this function, if the node or the
-    executor is too old to skip steps.
+    `trace` raises `refusal` for such a trace.
     """
     with contextlib.suppress(refusal):
         return trace(OPCODE_TRACER)
@@ -486,14 +468,16 @@ class ChainActivityLogger:
             self._buffer_lines(f"    {explained.failing_source_line}")
 
     async def explain_and_log_call(
-        self, method: str, prepared: PreparedCall, is_revert_on_head: bool
+        self, method: str, prepared: PreparedCall, can_wait: bool
     ) -> tuple[str, ...]:
-        """Trace and log a call, and return its hard fork hints. Raises TraceError."""
+        """Trace and log a call, and return its hard fork hints. Raises TraceError.
+
+        `can_wait` marks a revert on the latest state that need not be traced at once.
+        """
         if (
-            is_revert_on_head
+            can_wait
             and self.on_untraced_revert is not None
             and not self._is_logging_enabled
-            and not self.explainer.must_trace_successful_calls
             and self._chain.forked_block_header is None
             and not len(self._chain.pool)
         ):
@@ -508,9 +492,10 @@ class ChainActivityLogger:
         return self._cheat_methods.is_logging_enabled and log.isEnabledFor(logging.INFO)
 
     def _on_new_block(self, head: BlockAndReceipts) -> None:
+        sealed = self._chain.mined_blocks[-1]
+        must_trace = self.explainer.must_trace(sealed.observed)
         if not self._is_logging_enabled:
-            if self.explainer.must_trace_successful_calls and head.block.transactions:
-                hashes = self._chain.mined_blocks[-1].transaction_hashes
+            if must_trace and (hashes := sealed.transaction_hashes):
                 self._spawn_task(self._log_block_explanations(head, hashes))
             return
         block = head.block
@@ -520,7 +505,6 @@ class ChainActivityLogger:
             f"block {header.number}: {len(receipts)} transactions, {header.gas_used} "
             f"gas, base fee {header.base_fee_per_gas} wei"
         ]
-        sealed = self._chain.mined_blocks[-1]
         for index, gas in enumerate(gas_used_per_transaction(receipts)):
             tx = decode_transaction(block.transactions[index])
             sender = sealed.senders[index]
@@ -532,7 +516,7 @@ class ChainActivityLogger:
             )
         self._buffer_lines(*lines)
         has_failed = any(not receipt.succeeded for receipt in receipts)
-        if receipts and (has_failed or self.explainer.must_trace_successful_calls):
+        if receipts and (has_failed or must_trace):
             self._spawn_task(
                 self._log_block_explanations(head, sealed.transaction_hashes)
             )
@@ -603,11 +587,11 @@ class EthCallLogger:
     ) -> None:
         """Wrap the JSON-RPC handlers that are listed in RPC_METHODS_TRACED_ON_FAILURE.
 
-        `methods` must contain those handlers. `sender` is the default sender of
-        transactions, and `calls` traces the calls.
+        `methods` must contain those handlers, apart from eth_call. `sender` is the
+        default sender of transactions, and `calls` runs the calls.
         """
         self._activity_logger = report
-        self._wrapped_handlers = methods
+        self._wrapped_handlers = {**methods, ETH_CALL_METHOD: self._call}
         self._default_sender = sender
         self._eth_call_methods = calls
 
@@ -617,49 +601,64 @@ class EthCallLogger:
             name: self._wrap_handler(name) for name in RPC_METHODS_TRACED_ON_FAILURE
         }
 
+    async def _call(self, raw: Any) -> str:
+        """Execute a call without a transaction, and return its output."""
+        calls = self._eth_call_methods
+        explainer = self._activity_logger.explainer
+        if not explainer.must_trace(0) and (output := calls.try_short_call(raw)):
+            return output
+        result = await calls.successful_call(raw)
+        if explainer.must_trace(result.observed):
+            await self._trace_and_log_call(ETH_CALL_METHOD, raw, result.observed)
+        return hex_data(result.output)
+
     def _wrap_handler(self, name: str) -> RpcMethodHandler:
         handler = self._wrapped_handlers[name]
-        explainer = self._activity_logger.explainer
 
         @wraps(handler)
         async def run(raw: Any) -> Any:
             try:
-                result = await handler(raw)
+                return await handler(raw)
             except RpcError as error:
-                can_explain = (
-                    explainer.must_trace_successful_calls or explainer.has_source_maps
-                )
-                is_invalid = error.message.startswith(INVALID_OPCODE_MESSAGE)
                 is_halt = error.message.startswith(
                     (*EVM_HALT_ERROR_PREFIXES, ESTIMATE_FAILED_MESSAGE)
                 )
-                if can_explain and (error.code == EXECUTION_REVERTED or is_halt):
-                    hints = await self._trace_and_log_call(name, raw, not is_halt)
-                    # Add the hint only to "invalid opcode" errors. Revert messages must
-                    # stay unchanged, because clients parse them.
-                    if hints and is_invalid:
-                        raise server_error(f"{error.message}: {hints[0]}") from None
+                if error.code != EXECUTION_REVERTED and not is_halt:
+                    raise
+                observed = (
+                    error.observed if isinstance(error, ObservedFailure) else None
+                )
+                hints = await self._trace_and_log_call(name, raw, observed, is_halt)
+                # Add the hint only to "invalid opcode" errors. Revert messages must
+                # stay unchanged, because clients parse them.
+                if hints and error.message.startswith(INVALID_OPCODE_MESSAGE):
+                    raise server_error(f"{error.message}: {hints[0]}") from None
                 raise
-            if name == ETH_CALL_METHOD and explainer.must_trace_successful_calls:
-                await self._trace_and_log_call(name, raw)
-            return result
 
         return run
 
     async def _trace_and_log_call(
-        self, name: str, params: Any, is_revert: bool = False
+        self, name: str, params: Any, observed: int | None, is_halt: bool = False
     ) -> tuple[str, ...]:
-        """Trace and log a call. Return a hint for each opcode or precompile in the call
-        that needs a later hard fork.
+        """Trace and log a call, if there can be anything to say. Return a hint for each
+        opcode or precompile in the call that needs a later hard fork.
+
+        `observed` has the call's `Observed` bits, if they are known.
         """
+        calls = self._eth_call_methods
+        explainer = self._activity_logger.explainer
         if name == ETH_SEND_TRANSACTION_METHOD:
             params = [{"from": self._default_sender, **Params(params, 1).object(0)}]
         with contextlib.suppress(RpcError, ValueError):  # Tracing may time out.
-            prepared = await self._eth_call_methods.prepare_call_or_estimate(
+            prepared = await calls.prepare_call_or_estimate(
                 params, name != ETH_CALL_METHOD
             )
-            is_on_head = Params(params, 4).raw_value(1) in (None, "latest")
-            return await self._activity_logger.explain_and_log_call(
-                name, prepared, is_revert and is_on_head
-            )
+            if observed is None:
+                observed = (await calls.run_call(prepared)).observed
+            must_trace = explainer.must_trace(observed)
+            if must_trace or explainer.explains_failures:
+                is_on_head = Params(params, 4).raw_value(1) in (None, "latest")
+                return await self._activity_logger.explain_and_log_call(
+                    name, prepared, is_on_head and not (is_halt or must_trace)
+                )
         return ()

@@ -28,18 +28,15 @@ from chandlery.contract_testing.sources.interfaces import (
 )
 from chandlery.contract_testing.sources.registry import ContractRegistry
 from chandlery.contract_testing.sources.source_map import SourceMap
+from chandlery.node.execution import executor
 from chandlery.node.primitives.keccak import keccak256, to_checksum_address
-from chandlery.node.primitives.types import Address
+from chandlery.node.primitives.types import Address, hex_data
 
 # Solidity's `console.log` and Vyper's `print` work by calling the address
 # CONSOLE_ADDRESS, which has no code. The values to print are the call's arguments.
 # Sources: Hardhat's console.sol (the signatures), vyper builtins/functions.py (Print).
 
-CONSOLE_ADDRESS = "0x000000000000000000636f6e736f6c652e6c6f67"
-CONSOLE_ADDRESS_SUFFIX = b"console.log"
-"""The console.log address is this ASCII text, padded with zeros. The bytecode of any
-contract that prints therefore contains these bytes.
-"""
+CONSOLE_ADDRESS = hex_data(executor.CONSOLE_ADDRESS)
 CONSOLE_LOG_MULTI_ARGUMENT_TYPES = ("uint256", "string", "bool", "address")
 CONSOLE_LOG_SINGLE_ARGUMENT_TYPES = (
     "int256",

@@ -15,15 +15,20 @@ execution.
 A transaction that pays no fee is mined at a base fee of zero. If that would change its
 outcome, it is sponsored instead: it runs at the normal fees, and the chain supplies the
 ether for them. Sponsoring needs automine.
+
+Most transactions are executed once, in their block. Trial runs at different fees are
+needed only if the executor has observed that the code could notice the fee.
 """
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Any, NamedTuple
+from functools import partial
+from typing import Any
 
-from chandlery.contract_testing.devchain.blocks import SealedBlock
+from chandlery.contract_testing.devchain.blocks import is_failed_receipt
 from chandlery.contract_testing.devchain.chain import MiningChain, SubmitResult
 from chandlery.contract_testing.devchain.fees import (
+    ObservedFailure,
     simulation_gas_price,
 )
 from chandlery.contract_testing.devchain.trials import TrialOutcome, TrialRunner
@@ -34,11 +39,20 @@ from chandlery.node.execution.executor import (
     AccountOverride,
     BlockEnv,
     Call,
+    CallResult,
+    ExecutionResult,
+    Observed,
     TxError,
 )
+from chandlery.node.execution.validation import has_gas_cost_overflow
+from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.secp256k1 import PrivateKey
-from chandlery.node.primitives.types import Address, hex_data
-from chandlery.node.rpc.call_arguments import parse_call, raise_on_call_failure
+from chandlery.node.primitives.types import Address, Hash32, hex_data
+from chandlery.node.rpc.call_arguments import (
+    parse_call,
+    raise_on_call_failure,
+    revert_error,
+)
 from chandlery.node.rpc.dispatch import HandlersByMethod
 from chandlery.node.rpc.errors import server_error, transaction_rejection_error
 from chandlery.node.rpc.params import LATEST_BLOCK, MAX_UINT256, Params
@@ -57,13 +71,6 @@ same block may change the state and make this one more expensive.
 """
 
 
-class KnownOutput(NamedTuple):
-    """A block with one successful transaction, and that transaction's return data."""
-
-    block: SealedBlock
-    output: bytes
-
-
 class ChandleryTransactHandler:
     """Implements the method `chandlery_transact`."""
 
@@ -80,8 +87,6 @@ class ChandleryTransactHandler:
         self._addresses_with_private_key = {key.address for key in keys}
         self.sponsored_transaction_hashes: set[str] = set()
         """The hashes of the transactions whose fee the chain has paid."""
-        self.last_known_output: KnownOutput | None = None
-        """The latest transaction's output, if it was mined exactly as it was tried."""
 
     def method_table(self) -> HandlersByMethod:
         """Return the handlers by method name."""
@@ -94,59 +99,88 @@ class ChandleryTransactHandler:
         its error is returned and nothing is sent.
         """
         chain = self._chain
-        request = dict(Params(raw, 1).object(0))
+        request = _drop_null_fields(Params(raw, 1).object(0))
         call = parse_call(request, self._gas_cap)
-        has_gas = "gas" in _drop_null_fields(request)
         if call.sender not in self._addresses_with_private_key:
             chain.impersonated_accounts |= {call.sender}
         async with self._wallet.sender_locks.lock_for_sender(call.sender):
-            self.last_known_output = None
-            is_first_in_block = chain.forked_block_header is None and not len(
-                chain.pool
-            )
-            parent = chain.head.digest if is_first_in_block else None
-            snapshot_id = chain.executor.mark() if is_first_in_block else None
-            env, view = await chain.state_for_next_transaction(call.sender)
-            full_request = {"gas": hex(call.gas), **_drop_null_fields(request)}
+            full_request = {"gas": hex(call.gas), **request}
             _, tx = await fill_transaction(chain, full_request, self._gas_cap)
-            tx, payer, tried = await chain.run_blocking(
-                lambda: self._plan_gas_and_payer(
-                    call, tx, env, TrialRunner(view, env, parent), has_gas
-                )
-            )
-            if request.get("nonce") is None:  # It may have changed in the meantime.
-                nonce = await chain.read(lambda: chain.next_nonce(call.sender))
-                if nonce != tx.nonce:
-                    tx = replace(tx, nonce=nonce)
-            if payer == FEE_PAYER_SENDER:
-                result = await self._submit_transaction(tx, call.sender)
-                mined = chain.mined_blocks[-1]
-                if (
-                    tried is not None
-                    and not tx.blob_hashes
-                    and mined.transaction_hashes == (result,)
-                    and mined.pre_state_snapshot_id == snapshot_id
-                    and BlockEnv.from_header(mined.header) == env
-                    and mined.header.gas_used == tried.result.gas_used
-                ):
-                    self.last_known_output = KnownOutput(mined, tried.result.output)
-            elif payer == FEE_PAYER_CHAIN_SPONSORED:
-                result = await self._sponsor_gas_cost(
-                    tx, call.sender, simulation_gas_price(tx, env)
-                )
-            else:
-                free_tx = replace(tx, max_fee=0, priority_fee=0)
-                result = await chain.submit_zero_fee_transaction(
-                    self._wallet.encode_raw_transaction(free_tx, call.sender)
-                )
+            result: SubmitResult | None
+            is_sponsored = False
+            result = await self._mine_if_independent_of_fee(call, tx, "gas" in request)
+            if result is None:
+                result, is_sponsored = await self._try_and_submit(call, tx, request)
         if isinstance(result, TxError):
             raise transaction_rejection_error(result)
         (
             self.sponsored_transaction_hashes.add
-            if payer == FEE_PAYER_CHAIN_SPONSORED
+            if is_sponsored
             else self.sponsored_transaction_hashes.discard
         )(hex_data(result))
         return hex_data(result)
+
+    async def _mine_if_independent_of_fee(
+        self, call: Call, tx: Transaction, has_gas: bool
+    ) -> Hash32 | None:
+        """Execute a transaction once, in its block, and return its hash.
+
+        Return None, and change nothing, unless `_try_and_submit` is certain to do the
+        same. Raises RpcError if a transaction without a gas limit of its own reverts.
+        """
+        chain = self._chain
+        if chain.forked_block_header is not None or tx.blob_hashes:
+            return None
+        async with chain.lock:
+            if not chain.automine or len(chain.pool):
+                return None
+            env, view = chain.next_block_env(), chain.view(chain.head.digest)
+            balance = view.balance(call.sender)
+            if not has_gas:
+                tx = replace(tx, gas_limit=min(call.gas, view.scratch(env).max_gas))
+            # The executor notes neither how a sender's own code uses its balance, nor
+            # that prepaying the fee would overflow.
+            has_code = tx.authorizations or view.code(call.sender)
+            if has_code or balance > MAX_UINT256 // 2 or has_gas_cost_overflow(tx):
+                return None
+            is_free = not self._can_pay(call.sender, balance, tx)
+            if is_free:
+                tx = replace(tx, max_fee=0, priority_fee=0)
+            raw = self._wallet.encode_raw_transaction(tx, call.sender)
+            chain.executor.remember_sender(keccak256(raw), call.sender)
+            accepts = partial(_is_independent_of_fee, is_free, has_gas)
+            return await chain.try_mine_transaction(raw, env, is_free, accepts)
+
+    def _can_pay(self, sender: Address, balance: int, tx: Transaction) -> bool:
+        cost = tx.gas_limit * tx.max_fee + tx.value
+        return sender in self._addresses_with_private_key and balance >= cost
+
+    async def _try_and_submit(
+        self, call: Call, tx: Transaction, request: Mapping[str, Any]
+    ) -> tuple[SubmitResult, bool]:
+        """Find by trial runs who pays the fee, and submit the transaction to the pool.
+        Return the result, and whether the chain has sponsored it.
+        """
+        chain = self._chain
+        is_first_in_block = chain.forked_block_header is None and not len(chain.pool)
+        parent = chain.head.digest if is_first_in_block else None
+        env, view = await chain.state_for_next_transaction(call.sender)
+        tx, payer = await chain.run_blocking(
+            lambda: self._plan_gas_and_payer(
+                call, tx, env, TrialRunner(view, env, parent), "gas" in request
+            )
+        )
+        if "nonce" not in request:  # It may have changed in the meantime.
+            nonce = await chain.read(lambda: chain.next_nonce(call.sender))
+            tx = replace(tx, nonce=nonce)
+        if payer == FEE_PAYER_SENDER:
+            return await self._submit_transaction(tx, call.sender), False
+        if payer == FEE_PAYER_CHAIN_SPONSORED:
+            price = simulation_gas_price(tx, env)
+            return await self._sponsor_gas_cost(tx, call.sender, price), True
+        free_tx = replace(tx, max_fee=0, priority_fee=0)
+        raw = self._wallet.encode_raw_transaction(free_tx, call.sender)
+        return await chain.submit_zero_fee_transaction(raw), False
 
     def _plan_gas_and_payer(
         self,
@@ -155,9 +189,8 @@ class ChandleryTransactHandler:
         env: BlockEnv,
         trials: TrialRunner,
         has_gas: bool,
-    ) -> tuple[Transaction, str, TrialOutcome | None]:
-        """Return the transaction with its gas limit, who pays its fee, and its expected
-        outcome if it was tried.
+    ) -> tuple[Transaction, str]:
+        """Return the transaction with its gas limit, and who pays its fee.
 
         This method does blocking work. Raises RpcError if a transaction without a gas
         limit of its own would fail.
@@ -172,25 +205,22 @@ class ChandleryTransactHandler:
             if not self._chain.automine:
                 call = _with_sufficient_gas(call, trials, price, expected)
             tx = replace(tx, gas_limit=call.gas)
-        can_pay = (
-            call.sender in self._addresses_with_private_key
-            and trials.view.balance(call.sender) >= tx.gas_limit * tx.max_fee + tx.value
-        )
+        can_pay = self._can_pay(call.sender, trials.view.balance(call.sender), tx)
         if can_pay and (
             expected is None or trials.run(replace(call, gas_price=price)) == expected
         ):
-            return tx, FEE_PAYER_SENDER, expected
+            return tx, FEE_PAYER_SENDER
         free = trials.run(call)
         if self._chain.automine and not len(self._chain.pool):
             expected = expected or trials.run_prepaid(call, price)
             payer = FEE_PAYER_NONE if free == expected else FEE_PAYER_CHAIN_SPONSORED
-            return tx, payer, expected
+            return tx, payer
         if free.result.error and not has_gas:
             raise server_error(
                 "the transaction fails at a base fee of zero, and its sender pays no "
                 "fee: send it from a funded account, or turn automine on"
             )
-        return tx, FEE_PAYER_NONE, free
+        return tx, FEE_PAYER_NONE
 
     async def _submit_transaction(
         self, tx: Transaction, sender: Address
@@ -227,6 +257,26 @@ class ChandleryTransactHandler:
         await self._chain.apply_account_overrides(
             {account: AccountOverride(balance=balance)}
         )
+
+
+def _is_independent_of_fee(
+    is_free: bool, has_gas: bool, result: ExecutionResult
+) -> bool:
+    """Return whether to keep a transaction's block without any trial runs.
+
+    Raises RpcError if the transaction has no gas limit of its own and has reverted.
+    """
+    if has_gas and not is_free:
+        return True
+    if result.observed & (Observed.SENDER_BALANCE | (Observed.FEES if is_free else 0)):
+        return False
+    if has_gas or not is_failed_receipt(result.receipts[0]):
+        return True
+    if result.observed & Observed.HALT:  # Only a call says why it has halted.
+        return False
+    raise ObservedFailure(
+        revert_error(CallResult(result.last_output, 0, "revert")), result.observed
+    )
 
 
 def _with_sufficient_gas(

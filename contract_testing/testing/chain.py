@@ -7,15 +7,16 @@ import traceback
 import warnings
 from collections import deque
 from collections.abc import Callable, Coroutine, Mapping, Sequence
+from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import fields, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, Self, TypeAlias, TypeVar
 
 import orjson
 
 from chandlery.common.ethereum.reverts import revert_reason
-from chandlery.contract_testing.devchain.blocks import ChainChange
+from chandlery.contract_testing.devchain.blocks import ChainChange, is_failed_receipt
 from chandlery.contract_testing.devchain.clock import AUTO_CLOCK_MODE
 from chandlery.contract_testing.devchain.fees import StateViewWithGasPrice
 from chandlery.contract_testing.devchain.hardhat_errors import to_geth_error
@@ -48,9 +49,14 @@ from chandlery.contract_testing.testing.abi import (
     to_address,
     to_wei,
 )
+from chandlery.contract_testing.testing.accounts import account_from_key
 from chandlery.contract_testing.testing.background import BackgroundLoop
 from chandlery.contract_testing.testing.calls import params_to_json
-from chandlery.contract_testing.testing.contracts import ContractApiMixin, KnownSuccess
+from chandlery.contract_testing.testing.contracts import (
+    Contract,
+    ContractApiMixin,
+    KnownSuccess,
+)
 from chandlery.contract_testing.testing.isolated import (
     Isolated,
     SavedChainState,
@@ -58,7 +64,6 @@ from chandlery.contract_testing.testing.isolated import (
 )
 from chandlery.contract_testing.testing.lazy_imports import (
     defer_ecc_pairing_imports,
-    import_eth_account,
     import_web3,
 )
 from chandlery.contract_testing.testing.reverts import (
@@ -69,7 +74,7 @@ from chandlery.contract_testing.testing.reverts import (
 )
 from chandlery.contract_testing.testing.time_reads import TimeReadWatcher
 from chandlery.node.chain.block import decode_receipt
-from chandlery.node.execution.executor import BlockEnv, TraceError
+from chandlery.node.execution.executor import BlockEnv, TraceError, UnknownState
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import Address, Hash32, hex_data
@@ -155,9 +160,8 @@ class InProcessChain(ContractApiMixin):
         self._web3_client: InProcessWeb3 | None = None
         self._queued_warnings: deque[str] = deque()
         self._node.activity_logger.should_log_hints = False
-        self._node.eth_call_methods.applies_fees_to_eth_call = (
-            self._node.chain.runs_blocking_work_inline
-        ) = True
+        self._node.eth_call_methods.serves_tests = True
+        self._node.chain.runs_blocking_work_inline = True
         self._is_in_hypothesis_example = False
         self._has_gas_cap = settings.has_gas_cap
         # A stored chain's earlier blocks are not recorded, so they cannot be replayed.
@@ -235,22 +239,29 @@ class InProcessChain(ContractApiMixin):
         def trace() -> Reverted:
             return self.to_reverted_error(error, traces[0]() if traces else None)
 
-        if self._node.activity_logger.explainer.must_trace_successful_calls:
+        if traces and isinstance(traces[0], _AlreadyTraced):
             return trace()
         output = bytes.fromhex(str(error.get("data") or "0x")[2:])
-        if revert_reason(output):
+        if not output or revert_reason(output):
             return Reverted(error, AbiDecoder(()), None, trace_later=trace)
         # A selector gives a custom error's name and types, whichever ABI declares it.
-        # Any other reason depends on the failing line.
         decoder = self.sources.error_decoder_for(output)
         untraced = Reverted(error, decoder, None, trace_later=trace)
         return untraced if untraced.name else trace()
 
+    def require_contract_deployed(self, contract: Contract, block: str) -> None:
+        chain = self._node.chain
+        if chain.forked_block_header is None:
+            with suppress(UnknownState):  # Another thread may have undone the block.
+                if chain.view(chain.head.digest).code(parse_address(contract.address)):
+                    return
+        super().require_contract_deployed(contract, block)
+
     def _known_success(self, transaction: str) -> KnownSuccess | None:
-        known = self._node.transact_rpc_methods.last_known_output
-        if known is None or hex_data(known.block.transaction_hashes[0]) != transaction:
+        mined = self._node.chain.mined_blocks[-1]
+        is_alone = mined.transaction_hashes == (bytes.fromhex(transaction[2:]),)
+        if not is_alone or is_failed_receipt(mined.receipts[0]):
             return None
-        mined = known.block
 
         def format_receipt() -> dict[str, Any]:
             header = mined.header
@@ -263,7 +274,7 @@ class InProcessChain(ContractApiMixin):
                 mined.block, 0, receipt, mined.senders[0], preceding, blob_fee
             )
 
-        return KnownSuccess(hex_data(known.output), format_receipt)
+        return KnownSuccess(hex_data(mined.last_output), format_receipt)
 
     @property
     def w3(self) -> "InProcessWeb3":
@@ -324,9 +335,6 @@ class InProcessChain(ContractApiMixin):
 
         By default there are ten, with 10,000 ether each.
         """
-        import_eth_account()
-        from chandlery.contract_testing.testing.accounts import account_from_key
-
         return [account_from_key(key.secret) for key in self._node.account_private_keys]
 
     # -- shortcuts for cheat methods
@@ -586,7 +594,7 @@ class InProcessChain(ContractApiMixin):
         source, explanation = labelled_trace
         self._console_lines += explanation.console_output
         if explanation.failure_reason:
-            self._record_failure(source, _already_traced(explanation))
+            self._record_failure(source, _AlreadyTraced(explanation))
         # Issue hard fork hints as warnings only if the call succeeded. A failed call
         # already has the hints in its exception.
         else:
@@ -751,7 +759,7 @@ class InProcessChain(ContractApiMixin):
                 for source, explanation in self._run(
                     self._describe_failed_transactions()
                 ):
-                    self._failed_calls.append((source, _already_traced(explanation)))
+                    self._failed_calls.append((source, _AlreadyTraced(explanation)))
                 self.restore_state(state)
 
         control.cleanup(restore)
@@ -763,8 +771,13 @@ def _isolate_served_chains() -> None:
             chain._isolate_hypothesis_example()
 
 
-def _already_traced(explanation: ExecutionExplanation) -> FailureExplainer:
-    return lambda: explanation
+class _AlreadyTraced(NamedTuple):
+    """A FailureExplainer that has nothing left to trace."""
+
+    explanation: ExecutionExplanation
+
+    def __call__(self) -> ExecutionExplanation:
+        return self.explanation
 
 
 def _stacklevel_of_user_code() -> int:
@@ -773,11 +786,6 @@ def _stacklevel_of_user_code() -> int:
         if not frame.f_globals.get("__name__", "").startswith(("chandlery.", "web3.")):
             return level
     return 1
-
-
-def is_failed_receipt(receipt: bytes) -> bool:
-    """Return whether an encoded receipt belongs to a failed transaction."""
-    return not decode_receipt(receipt).succeeded
 
 
 def _format_execution_failure(source: str, explanation: ExecutionExplanation) -> str:

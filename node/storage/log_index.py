@@ -20,11 +20,10 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 from threading import Lock
 from typing import Any
-from zlib import crc32
 
 import orjson
 
-from chandlery.node.chain.block import BLOOM_BYTES
+from chandlery.node.chain.log_keys import keys_of_filter, keys_of_receipts
 from chandlery.node.damage import DamageLog
 from chandlery.node.storage.block_store import (
     IndexOutdated,
@@ -51,11 +50,6 @@ LISTED_ENTRIES_SQL = "logs WHERE entry IN (SELECT value FROM json_each(?))"
 """The stored rows among those in a JSON array, for use after FROM."""
 HEIGHT_BITS = 32
 HEIGHT_MASK = (1 << HEIGHT_BITS) - 1
-INDEX_KEY_MASK = (1 << 31) - 1
-KEY_FOR_BLOCKS_WITH_LOGS = 0
-"""A special index key that lists every block with at least one log. It is used for
-queries that name no address or topic.
-"""
 MAX_BLOCKS_PER_INDEX_BATCH = 5_000
 MAX_ENTRIES_PER_INDEX_BATCH = 100_000
 """Approximate limits on the number of blocks and of index rows that one call of
@@ -171,18 +165,14 @@ class LogIndex:
         A log matches if it comes from one of `addresses` and each of its topics is in
         the corresponding element of `topics`. An empty collection matches anything.
         """
-        groups = [
-            {crc32(item, position) & INDEX_KEY_MASK for item in group}
-            for position, group in enumerate((addresses, *topics))
-            if group
-        ]
+        groups = keys_of_filter(addresses, topics)
         while (
             first <= (indexed := min(last, self.indexed_height))
             and not self._is_file_damaged
         ):
             try:
                 matched_heights, searched_to = self._next_page_of_heights(
-                    groups or [{KEY_FOR_BLOCKS_WITH_LOGS}], first, indexed
+                    groups, first, indexed
                 )
             except (StorageFileCorrupt, EntryLost):
                 self._mark_damaged()
@@ -322,38 +312,8 @@ class LogIndex:
 
 
 def build_index_entries(height: int, receipts: Iterable[bytes]) -> list[int]:
-    """Return the index rows for a block's encoded receipts.
-
-    The RLP is scanned without validation, which is several times faster than decoding
-    it. This is safe because the node's own executor produced the receipts.
-    """
-    keys = set()
-    for raw in receipts:
-        # Skip the receipt's type byte and status.
-        offset = _rlp_payload_span(raw, int(raw[0] < 0xC0))[0] + 1
-        # Skip the cumulative gas and the Bloom filter.
-        offset = _rlp_payload_span(raw, offset)[1] + 3 + BLOOM_BYTES
-        offset, end = _rlp_payload_span(raw, offset)
-        while offset < end:
-            start, offset = _rlp_payload_span(raw, offset)
-            keys.add(KEY_FOR_BLOCKS_WITH_LOGS)
-            keys.add(crc32(raw[start + 1 : start + 21]) & INDEX_KEY_MASK)
-            first, last = _rlp_payload_span(raw, start + 21)
-            for position, topic in enumerate(range(first + 1, last, 33), 1):
-                keys.add(crc32(raw[topic : topic + 32], position) & INDEX_KEY_MASK)
-    return [key << HEIGHT_BITS | height for key in keys]
-
-
-def _rlp_payload_span(raw: bytes, offset: int) -> tuple[int, int]:
-    """Return the start and end of the payload of the RLP item at an offset."""
-    prefix = raw[offset]
-    if prefix < 0x80:
-        return offset, offset + 1
-    size = prefix & 0x3F
-    if size < 56:
-        return offset + 1, offset + 1 + size
-    start = offset + size - 54
-    return start, start + int.from_bytes(raw[offset + 1 : start], "big")
+    """Return the index rows for a block's encoded receipts."""
+    return [key << HEIGHT_BITS | height for key in keys_of_receipts(receipts)]
 
 
 def _sum_entries(connection: sqlite3.Connection) -> int:

@@ -32,7 +32,11 @@ from chandlery.node.rpc.errors import (
     server_error,
 )
 from chandlery.node.rpc.formats import pending_tx_notification_json, random_id
-from chandlery.node.rpc.methods.ranges import ChainWithLogIndex, heights_to_search
+from chandlery.node.rpc.methods.ranges import (
+    ChainWithLogIndex,
+    ChainWithLogsInMemory,
+    heights_to_search,
+)
 from chandlery.node.rpc.params import BlockId, Params, parse_block_id, parse_hash
 
 MAX_FILTERS = 1_000
@@ -86,6 +90,11 @@ class LogMethods:
         self._chain = chain
         self._max_blocks_per_query = max_blocks
         self._max_logs_per_query = max_results
+        self._matching_logs_at = (
+            chain.matching_logs_at
+            if isinstance(chain, ChainWithLogsInMemory)
+            else self._read_matching_logs
+        )
         self._filters: dict[str, _Filter] = {}
         self._filter_memory_bytes = 0
         self._unsubscribers = (
@@ -201,7 +210,6 @@ class LogMethods:
         for count, number in enumerate(
             self._candidate_heights(criteria, first, last), 1
         ):
-            time.sleep(0)  # Release the GIL, so that the event loop's thread can run.
             if time.monotonic() > deadline_s:
                 raise RpcError(
                     LIMIT_EXCEEDED,
@@ -215,13 +223,7 @@ class LogMethods:
                     f"block range is too wide: more than {self._max_blocks_per_query} "
                     "blocks may match; ask for smaller ranges",
                 )
-            block = self._chain.block(number)
-            if block is None or not criteria.may_match_bloom(block.header.logs_bloom):
-                continue
-            stored_block = self._chain.block_and_receipts(number)
-            matched_logs = matching_logs(
-                block, stored_block.receipts if stored_block else (), criteria
-            )
+            matched_logs = self._matching_logs_at(number, criteria)
             logs += matched_logs
             size += sum(map(_estimate_memory_bytes, matched_logs))
             if len(logs) > self._max_logs_per_query or size > MAX_LOGS_RESPONSE_BYTES:
@@ -234,6 +236,16 @@ class LogMethods:
         # Blocks may have been pruned during the scan.
         self._chain.check_block_not_pruned(first)
         return logs
+
+    def _read_matching_logs(
+        self, height: int, criteria: LogCriteria
+    ) -> list[dict[str, Any]]:
+        time.sleep(0)  # Release the GIL, so that the event loop's thread can run.
+        block = self._chain.block(height)
+        if block is None or not criteria.may_match_bloom(block.header.logs_bloom):
+            return []
+        stored = self._chain.block_and_receipts(height)
+        return matching_logs(block, stored.receipts if stored else (), criteria)
 
     async def new_filter(self, raw: Any) -> str:
         request = Params(raw, 1).object(0)

@@ -1,7 +1,7 @@
 """Selects the blocks that a search over a range of heights has to read."""
 
 from collections.abc import Iterator, Sequence
-from typing import Protocol, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
 from chandlery.node.rpc.criteria import LogCriteria
 
@@ -24,6 +24,15 @@ class ChainWithLogIndex(Protocol):
     ) -> Iterator[int]:
         """Yield the heights that may have a matching log, in ascending order."""
         ...
+
+
+@runtime_checkable
+class ChainWithLogsInMemory(Protocol):
+    """A chain that keeps its formatted logs, so that a search reads no blocks."""
+
+    def matching_logs_at(
+        self, height: int, criteria: LogCriteria
+    ) -> list[dict[str, Any]]: ...
 
 
 def heights_to_search(chain: object, first: int, last: int) -> Sequence[int]:

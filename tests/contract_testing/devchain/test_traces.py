@@ -182,9 +182,6 @@ async def test_console_output_of_transactions_and_calls_is_logged(
             lambda news: told.extend(news[1].console_output)
         )
         await ask.send(to=PRINTER)
-        assert (
-            not ask.node.activity_logger.explainer.uses_console_log
-        )  # Tracing is not enabled yet.
         await ask("anvil_setCode", PRINTER, PRINTS)
         await ask("anvil_setCode", CALLER, FAILS_AFTER)
         await say(ask, PRINTER, "in a transaction", "eth_sendTransaction")
