@@ -62,17 +62,18 @@ def apply_gas_price_to_call(
     A call whose sender lacks the value stays unchanged, so that its error shows the
     real balance. This function may block on a fork.
     """
-    override = overrides.get(call.sender) or AccountOverride()
-    balance = (
-        view.balance(call.sender) if override.balance is None else override.balance
-    )
+    override = overrides.get(call.sender)
+    balance = None if override is None else override.balance
+    if balance is None:
+        balance = view.balance(call.sender)
     if balance < call.value:
         return call, overrides
     cost = (
         call.gas * price
         + len(call.blob_hashes) * GAS_PER_BLOB * call.max_fee_per_blob_gas
     )
-    funding = replace(override, balance=min(balance + cost, MAX_UINT256))
+    funds = min(balance + cost, MAX_UINT256)
+    funding = replace(override, balance=funds) if override else AccountOverride(funds)
     return replace(call, gas_price=price), {**overrides, call.sender: funding}
 
 

@@ -7,9 +7,8 @@ from typing import Any
 from chandlery.node.chain.block import Log, decode_receipt
 from chandlery.node.chain.log_keys import keys_of_filter, keys_of_receipts
 from chandlery.node.driver.heads import BlockAndReceipts
-from chandlery.node.rpc.criteria import LogCriteria, matching_logs
-
-ANY_LOG = LogCriteria(frozenset(), ())
+from chandlery.node.rpc.criteria import LogCriteria
+from chandlery.node.rpc.formats import log_json, transaction_positions
 
 
 class MemoryLogIndex:
@@ -64,12 +63,7 @@ class MemoryLogIndex:
         """Return the matching logs at one of the `heights`. Do not change them."""
         logs = self._logs_by_height.get(height)
         if logs is None:
-            mined = self._blocks_with_logs[height]
-            decoded = (
-                log for raw in mined.receipts for log in decode_receipt(raw).logs
-            )
-            formatted = matching_logs(mined.block, mined.receipts, ANY_LOG)
-            logs = list(zip(decoded, formatted, strict=True))
+            logs = _formatted_logs(self._blocks_with_logs[height])
             self._logs_by_height[height] = logs
         return [formatted for log, formatted in logs if criteria.matches_log(log)]
 
@@ -80,3 +74,15 @@ class MemoryLogIndex:
                 self._heights_by_key.setdefault(key, []).append(height)
                 self._blocks_with_logs[height] = mined
             self._indexed_count += 1
+
+
+def _formatted_logs(mined: BlockAndReceipts) -> list[tuple[Log, dict[str, Any]]]:
+    logs: list[tuple[Log, dict[str, Any]]] = []
+    hashes, places = (
+        mined.block.transaction_hashes(),
+        transaction_positions(mined.block),
+    )
+    for receipt, tx_hash, place in zip(mined.receipts, hashes, places, strict=True):
+        for log in decode_receipt(receipt).logs:
+            logs.append((log, log_json(log, tx_hash, place, len(logs))))
+    return logs

@@ -45,7 +45,6 @@ from chandlery.node.execution.executor import (
     TxError,
 )
 from chandlery.node.execution.validation import has_gas_cost_overflow
-from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import Address, Hash32, hex_data
 from chandlery.node.rpc.call_arguments import (
@@ -147,7 +146,6 @@ class ChandleryTransactHandler:
             if is_free:
                 tx = replace(tx, max_fee=0, priority_fee=0)
             raw = self._wallet.encode_raw_transaction(tx, call.sender)
-            chain.executor.remember_sender(keccak256(raw), call.sender)
             accepts = partial(_is_independent_of_fee, is_free, has_gas)
             return await chain.try_mine_transaction(raw, env, is_free, accepts)
 

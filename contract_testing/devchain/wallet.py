@@ -171,7 +171,9 @@ class WalletMethods:
         """
         if self._is_impersonated(sender):
             return _encode_impersonated_transaction(tx, sender)
-        return _sign_and_encode_transaction(tx, self._private_key_for(sender))
+        raw = _sign_and_encode_transaction(tx, self._private_key_for(sender))
+        self._chain.executor.remember_sender(keccak256(raw), sender)
+        return raw
 
     def _is_impersonated(self, sender: Address) -> bool:
         chain = self._chain

@@ -211,3 +211,23 @@ async def test_dev_chain_accepts_transaction_without_chain_id(
         assert "chainId" not in found
         with pytest.raises(Asked, match="nonce too low"):
             await ask("eth_sendRawTransaction", "0x" + RAW.hex())
+
+
+async def test_only_long_calls_and_estimates_use_the_worker_thread(monkeypatch):
+    async with dev_chain() as ask:
+        chain, handed_over = ask.node.chain, []
+        run_on_worker_thread = chain.run_on_worker_thread
+
+        def count(work):
+            handed_over.append(work)
+            return run_on_worker_thread(work)
+
+        monkeypatch.setattr(chain, "run_on_worker_thread", count)
+        counts_down = "0x5f35" + "5b6001900380600257" + "5a5f5260205ff3"
+        await ask("anvil_setCode", ask.accounts[1], counts_down)
+        is_native = chain.executor.name == "native"
+        for rounds in (1, 30_000) if is_native else (1,):
+            call = {"to": ask.accounts[1], "data": f"0x{rounds:064x}"}
+            assert await ask.number("eth_call", call) > 10**7  # It has all its gas.
+            assert await ask.number("eth_estimateGas", call) > 21_000
+            assert len(handed_over) == (0 if is_native and rounds == 1 else 2)

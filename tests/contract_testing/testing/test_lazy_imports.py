@@ -8,6 +8,13 @@ import textwrap
 import pytest
 
 from chandlery.contract_testing.testing.lazy_imports import gc_paused
+from tests.contract_testing.testing.handmade import (
+    ECHO,
+    function,
+    item,
+    logging,
+    write_artifact,
+)
 
 
 def run(program: str) -> None:
@@ -95,5 +102,60 @@ def test_importing_in_process_chain_loads_no_heavy_dependencies() -> None:
         import chandlery.contract_testing.testing.chain
         heavy = {"aiohttp", "eth", "cryptography", "web3", "eth_account"}
         assert not heavy & set(sys.modules)
+        """
+    )
+
+
+@pytest.mark.slow
+def test_a_simple_test_imports_neither_eth_account_nor_eth_abi(tmp_path) -> None:
+    abi = [
+        function("go", "address to, bool on, string note", "address, bool, string"),
+        item("event", "Seen", "address to, bool on, string note"),
+    ]
+    write_artifact(tmp_path, "Box", abi, logging("Seen(address,bool,string)") + ECHO)
+    run(
+        f"""
+        import sys, chandlery
+        with chandlery.DevChain({str(tmp_path)!r}) as chain:
+            box, friend = chain.deploy("Box"), chain.accounts[1]
+            assert box.go(friend, True, "hi", sender=friend) == (friend, True, "hi")
+            assert box.events.Seen[0].to == friend and chain.balance(friend)
+            if chain.executor == "native":
+                assert not {{"eth_account", "eth_abi", "pydantic"}} & set(sys.modules)
+        """
+    )
+
+
+@pytest.mark.slow
+def test_an_account_taken_before_eth_account_is_imported_is_a_local_account() -> None:
+    run(
+        """
+        import copy, pickle, chandlery
+        with chandlery.DevChain() as chain:
+            accounts = chain.accounts
+        ranks = {account: rank for rank, account in enumerate(accounts)}
+        assert pickle.loads(pickle.dumps(accounts[3])) == copy.deepcopy(accounts[3])
+        assert accounts[0].key == bytes(accounts[0])
+
+        from eth_account import Account
+        from eth_account.signers.local import LocalAccount
+        from web3.middleware.signing import to_account
+        assert isinstance(accounts[1], LocalAccount)
+        assert to_account(accounts[2]) is accounts[2]
+        assert [ranks[account] for account in accounts] == [*range(10)]
+        for account in accounts:
+            assert Account.from_key(account.key).address == account.address == account
+        """
+    )
+
+
+def test_the_overview_of_commands_loads_none_of_them() -> None:
+    run(
+        """
+        import sys
+        from chandlery.node.cli.main import main
+        before = set(sys.modules)
+        assert main(["--help"]) == 0
+        assert not [name for name in set(sys.modules) - before if "chandlery" in name]
         """
     )

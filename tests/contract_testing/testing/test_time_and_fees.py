@@ -218,3 +218,16 @@ def test_bulk_mined_blocks_saved_by_an_earlier_release_keep_their_base_fee(tmp_p
         journal.write('{"skip": 2000, "spacing_s": 1}\n')
     with DevChain(tmp_path, directory=tmp_path) as chain:
         assert latest_base_fee(chain) == 1
+
+
+@on_both_executors
+@pytest.mark.parametrize("move", ["increase_time", "set_time"])
+def test_a_web3_transaction_sees_moved_time(project_chain, make, move):
+    chain = project_chain
+    lock = make("6004354211600b575f5ffd5b00", function("open", "uint256"))
+    opens_at = chain.timestamp + 1_000
+    with chain.reverts():
+        lock.w3.functions.open(opens_at).transact()
+    getattr(chain, move)(opens_at + 1 if move == "set_time" else 1_001)
+    sent = lock.w3.functions.open(opens_at).transact()
+    assert chain.w3.eth.get_transaction_receipt(sent)["status"] == 1
