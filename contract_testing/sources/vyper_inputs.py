@@ -39,7 +39,7 @@ class VyperInputs(NamedTuple):
 def find_inputs(source: Path, search_folders: Sequence[Path]) -> VyperInputs:
     """Read a source and, transitively, all files that its imports could mean."""
     inputs = VyperInputs({}, {})
-    folders = [source.parent, *search_folders, *sys.path]
+    folders = [*map(str, (source.parent, *search_folders)), *sys.path]
     unread = [os.path.abspath(source)]
     while unread:
         if (path := unread.pop()) in inputs.hashes:

@@ -9,9 +9,9 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
-from dataclasses import fields, replace
+from dataclasses import dataclass, fields, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, Self, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Self, TypeAlias, TypeVar
 
 import orjson
 
@@ -771,7 +771,8 @@ def _isolate_served_chains() -> None:
             chain._isolate_hypothesis_example()
 
 
-class _AlreadyTraced(NamedTuple):
+@dataclass(frozen=True)
+class _AlreadyTraced:
     """A FailureExplainer that has nothing left to trace."""
 
     explanation: ExecutionExplanation
