@@ -429,9 +429,12 @@ class SmartContractProject:
         self, path: str, contract_name: str
     ) -> list[CompiledContract]:
         """Return the contract in a list, which is empty if there is no compiler."""
-        if not (self.may_install_compilers or installed_compilers(self.root)):
+        try:
+            contracts = compile_solidity(path, self.root, self.may_install_compilers)
+        except SourcesError:
+            if self.may_install_compilers or any(installed_compilers(self.root)):
+                raise
             return []
-        contracts = compile_solidity(path, self.root, self.may_install_compilers)
         return _select_contracts_by_name(contracts, path, contract_name)
 
     def _compile_vyper(self, source: Path) -> CompiledContract:

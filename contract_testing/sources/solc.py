@@ -9,7 +9,7 @@ import json
 import os
 import re
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import lru_cache, partial
 from pathlib import Path
@@ -64,28 +64,41 @@ class _SolcBuildResult(NamedTuple):
     needs_optimizer: bool
 
 
-def installed_compilers(root: Path) -> list[str]:
-    """Return the installed compilers: the project's, PATH's, and then the newest."""
+def installed_compilers(root: Path) -> Iterator[str]:
+    """Yield the installed compilers: the project's, PATH's, and then the newest.
+
+    Each place is searched only if the compilers before it did not suffice.
+    """
+    seen = set()
+    for path in _compiler_candidates(root):
+        if path and str(path) not in seen and os.path.isfile(path):
+            seen.add(str(path))
+            yield str(path)
+
+
+def _compiler_candidates(root: Path) -> Iterator[Path | str | None]:
     settings = foundry_settings(root)
     pinned = os.environ.get("FOUNDRY_SOLC") or str(
         settings.get("solc") or settings.get("solc_version") or ""
     )
+    if pinned:
+        yield root.absolute() / pinned
+        yield from (path for path in _managed_compilers() if path.name.endswith(pinned))
+    yield from (find_program(root, name) for name in ("solc", "solcjs"))
+    yield from _managed_compilers()
+
+
+def _managed_compilers() -> list[Path]:
+    """Return the compilers that version managers have installed, the newest first."""
     managed = [
         path for pattern in SOLC_INSTALL_GLOBS for path in Path.home().glob(pattern)
     ]
     if solcx_folder := os.environ.get("SOLCX_BINARY_PATH"):
         managed += Path(solcx_folder).glob("solc-v*")
-    managed.sort(
-        key=lambda file: [*map(int, re.findall(r"\d+", file.name))], reverse=True
-    )
-    candidates = [
-        root.absolute() / pinned,
-        *(path for path in managed if pinned and path.name.endswith(pinned)),
-        *(find_program(root, name) for name in ("solc", "solcjs")),
-        *managed,
-    ]
-    return list(
-        dict.fromkeys(str(path) for path in candidates if path and os.path.isfile(path))
+    return sorted(
+        managed,
+        key=lambda file: [*map(int, re.findall(r"\d+", file.name))],
+        reverse=True,
     )
 
 
