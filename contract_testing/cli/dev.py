@@ -335,7 +335,6 @@ def run(arguments: argparse.Namespace) -> int:
     """Run the dev chain until Ctrl-C."""
     if arguments.validators is not None:
         return _run_validator_network(arguments)
-    from chandlery.contract_testing.devchain.accounts import DEFAULT_MNEMONIC
     from chandlery.contract_testing.devchain.node import (
         DEFAULT_BLOCK_GAS_LIMIT,
         DEFAULT_CHAIN_ID,
@@ -346,6 +345,7 @@ def run(arguments: argparse.Namespace) -> int:
     from chandlery.contract_testing.devchain.serving import run_dev_chain
     from chandlery.contract_testing.sources.registry import ContractRegistry
     from chandlery.node.config import RpcConfig
+    from chandlery.node.networks.mnemonic import DEFAULT_MNEMONIC
 
     if arguments.block_time is not None and arguments.block_time <= 0:
         raise CommandError("--block-time must be a number of seconds above 0")
@@ -415,8 +415,8 @@ def _check_options_match_saved_chain(
     arguments: argparse.Namespace, mnemonic: str
 ) -> None:
     """Raise CommandError for an option that conflicts with the chain in --dir."""
-    from chandlery.contract_testing.devchain.accounts import derive_accounts
     from chandlery.contract_testing.devchain.journal import ChainJournal
+    from chandlery.node.networks.mnemonic import derive_accounts
 
     requested = non_empty_arguments_by_name(arguments, IMMUTABLE_CHAIN_SETTINGS)
     if arguments.enable_tx_gas_limit:
@@ -458,7 +458,6 @@ def _bearer_token(host: str) -> str:
 
 
 def _run_validator_network(arguments: argparse.Namespace) -> int:
-    from chandlery.contract_testing.devchain.accounts import DEFAULT_MNEMONIC
     from chandlery.contract_testing.devchain.node import DEFAULT_CHAIN_ID
     from chandlery.contract_testing.devchain.validators import (
         plan_validator_network,
@@ -466,6 +465,7 @@ def _run_validator_network(arguments: argparse.Namespace) -> int:
         run_network,
     )
     from chandlery.node.chain.hardforks import HARDFORKS_FOR_NEW_NETWORKS
+    from chandlery.node.networks.mnemonic import DEFAULT_MNEMONIC
     from chandlery.node.networks.planning import (
         check_settings_match_network,
         plan_network,

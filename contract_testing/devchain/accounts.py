@@ -1,22 +1,12 @@
-"""The ten funded accounts of every dev chain, derived from the well-known test
-mnemonic.
-"""
+"""The derivation path and the balances of a dev chain's funded accounts."""
 
 import re
 
-from chandlery.node.networks import mnemonic
+from chandlery.node.networks.mnemonic import DERIVATION_PATH, HARDENED_INDEX_OFFSET
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import Address
 
 DEFAULT_BALANCE_WEI = 10_000 * 10**18
-
-# Dev chains derive their accounts as networks do.
-DEFAULT_ACCOUNT_COUNT = mnemonic.DEFAULT_ACCOUNT_COUNT
-DEFAULT_DERIVATION_PATH = mnemonic.DERIVATION_PATH
-DEFAULT_MNEMONIC = mnemonic.DEFAULT_MNEMONIC
-HARDENED_INDEX_OFFSET = mnemonic.HARDENED_INDEX_OFFSET
-SEED_PBKDF2_ROUNDS = mnemonic.SEED_PBKDF2_ROUNDS
-derive_accounts = mnemonic.derive_accounts
 
 
 def parse_derivation_path(text: str) -> tuple[int, ...]:
@@ -25,7 +15,7 @@ def parse_derivation_path(text: str) -> tuple[int, ...]:
     An empty string selects that default path. Raises ValueError.
     """
     if not text:
-        return DEFAULT_DERIVATION_PATH
+        return DERIVATION_PATH
     root, *parts = text.strip().removesuffix("{}").rstrip("/").split("/")
     matches = [re.fullmatch(r"([0-9]{1,10})(['hH]?)", part) for part in parts]
     steps = [

@@ -13,10 +13,7 @@ from typing import Any
 
 from chandlery.common.redaction import redact_url
 from chandlery.contract_testing.devchain.accounts import (
-    DEFAULT_ACCOUNT_COUNT,
     DEFAULT_BALANCE_WEI,
-    DEFAULT_MNEMONIC,
-    derive_accounts,
     initial_balances,
     parse_derivation_path,
 )
@@ -84,6 +81,11 @@ from chandlery.node.execution.executor import (
     WITHDRAWAL_REQUEST_CONTRACT,
 )
 from chandlery.node.execution.select import open_dev_executor
+from chandlery.node.networks.mnemonic import (
+    DEFAULT_ACCOUNT_COUNT,
+    DEFAULT_MNEMONIC,
+    derive_accounts,
+)
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.rpc.methods.tracing import TracingMethods
 from chandlery.node.rpc.service import RpcService

@@ -566,7 +566,6 @@ EVM_HALT_ERROR_PREFIXES = (
 ESTIMATE_FAILED_MESSAGE = "gas required exceeds allowance"
 ETH_CALL_METHOD = "eth_call"
 ETH_SEND_TRANSACTION_METHOD = "eth_sendTransaction"
-TRACE_CALL_METHOD = "debug_traceCall"
 RPC_METHODS_TRACED_ON_FAILURE = (
     ETH_CALL_METHOD,
     "eth_estimateGas",

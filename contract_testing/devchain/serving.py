@@ -11,13 +11,11 @@ from pathlib import Path
 import uvloop
 
 from chandlery.common.redaction import redact_url
-from chandlery.contract_testing.devchain.accounts import (
-    DEFAULT_MNEMONIC,
-)
 from chandlery.contract_testing.devchain.dump import load_dump_file, write_dump_file
 from chandlery.contract_testing.devchain.node import DevNode, DevSettings
 from chandlery.node.config import ENV_PREFIX
 from chandlery.node.execution.select import slow_executor_hint
+from chandlery.node.networks.mnemonic import DEFAULT_MNEMONIC
 from chandlery.node.primitives.keccak import to_checksum_address
 
 RPC_TOKEN_ENV_VAR = f"{ENV_PREFIX}RPC_TOKEN"

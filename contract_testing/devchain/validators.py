@@ -10,17 +10,14 @@ import tempfile
 from dataclasses import replace
 from pathlib import Path
 
-from chandlery.contract_testing.devchain.accounts import (
-    DEFAULT_BALANCE_WEI,
-    DEFAULT_MNEMONIC,
-    derive_accounts,
-)
+from chandlery.contract_testing.devchain.accounts import DEFAULT_BALANCE_WEI
 from chandlery.contract_testing.devchain.serving import format_token_line
 from chandlery.node.chain.genesis import NEW_NETWORK_CONSENSUS_CONFIG
 from chandlery.node.config import load_config
 from chandlery.node.networks.calibration import benchmark_executor
 from chandlery.node.networks.creation import is_free_for_network
 from chandlery.node.networks.layout import NetworkPlan, create_network, read_network
+from chandlery.node.networks.mnemonic import DEFAULT_MNEMONIC, derive_accounts
 from chandlery.node.networks.supervisor import (
     run_network_in_foreground,
     wait_for_abandoned_nodes,

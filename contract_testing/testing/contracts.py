@@ -254,9 +254,9 @@ class Function:
         contract: Contract,
         title: str,
         overloads: Entries,
-        made: CompiledContract | None = None,
+        made: CompiledContract,
     ) -> None:
-        self._compiled_contract = made or _abi_only_contract(contract.abi)
+        self._compiled_contract = made
         self._chain = chain
         self._contract = contract
         self._display_name = title.partition("(")[0]
@@ -439,13 +439,12 @@ class Receipt:
         self,
         chain: "ContractApiMixin",
         digest: str,
-        entries: Entries,
         outputs: Entries,
-        made: CompiledContract | None = None,
+        made: CompiledContract,
     ) -> None:
         self._chain = chain
         self._abi_outputs = outputs
-        self._compiled_contract = made or _abi_only_contract(entries)
+        self._compiled_contract = made
         self._receipt_json: Mapping[str, Any] | None = None
         self._is_gas_sponsored = chain.is_gas_sponsored(digest)
         self._known_success = chain._known_success(digest)
@@ -574,10 +573,6 @@ class ContractApiMixin(ABC):
         traced.
         """
         return self._explain_last_failure() if self._explain_last_failure else None
-
-    @last_execution_failure.setter
-    def last_execution_failure(self, explanation: ExecutionExplanation | None) -> None:
-        self._explain_last_failure = lambda: explanation
 
     @abstractmethod
     def client(self) -> "Web3":
@@ -841,9 +836,7 @@ class ContractApiMixin(ABC):
         """Send a JSON-RPC transaction to the contract `compiled`, like `transact`."""
         self.last_receipt = None
         tx_hash = self.send(request)
-        receipt = self.last_receipt = Receipt(
-            self, tx_hash, compiled.abi, outputs, compiled
-        )
+        receipt = self.last_receipt = Receipt(self, tx_hash, outputs, compiled)
         if receipt.is_mined and not receipt.status:
             raise self.revert_error_for_transaction(tx_hash)
         return receipt

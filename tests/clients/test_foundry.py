@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.contract_testing.devchain.accounts import derive_accounts
+from chandlery.node.networks.mnemonic import derive_accounts
 from chandlery.shop_contract.artifact import load_artifact
 from tests.clients.chains import dev_process, validators
 from tests.programs import foundry, javascript

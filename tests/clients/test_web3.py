@@ -13,7 +13,7 @@ from web3 import AsyncHTTPProvider, AsyncWeb3, Web3, WebSocketProvider
 from web3.exceptions import ContractLogicError
 from web3.middleware import SignAndSendRawMiddlewareBuilder
 
-from chandlery.contract_testing.devchain.accounts import derive_accounts
+from chandlery.node.networks.mnemonic import derive_accounts
 from chandlery.shop_contract.artifact import load_artifact
 from tests.clients.chains import dev_process, validators, websocket_of
 

@@ -13,8 +13,8 @@ import psutil
 import pytest
 
 from chandlery.bench.load.generator import HttpClientCalibration
-from chandlery.contract_testing.devchain.accounts import derive_accounts
 from chandlery.node.cli.main import main
+from chandlery.node.networks.mnemonic import derive_accounts
 from tests.bench.test_cli import short_scenario
 from tests.node.cli.test_dev import DevProcess
 from tests.secrets import marked

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from chandlery.common.ethereum import rlp
-from chandlery.contract_testing.devchain.accounts import derive_accounts
+from chandlery.node.networks.mnemonic import derive_accounts
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from tests.contract_testing.devchain.asking import Asked, Asker, dev_chain

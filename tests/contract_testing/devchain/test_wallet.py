@@ -10,7 +10,7 @@ import pytest
 from eth_account import Account
 from eth_account.messages import encode_defunct, encode_typed_data
 
-from chandlery.contract_testing.devchain.accounts import derive_accounts
+from chandlery.node.networks.mnemonic import derive_accounts
 from tests.contract_testing.devchain.asking import ETHER, Asked, Asker, dev_chain
 
 TO = "0x" + "11" * 20

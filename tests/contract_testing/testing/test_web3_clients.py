@@ -10,9 +10,9 @@ from eth_account import Account
 from web3 import AsyncHTTPProvider, AsyncWeb3, HTTPProvider, Web3
 from web3.exceptions import Web3RPCError
 
-from chandlery.contract_testing.devchain.accounts import derive_accounts
 from chandlery.contract_testing.testing.chain import ChainCache, InProcessChain
 from chandlery.contract_testing.testing.web3_clients import AccountSigner
+from chandlery.node.networks.mnemonic import derive_accounts
 
 TO = "0x" + "11" * 20
 

@@ -18,10 +18,6 @@ from chandlery.contract_testing.cli.dev import (
     add_fork_arguments,
     fork_settings_from_arguments,
 )
-from chandlery.contract_testing.devchain.accounts import (
-    DEFAULT_MNEMONIC,
-    derive_accounts,
-)
 from chandlery.contract_testing.devchain.fork_settings import (
     ForkSettings,
     InvalidForkSettings,
@@ -30,6 +26,7 @@ from chandlery.contract_testing.devchain.fork_settings import (
 from chandlery.contract_testing.devchain.validators import plan_validator_network
 from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.networks.layout import create_network
+from chandlery.node.networks.mnemonic import DEFAULT_MNEMONIC, derive_accounts
 from chandlery.shop_contract.artifact import load_artifact
 from tests.commands import called
 from tests.secrets.marked import TEXTS, found_in
