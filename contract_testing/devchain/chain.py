@@ -697,9 +697,12 @@ class MiningChain(Chain):
         selection = TransactionsForBlock([info.hash], [raw])
         mark = self.executor.mark()
         built = await self.run_on_worker_thread(build)
-        if not (built.included_transaction_indexes and accepts(built.execution_result)):
-            self.executor.discard(built.execution_result.digest)
-            return None
+        with contextlib.ExitStack() as undo:
+            result = built.execution_result
+            undo.callback(self.executor.discard, result.digest)
+            if not (built.included_transaction_indexes and accepts(result)):
+                return None
+            undo.pop_all()
         if is_free:
             self._waive_base_fee()
         self.admitted_txs_topic.publish((info.hash,))
