@@ -16,7 +16,7 @@ from tests.programs import javascript
 
 pytestmark = pytest.mark.slow  # Every test runs solc.
 
-SOLC = Path(__file__).parents[3] / "clients/kit/solc.cjs"
+SOLC = Path(__file__).parents[2] / "clients/kit/solc.cjs"
 OPTIMIZED = {"optimizer": {"enabled": True}}
 CODES = [f"evm.{code}" for code in ("bytecode", "deployedBytecode")]
 CONTRACTS = 3

@@ -19,6 +19,8 @@ FAILING = {"0x" + "71" * 20: {"code": "0xfe"}}
 @pytest.fixture
 async def ask() -> AsyncIterator[Asker]:
     async with dev_chain() as asker:
+        # Send light calls through `run_blocking` too, as an idle validator does.
+        asker.node.chain.runs_blocking_work_inline = True
         yield asker
 
 
