@@ -46,6 +46,7 @@ from chandlery.common.documents import read_json
 
 GATEWAY_FILE = "gateway.json"
 GATEWAY_CPU_SAMPLE_INTERVAL_S = 1.0
+GATEWAY_UNKNOWN_OUTCOME_TEXT = "it is unknown whether a node has received"
 
 # The JSON-RPC method and parameters of a read.
 ViewFunctionCall = tuple[str, tuple[Any, ...]]
@@ -362,11 +363,15 @@ class ChainClient:
                 refusal_text, ALREADY_KNOWN_TX_ERRORS + USED_NONCE_ERRORS
             ):
                 wallets.mark_transaction_sent(signed, node)
+            elif GATEWAY_UNKNOWN_OUTCOME_TEXT in refusal_text:
+                wallets.mark_transaction_sent(signed)
         if (refusal_text := refusals[-1]) is None or error_contains_any_phrase(
             refusal_text, ALREADY_KNOWN_TX_ERRORS
         ):
             return None
-        if error_contains_any_phrase(refusal_text, USED_NONCE_ERRORS):
+        if error_contains_any_phrase(
+            refusal_text, (*USED_NONCE_ERRORS, GATEWAY_UNKNOWN_OUTCOME_TEXT)
+        ):
             with suppress(RequestFailed, RpcRefusal):
                 if await self.watcher.look_up_receipt(node, transactions[-1].tx_hash):
                     return None

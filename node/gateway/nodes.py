@@ -141,6 +141,8 @@ class UpstreamNode:
 
     async def request_once(self, requests: Sequence[RpcRequest]) -> list[Any]:
         """Return each request's result or RpcFailure. Raises RemoteChainError."""
+        if not requests:
+            return []
         began_s = time.monotonic()
         try:
             results = await self.client.request(requests)

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 from aiohttp import ClientSession, WSMsgType
 
-from chandlery.node.gateway import nodes, sender
+from chandlery.node.gateway import adapter, follower, nodes, sender
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import hex_data
 from tests.node.chain.made_chain import BUYER, SECOND, SHOP
@@ -191,6 +191,47 @@ async def test_long_wait_is_passed_on_as_the_error_of_a_limit(network):
     for request in (read, (SEND, payment(network))):
         assert (await error_of(network, *request))["code"] == BUSY["code"]
     assert node.asked["refused"] == 2
+
+
+# Staleness
+
+
+async def test_stale_gateway_says_so_and_still_serves_the_past(
+    network, monkeypatch, caplog
+):
+    monkeypatch.setattr(follower, "MAX_BLOCK_DELAY_S", 20)  # The chain is years old.
+    await network.start(CERTIFIED)
+    for request in (
+        ("eth_blockNumber",),
+        ("eth_getBalance", hex_data(BUYER)),
+        ("eth_getBlockByNumber", "0x2", False),
+        ("eth_getLogs", {"fromBlock": "0x1"}),
+        ("eth_getTransactionReceipt", hex_data(bytes(32))),
+    ):
+        error = await error_of(network, *request)
+        assert "the latest block is unknown" in error["message"]
+    assert "the latest block is unknown" in caplog.text
+    assert await network.ask("eth_syncing")
+    assert await network.ask("eth_getBalance", hex_data(BUYER), "0x1") == "0x1"
+    assert await network.ask("eth_getLogs", {"fromBlock": "0x1", "toBlock": "0x1"})
+    assert await network.ask(
+        "eth_getTransactionReceipt", transaction_of(network.chain.blocks[1])
+    )
+
+
+async def test_head_of_an_idle_chain_is_served_for_the_period_that_was_voted(
+    network, monkeypatch
+):
+    async def voted_period_s(*_):
+        return 10**10
+
+    monkeypatch.setattr(
+        adapter.GatewayChainAdapter, "empty_block_period_s", voted_period_s
+    )
+    monkeypatch.setattr(follower, "MAX_STALENESS_S", 10 * PATIENCE_S)
+    monkeypatch.setattr(follower, "MAX_BLOCK_DELAY_S", 20)
+    await network.start(CERTIFIED)
+    assert await network.ask("eth_blockNumber") == "0x1"
 
 
 # Reads

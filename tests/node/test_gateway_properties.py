@@ -1,8 +1,9 @@
 """A seeded property test of the gateway, whose nodes fail in any order.
 
 Every answer is true within the stated staleness, or an error. A filter delivers each
-event once, or fails. The chain's clock is virtual. The gateway's timers are real and
-short, so a busy machine causes more errors, but no false answer.
+event once, or fails. The chain's clock is virtual, and the test decides when the
+gateway polls. Its other timers are real and short, so a busy machine causes more
+errors, but no false answer.
 """
 
 import asyncio
@@ -28,8 +29,8 @@ from tests.node.test_gateway_paths import (
 STALENESS_S, BLOCK_DELAY_S = 10, 20
 """The bounds that the manual states."""
 FAULTS = ("down", "behind", "damaged", "rate-limited", "lying")
-STEPS = 40
-SEEDS = range(12)
+STEPS = 16
+SEEDS = range(8)
 
 
 def lies(node, draw):
@@ -77,26 +78,33 @@ class World:
         draw, network = self.draw, self.network
         await network.start(*(draw.random() < 0.7 for _ in range(self.node_count)))
         self.filter = await self.ask_until_answered("eth_newFilter", {})
+        questions = [self.read_latest, self.poll_filter, self.search_logs]
+        questions += [self.look_up] * 2
         for _ in range(STEPS):
-            if draw.random() < 0.4:
-                fault = draw.choice([*FAULTS, None, None])
-                for node in draw.sample(
-                    network.nodes, draw.randint(1, self.node_count)
-                ):
-                    self.set_fault(node, fault)
-            if draw.random() < 0.5:
-                await self.pass_time(draw.choice([1, 1, 4, 12, 40]))
-            await asyncio.sleep(draw.choice([0, 2 * follower.POLL_INTERVAL_S]))
-            await draw.choice(
-                [self.read_latest, self.look_up, self.poll_filter, self.search_logs]
-            )()
+            # One node often differs from all the others, which are healthy or alike.
+            one, *others = draw.sample(network.nodes, self.node_count)
+            for changed in ([one], others):
+                if draw.random() < 0.6:
+                    fault = draw.choice([*FAULTS, "lying", None])
+                    for node in changed:
+                        self.set_fault(node, fault)
+            for _ in range(2):
+                await self.pass_time(draw.choice([0, 0, 0, 0, 1, 4, 12, 27]))
+                await self.let_gateway_poll(draw.choice([0, 0.5, 1, 1]))
+                for question in draw.sample(questions, 2):
+                    await question()
         # Once the nodes have recovered, nothing is missing.
         for node in network.nodes:
             self.set_fault(node, None)
         async with asyncio.timeout(PATIENCE_S):
             while len(self.events) < len(self.blocks) - 2:
+                await self.let_gateway_poll(1)
                 await self.poll_filter()
-                await asyncio.sleep(follower.POLL_INTERVAL_S)
+
+    async def let_gateway_poll(self, share):
+        for node in self.network.upstream:
+            if self.draw.random() < share:
+                await self.network.gateway.follower.poll(node)
 
     def set_fault(self, node, fault):
         self.faults[node] = fault
@@ -176,7 +184,7 @@ class World:
                 self.seen_height = seen_height
 
     async def look_up(self):
-        number = self.draw.randrange(1, len(self.blocks))
+        number = self.draw.choice(range(1, len(self.blocks))[-8:])
         block = self.blocks[number]
         digest = hex_data(block.header.digest)
         request = self.draw.choice(
@@ -213,8 +221,8 @@ class World:
 
 async def run_world(seed, monkeypatch):
     for module, name, value in (
-        (follower, "POLL_INTERVAL_S", 0.01),
-        (follower, "RESUBSCRIBE_AFTER_S", 0.02),
+        (follower, "POLL_INTERVAL_S", 10 * PATIENCE_S),
+        (follower, "RESUBSCRIBE_AFTER_S", 0.1),
         (publisher, "RETRY_AFTER_S", 0.01),
         (nodes, "RETRY_AFTER_S", 0.002),
         (nodes, "MAX_RETRY_WAIT_S", 0.005),
@@ -222,7 +230,7 @@ async def run_world(seed, monkeypatch):
         (nodes, "REQUEST_TIMEOUT_MS", 1_000 * PATIENCE_S),
         (nodes, "FALSE_RESPONSE_DEMOTION_S", 0.02),
         (chain, "MAX_CACHED_BLOCKS", 4),
-        (chain, "MAX_INDEXED_TRANSACTIONS", 2),
+        (chain, "MAX_INDEXED_TRANSACTIONS", 1),
     ):
         monkeypatch.setattr(module, name, value)
     async with AsyncExitStack() as stack:
