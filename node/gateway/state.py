@@ -11,7 +11,7 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol, cast
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, cast
 
 from cachetools import FIFOCache
 
@@ -74,6 +74,8 @@ exceeds it is not used for further requests.
 ESTIMATED_BYTES_PER_VALUE = 400
 MAX_INLINE_CALLS_BEFORE_YIELDING = 8
 
+_Executor: TypeAlias = LazyExecutor["VerifyingStateFetcher"]
+
 
 def new_access_list_cache() -> FIFOCache[Hash32, tuple[StateKey, ...]]:
     """Return a cache of the accounts and slots that recent calls read, by `call_key`.
@@ -83,8 +85,11 @@ def new_access_list_cache() -> FIFOCache[Hash32, tuple[StateKey, ...]]:
 
 
 def call_key(call: Call) -> Hash32:
-    """Return a hash of the fields that mostly decide which state a call reads."""
-    return keccak256(call.sender + (call.to or b"") + call.data)
+    """Return a hash of the fields that mostly decide which state a call reads. A simple
+    call (see `parse_simple_call`) has no others.
+    """
+    recipient = b"\x00" if call.to is None else b"\x01" + call.to
+    return keccak256(call.sender + recipient + call.data)
 
 
 class StateHost(Protocol):
@@ -114,10 +119,12 @@ class VerifiedState:
         self._state_fetcher = VerifyingStateFetcher(proven, header, chain.trie_store)
         self._nodes = proven.upstream_nodes
         self._prefetched_calls: set[Hash32] = set()
+        self._calls_to_prefetch: dict[Hash32, tuple[_Executor, Address, Call]] = {}
+        self._inline_outputs: dict[Hash32, bytes] = {}
+        """The clients that waited for the same call's state share one execution."""
+        self._inline_output_bytes = 0
         self._prefetches = SharedFetches(self._nodes, self._load_call_state, True)
-        self._executors_by_hardfork = dict[
-            Hardfork, LazyExecutor[VerifyingStateFetcher]
-        ]()
+        self._executors_by_hardfork = dict[Hardfork, _Executor]()
         """The EVM executors for this state, by hard fork. A second executor is needed
         if a new hard fork starts with the next block.
         """
@@ -126,6 +133,7 @@ class VerifiedState:
     def is_full(self) -> bool:
         """Whether this state has outgrown MAX_BYTES_PER_STATE."""
         call_bytes = ESTIMATED_BYTES_PER_VALUE * len(self._prefetched_calls)
+        call_bytes += self._inline_output_bytes
         return self._state_fetcher.supplied_bytes + call_bytes > MAX_BYTES_PER_STATE
 
     def close(self) -> None:
@@ -133,9 +141,7 @@ class VerifiedState:
         for executor in self._executors_by_hardfork.values():
             executor.close()
 
-    def _executor_for_hardfork(
-        self, consensus: ConsensusConfig
-    ) -> "LazyExecutor[VerifyingStateFetcher]":
+    def _executor_for_hardfork(self, consensus: ConsensusConfig) -> _Executor:
         fork = consensus.initial_evm_rules.fork
         executor = self._executors_by_hardfork.get(fork)
         if executor is None:
@@ -145,7 +151,7 @@ class VerifiedState:
             )
         return executor
 
-    def _executor_at(self, height: int) -> "LazyExecutor[VerifyingStateFetcher]":
+    def _executor_at(self, height: int) -> _Executor:
         state = cast("StateView", self)
         return self._executor_for_hardfork(
             self._chain.consensus_config_at_height(state, self._header.number, height)
@@ -173,73 +179,75 @@ class VerifiedState:
 
     def prefetch(self, calls: Sequence[tuple[Call, BlockEnv]]) -> None:
         """Fetch the state that the calls are likely to read, for all calls together."""
-        calls_by_env = defaultdict[tuple[int, Address], list[Call]](list)
+        calls_by_env = defaultdict[tuple[int, Address], dict[Hash32, Call]](dict)
         for call, env in calls:
-            if call_key(call) not in self._prefetched_calls:
-                calls_by_env[env.number, env.coinbase].append(call)
+            if (key := call_key(call)) not in self._prefetched_calls:
+                calls_by_env[env.number, env.coinbase][key] = call
         for (height, coinbase), new_calls in calls_by_env.items():
             executor = self._executor_at(height)
             self._nodes.wait_for(partial(self._prefetch, executor, new_calls, coinbase))
 
     async def _prefetch(
-        self,
-        executor: "LazyExecutor[VerifyingStateFetcher]",
-        calls: Sequence[Call],
-        coinbase: Address,
+        self, executor: _Executor, calls: Mapping[Hash32, Call], coinbase: Address
     ) -> None:
-        if wanted := {
-            (executor, coinbase, call)
-            for call in calls
-            if call_key(call) not in self._prefetched_calls
-        }:
+        if wanted := calls.keys() - self._prefetched_calls:
+            self._calls_to_prefetch |= {
+                k: (executor, coinbase, calls[k]) for k in wanted
+            }
             await self._prefetches.fetch(wanted)
 
-    async def _load_call_state(
-        self,
-        wanted: Sequence[tuple["LazyExecutor[VerifyingStateFetcher]", Address, Call]],
-    ) -> None:
+    async def _load_call_state(self, wanted: Sequence[Hash32]) -> None:
         keys: set[StateKey] = set()
         requests = []
-        for _, coinbase, call in wanted:
+        executors = set()
+        for key in wanted:
+            executor, coinbase, call = self._calls_to_prefetch.pop(key)
+            executors.add(executor)
             keys.update((at, None) for at in (coinbase, call.sender, call.to) if at)
-            if access_list := self._chain.access_lists.get(call_key(call)):
+            if access_list := self._chain.access_lists.get(key):
                 keys.update(access_list)
             else:
                 requests.append(access_list_request(call, self._header.number, False))
         if requests:
             hints = parse_access_lists(await self._state_fetcher.ask_any_node(requests))
             keys.update(_state_keys(hints)[: MAX_ACCESS_LIST_KEYS * len(requests)])
-        for executor in {executor for executor, _, _ in wanted}:
+        for executor in executors:
             if missing := executor.select_unknown(_as_missing_state(keys)):
                 fetched = await self._state_fetcher.load(missing)
                 self._state_fetcher.count_as_supplied(fetched)
                 executor.add_fetched_state(fetched)
-        self._prefetched_calls.update(call_key(call) for _, _, call in wanted)
+        self._prefetched_calls.update(wanted)
 
     async def try_inline_calls(
         self, calls: Sequence[Call], consensus: ConsensusConfig
     ) -> list[bytes | None]:
-        """Run calls with little gas on the event loop, which saves the hand-offs to a
-        worker thread. Return each call's output, or None if it needs `call`.
+        """Run simple calls on the event loop, which saves the hand-offs to a worker
+        thread. Return each call's output, or None if it needs `call`.
         """
         header = self._header
         executor = self._executor_for_hardfork(consensus)
-        await self._prefetch(executor, calls, header.coinbase)
-        view = cast("BaseStateView", executor.view(header.digest))
-        outputs = []
-        for count, call in enumerate(calls, 1):
-            known = self._chain.access_lists.get(key := call_key(call))
-            outcome = None
-            if known != ():  # Otherwise the call is repeated for the first time.
-                outcome = executor.try_without_fetch(
-                    partial(view.try_inline_call, call, header)
-                )
-            outputs.append(outcome[0] if outcome else None)
-            if known is None and outputs[-1] is not None:
-                self._chain.access_lists[key] = ()
-            if count % MAX_INLINE_CALLS_BEFORE_YIELDING == 0:
+        keys = [call_key(call) for call in calls]
+        await self._prefetch(
+            executor, dict(zip(keys, calls, strict=True)), header.coinbase
+        )
+        outputs = self._inline_outputs
+        executed_count = 0
+        for key, call in zip(keys, calls, strict=True):
+            known = self._chain.access_lists.get(key)
+            # When a call is repeated for the first time, `call` notes its access list.
+            if key in outputs or known == ():
+                continue
+            view = cast("BaseStateView", executor.view(header.digest))
+            run = partial(view.try_inline_call, call, header)
+            [output] = executor.try_without_fetch(run) or [None]
+            if output is not None:
+                outputs[key] = output
+                self._inline_output_bytes += len(output)
+                self._chain.access_lists.setdefault(key, ())
+            executed_count += 1
+            if executed_count % MAX_INLINE_CALLS_BEFORE_YIELDING == 0:
                 await asyncio.sleep(0)
-        return outputs
+        return [outputs.get(key) for key in keys]
 
     def call(self, call: Call, env: BlockEnv, overrides: StateOverrides) -> CallResult:
         """Run a call, and remember its access list if the call is a repeated one."""

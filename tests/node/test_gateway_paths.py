@@ -17,6 +17,7 @@ from chandlery.node.gateway.gateway import Gateway
 from chandlery.node.primitives.types import hex_data
 from chandlery.node.rpc.methods import certified
 from chandlery.node.rpc.methods.state import parse_simple_call
+from chandlery.node.upstream.state import LazyExecutor
 from tests.node.chain.made_chain import BUYER, FIRST, KEYS, SECOND, SHOP, receipt_of
 from tests.node.fake_upstream import SLOT_COUNT, FakeUpstream, StateChain, sum_call
 
@@ -343,6 +344,27 @@ async def test_short_calls_need_no_worker_thread(network, monkeypatch):
     monkeypatch.setattr(network.gateway._chain_adapter, "run_blocking", None)
     await network.grow({0: 12})
     assert (await network.total(0, 2), await network.total(5, 1)) == (14, 6)
+
+
+async def test_concurrent_calls_share_their_proofs_and_their_executions(
+    network, monkeypatch
+):
+    pytest.importorskip("chandlery_native")
+    await network.start(CERTIFIED)
+    await network.total(0, 1)
+    await network.grow({slot: 1 for slot in range(SLOT_COUNT)})
+    network.forget_requests()
+    executions = []
+    execute = LazyExecutor.try_without_fetch
+    monkeypatch.setattr(
+        LazyExecutor,
+        "try_without_fetch",
+        lambda *args: executions.append(1) or execute(*args),
+    )
+    slots = [*range(1, 5)] * 5
+    assert await asyncio.gather(*(network.total(slot, 1) for slot in slots)) == [1] * 20
+    assert len(executions) == network.asked("eth_createAccessList") == 4
+    assert network.asked("eth_getProof") == 2, "one for the sender, one for the shop"
 
 
 async def test_concurrent_reads_share_their_fetches(network):
