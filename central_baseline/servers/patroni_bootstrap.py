@@ -10,6 +10,7 @@ Source: patroni/ha.py (bootstrap).
 """
 
 import logging
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -23,6 +24,9 @@ from chandlery.central_baseline.servers.lost_data import (
 from chandlery.central_baseline.servers.unfinished import has_user_data
 
 LOG = logging.getLogger("chandlery.watchdog")
+FIRST_PRIMARY = "db1"
+"""This node creates the cluster. It is never in a region without app servers."""
+REPORT_POLL_INTERVAL_S = 0.1
 CYCLES_BETWEEN_REPORTS = 30
 """A cycle of Patroni takes a second. An ordinary failover needs fewer than this."""
 
@@ -59,8 +63,12 @@ class BootstrapGuard:
             self._cycles_without_primary = 0
             return original(ha)
         if not is_replacement:
+            if ha.state_handler.name != FIRST_PRIMARY:
+                return f"waiting for {FIRST_PRIMARY} to create the cluster"
             if self._are_all_others_empty(ha):
                 return original(ha)
+            time.sleep(REPORT_POLL_INTERVAL_S)
+            ha.wakeup()
             return "waiting for the other nodes to report whether they have data"
         others_have_data = any(
             member.lsn
@@ -80,7 +88,7 @@ class BootstrapGuard:
     def _are_all_others_empty(self, ha: Any) -> bool:
         roles = [
             member.data.get("role")
-            for member in ha.dcs.get_cluster().members
+            for member in ha.cluster.members
             if member.name != ha.state_handler.name
         ]
         return roles.count("uninitialized") >= self._node_count - 1

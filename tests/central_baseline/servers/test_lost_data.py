@@ -89,8 +89,8 @@ def decide(
     ha = SimpleNamespace(
         cluster=cluster,
         state_handler=SimpleNamespace(name="db1"),
+        wakeup=lambda: None,
         dcs=SimpleNamespace(
-            get_cluster=lambda: cluster,
             delete_cluster=lambda: actions.append("forget cluster"),
         ),
     )
