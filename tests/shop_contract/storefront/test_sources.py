@@ -99,6 +99,15 @@ def test_storage_slots_read_by_the_storefront_match_the_contract_layout() -> Non
     assert f'"0x{keccak256(artifact.deployed_bytecode).hex()}": 0' in text
 
 
+def test_storefront_accepts_the_code_of_every_released_contract():
+    released = {
+        "0xc1f990f8a504cf2be068ffc8e1ec3f496e56d36f1405e7694e8ff13f3efdd962": 0,
+        "0xd6b899f40025435668b2aa8179554a7c245c3b5de8612dbe42acfa78a1ade8dc": 1,
+    }
+    for code, offset in released.items():
+        assert f'"{code}": {offset}' in source("chain/storage.js")
+
+
 @pytest.mark.devchain(hardfork="london")
 def test_storefront_shifts_storage_slots_by_one_for_bytecode_for_older_evms(
     devchain_w3: Web3,

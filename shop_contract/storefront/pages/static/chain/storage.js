@@ -29,6 +29,9 @@ export const SLOTS = {
 // The offset of all slots, by the keccak256 of the contract's code. Without transient storage
 // (before Cancun), the reentrancy lock takes the first slot. Any other code is refused.
 export const CODES = {
+  "0x5e9a5f76d1197af5dfb99de820cce2621db07178062db2d66e35be176dce90bc": 0,
+  "0xe56e083f7a28cf879b8236ee3fa990571e970dd26737600f245bb981b05b6c2f": 1,
+  // Deployed shops can also have these builds, which accept an address in plain text.
   "0xc1f990f8a504cf2be068ffc8e1ec3f496e56d36f1405e7694e8ff13f3efdd962": 0,
   "0xd6b899f40025435668b2aa8179554a7c245c3b5de8612dbe42acfa78a1ade8dc": 1,
 };
