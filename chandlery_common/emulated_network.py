@@ -122,8 +122,10 @@ class _PacketQueue:
 class EmulatedNetwork:
     """A network namespace and the emulated links in it."""
 
-    def __init__(self, keeper: "_NamespaceHelperProcess", device: int) -> None:
-        self._namespace_helper = keeper
+    def __init__(
+        self, namespace_helper: "_NamespaceHelperProcess", device: int
+    ) -> None:
+        self._namespace_helper = namespace_helper
         self._tun_fd = device
         self._packet_queues: dict[bytes, tuple[_PacketQueue, _PacketQueue]] = {}
         self._server_by_client_address: dict[tuple[str, int], tuple[str, int]] = {}

@@ -31,9 +31,9 @@ class ConnectionLost(ConnectionError):
     True if part of the response had arrived.
     """
 
-    def __init__(self, message: str, begun: bool) -> None:
+    def __init__(self, message: str, has_response_started: bool) -> None:
         super().__init__(message)
-        self.has_response_started = begun
+        self.has_response_started = has_response_started
 
 
 class Connection(asyncio.Protocol):

@@ -119,8 +119,10 @@ class TcpServer:
     its task ends.
     """
 
-    def __init__(self, serve: Callable[[StreamPair], Awaitable[None]]) -> None:
-        self._connection_handler = serve
+    def __init__(
+        self, connection_handler: Callable[[StreamPair], Awaitable[None]]
+    ) -> None:
+        self._connection_handler = connection_handler
         self._server: asyncio.Server | None = None
         self._connection_tasks: set[asyncio.Task[None]] = set()
 

@@ -94,24 +94,24 @@ class FieldCheck:
 class FieldReader:
     """Reads and validates the fields of one TOML table or JSON object.
 
-    The parameter `where` is the name by which error messages refer to the table.
+    The parameter `table_name` is the name by which error messages refer to the table.
     `sources` has the names of values that came from elsewhere, such as flags, by field.
     """
 
     error: Callable[[str], Exception] = UnreadableInputError
 
     def __init__(
-        self, table: object, where: str, sources: Mapping[str, str] | None = None
+        self, table: object, table_name: str, sources: Mapping[str, str] | None = None
     ) -> None:
         if not isinstance(table, dict):
             raise self.error(
-                f"{where}: a table is needed, not {format_redacted_value(table)}"
+                f"{table_name}: a table is needed, not {format_redacted_value(table)}"
             )
         self._raw_value_by_field: dict[str, Any] = dict(table)
         self._expected_field_names: set[str] = set()
         self._consumed_field_names: set[str] = set()
         self._source_label_by_field = sources or {}
-        self.table_name = where
+        self.table_name = table_name
 
     def declare_field_names(self, names: Iterable[str]) -> None:
         """Declare the names of all valid fields in advance.

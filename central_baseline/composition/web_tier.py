@@ -151,18 +151,18 @@ class WebServer(PythonServer):
         log: Path,
         name: str = "web",
         cores: frozenset[int] | None = None,
-        joined: Callable[[], Awaitable[None]] | None = None,
+        on_ready: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         """Create the web server.
 
-        The optional callback `joined` is awaited after each start. For example, the
+        The optional callback `on_ready` is awaited after each start. For example, the
         callback can wait until a load balancer routes requests to this server.
         """
         super().__init__(settings, folder / f"{settings.name}-{name}.json", log)
         self.name = name
         self.settings = settings
         self.cores = cores
-        self._on_ready = joined
+        self._on_ready = on_ready
         self._shop_folder = folder.parent
 
     async def prepare(self, run: CommandRunner) -> None:
@@ -553,8 +553,8 @@ class Autoscaler:
     """Adjusts the number of app servers to the load.
 
     The process supervisor runs the autoscaler periodically by calling its
-    `adjust_to_load` method. The constructor's parameter `bill` is the path of a log
-    file for the scaling decisions.
+    `adjust_to_load` method. The constructor's parameter `scaling_log_path` is the path
+    of a log file for the scaling decisions.
     """
 
     def __init__(
@@ -562,12 +562,12 @@ class Autoscaler:
         rule: ScalingRule,
         balancer: HaproxyRuntimeClient | AllLoadBalancersClient,
         scaler: ServerScaler,
-        bill: Path,
+        scaling_log_path: Path,
     ) -> None:
         self._algorithm = ScalingAlgorithm(rule)
         self._balancer = balancer
         self._scaler = scaler
-        self._scaling_log_path = bill
+        self._scaling_log_path = scaling_log_path
         self._total_server_uptime_s = 0.0
         self._last_load_check_at_s: float | None = None
 

@@ -105,14 +105,14 @@ class ConnectionPool(Generic[ConnectionT]):
     """
 
     def __init__(
-        self, connect: Callable[[], Awaitable[ConnectionT]], most: int
+        self, connect: Callable[[], Awaitable[ConnectionT]], max_size: int
     ) -> None:
-        """Create the pool. `most` is the maximum number of connections, and the
+        """Create the pool. `max_size` is the maximum number of connections, and the
         callback `connect` opens a new connection when one is needed.
         """
         self._connection_factory = connect
-        self._max_size = most
-        self._free_connection_slot_count = most
+        self._max_size = max_size
+        self._free_connection_slot_count = max_size
         self._waiters: deque[asyncio.Future[None]] = deque()
         self._idle_connections: list[ConnectionT] = []
         self._in_use_connections: set[ConnectionT] = set()
@@ -852,9 +852,11 @@ class DatabaseReader(Protocol):
 class DatabaseReaderWithFallback:
     """Reads from one database, and from another if that fails."""
 
-    def __init__(self, first: Database, second: Database) -> None:
-        self.preferred_database = first
-        self.fallback_database = second
+    def __init__(
+        self, preferred_database: Database, fallback_database: Database
+    ) -> None:
+        self.preferred_database = preferred_database
+        self.fallback_database = fallback_database
 
     async def read(self, sql: str, *values: Any) -> list[Row]:
         try:

@@ -76,9 +76,11 @@ class EdgeServer(ThirdPartyServer):
     program = NGINX
     stop_signal = signal.SIGQUIT  # SIGQUIT shuts nginx down gracefully.
 
-    def __init__(self, place: EdgeServerSettings) -> None:
-        super().__init__(place.state_dir, place.log_path, f"{place.host}:{place.port}")
-        self._settings = place
+    def __init__(self, settings: EdgeServerSettings) -> None:
+        super().__init__(
+            settings.state_dir, settings.log_path, f"{settings.host}:{settings.port}"
+        )
+        self._settings = settings
 
     def config_files(self) -> dict[str, str]:
         for name in ("cache", "temp"):

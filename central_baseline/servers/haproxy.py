@@ -197,7 +197,7 @@ class BalancerServer(ThirdPartyServer):
     # `hard-stop-after` limits how long that may take.
     stop_signal = signal.SIGUSR1
 
-    def __init__(self, place: BalancerSettings, members: Mapping[str, str]) -> None:
+    def __init__(self, settings: BalancerSettings, members: Mapping[str, str]) -> None:
         """Create the load balancer.
 
         `members` maps app server names to host:port. The mapping is read each time
@@ -205,15 +205,17 @@ class BalancerServer(ThirdPartyServer):
         """
         # HAProxy needs a log file of its own. HAProxy clears the O_APPEND flag on its
         # output, so in a shared file it would overwrite the lines of other processes.
-        super().__init__(place.state_dir, place.log_path, f"{place.host}:{place.port}")
-        self._settings = place
+        super().__init__(
+            settings.state_dir, settings.log_path, f"{settings.host}:{settings.port}"
+        )
+        self._settings = settings
         self._app_addresses = members
         self.runtime_api = HaproxyRuntimeClient(
-            place.admin_socket_path,
-            place.health_check_timing,
-            place.backup_server_predicate,
-            place.requests_per_server,
-            place.backend_names,
+            settings.admin_socket_path,
+            settings.health_check_timing,
+            settings.backup_server_predicate,
+            settings.requests_per_server,
+            settings.backend_names,
         )
 
     def config_files(self) -> dict[str, str]:

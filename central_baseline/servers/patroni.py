@@ -235,7 +235,7 @@ class PatroniServer(ThirdPartyServer):
 
     def __init__(
         self,
-        place: DatabaseNodeConfig,
+        node_config: DatabaseNodeConfig,
         cluster: PatroniClusterConfig,
         on_formed: ClusterReadyCallback,
         layout: DirectoryLayout | None = None,
@@ -244,12 +244,12 @@ class PatroniServer(ThirdPartyServer):
         `layout` is the shop's directory.
         """
         super().__init__(
-            place.state_dir,
-            place.log_path,
-            place.postgres_address,
+            node_config.state_dir,
+            node_config.log_path,
+            node_config.postgres_address,
             cluster.data_folders,
         )
-        self._node_config = place
+        self._node_config = node_config
         self._cluster_config = cluster
         self._on_cluster_ready = on_formed
         self._layout = layout

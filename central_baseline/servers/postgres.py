@@ -83,7 +83,7 @@ class PostgresServer(ThirdPartyServer):
 
     def __init__(
         self,
-        place: PostgresInstanceConfig,
+        instance_config: PostgresInstanceConfig,
         passwords: DatabasePasswords,
         size: DatabaseServerSizing,
         cores: frozenset[int] | None = None,
@@ -93,10 +93,15 @@ class PostgresServer(ThirdPartyServer):
         """`layout` is the shop's directory, which a container does not have."""
         self._layout = layout
         self._database_name = database
-        self._data_dir = place.state_dir / "data"
-        address = f"{place.host}:{place.port}"
-        super().__init__(place.state_dir, place.log_path, address, [self._data_dir])
-        self._instance_config = place
+        self._data_dir = instance_config.state_dir / "data"
+        address = f"{instance_config.host}:{instance_config.port}"
+        super().__init__(
+            instance_config.state_dir,
+            instance_config.log_path,
+            address,
+            [self._data_dir],
+        )
+        self._instance_config = instance_config
         self._passwords = passwords
         self._database_sizing = size
         self._cpu_affinity = cores

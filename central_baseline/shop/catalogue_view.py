@@ -326,13 +326,14 @@ class CachingCatalogueReader:
         self,
         reads: ReadRouter,
         cache: ReadThroughCache,
-        draw: CatalogueSerializer,
+        serialize_catalogue: CatalogueSerializer,
         take_stock: ReduceStockCallback | None = None,
     ) -> None:
         """Create the catalogue reader.
 
-        `draw` serializes a catalogue. `take_stock` subtracts a sale from a serialized
-        catalogue. If `take_stock` is None, each sale forces a new database read.
+        `serialize_catalogue` serializes a catalogue. `take_stock` subtracts a sale from
+        a serialized catalogue. If `take_stock` is None, each sale forces a new database
+        read.
         """
         self._subtract_stock = take_stock
         is_direct = not (reads.has_replicas or cache.is_enabled)
@@ -341,7 +342,7 @@ class CachingCatalogueReader:
         self._total_recorded_sale_count = 0
         self._read_router = reads
         self._cache = cache
-        self._serialize_catalogue = draw
+        self._serialize_catalogue = serialize_catalogue
         self._fallback_catalogue_json: bytes | None = None
         self._fallback_copied_at_s = 0.0
         # Time when this web server last invalidated its cached catalogue. Database

@@ -109,17 +109,17 @@ class GroupCommit(Generic[WriteT, ResultT]):
 
     def __init__(
         self,
-        send_all: Callable[
+        commit_batch_callback: Callable[
             [Sequence[WriteT]], Awaitable[Sequence[ResultT | BaseException]]
         ],
     ) -> None:
         """Create the batcher.
 
-        The callback `send_all` commits one batch, and returns a result or an exception
-        for each entry in the batch. If the callback raises, every entry in the batch
-        fails.
+        The callback `commit_batch_callback` commits one batch, and returns a result or
+        an exception for each entry in the batch. If the callback raises, every entry in
+        the batch fails.
         """
-        self._commit_batch_callback = send_all
+        self._commit_batch_callback = commit_batch_callback
         # Writes that are queued for the next commit, in arrival order.
         self._queued_writes: dict[asyncio.Future[ResultT], _QueuedWrite[WriteT]] = {}
         self._commit_tasks: set[asyncio.Task[None]] = set()

@@ -255,19 +255,19 @@ def text_field(longest: int = MAX_TEXT_LENGTH) -> FieldType:
 
 
 def object_list_field(
-    body: RequestBodySpec, most: int, described: int | None = None
+    body: RequestBodySpec, max_items: int, described: int | None = None
 ) -> FieldType:
     """Return a request field type for a list of JSON objects.
 
-    The parameter `most` is the maximum list length that the parser accepts. The
+    The parameter `max_items` is the maximum list length that the parser accepts. The
     business rules may enforce a lower maximum. Pass that lower maximum as `described`
     to publish it in the OpenAPI schema.
     """
 
     def read(name: str, value: Any) -> list[dict[str, Any]]:
-        if not isinstance(value, list) or len(value) > most:
+        if not isinstance(value, list) or len(value) > max_items:
             raise bad_request_error(
-                f"'{name}' must be a list of at most {most} objects"
+                f"'{name}' must be a list of at most {max_items} objects"
             )
         if not all(isinstance(entry, dict) for entry in value):
             raise bad_request_error(f"'{name}' must hold objects")
@@ -279,16 +279,16 @@ def object_list_field(
     schema = {
         "type": "array",
         "items": body_schema(body),
-        "maxItems": described or most,
+        "maxItems": described or max_items,
     }
     return FieldType(read, schema)
 
 
-def text_list_field(most: int) -> FieldType:
+def text_list_field(max_items: int) -> FieldType:
     def read(name: str, value: Any) -> list[str]:
-        if not isinstance(value, list) or len(value) > most:
+        if not isinstance(value, list) or len(value) > max_items:
             raise bad_request_error(
-                f"'{name}' must be a list of at most {most} strings"
+                f"'{name}' must be a list of at most {max_items} strings"
             )
         if not all(isinstance(entry, str) for entry in value):
             raise bad_request_error(f"'{name}' must hold strings")
@@ -378,9 +378,9 @@ CANDLE_DESIGN_FIELD = FieldType(
 
 
 async def read_body(
-    request: web.Request, body: RequestBodySpec, most: int = MAX_BODY_BYTES
+    request: web.Request, body: RequestBodySpec, max_bytes: int = MAX_BODY_BYTES
 ) -> dict[str, Any]:
-    """Read and parse a JSON request body of at most `most` bytes.
+    """Read and parse a JSON request body of at most `max_bytes` bytes.
 
     Raises an ApiError with status 400, 408 or 413.
     """
@@ -397,8 +397,8 @@ async def read_body(
         ) from error
     except web.HTTPRequestEntityTooLarge as error:
         raise ApiError(413, "body_too_large", error.reason) from error
-    if len(data) > most:
-        raise ApiError(413, "body_too_large", f"send at most {most} bytes")
+    if len(data) > max_bytes:
+        raise ApiError(413, "body_too_large", f"send at most {max_bytes} bytes")
     try:
         fields = orjson.loads(data)
     except orjson.JSONDecodeError as error:
@@ -419,15 +419,15 @@ async def _read_body_bytes(request: web.Request) -> bytes:
 
 
 def read_integer_query_parameter(
-    request: web.Request, name: str, default: int, most: int
+    request: web.Request, name: str, default: int, maximum: int
 ) -> int:
-    """Read a non-negative integer from the query string, capped at `most`."""
+    """Read a non-negative integer from the query string, capped at `maximum`."""
     text = request.query.get(name)
     if text is None:
         return default
     if not text.isascii() or not text.isdigit() or len(text) > 19:
         raise bad_request_error(f"'{name}' must be a whole number")
-    return min(int(text), most)
+    return min(int(text), maximum)
 
 
 _JSON_HEADERS = {"Content-Type": "application/json"}

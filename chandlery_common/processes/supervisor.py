@@ -85,8 +85,8 @@ class RestartOnCrash:
       restart would not fix these problems.
     """
 
-    def __init__(self, killed_too: bool = False) -> None:
-        self._restarts_on_intentional_exit = killed_too
+    def __init__(self, restarts_on_intentional_exit: bool = False) -> None:
+        self._restarts_on_intentional_exit = restarts_on_intentional_exit
         self._crash_counts: Counter[str] = Counter()
 
     def restart_delay_s(self, component: Component) -> float | None:
@@ -133,11 +133,11 @@ class ComponentSupervisor:
         processes: ProcessManager,
         meter: ResourceMeter,
         policy: RestartPolicy,
-        say: LogCallback = log_to_stderr,
+        log_callback: LogCallback = log_to_stderr,
     ) -> None:
         self.components: dict[str, Component] = {}
         self.restart_policy = policy
-        self.log_callback = say
+        self.log_callback = log_callback
         self.received_signal: int | None = None
         self._process_manager = processes
         self._resource_meter = meter

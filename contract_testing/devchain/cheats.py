@@ -80,12 +80,12 @@ class MiningMethods:
     """evm_mine, evm_snapshot, evm_increaseTime and related methods."""
 
     def __init__(
-        self, snapshots: Snapshots, sealer: IntervalMiner, wallet: WalletMethods
+        self, snapshots: Snapshots, interval_miner: IntervalMiner, wallet: WalletMethods
     ) -> None:
         self._chain = snapshots.chain
         self._snapshots = snapshots
         self._wallet = wallet
-        self._interval_miner = sealer
+        self._interval_miner = interval_miner
         self._is_hardhat_compat_mode = snapshots.chain.compat_mode == "hardhat"
 
     def method_table(self) -> HandlersByMethod:

@@ -64,15 +64,15 @@ def clock_starting_at(start_s: int | None) -> Callable[[], int]:
 
 
 class DevClock:
-    """Chooses the timestamp of the next block; `now` is the wall clock."""
+    """Chooses the timestamp of the next block; `wall_clock` returns Unix time."""
 
     def __init__(
         self,
-        now: Callable[[], int] = unix_time_s,
+        wall_clock: Callable[[], int] = unix_time_s,
         is_shared: bool = False,
         kind: str = WALL_CLOCK_MODE,
     ) -> None:
-        self._wall_clock = now
+        self._wall_clock = wall_clock
         self._mode = kind
         self._min_timestamp_interval_s = 0 if is_shared else 1
         """Minimum number of seconds between two blocks."""

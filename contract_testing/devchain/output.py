@@ -579,7 +579,7 @@ class EthCallLogger:
 
     def __init__(
         self,
-        report: ChainActivityLogger,
+        activity_logger: ChainActivityLogger,
         methods: Mapping[str, RpcMethodHandler],
         sender: str,
         calls: EthCallHandlersWithFees,
@@ -589,7 +589,7 @@ class EthCallLogger:
         `methods` must contain those handlers, apart from eth_call. `sender` is the
         default sender of transactions, and `calls` runs the calls.
         """
-        self._activity_logger = report
+        self._activity_logger = activity_logger
         self._wrapped_handlers = {**methods, ETH_CALL_METHOD: self._call}
         self._default_sender = sender
         self._eth_call_methods = calls

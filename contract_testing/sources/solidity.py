@@ -324,19 +324,19 @@ class SourceFiles:
     def __init__(
         self,
         paths: Mapping[int, str],
-        near: Path,
+        artifact_path: Path,
         given: Mapping[str, Any] | None = None,
         hashes: Mapping[str, Any] | None = None,
     ) -> None:
         """Prepare to read the source files in `paths`, which maps source ids to paths.
 
-        `near` is the compiler's output file; sources are searched for in its parent
-        folders. `given` holds the source texts embedded in that output, and `hashes`
-        holds the sources' hashes, both by path. A file that changed after compilation
-        yields no source lines.
+        `artifact_path` is the compiler's output file; sources are searched for in its
+        parent folders. `given` holds the source texts embedded in that output, and
+        `hashes` holds the sources' hashes, both by path. A file that changed after
+        compilation yields no source lines.
         """
         self._paths = paths
-        self._artifact_path = near
+        self._artifact_path = artifact_path
         self._inline_sources = given or {}
         self._source_hashes = hashes or {}
         self._loaded_files: dict[int, _SoliditySourceFile | None] = {}
@@ -970,21 +970,21 @@ def is_solidity_output(document: object) -> bool:
 
 
 def contracts_from_solc_output(
-    document: Mapping[str, Any], near: Path
+    document: Mapping[str, Any], artifact_path: Path
 ) -> list[CompiledContract]:
-    """Return the contracts in solc output that was read from the file `near`.
+    """Return the contracts in solc output that was read from the file `artifact_path`.
 
     Raises ValueError, LookupError, TypeError or AttributeError for other documents.
     """
     if "output" in document or "input" in document:
-        return _contracts_from_build_info(document, near)
+        return _contracts_from_build_info(document, artifact_path)
     entries = document["contracts"]
     if "sourceList" not in document and not any(".sol:" in name for name in entries):
-        return _contracts_from_standard_json(document, {}, near)
+        return _contracts_from_standard_json(document, {}, artifact_path)
     # Output without source maps has no list of its sources.
     paths = document.get("sourceList") or {key.rpartition(":")[0] for key in entries}
     files = SourceFiles(
-        dict(enumerate(paths)), near, hashes=_source_hashes(entries.values())
+        dict(enumerate(paths)), artifact_path, hashes=_source_hashes(entries.values())
     )
     contracts = []
     for full_name, entry in entries.items():
@@ -1330,29 +1330,33 @@ BUILD_INFO_FOLDER = "build-info"
 BUILD_CACHE_SIZE = 4
 
 
-def contract_from_artifact(document: Mapping[str, Any], near: Path) -> CompiledContract:
-    """Return the contract in an artifact that was read from the file `near`.
+def contract_from_artifact(
+    document: Mapping[str, Any], artifact_path: Path
+) -> CompiledContract:
+    """Return the contract in an artifact that was read from the file `artifact_path`.
 
     Raises ValueError, LookupError, TypeError or AttributeError for other documents.
     """
     metadata = document.get("metadata")
     metadata = metadata if isinstance(metadata, dict) else {}
     target = metadata.get("settings", {}).get("compilationTarget", {})
-    path = document.get("sourceName") or next(iter(target), near.stem)
-    name = document.get("contractName") or target.get(path, near.stem)
+    path = document.get("sourceName") or next(iter(target), artifact_path.stem)
+    name = document.get("contractName") or target.get(path, artifact_path.stem)
     codes = [
         _bytecode_from_artifact(document, names)
         for names in (CREATION_CODE_JSON_KEYS, RUNTIME_CODE_JSON_KEYS)
     ]
     abi = abi_from_contract_json(document)
     if str(document.get("_format", "")).startswith("hh"):
-        files = SourceFiles({}, near)
+        files = SourceFiles({}, artifact_path)
         contract = make_compiled_contract(path, name, abi, files, *codes)
         contract = _with_build_details(contract, document, files)
-        return _attach_hardhat_source_map(document, near, contract)
+        return _attach_hardhat_source_map(document, artifact_path, contract)
     hashes = _source_hashes([document])
-    paths_by_id = _source_paths_by_id(document.get("id", 0), path, hashes, near)
-    files = SourceFiles(paths_by_id, near, hashes=hashes)
+    paths_by_id = _source_paths_by_id(
+        document.get("id", 0), path, hashes, artifact_path
+    )
+    files = SourceFiles(paths_by_id, artifact_path, hashes=hashes)
     contract = make_compiled_contract(path, name, abi, files, *codes)
     return _with_build_details(contract, document, files)
 

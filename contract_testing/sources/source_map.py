@@ -287,18 +287,19 @@ def _format_location(file: SourceFile, line: int, kind: str = "") -> str:
     return " ".join(part for part in parts if part)
 
 
-def find_source(name: str, near: Path) -> Path | None:
+def find_source(name: str, artifact_path: Path) -> Path | None:
     """Find the source file with the relative path `name`, or return None.
 
-    The search covers the parent folders of `near`, which is the compiler's output file,
-    the working directory, and their npm packages. The sources of a package's output are
-    searched only among the packages.
+    The search covers the parent folders of `artifact_path`, which is the compiler's
+    output file, the working directory, and their npm packages. The sources of a
+    package's output are searched only among the packages.
     """
     name = HARDHAT_NPM_PATH_PATTERN.sub(r"\1", name)
-    folders = [*near.absolute().parents[:MAX_PARENT_DIRS_SEARCHED], Path()]
+    folders = [*artifact_path.absolute().parents[:MAX_PARENT_DIRS_SEARCHED], Path()]
     for folder in (*folders, *(parent / NPM_PACKAGES_FOLDER for parent in folders)):
         is_eligible = (
-            NPM_PACKAGES_FOLDER in folder.parts or NPM_PACKAGES_FOLDER not in near.parts
+            NPM_PACKAGES_FOLDER in folder.parts
+            or NPM_PACKAGES_FOLDER not in artifact_path.parts
         )
         if is_eligible and (folder / name).is_file():
             return folder / name

@@ -65,14 +65,16 @@ is 0 unless the instruction maps to a top-level definition.
 
 
 def contracts_from_vyper_output(
-    document: Mapping[str, Any], near: Path, texts: Mapping[str, str] | None = None
+    document: Mapping[str, Any],
+    artifact_path: Path,
+    texts: Mapping[str, str] | None = None,
 ) -> list[CompiledContract]:
-    """Return the contracts in Vyper output that was read from the file `near`.
+    """Return the contracts in Vyper output that was read from the file `artifact_path`.
 
     `texts` has the sources that were not compiled from disk, by their names.
     Raises ValueError, LookupError, TypeError or AttributeError for other documents.
     """
-    modules = _SourceIdRegistry(near, texts, document.get("version"))
+    modules = _SourceIdRegistry(artifact_path, texts, document.get("version"))
     contracts = []
     for name, entry in document.items():
         if name == "version":
@@ -80,7 +82,7 @@ def contracts_from_vyper_output(
         source_map = _build_contract_source_map(name, entry, modules)
         contract = CompiledContract.from_source_map(source_map)
         creation = entry["bytecode"].removeprefix("0x")
-        find_changed = partial(_changed_sources, name, near)
+        find_changed = partial(_changed_sources, name, artifact_path)
         contracts.append(
             replace(
                 contract,
@@ -109,10 +111,12 @@ def _changed_sources(name: str, output: Path) -> list[str]:
 
 
 def source_and_import_paths(
-    document: Mapping[str, Any], near: Path, texts: Mapping[str, str] | None = None
+    document: Mapping[str, Any],
+    artifact_path: Path,
+    texts: Mapping[str, str] | None = None,
 ) -> list[Path]:
     """Return the paths of the compiled sources and their imports, where found."""
-    modules = _SourceIdRegistry(near, texts, document.get("version"))
+    modules = _SourceIdRegistry(artifact_path, texts, document.get("version"))
     for name in document:
         if name != "version":
             modules.register_contract(name)

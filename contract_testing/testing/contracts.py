@@ -254,9 +254,9 @@ class Function:
         contract: Contract,
         title: str,
         overloads: Entries,
-        made: CompiledContract,
+        compiled_contract: CompiledContract,
     ) -> None:
-        self._compiled_contract = made
+        self._compiled_contract = compiled_contract
         self._chain = chain
         self._contract = contract
         self._display_name = title.partition("(")[0]
@@ -440,11 +440,11 @@ class Receipt:
         chain: "ContractApiMixin",
         digest: str,
         outputs: Entries,
-        made: CompiledContract,
+        compiled_contract: CompiledContract,
     ) -> None:
         self._chain = chain
         self._abi_outputs = outputs
-        self._compiled_contract = made
+        self._compiled_contract = compiled_contract
         self._receipt_json: Mapping[str, Any] | None = None
         self._is_gas_sponsored = chain.is_gas_sponsored(digest)
         self._known_success = chain._known_success(digest)

@@ -27,11 +27,13 @@ if TYPE_CHECKING:
 
 
 class InProcessProvider(JSONBaseProvider):
-    """A web3.py provider that passes each encoded request to the function `answer`."""
+    """A web3.py provider that passes each encoded request to the function
+    `handle_request`.
+    """
 
-    def __init__(self, answer: Callable[[bytes], bytes]) -> None:
+    def __init__(self, handle_request: Callable[[bytes], bytes]) -> None:
         super().__init__()
-        self._handle_request = answer
+        self._handle_request = handle_request
 
     def make_request(self, method: Any, params: Any) -> Any:
         """Send one request and return its response."""
@@ -47,9 +49,9 @@ class InProcessProvider(JSONBaseProvider):
 class AsyncInProcessProvider(AsyncJSONBaseProvider):
     """The asynchronous counterpart of InProcessProvider."""
 
-    def __init__(self, answer: Callable[[bytes], Awaitable[bytes]]) -> None:
+    def __init__(self, handle_request: Callable[[bytes], Awaitable[bytes]]) -> None:
         super().__init__()
-        self._handle_request = answer
+        self._handle_request = handle_request
 
     async def make_request(self, method: Any, params: Any) -> Any:
         """Send one request and return its response."""

@@ -148,7 +148,7 @@ class NodeChain(Chain):
         self,
         genesis: Genesis,
         driver: Driver,
-        own: Address,
+        local_node_address: Address,
         clock: Clock,
         disk: DiskSpaceMonitor | None = None,
         peer_details: Callable[[], Mapping[Address, PeerDetails]] = dict,
@@ -161,7 +161,7 @@ class NodeChain(Chain):
         self._genesis = genesis
         self._genesis_block = BlockAndReceipts(Block(genesis.header, ()), ())
         self._consensus_driver = driver
-        self._local_node_address = own
+        self._local_node_address = local_node_address
         self._clock = clock
         self._disk_monitor = disk
         self._get_peer_details = peer_details

@@ -241,11 +241,11 @@ class DiskSpaceMonitor:
         self,
         folder: Path,
         usage: DiskUsageReader = shutil.disk_usage,
-        now_s: Callable[[], float] = time.monotonic,
+        clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._node_directory = folder
         self._read_disk_usage = usage
-        self._clock = now_s
+        self._clock = clock
         self._free_space_samples: deque[tuple[float, int]] = deque(
             maxlen=MAX_DISK_SAMPLES
         )

@@ -173,12 +173,12 @@ class SignatureVerifier(Protocol):
 class Secp256k1Verifier:
     """Recovers the signer of a secp256k1 signature.
 
-    Pass the expected signer as `likely` to speed up the check of that signer's
+    Pass the expected signer as `expected_signer` to speed up the check of that signer's
     signatures.
     """
 
-    def __init__(self, likely: Address | None = None) -> None:
-        self._expected_signer = likely
+    def __init__(self, expected_signer: Address | None = None) -> None:
+        self._expected_signer = expected_signer
 
     def recover_signer(self, digest: Hash32, signature: bytes) -> Address:
         """Return the address that signed `digest`. Raises SignatureError."""

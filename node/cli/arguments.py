@@ -112,10 +112,14 @@ def flag_name(name: str) -> str:
     return "--" + name.replace("_", "-")
 
 
-def check_option_in_range(flag: str, value: int | None, least: int, most: int) -> None:
+def check_option_in_range(
+    flag: str, value: int | None, minimum: int, maximum: int
+) -> None:
     """Raise CommandError if an option was given and its value is out of bounds."""
-    if value is not None and not least <= value <= most:
-        raise CommandError(f"{flag} must be between {least} and {most}, not {value}")
+    if value is not None and not minimum <= value <= maximum:
+        raise CommandError(
+            f"{flag} must be between {minimum} and {maximum}, not {value}"
+        )
 
 
 def non_empty_arguments_by_name(

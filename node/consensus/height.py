@@ -205,11 +205,11 @@ class RoundManager:
     """Starts and ends the rounds of one height, and makes this node's proposals."""
 
     def __init__(
-        self, config: EngineConfig, state: HeightState, out: EffectCollector
+        self, config: EngineConfig, state: HeightState, outbox: EffectCollector
     ) -> None:
         self._config = config
         self._state = state
-        self._outbox = out
+        self._outbox = outbox
 
     # --- round 0 ---
 
@@ -676,12 +676,12 @@ class SingleHeightConsensus:
     """Consensus on the block of one height."""
 
     def __init__(
-        self, config: EngineConfig, state: HeightState, out: EffectCollector
+        self, config: EngineConfig, state: HeightState, outbox: EffectCollector
     ) -> None:
         self.state = state
-        self.round_manager = RoundManager(config, state, out)
+        self.round_manager = RoundManager(config, state, outbox)
         self._own_address = config.own
-        self._outbox = out
+        self._outbox = outbox
 
     def on_message(self, peer: Address | None, message: Message) -> None:
         """Process a message for this height."""

@@ -61,14 +61,14 @@ class BlockCommitter:
     def __init__(
         self,
         context: DriverContext,
-        pacing: BlockPacer,
+        block_pacer: BlockPacer,
         on_head: Callable[[bool], None],
     ) -> None:
         """`on_head` is called for each new chain head, before the consensus engine is
         notified. Its argument says whether the validator set has changed.
         """
         self._context = context
-        self._block_pacer = pacing
+        self._block_pacer = block_pacer
         self._on_head = on_head
         self._lock = asyncio.Lock()
         self._tx_index_flush_timer = context.create_timer(self._begin_tx_index_flush)

@@ -105,9 +105,9 @@ class Timer:
     it checks whether the current deadline has really passed.
     """
 
-    def __init__(self, clock: Clock, on_due: Callable[[], None]) -> None:
+    def __init__(self, clock: Clock, callback: Callable[[], None]) -> None:
         self._clock = clock
-        self._callback = on_due
+        self._callback = callback
         self._handle: asyncio.TimerHandle | None = None
         self._fires_at_ms = 0
         """The time at which the event loop's timer fires, if one is scheduled."""
@@ -187,8 +187,8 @@ class ExecutorLock:
     block.
     """
 
-    def __init__(self, lanes: WorkerThreads) -> None:
-        self._workers = lanes
+    def __init__(self, workers: WorkerThreads) -> None:
+        self._workers = workers
         self._lock = threading.Lock()
 
     async def __call__(

@@ -196,8 +196,8 @@ class Driver:
         )
         self.peer_dispatcher = PeerDispatcher(
             context,
-            spreading=gossip_runner,
-            admission=intake,
+            gossip=gossip_runner,
+            transaction_intake=intake,
             fetching=fetcher,
             commits=committer,
             on_confirmed=self._start_consensus,

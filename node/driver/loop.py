@@ -91,11 +91,11 @@ class EngineLoop:
         engine: ConsensusEngineInterface,
         context: DriverContext,
         handlers: Mapping[type[Effect], Callable[[Any], None]],
-        on_records: Callable[[Sequence[SafetyRecord]], None],
+        before_safety_log_write: Callable[[Sequence[SafetyRecord]], None],
         before_send: Callable[[], None] = lambda: None,
     ) -> None:
-        """`on_records` is called before records are written to the safety log.
-        `before_send` is called just before a newly signed message is broadcast.
+        """`before_safety_log_write` is called before records are written to the safety
+        log. `before_send` is called just before a newly signed message is broadcast.
         """
         self.engine = engine
         self._context = context
@@ -108,7 +108,7 @@ class EngineLoop:
             Halt: self._halt,
             **handlers,
         }
-        self._before_safety_log_write = on_records
+        self._before_safety_log_write = before_safety_log_write
         self._before_broadcast_callback = before_send
         self._queued_events: list[Event] = []
         self._queued_transaction_hash_count = 0

@@ -64,13 +64,15 @@ class BlockPacer:
     """
 
     def __init__(
-        self, context: DriverContext, on_begin: Callable[[], None] = lambda: None
+        self,
+        context: DriverContext,
+        before_next_block_callback: Callable[[], None] = lambda: None,
     ) -> None:
-        """`on_begin` is called just before the consensus engine is told to start a
-        block.
+        """`before_next_block_callback` is called just before the consensus engine is
+        told to start a block.
         """
         self._context = context
-        self._before_next_block_callback = on_begin
+        self._before_next_block_callback = before_next_block_callback
         self._timer = context.create_timer(self.on_transactions_admitted)
         self._recent_blocks: deque[tuple[int, int]] = deque()
         """The commit time and transaction count of each block in the last

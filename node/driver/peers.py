@@ -254,8 +254,8 @@ class PeerDispatcher:
     def __init__(
         self,
         context: DriverContext,
-        spreading: GossipRunner,
-        admission: IncomingTransactionQueue,
+        gossip: GossipRunner,
+        transaction_intake: IncomingTransactionQueue,
         fetching: BodyFetcher,
         commits: BlockCommitter,
         on_confirmed: Callable[[], None],
@@ -267,8 +267,8 @@ class PeerDispatcher:
         node with an error.
         """
         self.context = context
-        self.gossip = spreading
-        self.transaction_intake = admission
+        self.gossip = gossip
+        self.transaction_intake = transaction_intake
         self.body_fetcher = fetching
         self.drops = drops or DropCoordinator(context)
         self.observed_signatures = ObservedSignatures()
@@ -278,10 +278,10 @@ class PeerDispatcher:
         )
         self.lost_safety_log_monitor = LostSafetyLogMonitor(context, refuse)
         self.block_server = BlockServer(
-            context, spreading.gossip, self.observed_signatures, fetching
+            context, gossip.gossip, self.observed_signatures, fetching
         )
         self.sync_runner = SyncRunner(context, commits)
-        self.relay_routes = RelayRoutePlanner(context, spreading.gossip)
+        self.relay_routes = RelayRoutePlanner(context, gossip.gossip)
         self.peer_exchange = PeerExchange(context)
         self._handlers_by_message_type: dict[type, Callable[[Address, Any], None]] = {
             PrepareMessage: self._on_consensus_message,

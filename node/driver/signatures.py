@@ -570,10 +570,10 @@ class LostSafetyLogMonitor:
     """
 
     def __init__(
-        self, context: DriverContext, refuse: Callable[[Exception], None]
+        self, context: DriverContext, stop_node: Callable[[Exception], None]
     ) -> None:
         self._context = context
-        self._stop_node = refuse
+        self._stop_node = stop_node
         self._validators_with_lost_log: dict[Address, None] = {}
         self._timer = context.create_timer(self._on_timer)
         self._too_many_logs_lost_since_ms: int | None = None

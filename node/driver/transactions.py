@@ -253,13 +253,13 @@ class IncomingTransactionQueue:
     def __init__(
         self,
         context: "DriverContext",
-        spreading: GossipRunner,
+        gossip: GossipRunner,
         fetching: "BodyFetcher",
-        pacing: "BlockPacer",
+        block_pacer: "BlockPacer",
     ) -> None:
         self._context = context
-        self._block_pacer = pacing
-        self._gossip = spreading
+        self._block_pacer = block_pacer
+        self._gossip = gossip
         self._body_fetcher = fetching
         self._queue: deque[_QueuedSubmission] = deque()
         self._current_batch: list[_QueuedSubmission] = []

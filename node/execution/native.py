@@ -298,19 +298,19 @@ class NativeStateView(BaseStateView):
 
     `native` is the Rust view object. For an old block, that object may read from an
     index instead of a state trie. Proofs need the trie, so `rewound` is then a function
-    that rebuilds the trie and returns a second Rust view. `nearby` does the same if
-    that is cheap, and otherwise returns None.
+    that rebuilds the trie and returns a second Rust view. `open_recent_trie_view` does
+    the same if that is cheap, and otherwise returns None.
     """
 
     def __init__(
         self,
         native: Any,
         rewound: Callable[[], Any] | None = None,
-        nearby: Callable[[], Any] | None = None,
+        open_recent_trie_view: Callable[[], Any] | None = None,
     ) -> None:
         self._native = native
         self._open_rewound_view = rewound
-        self._open_recent_trie_view = nearby
+        self._open_recent_trie_view = open_recent_trie_view
 
     def _native_view_with_trie(self) -> Any:
         return self._open_rewound_view() if self._open_rewound_view else self._native
@@ -423,9 +423,11 @@ class NativeWritableStateCopy:
 
     __slots__ = ("_native_state_copy", "_open_recent_trie_view")
 
-    def __init__(self, native: Any, nearby: Callable[[], Any] | None = None) -> None:
+    def __init__(
+        self, native: Any, open_recent_trie_view: Callable[[], Any] | None = None
+    ) -> None:
         self._native_state_copy = native
-        self._open_recent_trie_view = nearby
+        self._open_recent_trie_view = open_recent_trie_view
 
     @_reads_state
     def balance(self, account: Address) -> int:

@@ -750,11 +750,11 @@ class ForkedPyEvmExecutor(PyEvmDevExecutor):
     def __init__(
         self,
         genesis: Genesis,
-        first: Header,
+        fork_header: Header,
         number_ahead: int = 0,
         has_gas_cap: bool = True,
     ) -> None:
-        self._fork_header = first
+        self._fork_header = fork_header
         self._forked_store = ForkedChainStore()
         self._forked_store.block_number_offset = self.number_ahead = number_ahead
         super().__init__(genesis, self._forked_store, has_gas_cap)

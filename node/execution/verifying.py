@@ -48,16 +48,16 @@ class ExecutorsDisagree(ExecutorFailed):
 class VerifyingExecutor:
     """An `Executor` that checks one executor's results against another's."""
 
-    def __init__(self, first: Executor, second: Executor) -> None:
-        self._primary_executor = first
+    def __init__(self, primary_executor: Executor, second: Executor) -> None:
+        self._primary_executor = primary_executor
         self._secondary_executor = second
         self._checked_executors = [
             executor
-            for executor in (first, second)
+            for executor in (primary_executor, second)
             if isinstance(executor, CheckedExecutor)
         ]
-        self._initial_head_heights = (first.head[0], second.head[0])
-        self.name = f"{first.name}, verified with {second.name}"
+        self._initial_head_heights = (primary_executor.head[0], second.head[0])
+        self.name = f"{primary_executor.name}, verified with {second.name}"
 
     @property
     def head(self) -> tuple[int, Hash32]:

@@ -85,17 +85,20 @@ class GatewayChainAdapter(Chain):
     """Adapts the verified chain to the JSON-RPC service."""
 
     def __init__(
-        self, proven: VerifiedChain, follower: BlockFollower, executor: str = "auto"
+        self,
+        verified_chain: VerifiedChain,
+        follower: BlockFollower,
+        executor: str = "auto",
     ) -> None:
         super().__init__()
-        self._verified_chain = proven
+        self._verified_chain = verified_chain
         self._follower = follower
-        self._lookups = Lookups(proven, follower)
-        self.sender = TransactionSender(proven)
+        self._lookups = Lookups(verified_chain, follower)
+        self.sender = TransactionSender(verified_chain)
         self._worker_threads = ThreadPoolExecutor(WORKER_THREAD_COUNT, "gateway")
         self._executor_kind = choose_executor(executor)
         self.client_version = f"chandlery-gateway/v{version('chandlery')}"
-        genesis = proven.genesis
+        genesis = verified_chain.genesis
         self._genesis_by_hardfork = dict[Hardfork, Genesis]()
         self._settings_schedule_cache: tuple[int, tuple[ChainSettingsChange, ...]] = (
             0,
@@ -109,7 +112,7 @@ class GatewayChainAdapter(Chain):
             PoolLimits(), zero_base_fee=genesis.consensus.zero_base_fee
         )
         """This pool stays empty, because pending transactions cannot be verified."""
-        self.trie_store = TrieStore(proven.upstream_nodes)
+        self.trie_store = TrieStore(verified_chain.upstream_nodes)
         self.access_lists = new_access_list_cache()
         self._states_lock = threading.Lock()
         self._states_by_block_hash = FIFOCache[Hash32, VerifiedState](MAX_CACHED_STATES)

@@ -105,9 +105,9 @@ class RunningNetwork:
     ControlRequestError and NetworkError.
     """
 
-    def __init__(self, directory: Path, say: ProgressReporter) -> None:
+    def __init__(self, directory: Path, report_progress: ProgressReporter) -> None:
         self._directory = directory
-        self._report_progress = say
+        self._report_progress = report_progress
         self._quoted_directory = quote(str(directory))
         self._link_faults = active_link_faults(directory)
         self._nodes_by_name = {

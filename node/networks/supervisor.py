@@ -112,7 +112,7 @@ class Supervisor(ComponentSupervisor):
         """Start all nodes, call `ready`, and serve the control socket until shutdown.
         Then stop all nodes.
         """
-        self.restart_policy = RestartOnCrash(killed_too=keep_alive)
+        self.restart_policy = RestartOnCrash(restarts_on_intentional_exit=keep_alive)
         stopped = await self.supervise(self._control_socket_path, ready)
         self.log_callback(f"stopped: {', '.join(stopped) or 'nothing was running'}")
 

@@ -141,12 +141,14 @@ class OriginPolicy:
     """
 
     def __init__(
-        self, listed: Iterable[str], also: Callable[[str], bool] = lambda _: False
+        self,
+        listed: Iterable[str],
+        is_extra_origin_allowed: Callable[[str], bool] = lambda _: False,
     ) -> None:
-        """`listed` holds the allowed origins from the settings. `also` is a predicate
-        that can allow further origins.
+        """`listed` holds the allowed origins from the settings.
+        `is_extra_origin_allowed` is a predicate that can allow further origins.
         """
-        self._is_extra_origin_allowed = also
+        self._is_extra_origin_allowed = is_extra_origin_allowed
         self._allowed_origins = frozenset(
             origin for entry in listed for origin in _expand_cors_origin_entry(entry)
         )

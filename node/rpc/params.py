@@ -41,16 +41,16 @@ PENDING_BLOCK = BlockId(tag="pending")
 class Params:
     """The positional parameters of one request."""
 
-    def __init__(self, raw: Any, most: int) -> None:
-        """`raw` is the request's `params` member. `most` is the maximum number of
+    def __init__(self, raw: Any, max_count: int) -> None:
+        """`raw` is the request's `params` member. `max_count` is the maximum number of
         parameters that the method takes.
         """
         if raw is None:
             raw = []
         if not isinstance(raw, list):
             raise invalid_params("non-array args")
-        if len(raw) > most:
-            raise invalid_params(f"too many arguments, want at most {most}")
+        if len(raw) > max_count:
+            raise invalid_params(f"too many arguments, want at most {max_count}")
         self._raw_values: Sequence[Any] = raw
 
     def raw_value(self, at: int) -> Any:
@@ -76,11 +76,11 @@ class Params:
         """Parse the parameter as a 20-byte address."""
         return parse_address(self.required(at), f"argument {at}")
 
-    def quantity(self, at: int, most: int = MAX_UINT256) -> int:
-        """Parse the parameter as a hex-encoded integer. `most` is the highest valid
+    def quantity(self, at: int, maximum: int = MAX_UINT256) -> int:
+        """Parse the parameter as a hex-encoded integer. `maximum` is the highest valid
         value.
         """
-        return parse_quantity(self.required(at), f"argument {at}", most)
+        return parse_quantity(self.required(at), f"argument {at}", maximum)
 
     def flag(self, at: int) -> bool:
         """Parse the parameter as a boolean that defaults to false."""
@@ -150,7 +150,7 @@ def parse_address(value: Any, name: str) -> Address:
     return Address(raw)
 
 
-def parse_quantity(value: Any, name: str, most: int = MAX_UINT256) -> int:
+def parse_quantity(value: Any, name: str, maximum: int = MAX_UINT256) -> int:
     """Parse a hex quantity. A plain JSON integer is accepted too, as in anvil."""
     if isinstance(value, int) and not isinstance(value, bool):
         number = value
@@ -160,7 +160,7 @@ def parse_quantity(value: Any, name: str, most: int = MAX_UINT256) -> int:
         raise invalid_params(f"invalid {name}: hex string without 0x prefix")
     else:
         raise invalid_params(f"invalid {name}: expected a hex quantity")
-    if not 0 <= number <= most:
+    if not 0 <= number <= maximum:
         raise invalid_params(f"invalid {name}: number is out of range")
     return number
 

@@ -161,10 +161,12 @@ class Subscriptions:
     too slowly is disconnected, and must request the blocks that it missed.
     """
 
-    def __init__(self, chain: Chain, send: SendCallback, most: int) -> None:
+    def __init__(
+        self, chain: Chain, send: SendCallback, max_subscriptions: int
+    ) -> None:
         self._chain = chain
         self._send_notification = send
-        self._max_subscriptions = most
+        self._max_subscriptions = max_subscriptions
         self._head_subscriptions: dict[str, None] = {}
         self._certified_block_subscriptions: dict[str, None] = {}
         self._log_subscriptions: dict[str, LogFilter] = {}
@@ -397,16 +399,16 @@ class WebSocketSession:
     def __init__(
         self,
         socket: ServerWebSocket,
-        gate: AdmissionController,
+        admission_controller: AdmissionController,
         address: str,
         abort: Callable[[], None],
     ) -> None:
         """`abort` closes the connection immediately."""
         self._socket = socket
-        self._admission_controller = gate
+        self._admission_controller = admission_controller
         self._client_address = address
         self._abort_connection = abort
-        self._outbox = SendQueue(gate.response_memory_budget)
+        self._outbox = SendQueue(admission_controller.response_memory_budget)
         self._request_semaphore = asyncio.Semaphore(MAX_REQUESTS_IN_FLIGHT)
         self._tasks: set[asyncio.Task[None]] = set()
         self._request_lock = asyncio.Lock()

@@ -131,17 +131,17 @@ class Host:
     def __init__(
         self,
         name: str,
-        around: SharedHostEnvironment,
+        environment: SharedHostEnvironment,
         random: Random,
         rate: float = 1.0,
-        lies: tuple[Misbehaviour, ...] = (),
+        misbehaviours: tuple[Misbehaviour, ...] = (),
     ) -> None:
         self.name = name
         self.random = random
-        self.misbehaviours = lies
+        self.misbehaviours = misbehaviours
         self.disk = Disk(random)
         self.disk.on_power_cut = self._on_power_cut
-        self.clock = NodeClock(around.loop, rate)
+        self.clock = NodeClock(environment.loop, rate)
         self.signer = SimulatedSigner(name)
         self.callback_context = copy_context()
         """The contextvars context in which this host's callbacks run. It tells the
@@ -165,9 +165,9 @@ class Host:
         """The host's execution times, if a fault slows it down at some point."""
         self.has_original_safety_log = True
         self.repair_commands = StorageRepairCommands(
-            around.genesis, self.signer.address, self.disk, self.block_store
+            environment.genesis, self.signer.address, self.disk, self.block_store
         )
-        self._environment = around
+        self._environment = environment
         self._persisted_states = PersistedLedgerStates()
         self._wiped_block_hashes: dict[Hash32, None] = {}
         """The blocks that a fault has deleted, which the host stores a second time."""

@@ -155,15 +155,15 @@ class MemorySafetyLog:
     `data` plays the role of the file. To simulate a restart, pass it to a new instance.
     """
 
-    def __init__(self, binding: SafetyLogOwner, data: bytearray | None = None) -> None:
-        header, _ = encode_header(binding)
+    def __init__(self, owner: SafetyLogOwner, data: bytearray | None = None) -> None:
+        header, _ = encode_header(owner)
         self.injected_failure: StorageFailed | None = None
         self.log_bytes = bytearray(header) if data is None else data
-        self._owner = binding
+        self._owner = owner
         parsed_log = scan_safety_log(bytes(self.log_bytes), "the safety log in memory")
         self._last_checksum = parsed_log.last_checksum
         self._safety_state = SafetyLogContents(can_sign=False)
-        if parsed_log.owner == binding:
+        if parsed_log.owner == owner:
             del self.log_bytes[parsed_log.valid_length_bytes :]
             self._safety_state = decode_safety_state(parsed_log.record_payloads)
 

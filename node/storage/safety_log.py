@@ -206,7 +206,7 @@ class FileSafetyLog:
     def __init__(
         self,
         path: Path,
-        binding: SafetyLogOwner,
+        owner: SafetyLogOwner,
         files: FileSystem = OS_FILE_SYSTEM,
         compact_bytes: int = COMPACTION_THRESHOLD_BYTES,
     ) -> None:
@@ -220,7 +220,7 @@ class FileSafetyLog:
         """
         self._path = path
         self._compaction_threshold_bytes = compact_bytes
-        self._owner = binding
+        self._owner = owner
         self._file_system = files
         self._file_descriptor: int | None = None
         self._safety_state = SafetyLogContents(can_sign=False)

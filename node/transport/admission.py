@@ -42,11 +42,13 @@ class PeerAdmission:
     evicted last.
     """
 
-    def __init__(self, observers: Iterable[Address], is_open: bool = False) -> None:
+    def __init__(
+        self, observers: Iterable[Address], admits_unknown_peers: bool = False
+    ) -> None:
         self._allowlisted_peers = frozenset(observers)
         self._invited_peers: frozenset[Address] = frozenset()
         self._revoked_peers: frozenset[Address] = frozenset()
-        self.admits_unknown_peers = is_open
+        self.admits_unknown_peers = admits_unknown_peers
         self._members: frozenset[Address] = frozenset()
         self._former_members: dict[Address, None] = {}
         self._penalty_scores: dict[Address, tuple[int, int]] = {}

@@ -87,13 +87,13 @@ class Dialer:
         identity: ChainIdentity,
         signer: Signer,
         verifier: SignatureVerifier,
-        gate: DialerCallbacks,
+        mesh: DialerCallbacks,
         run_peer: Callable[[Peer], Awaitable[None]],
     ) -> None:
         self._chain_identity = identity
         self._signer = signer
         self._verifier = verifier
-        self._mesh = gate
+        self._mesh = mesh
         self._serve_peer_connection = run_peer
         self._tls_context = client_tls_context() if identity.uses_tls else None
         self._random = random.Random(os.urandom(8))

@@ -136,14 +136,16 @@ class MsgpackReader:
         """Whether all input has been read."""
         return self.offset == self._input_size_bytes
 
-    def read_array_length(self, most: int) -> int:
-        """Read the header of an array of at most `most` items and return its length."""
+    def read_array_length(self, max_items: int) -> int:
+        """Read the header of an array of at most `max_items` items and return its
+        length.
+        """
         try:
             length = self._unpacker.read_array_header()
         except (ValueError, msgpack.UnpackException) as error:
             raise FrameError("expected an array") from error
-        if length > most:
-            raise FrameError(f"an array of {length}, at most {most} are allowed")
+        if length > max_items:
+            raise FrameError(f"an array of {length}, at most {max_items} are allowed")
         return int(length)
 
     def expect_array(self, count: int) -> None:
@@ -151,18 +153,18 @@ class MsgpackReader:
         if self.read_array_length(count) != count:
             raise FrameError(f"expected an array of {count}")
 
-    def read_int(self, most: int = MAX_FRAME_INTEGER) -> int:
-        """Read an integer between 0 and `most`."""
+    def read_int(self, maximum: int = MAX_FRAME_INTEGER) -> int:
+        """Read an integer between 0 and `maximum`."""
         value = self._read_next_value()
-        if type(value) is not int or not 0 <= value <= most:
-            raise FrameError(f"expected a number from 0 to {most}")
+        if type(value) is not int or not 0 <= value <= maximum:
+            raise FrameError(f"expected a number from 0 to {maximum}")
         return value
 
-    def read_bytes(self, most: int) -> bytes:
-        """Read a byte string of at most `most` bytes."""
+    def read_bytes(self, max_bytes: int) -> bytes:
+        """Read a byte string of at most `max_bytes` bytes."""
         value = self._read_next_value()
-        if type(value) is not bytes or len(value) > most:
-            raise FrameError(f"expected at most {most} bytes")
+        if type(value) is not bytes or len(value) > max_bytes:
+            raise FrameError(f"expected at most {max_bytes} bytes")
         return value
 
     def read_fixed_bytes(self, length: int) -> bytes:
@@ -172,8 +174,8 @@ class MsgpackReader:
             raise FrameError(f"expected {length} bytes, got {len(value)}")
         return value
 
-    def read_bytes_array(self, count: int, most: int) -> tuple[bytes, ...]:
-        """Read an array of at most `count` byte strings of up to `most` bytes."""
+    def read_bytes_array(self, count: int, max_bytes: int) -> tuple[bytes, ...]:
+        """Read an array of at most `count` byte strings of up to `max_bytes` bytes."""
         count = self.read_array_length(count)
         try:
             values = tuple(islice(self._unpacker, count))
@@ -181,8 +183,11 @@ class MsgpackReader:
             raise FrameError(f"malformed msgpack: {error}") from error
         if len(values) < count:
             raise FrameError("malformed msgpack: an array ends too early")
-        if set(map(type, values)) - {bytes} or max(map(len, values), default=0) > most:
-            raise FrameError(f"expected at most {most} bytes")
+        if (
+            set(map(type, values)) - {bytes}
+            or max(map(len, values), default=0) > max_bytes
+        ):
+            raise FrameError(f"expected at most {max_bytes} bytes")
         return values
 
     def _read_next_value(self) -> Any:
@@ -730,7 +735,7 @@ class CachingConsensusDecoder:
         self._sender = sender
         self._vote_decoder = votes or VoteDecoder(domain, verifier)
         if type(verifier) is Secp256k1Verifier:
-            verifier = Secp256k1Verifier(likely=sender)
+            verifier = Secp256k1Verifier(expected_signer=sender)
         self._verifier = verifier
         self._message_cache: dict[bytes, Message] = {}
         self._cache_size_bytes = 0

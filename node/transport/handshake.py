@@ -100,9 +100,9 @@ class PeerLimitReached(HandshakeRefused):
     to dial, each as "0xADDRESS@HOST:PORT".
     """
 
-    def __init__(self, reason: str, others: tuple[str, ...] = ()) -> None:
+    def __init__(self, reason: str, alternative_peers: tuple[str, ...] = ()) -> None:
         super().__init__(reason, is_permanent=False, kind="full")
-        self.alternative_peers = others
+        self.alternative_peers = alternative_peers
 
 
 @dataclass(frozen=True, slots=True)

@@ -66,13 +66,16 @@ class WebSocketLink(asyncio.Protocol):
     """One connection to a peer."""
 
     def __init__(
-        self, core: Protocol, previous: asyncio.Protocol | None = None
+        self,
+        websocket_protocol: Protocol,
+        pre_upgrade_protocol: asyncio.Protocol | None = None,
     ) -> None:
-        """`previous` is the asyncio protocol (aiohttp's) that handled the connection
-        before the WebSocket upgrade. It is notified when the connection is lost.
+        """`pre_upgrade_protocol` is the asyncio protocol (aiohttp's) that handled the
+        connection before the WebSocket upgrade. It is notified when the connection is
+        lost.
         """
-        self._websocket_protocol = core
-        self._pre_upgrade_protocol = previous
+        self._websocket_protocol = websocket_protocol
+        self._pre_upgrade_protocol = pre_upgrade_protocol
         self._transport: asyncio.Transport
         self._unparsed_chunks: deque[memoryview] = deque()
         self._parsed_websocket_events: deque[Request | Response | Frame] = deque()

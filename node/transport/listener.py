@@ -181,14 +181,14 @@ class Listener:
         self,
         endpoint: tuple[str, int],
         context: ssl.SSLContext | None,
-        server_side: ServerHandshake,
-        gate: ListenerCallbacks,
+        handshake: ServerHandshake,
+        mesh: ListenerCallbacks,
         run_peer: Callable[[Peer], Awaitable[None]],
     ) -> None:
         self._endpoint = endpoint
         self._tls_context = context
-        self._handshake = server_side
-        self._mesh = gate
+        self._handshake = handshake
+        self._mesh = mesh
         self._serve_peer_connection = run_peer
         self._unauthenticated_connections: dict[object, UnauthenticatedConnection] = {}
         """Unauthenticated connections, keyed by their HTTP protocol, oldest first."""

@@ -564,9 +564,11 @@ class Create(CreateEIP3860):
     mnemonic = mnemonics.CREATE
     gas_cost = constants.GAS_CREATE
 
-    def __init__(self, most: int = PRAGUE_RULES.max_initcode_bytes) -> None:
+    def __init__(
+        self, max_initcode_bytes: int = PRAGUE_RULES.max_initcode_bytes
+    ) -> None:
         super().__init__()
-        self.max_initcode_bytes = most
+        self.max_initcode_bytes = max_initcode_bytes
 
     def get_gas_cost(self, data: CreateOpcodeStackData) -> int:
         _check_initcode_size(data, self.max_initcode_bytes)
@@ -581,9 +583,11 @@ class Create2(Create2EIP3860):
     mnemonic = mnemonics.CREATE2
     gas_cost = constants.GAS_CREATE
 
-    def __init__(self, most: int = PRAGUE_RULES.max_initcode_bytes) -> None:
+    def __init__(
+        self, max_initcode_bytes: int = PRAGUE_RULES.max_initcode_bytes
+    ) -> None:
         super().__init__()
-        self.max_initcode_bytes = most
+        self.max_initcode_bytes = max_initcode_bytes
 
     def get_gas_cost(self, data: CreateOpcodeStackData) -> int:
         _check_initcode_size(data, self.max_initcode_bytes)

@@ -67,8 +67,8 @@ class TraceSizeBudget:
     call data that tracers record.
     """
 
-    def __init__(self, most: int = MAX_TRACE_BYTES) -> None:
-        self._max_bytes = self._remaining_bytes = most
+    def __init__(self, max_bytes: int = MAX_TRACE_BYTES) -> None:
+        self._max_bytes = self._remaining_bytes = max_bytes
 
     def consume(self, count: int) -> None:
         """Count bytes towards the trace's size limit. Raise TraceError if the limit is
@@ -383,7 +383,7 @@ class CallTracer(TracerWithoutPrestate):
         options: Mapping[str, Any],
         gas_limit: int,
         budget: TraceSizeBudget,
-        earlier_logs: int = 0,
+        log_count: int = 0,
     ) -> None:
         self._size_budget = budget
         self._traces_only_top_call = _read_bool_option(options, "onlyTopCall")
@@ -391,7 +391,7 @@ class CallTracer(TracerWithoutPrestate):
         self._tx_gas_limit = gas_limit
         self._open_calls: list[dict[str, Any]] = []
         self._root_call: dict[str, Any] = {}
-        self._log_count = earlier_logs
+        self._log_count = log_count
         """The number of logs in the block so far, without those of failed frames."""
         self._log_counts_at_call_entry: list[int] = []
         self.computation_class = _make_evm_class_for_call_tracer(self)

@@ -346,13 +346,13 @@ class PyEvmStateView(BaseStateView):
         store: StateStore,
         head: StoredBlockRecord,
         chain_id: int,
-        admit: Callable[[bytes], ValidatedTransaction],
+        validate_transaction: Callable[[bytes], ValidatedTransaction],
         build: BlockBuilder,
     ) -> None:
         self._store = store
         self._block_record = head
         self._chain_id = chain_id
-        self._validate_transaction = admit
+        self._validate_transaction = validate_transaction
         self._build_block = build
         self._ancestor_hashes: Mapping[int, Hash32] = {}
 

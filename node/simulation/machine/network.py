@@ -455,7 +455,7 @@ class HostNetworkInterface:
     def __init__(
         self,
         name: str,
-        wire: SimulatedNetwork,
+        network: SimulatedNetwork,
         history: SimulationHistory,
         context: Context,
     ) -> None:
@@ -475,8 +475,8 @@ class HostNetworkInterface:
         self.fuzzer: TrafficInterceptor | None = None
         self.claimed_peer_heights: dict[Address, int] = {}
         """The height that each connected peer claims."""
-        self._peer_admission = PeerAdmission((), is_open=True)
-        self._network = wire
+        self._peer_admission = PeerAdmission((), admits_unknown_peers=True)
+        self._network = network
         self._history = history
 
     # --- node.driver.ports.Network ---

@@ -39,7 +39,7 @@ async def test_supervisor_rotates_component_logs_at_the_size_limit(
         ProcessManager(meter.on_process_exit),
         meter,
         AlwaysRestart(),
-        say=lambda _: None,
+        log_callback=lambda _: None,
     )
     log = tmp_path / "log"
     chatty = f"print('x' * 2_000, flush=True)\n{SLEEP}"
@@ -59,7 +59,7 @@ async def test_shutdown_aborts_a_startup_in_progress(tmp_path: Path) -> None:
         ProcessManager(meter.on_process_exit),
         meter,
         AlwaysRestart(),
-        say=lambda _: None,
+        log_callback=lambda _: None,
     )
     never = Component(
         "slow", "web", [PlainServer(SLEEP, tmp_path / "log", ready=False)]
@@ -126,7 +126,7 @@ def test_failed_starts_are_retried_with_exponential_backoff() -> None:
     [
         (AlwaysRestart(), {-9, 0, 2, 3, 4, 70, None}),
         (RestartOnCrash(), {70, None}),
-        (RestartOnCrash(killed_too=True), {-9, 0, 70, None}),
+        (RestartOnCrash(restarts_on_intentional_exit=True), {-9, 0, 70, None}),
     ],
 )
 def test_each_restart_policy_restarts_only_after_the_exit_codes_it_covers(

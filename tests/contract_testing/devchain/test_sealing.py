@@ -236,13 +236,13 @@ async def test_dev_chain_block_has_a_commit_certificate_with_one_signature(
 
 
 async def test_shared_timestamp_mode_allows_equal_block_timestamps() -> None:
-    shared = DevClock(now=lambda: 1_000, is_shared=True)
+    shared = DevClock(wall_clock=lambda: 1_000, is_shared=True)
     assert [shared.next_timestamp(parent) for parent in (999, 1_000, 1_005)] == [
         1_000,
         1_000,
         1_005,
     ]
-    assert DevClock(now=lambda: 1_000).next_timestamp(1_000) == 1_001
+    assert DevClock(wall_clock=lambda: 1_000).next_timestamp(1_000) == 1_001
     async with dev_chain(timestamps="shared") as ask:
         await ask("evm_mine")
         then = (await ask.block())["timestamp"]

@@ -54,7 +54,7 @@ def test_removed_member_is_neither_dialled_nor_accepted_until_readded() -> None:
 
 
 def test_permissionless_node_accepts_a_removed_member_but_does_not_dial_it() -> None:
-    admission = PeerAdmission([], is_open=True)
+    admission = PeerAdmission([], admits_unknown_peers=True)
     admission.set_members([A, B])
     admission.set_members([A])
     assert admission.may_connect(C)
@@ -67,7 +67,7 @@ def test_permissionless_node_accepts_a_removed_member_but_does_not_dial_it() -> 
 
 
 def test_bans_of_unknown_peers_do_not_evict_a_member_ban() -> None:
-    admission = PeerAdmission([], is_open=True)
+    admission = PeerAdmission([], admits_unknown_peers=True)
     admission.set_members([A])
     assert admission.penalize(A, BAN_SCORE_THRESHOLD, 0)
     strangers = [
@@ -177,7 +177,10 @@ class Follower:
 
     def __init__(self) -> None:
         self.links: dict[Address, Any] = {}
-        self.book, admission = AddressBook(), PeerAdmission([], is_open=True)
+        self.book, admission = (
+            AddressBook(),
+            PeerAdmission([], admits_unknown_peers=True),
+        )
         admission.set_members([VALIDATOR.address])
         line = f"0x{VALIDATOR.address.hex()}@10.0.0.1:1"
         settings = MeshSettings.from_config(P2pConfig(peers=(line,)), OWN)

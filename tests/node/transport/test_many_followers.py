@@ -71,7 +71,10 @@ class Node:
     def __init__(self, address: Address, crowd: Crowd) -> None:
         self.address, self.crowd = address, crowd
         self.links: dict[Address, Any] = {}
-        self.book, admission = AddressBook(), PeerAdmission([], is_open=True)
+        self.book, admission = (
+            AddressBook(),
+            PeerAdmission([], admits_unknown_peers=True),
+        )
         self.book.set_validators_and_candidates(crowd.validators)
         admission.set_members(crowd.validators)
         self.endpoint = f"10.0.0.{address[-1]}:{1 + address[-2]}"
