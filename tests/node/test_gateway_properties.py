@@ -85,7 +85,7 @@ class World:
             one, *others = draw.sample(network.nodes, self.node_count)
             for changed in ([one], others):
                 if draw.random() < 0.6:
-                    fault = draw.choice([*FAULTS, "lying", None])
+                    fault = draw.choice([*FAULTS, "behind", "lying", None])
                     for node in changed:
                         self.set_fault(node, fault)
             for _ in range(2):
@@ -108,7 +108,10 @@ class World:
 
     def set_fault(self, node, fault):
         self.faults[node] = fault
-        node.height = node.height if fault == "behind" else len(self.blocks) - 1
+        if fault == "behind":  # It stands still, and may have lost some blocks.
+            node.height = max(1, node.height - self.draw.choice([0, 0, 8]))
+        else:
+            node.height = len(self.blocks) - 1
         node.status = {"down": 502, "rate-limited": 429}.get(fault, 200)
         node.lies = lies(node, random.Random(self.now_s)) if fault == "lying" else {}
         node.errors = {}
@@ -184,7 +187,13 @@ class World:
                 self.seen_height = seen_height
 
     async def look_up(self):
-        number = self.draw.choice(range(1, len(self.blocks))[-8:])
+        """Look up blocks around the highest one that the gateway has shown."""
+        numbers = [self.seen_height + offset for offset in (-5, -2, 1, 3)]
+        for number in self.draw.sample(numbers, 3):
+            if 0 < number < len(self.blocks):
+                await self.look_up_block(number)
+
+    async def look_up_block(self, number):
         block = self.blocks[number]
         digest = hex_data(block.header.digest)
         request = self.draw.choice(
