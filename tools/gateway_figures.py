@@ -62,7 +62,7 @@ def measure_rounds(
                 print(f"{target}, round {peak.round_number}: {reason}")
             start_s, end_s = loop.counted_period_s
             gateway = gateway_cores_between(raw, start_s * 1e9, end_s * 1e9)
-            validators = sum(server.used_cores for server in peak.server_loads)
+            validators = sum(server.cores for server in peak.server_loads)
             rate = peak.orders_per_s
             yield rate, 1000 * validators / rate, 1000 * gateway / rate
 

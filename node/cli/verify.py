@@ -148,7 +148,7 @@ def configure_gateway(parser: argparse.ArgumentParser) -> None:
         action="append",
         required=True,
         metavar="URL|DIR",
-        help="an upstream node's URL or directory (repeatable; name at least three)",
+        help="an upstream node's URL or directory (repeatable; the first is preferred)",
     )
     parser.add_argument(
         "--port",

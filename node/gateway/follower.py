@@ -145,7 +145,7 @@ class BlockFollower:
         asked_at_s = time.time()
         try:
             [text] = await node.require([("eth_blockNumber", [])])
-            node.set_height(height := parse_height(text))
+            height = node.height = parse_height(text)
             if height > self._chain.head_header.number:
                 await self._chain.fetch_header_from(node, height)
         except ATTEMPT_ERRORS as error:
@@ -219,7 +219,7 @@ class BlockFollower:
                 tuple(map(parse_hex_data, announcement["transactions"])),
                 tuple(map(parse_hex_data, announcement["receipts"])),
             )
-        node.set_height(header.number)
+        node.height = header.number
         self._update_freshness()
 
     def _on_failure(self, node: UpstreamNode, error: Exception) -> None:

@@ -122,7 +122,7 @@ class UpstreamNode:
         self.masked_url = self.client.masked_url
         self.height = 0
         """The unverified number of the node's latest block."""
-        self.reached_height_at_s = 0.0
+        self.open_request_count = 0
         self.is_subscribed = False
         self.is_unresponsive = False
         """Whether the latest request to the node failed."""
@@ -133,22 +133,19 @@ class UpstreamNode:
         self.demoted_until_s = 0.0
         self.distrusted_until_s = 0.0
 
-    def set_height(self, height: int) -> None:
-        """Note the number of the node's latest block."""
-        if 0 < self.height < height:
-            self.reached_height_at_s = time.monotonic()
-        self.height = height
-
     async def request_once(self, requests: Sequence[RpcRequest]) -> list[Any]:
         """Return each request's result or RpcFailure. Raises RemoteChainError."""
         if not requests:
             return []
         began_s = time.monotonic()
+        self.open_request_count += 1
         try:
             results = await self.client.request(requests)
         except RemoteChainError:
             self.is_unresponsive = True
             raise
+        finally:
+            self.open_request_count -= 1
         self.is_unresponsive = False
         elapsed_s = time.monotonic() - began_s
         average_s = self.response_time_s or elapsed_s
@@ -332,12 +329,12 @@ class UpstreamNodes:
                     raise
             behind.remove(max(behind, key=lambda node: node.height))
 
-    def _rank(self, node: UpstreamNode) -> tuple[bool, bool, int, float]:
-        """Prefer the node that had the latest block first. It is the nearest or the
-        least busy one, so the load spreads over nodes that are alike.
+    def _rank(self, node: UpstreamNode) -> tuple[bool, bool, bool, int]:
+        """Among equals, the first node is preferred. A busy node lags or has open
+        requests, so a heavy load spreads over all nodes.
         """
-        lag = max(0, self.verified_height - node.height)
-        return node.is_distrusted, node.is_unreliable, lag, node.reached_height_at_s
+        lags = node.height < self.verified_height
+        return node.is_distrusted, node.is_unreliable, lags, node.open_request_count
 
     async def _ask_in_turn(self, attempt: Attempt[ResultT], height: int) -> ResultT:
         waiting = sorted(self.all, key=self._rank)
