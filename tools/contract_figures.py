@@ -1,30 +1,25 @@
-"""Compares the CPU time of the same contract tests with chandlery, titanoboa and anvil.
+"""Compares the CPU time of contract tests and the dev chain with their peers'.
 
     python -m tools.contract_figures [--titanoboa PYTHON] [--anvil PROGRAM] [--to FILE]
 
-`make programs` installs both peers. Each tool runs the tests in `tools/contract_suite`
-in a pytest process of its own. The processes take turns of a few tests, so that they
-share the machine's noise. A figure is the median over the turns, without the first
-turn, which compiles and deploys. It includes pytest and the isolation of each test.
-
-anvil is driven by web3.py over HTTP, and its figure counts both processes.
+`make programs` installs the peers and solc. Both tools of a row take turns, so that
+they share the machine's noise. A figure is the median of its turns. A pytest run is
+timed from outside, with its compilers. For a request, only the server's time counts.
 """
 
 import argparse
-import json
 import os
 import shutil
 import signal
-import socket
 import statistics
 import subprocess
 import sys
 import tempfile
-from collections import defaultdict
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from operator import methodcaller
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 from chandlery.bench.errors import BenchError
 from chandlery.bench.report.page import machine_label, release_label
@@ -39,103 +34,139 @@ from chandlery.bench.results.document import (
 )
 from chandlery.bench.results.folder import write_json
 from chandlery.bench.results.machine import collect_machine_info, package_versions
-from tools.devchain_client import DevChainProcess, anvil_command
+from tools.contract_runs import SUITE, SuiteProject, run_for_cpu_s
+from tools.devchain_client import (
+    BlockingRpcClient,
+    DevChainClientError,
+    DevChainProcess,
+    anvil_command,
+    chandlery_dev_command,
+)
+from tools.devchain_requests import TokenRequests, startup_cpu_s
 
-SUITE = Path(__file__).with_name("contract_suite")
 PROGRAMS = Path(sys.prefix) / "programs"
-TURNS = 15
-PYTEST_INTERRUPTED_EXIT_CODE = 2
-TEST_DESCRIPTIONS = {
-    "transfer": "A token transfer and a balance check",
-    "revert": "An expected revert",
-    "hypothesis": "A transfer in 50 Hypothesis examples",
-    "vault": "A vault deposit and withdrawal",
-    "empty": "An empty test",
-}
-PLUGINS_BY_TOOL = {
-    "chandlery": ["-p", "chandlery", "-o", "devchain_executor=native"],
-    "titanoboa": ["-p", "boa.test.plugin"],
-    "anvil": [],
-}
+SOLC_FOLDER = PROGRAMS / "foundry/node_modules/.bin"
+MAX_SUITE_GROWTH = 11
+"""Ten times as many tests may cost at most this many times as much."""
+
+SubjectT = TypeVar("SubjectT")
+Figures: TypeAlias = dict[str, dict[str, float]]
+"""CPU milliseconds by the description of the work, and then by tool."""
 
 
-@contextmanager
-def running_suite(
-    tool: str, python: str, options: Sequence[str]
-) -> Iterator[socket.socket]:
-    """Start a tool's tests, and yield the socket through which they take turns.
+class Sizes(NamedTuple):
+    """The amount of work that is measured."""
 
-    Raises BenchError on exit if a test has failed.
+    tests: int = 200
+    blocks: int = 5_000
+    runs: int = 3
+    """The turns of each pytest run, except for the largest, which has one."""
+    turns: int = 10
+
+
+def in_turns(
+    subjects: Mapping[str, SubjectT], turns: int, measure: Callable[[SubjectT], float]
+) -> dict[str, float]:
+    """Return each tool's median CPU milliseconds, given a function of CPU seconds."""
+    samples = [
+        [measure(subject) for subject in subjects.values()] for _ in range(turns)
+    ]
+    medians = map(statistics.median, zip(*samples, strict=True))
+    return {tool: 1_000 * cpu_s for tool, cpu_s in zip(subjects, medians, strict=True)}
+
+
+def measure_tests(titanoboa: str, sizes: Sizes) -> Figures:
+    """Compare contract tests with titanoboa's.
+
+    Raises BenchError if a test fails, or if the cost grows faster than the suite.
     """
-    with tempfile.TemporaryDirectory() as folder:
-        shutil.copytree(
-            SUITE, folder, dirs_exist_ok=True, ignore=shutil.ignore_patterns("__*")
-        )
-        ours, theirs = socket.socketpair()
-        command = [python, "-m", "pytest", "suite.py", "-qx", "-p", "hypothesispytest"]
-        command += [*PLUGINS_BY_TOOL[tool], *options]
-        command += [f"--tool={tool}", f"--socket={theirs.fileno()}"]
-        log = Path(folder, "pytest.log")
-        with theirs, log.open("w") as output:
-            process = subprocess.Popen(
-                command,
-                cwd=folder,
-                env={**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
-                stdout=output,
-                stderr=output,
-                pass_fds=[theirs.fileno()],
+    tests, runs = sizes.tests, sizes.runs
+    solidity = "--token=SuiteCoin"
+    examples = "examples.py", "-p", "hypothesispytest"
+    warm, large = f"{tests:,} tests, warm", f"{10 * tests:,} tests"
+    rows: dict[str, tuple[int, Callable[[SuiteProject], float]]] = {
+        "One test": (runs, lambda project: project.run("suite.py::test_transfer")),
+        warm: (runs, lambda project: project.run_suite(tests)),
+        large: (1, lambda project: project.run_suite(10 * tests)),
+        f"{tests:,} tests, one file edited": (
+            runs,
+            lambda project: project.edit_and_run_suite(tests),
+        ),
+        f"{tests:,} tests of a Solidity token": (
+            runs,
+            lambda project: project.run_suite(tests, solidity),
+        ),
+        "5 Hypothesis tests of 100 examples": (
+            runs,
+            lambda project: project.run(*examples, "--repetitions=5"),
+        ),
+    }
+    operations = {
+        "A token transfer": "transfer",
+        "A deployment": "deployment",
+        "A revert without a reason": "revert",
+    }
+    with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
+        projects = {
+            tool: SuiteProject(tool, python, Path(folder, tool))
+            for tool, python in (
+                ("chandlery", sys.executable),
+                ("titanoboa", titanoboa),
             )
-        with process, ours:
-            try:
-                yield ours
-            except ConnectionError:
-                ours.close()
-                if process.wait() == PYTEST_INTERRUPTED_EXIT_CODE:
-                    raise  # Another tool has failed.
-        if process.returncode:
-            raise BenchError(f"the tests failed with {tool}:\n{log.read_text()}")
-
-
-def take_turn(suite: socket.socket) -> tuple[str, int, float]:
-    """Run one turn, and return the test's name, its repetitions and its CPU seconds."""
-    suite.sendall(b".")
-    with suite.makefile() as reports:
-        if not (line := reports.readline()):
-            raise ConnectionError("pytest has ended")
-    test, count, cpu_s = json.loads(line)
-    return test, count, cpu_s
-
-
-def measure_cpu_ms(
-    titanoboa: str, anvil: str, turns: int
-) -> dict[str, dict[str, float]]:
-    """Return the CPU milliseconds per test, by test and tool. Raises BenchError."""
-    samples: dict[tuple[str, str], list[float]] = defaultdict(list)
-    server_samples: dict[str, list[float]] = defaultdict(list)
-    with ExitStack() as stack:
-        server = stack.enter_context(DevChainProcess(anvil_command(anvil)))
-        options = [f"--turns={turns + 1}", f"--anvil-url={server.url}"]
-        suites = {}
-        for tool in PLUGINS_BY_TOOL:
-            python = titanoboa if tool == "titanoboa" else sys.executable
-            suites[tool] = stack.enter_context(running_suite(tool, python, options))
-        for description in TEST_DESCRIPTIONS.values():
-            print(f"measuring: {description}", file=sys.stderr)
-            for _ in range(turns + 1):
-                server_started_s = server.cpu_time_used_s()
-                for tool, suite in suites.items():
-                    test, count, cpu_s = take_turn(suite)
-                    samples[test, tool].append(1_000 * cpu_s / count)
-                server_s = server.cpu_time_used_s() - server_started_s
-                server_samples[test].append(1_000 * server_s / count)
-    figures = {}
-    for test in TEST_DESCRIPTIONS:
-        figures[test] = {
-            tool: statistics.median(samples[test, tool][1:]) for tool in suites
         }
-        # Another process's CPU time comes in clock ticks, too coarse for a median.
-        figures[test]["anvil"] += statistics.mean(server_samples[test][1:])
+        for project in projects.values():  # Compile everything.
+            project.run("suite.py", *examples)
+            project.run("suite.py", solidity)
+        figures = {work: in_turns(projects, *row) for work, row in rows.items()}
+        timers = {
+            tool: stack.enter_context(project.operations())
+            for tool, project in projects.items()
+        }
+        for work, name in operations.items():
+            figures[work] = in_turns(
+                timers, sizes.turns, methodcaller("__call__", name)
+            )
+    growth = figures[large]["chandlery"] / figures[warm]["chandlery"]
+    if growth > MAX_SUITE_GROWTH:
+        raise BenchError(f"ten times as many tests cost {growth:.1f} times as much")
     return figures
+
+
+def measure_requests(anvil: str, sizes: Sizes) -> Figures:
+    """Compare the dev chain with anvil. Raises DevChainClientError."""
+    commands = {
+        "chandlery": chandlery_dev_command("native"),
+        # By default, anvil would spend most of its time on writing old states to disk.
+        "anvil": [*anvil_command(anvil), "--prune-history"],
+    }
+    turns = sizes.turns
+    logs = f"`eth_getLogs` over {sizes.blocks:,} blocks"
+    with ExitStack() as stack:
+        chains = {}
+        for tool, command in commands.items():
+            process = stack.enter_context(DevChainProcess(command))
+            client = stack.enter_context(BlockingRpcClient(process.url))
+            chains[tool] = TokenRequests(process, client)
+        return {
+            "Send, and get the receipt": in_turns(
+                chains, turns, lambda chain: chain.send(sizes.blocks // turns)
+            ),
+            f"{logs}, the first time": in_turns(chains, 1, TokenRequests.get_logs),
+            f"{logs}, again": in_turns(chains, turns, TokenRequests.get_logs),
+            "`eth_call`": in_turns(chains, turns, TokenRequests.call),
+            "`eth_estimateGas`": in_turns(chains, turns, TokenRequests.estimate),
+            "Start of the dev chain": in_turns(commands, turns, startup_cpu_s),
+        }
+
+
+def measure_help(turns: int) -> Figures:
+    """Compare `chandlery --help` with a Python that does nothing."""
+    commands = {
+        "chandlery": [str(Path(sys.executable).with_name("chandlery")), "--help"],
+        "Python": [sys.executable, "-c", ""],
+    }
+    cpu_ms = in_turns(commands, turns, lambda command: run_for_cpu_s(command, SUITE))
+    return {"`chandlery --help`, against starting Python": cpu_ms}
 
 
 def peer_versions(titanoboa: str, anvil: str) -> dict[str, str]:
@@ -152,19 +183,13 @@ def peer_versions(titanoboa: str, anvil: str) -> dict[str, str]:
 def comparison_blocks(data: dict[str, Any]) -> list[ReportBlock]:
     """Return the table of a measurement, with its conditions."""
     rows: list[ReportRow] = []
-    for test, description in TEST_DESCRIPTIONS.items():
-        cpu_ms = data["cpu_ms"][test]
-        cells = [f"{format_number(cpu_ms[tool])} ms" for tool in PLUGINS_BY_TOOL]
-        ratio = cpu_ms["chandlery"] / cpu_ms["titanoboa"]
-        rows.append([description, *cells, f"{ratio:.2f}"])
-    versions = data["peers"]
-    header = (
-        "CPU time per test",
-        "chandlery",
-        f"titanoboa {versions['titanoboa']}",
-        f"anvil {versions['anvil']} with web3.py",
-        "chandlery ÷ titanoboa",
-    )
+    for work, cpu_ms in data["cpu_ms"].items():
+        [peer] = cpu_ms.keys() - {"chandlery"}
+        ours, theirs = cpu_ms["chandlery"], cpu_ms[peer]
+        version = data["peers"].get(peer, data["machine"]["python"])
+        times = [f"{format_number(ms)} ms" for ms in (ours, theirs)]
+        rows.append([work, f"{peer} {version}", *times, f"{theirs / ours:.2f}"])
+    header = ("Work", "Peer", "chandlery's CPU", "Peer's CPU", "Peer ÷ chandlery")
     conditions = (
         f"`python -m tools.contract_figures` measured {release_label(data)} on "
         f"{machine_label(data)}, with Python {data['machine']['python']}."
@@ -202,9 +227,13 @@ def main() -> None:
     titanoboa, anvil = peers
     # Handle the signal like Ctrl-C, so that anvil is stopped.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
+    os.environ["PATH"] += f"{os.pathsep}{SOLC_FOLDER}"
+    os.environ["PYTHONDONTWRITEBYTECODE"] = ""  # An installation caches its bytecode.
+    sizes = Sizes()
     try:
-        cpu_ms = measure_cpu_ms(titanoboa, anvil, TURNS)
-    except BenchError as error:
+        cpu_ms = measure_tests(titanoboa, sizes) | measure_requests(anvil, sizes)
+        cpu_ms |= measure_help(sizes.turns)
+    except (BenchError, DevChainClientError) as error:
         raise SystemExit(str(error)) from None
     except KeyboardInterrupt:
         raise SystemExit(128 + signal.SIGINT) from None

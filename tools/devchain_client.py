@@ -137,6 +137,9 @@ class DevChainProcess:
 
     def cpu_time_used_s(self) -> float:
         """Return the CPU seconds that the process has used."""
+        if psutil.LINUX:  # psutil counts in ticks of 10 ms there.
+            # This is the id that clock_getcpuclockid(3) returns.
+            return time.clock_gettime(~self._process.pid << 3 | 2)
         times = self._psutil_process.cpu_times()
         return float(times.user + times.system)
 

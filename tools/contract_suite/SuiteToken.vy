@@ -42,6 +42,13 @@ def transferFrom(owner: address, receiver: address, amount: uint256) -> bool:
 
 
 @external
+def burn(amount: uint256):
+    self.balanceOf[msg.sender] -= amount
+    self.totalSupply -= amount
+    log Transfer(sender=msg.sender, receiver=empty(address), amount=amount)
+
+
+@external
 def approve(spender: address, amount: uint256) -> bool:
     self._approve(msg.sender, spender, amount)
     return True

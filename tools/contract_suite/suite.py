@@ -3,16 +3,6 @@
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
-
-SUPPLY = 10**24
-HYPOTHESIS_EXAMPLES = 50
-
-
-@pytest.fixture(scope="module")
-def token(tool: Any) -> Any:
-    return tool.deploy("SuiteToken", SUPPLY)
 
 
 @pytest.fixture(scope="module")
@@ -27,15 +17,7 @@ def test_transfer(tool: Any, token: Any, repetition: int) -> None:
 
 def test_revert(tool: Any, token: Any, repetition: int) -> None:
     with tool.reverts("insufficient balance"):
-        token.transfer(tool.friend, SUPPLY + repetition)
-
-
-@given(amount=st.integers(0, SUPPLY))
-@settings(max_examples=HYPOTHESIS_EXAMPLES, deadline=None, derandomize=True)
-def test_hypothesis(tool: Any, token: Any, repetition: int, amount: int) -> None:
-    with tool.isolate_example():
-        token.transfer(tool.friend, amount)
-        assert token.balanceOf(tool.friend) == amount
+        token.transfer(tool.friend, token.totalSupply() + repetition)
 
 
 def test_vault(tool: Any, token: Any, vault: Any, repetition: int) -> None:
@@ -45,5 +27,6 @@ def test_vault(tool: Any, token: Any, vault: Any, repetition: int) -> None:
     assert token.balanceOf(tool.friend) == repetition
 
 
-def test_empty(tool: Any, token: Any, repetition: int) -> None:
-    """Do nothing, to measure the cost of pytest and of the tool's isolation."""
+def test_deployment(tool: Any, pytestconfig: pytest.Config, repetition: int) -> None:
+    fresh = tool.deploy(pytestconfig.getoption("token"), repetition)
+    assert fresh.totalSupply() == repetition
