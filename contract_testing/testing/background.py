@@ -7,6 +7,7 @@ also run a coroutine itself while the loop is idle.
 
 import asyncio
 import contextvars
+import importlib
 import inspect
 import selectors
 import signal
@@ -24,6 +25,10 @@ T = TypeVar("T")
 THREAD_JOIN_TIMEOUT_S = 10.0
 IDLE_LOOP_TIMEOUT_S = 0.005
 """Seconds that a caller waits for the loop to become idle before it queues its work."""
+_RAW_SIGNAL = importlib.import_module("_signal")
+"""The module that `signal` wraps. The wrappers try to turn each handler into an enum,
+which takes a tenth of a contract call.
+"""
 
 
 class _UnlockingSelector(selectors.DefaultSelector):
@@ -77,18 +82,18 @@ def _defer_interrupts() -> Iterator[None]:
 
     def defer(number: int, _frame: object) -> None:
         received.append(number)
-        signal.signal(number, handlers[number])
+        _RAW_SIGNAL.signal(number, handlers[number])
 
     try:
         if threading.current_thread() is threading.main_thread():
             for interrupt in (signal.SIGINT, signal.SIGALRM):
-                if callable(handler := signal.getsignal(interrupt)):
+                if callable(handler := _RAW_SIGNAL.getsignal(interrupt)):
                     handlers[interrupt] = handler
-                    signal.signal(interrupt, defer)
+                    _RAW_SIGNAL.signal(interrupt, defer)
         yield
     finally:
         for number, handler in handlers.items():
-            signal.signal(number, handler)
+            _RAW_SIGNAL.signal(number, handler)
         for number in received:
             handlers[number](number, inspect.currentframe())
 

@@ -756,10 +756,13 @@ class InProcessChain(ContractApiMixin):
                 # Record the failed transactions now, because restoring the chain
                 # removes them. pytest needs them for the test's report, which it writes
                 # after the last Hypothesis example.
-                for source, explanation in self._run(
-                    self._describe_failed_transactions()
-                ):
-                    self._failed_calls.append((source, _AlreadyTraced(explanation)))
+                if self.first_failed_tx_hash_after(self._test_start_height):
+                    self._failed_calls += (
+                        (source, _AlreadyTraced(explanation))
+                        for source, explanation in self._run(
+                            self._describe_failed_transactions()
+                        )
+                    )
                 self.restore_state(state)
 
         control.cleanup(restore)
