@@ -45,7 +45,6 @@ from chandlery.central_baseline.shop.catalogue_view import (
 from chandlery.central_baseline.shop.order_service import OrderService
 from chandlery.central_baseline.web import admin_routes, openapi
 from chandlery.central_baseline.web.catalogue import EDGE_REFRESH_S_MAX
-from chandlery.central_baseline.web.listener import TcpListener
 from chandlery.central_baseline.web.messages import (
     MAX_BATCH_BODY_BYTES,
     reduce_stock_in_catalogue_json,
@@ -61,6 +60,7 @@ from chandlery.central_baseline.web.services import (
 )
 from chandlery.central_baseline.web.sessions import PasswordVerifier, SessionStore
 from chandlery.central_baseline.web.settings import WebSettings
+from chandlery.common.listener import TcpListener, bind_all_addresses
 from chandlery.common.pages import (
     BASE_SECURITY_HEADERS,
     StaticFile,
@@ -225,7 +225,8 @@ async def serve_app(
     )
     await runner.setup()
     assert runner.server is not None, "setup() has created it"
-    listener = TcpListener(runner.server, host, port, share_port, LISTEN_BACKLOG)
+    sockets = bind_all_addresses(host, port, LISTEN_BACKLOG, share_port)
+    listener = TcpListener(runner.server, sockets, LISTEN_BACKLOG)
     try:
         yield
     finally:

@@ -144,6 +144,8 @@ wait for a free thread. After that, the request is refused.
 class NodeChain(Chain):
     """The `Chain` interface that JSON-RPC uses, implemented for a running node."""
 
+    holds_receipt_polls = True
+
     def __init__(
         self,
         genesis: Genesis,
@@ -410,6 +412,9 @@ class NodeChain(Chain):
         self, raws: Sequence[bytes]
     ) -> list[Hash32 | TxError]:
         return await self._consensus_driver.submit_transactions(raws)
+
+    def is_backlogged(self) -> bool:
+        return self.pool.is_backlogged(self._clock.monotonic_ms())
 
     async def pending_block(self) -> PendingBlock:
         return await self._pending_blocks.next_block()

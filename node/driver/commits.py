@@ -11,8 +11,13 @@ import asyncio
 import logging
 from collections.abc import Callable
 from functools import partial
+from itertools import pairwise
 
-from chandlery.node.chain.block import Block, compute_bloom_mask
+from chandlery.node.chain.block import (
+    Block,
+    compute_bloom_mask,
+    receipt_cumulative_gas,
+)
 from chandlery.node.chain.changes import SETTINGS_CONTRACT_ADDRESS
 from chandlery.node.chain.validators import (
     CommitCertificate,
@@ -247,17 +252,31 @@ class BlockCommitter:
         context.tasks.cancel_through_height(header.number)
         context.ports.store.stage(final)
         context.ports.pool_journal.remove(final.transaction_hashes)
-        context.record_dropped_transactions(
-            context.pool.on_block_finalized(
-                final.transaction_hashes, body.execution_result.touched, context.now_ms
-            )
-        )
+        self._update_pool(final, body)
         context.apply_scheduled_settings()
         self._on_head(validators_changed)
         if self.has_started_consensus:
             context.post_event(self._new_height_event(len(final.transaction_hashes)))
         context.new_head_topic.publish_soon(final)
         self._schedule_tx_index_flush()
+
+    def _update_pool(self, final: FinalBlock, body: ExecutedBlock) -> None:
+        context = self._context
+        pool, config = context.pool, context.consensus_config
+        included = [pool.get_entry(tx_hash) for tx_hash in final.transaction_hashes]
+        context.record_dropped_transactions(
+            pool.on_block_finalized(
+                final.transaction_hashes, body.execution_result.touched, context.now_ms
+            )
+        )
+        gas_totals = [0, *map(receipt_cumulative_gas, final.receipts)]
+        pool.measure_backlog(
+            included,
+            [after - before for before, after in pairwise(gas_totals)],
+            context.next_base_fee,
+            max(config.min_block_interval_ms, config.gathering_ms),
+            context.now_ms,
+        )
 
     def _schedule_tx_index_flush(self) -> None:
         staged_count = self._context.ports.store.staged_block_count()

@@ -204,7 +204,6 @@ MAX_TXS_TO_ADMIT_ON_EVENT_LOOP, MAX_BYTES_TO_ADMIT_ON_EVENT_LOOP = 2, 4_096
 """A batch up to this count and total size is checked on the event loop, because that is
 faster than a thread switch.
 """
-CLIENT_TX_QUOTA_WHEN_POOL_IS_FULL = 256
 MAX_INVALID_TXS_PER_BATCH = 16
 """A peer is penalized if one batch from it contains more than this number of malformed
 transactions. A few are tolerated, because the peer may run a different executor
@@ -244,10 +243,8 @@ class IncomingTransactionQueue:
     clients get an error. Peers' transactions are dropped then, and the peers resend
     them later.
 
-    While the pool is full, only CLIENT_TX_QUOTA_WHEN_POOL_IS_FULL client transactions
-    are processed per block. This lets transactions with a higher tip enter, without
-    spending CPU time on thousands that would be refused. Peers that send many malformed
-    transactions are penalized, because honest peers never forward those.
+    Peers that send many malformed transactions are penalized, because honest peers
+    never forward those.
     """
 
     def __init__(
@@ -264,9 +261,6 @@ class IncomingTransactionQueue:
         self._queue: deque[_QueuedSubmission] = deque()
         self._current_batch: list[_QueuedSubmission] = []
         self._queued_transaction_count = self._queued_bytes = 0
-        # Counts the client transactions that were submitted to a full pool since the
-        # last block, as (block height, count).
-        self._full_pool_submissions_at_height = (-1, 0)
         self._is_running = False
 
     async def submit(self, raws: Sequence[bytes]) -> list[SubmitResult]:
@@ -276,13 +270,9 @@ class IncomingTransactionQueue:
         Accepted transactions have been written to the on-disk journal when this
         returns.
         """
-        if not self._has_queue_room(raws) or self._is_throttled_by_full_pool(len(raws)):
-            pending_count = self._queued_transaction_count + len(self._context.pool)
-            message = (
-                f"{RefusalReason.POOL_FULL}: {pending_count} transactions are pending; "
-                "try again"
-            )
-            return _refuse_transactions(raws, message)
+        if not self._has_queue_room(raws):
+            reason = f"{self._queued_transaction_count} transactions await admission"
+            return self._refuse(raws, f"{RefusalReason.POOL_FULL}: {reason}; try again")
         loop = asyncio.get_running_loop()
         future: asyncio.Future[list[SubmitResult]] = loop.create_future()
         self._enqueue(_QueuedSubmission(list(raws), None, future))
@@ -295,20 +285,18 @@ class IncomingTransactionQueue:
             and size <= MAX_QUEUED_BYTES
         )
 
-    def _is_throttled_by_full_pool(self, count: int) -> bool:
-        context = self._context
-        pool = self._context.pool
-        max_count, max_bytes = pool.limits.max_count_and_bytes(is_local=True)
-        if len(pool) < max_count and pool.size_bytes < max_bytes:
-            return False
-        height, prior_count = self._full_pool_submissions_at_height
-        if height != context.head_height:
-            prior_count = 0
-        self._full_pool_submissions_at_height = (
-            context.head_height,
-            prior_count + count,
-        )
-        return prior_count >= CLIENT_TX_QUOTA_WHEN_POOL_IS_FULL
+    def _refuse(self, raws: Sequence[bytes], message: str) -> list[SubmitResult]:
+        """Refuse transactions without checking them. The sender of one that was
+        accepted before is told so, or it might pay a second time.
+        """
+        pool, store = self._context.pool, self._context.ports.store
+        known = RefusalReason.ALREADY_KNOWN
+        return [
+            TxError(tx_hash, known, str(known))
+            if tx_hash in pool or store.transaction_location(tx_hash) is not None
+            else TxError(tx_hash, RefusalReason.POOL_FULL, message)
+            for tx_hash in map(keccak256, raws)
+        ]
 
     async def restore_pending_transactions(self, raws: Sequence[bytes]) -> None:
         """Put the transactions that were pending before a restart back into the pool.

@@ -80,6 +80,8 @@ class Chain(ABC):
     client_version: str
     supports_blobs = False
     """Whether transactions may have blobs (EIP-4844)."""
+    holds_receipt_polls = False
+    """Whether a request for a pending transaction's receipt waits for its block."""
     gas_estimate_tolerance = 0.015
     """The fraction by which a gas estimate may exceed the lowest sufficient limit. The
     value is geth's `estimateGasErrorRatio`.
@@ -447,6 +449,10 @@ class Chain(ABC):
         return self.pending_block()
 
     # -- The transaction pool
+
+    def is_backlogged(self) -> bool:
+        """Return whether the pool refuses new transactions for overload."""
+        return False
 
     def pooled_transaction(self, transaction_hash: Hash32) -> PooledTransaction | None:
         """Return the transaction from the pool, or None if it is not there."""

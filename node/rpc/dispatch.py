@@ -472,6 +472,15 @@ def refuse_batch_subset(
     return batch.responses
 
 
+def params_by_call(body: bytes) -> list[Any]:
+    """Return the parameters of each call in a message that `summarize_message` has
+    parsed, or None where it has none.
+    """
+    message = orjson.loads(body)
+    calls = message if isinstance(message, list) else [message]
+    return [call.get("params") if isinstance(call, dict) else None for call in calls]
+
+
 def join_batch_responses(responses: Iterable[bytes]) -> bytes | None:
     """Return the response to a batch, or None if it held only notifications."""
     non_empty = [response for response in responses if response]
@@ -532,10 +541,12 @@ def _is_slow_method(name: str) -> bool:
 
 
 def _summarize_requests(requests: list[Any], is_batch: bool) -> RequestSummary:
-    ids = [_request_id(request) for request in requests if _expects_response(request)]
-    return RequestSummary(
-        [_method_name(request) for request in requests], ids, is_batch
-    )
+    methods, ids = [], []
+    for request in requests:
+        methods.append(name := _method_name(request))
+        if not name or "id" in request:
+            ids.append(_request_id(request))
+    return RequestSummary(methods, ids, is_batch)
 
 
 def _expects_response(request: Any) -> bool:

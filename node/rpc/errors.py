@@ -164,6 +164,8 @@ def transaction_rejection_error(error: TxError, more: str = "") -> RpcError:
     message = error.message
     if message.startswith(RefusalReason.SENDER_NOT_AUTHORIZED):
         return RpcError(SENDER_NOT_AUTHORIZED, message + more)
+    if message.startswith(RefusalReason.OVERLOADED):
+        return RpcError(LIMIT_EXCEEDED, message + more)
     geth_message = ""
     if isinstance(error.kind, ErrorKind):
         geth_message = GETH_ERROR_MESSAGES.get(error.kind, "")

@@ -28,9 +28,11 @@ from chandlery.node.rpc.errors import (
 from chandlery.node.rpc.gate import (
     REFUSAL_MESSAGES,
     SMALL_RESPONSE_THRESHOLD_BYTES,
+    UNMETERED_BYTES_PER_REQUEST,
     AdmissionController,
 )
 from chandlery.node.rpc.params import truncate_for_error
+from chandlery.node.rpc.repeats import RepeatedHead
 from chandlery.node.rpc.scheduler import RequestPriority, RequestQueueTicket
 
 logger = logging.getLogger(__name__)
@@ -92,11 +94,24 @@ def retry_later_response(body: bytes, after_s: int = 1) -> web.Response:
     seconds. The ethers library retries on no other status.
     """
     response = json_response(body, 429)
+    response.headers["Retry-After"] = _format_retry_after(after_s)
+    return response
+
+
+def _format_retry_after(after_s: int) -> str:
     # The leading zero is for the ethers library (utils/fetch.ts). It misreads a plain
     # number as milliseconds and would use up its retries immediately. With a leading
     # zero, it ignores the value and backs off exponentially.
-    response.headers["Retry-After"] = f"0{after_s}"
-    return response
+    return f"0{after_s}"
+
+
+def _raw_retry_later_response(body: bytes, after_s: int) -> bytes:
+    head = (
+        f"HTTP/1.1 429 Too Many Requests\r\nContent-Type: {JSON_CONTENT_TYPE}\r\n"
+        f"Retry-After: {_format_retry_after(after_s)}\r\n"
+        f"Content-Length: {len(body)}\r\n\r\n"
+    )
+    return head.encode() + body
 
 
 def raw_error_response(status: int, message: str, code: int = INVALID_REQUEST) -> bytes:
@@ -115,8 +130,9 @@ class HttpServer(web.Server):
     `open_connections`.
     """
 
-    def __init__(self, handler: HttpRequestHandler) -> None:
+    def __init__(self, handler: HttpRequestHandler, gate: AdmissionController) -> None:
         super().__init__(handler, request_factory=_new_request)
+        self.gate = gate
         self.loop = asyncio.get_running_loop()
         self.open_connections: set[HttpConnection] = set()
 
@@ -161,6 +177,7 @@ class HttpConnection(web.RequestHandler):
             read_bufsize=MAX_REQUEST_HEAD_BYTES,
         )
         self._server = server
+        self.repeated_head = RepeatedHead()
         self._is_handler_running = True
         self._has_malformed_request = False
         self._socket: asyncio.Transport | None = None
@@ -214,6 +231,9 @@ class HttpConnection(web.RequestHandler):
                 self._server.loop.call_soon(gc.collect, 1)
 
     def data_received(self, data: bytes) -> None:
+        if self._server.gate.is_overloaded and self._refuse_repeat(data):
+            return
+        self.repeated_head.on_data(data)
         try:
             super().data_received(data)
         except ValueError as error:
@@ -228,6 +248,18 @@ class HttpConnection(web.RequestHandler):
             # that request. Starting a request raises the byte limit, so check the limit
             # in the next event loop iteration.
             asyncio.get_running_loop().call_soon(self._close_if_read_limit_exceeded)
+
+    def _refuse_repeat(self, data: bytes) -> bool:
+        """Refuse a request without a handler if possible (see `repeats.py`)."""
+        if not self._is_idle or self.writing_paused or self.transport is None:
+            return False
+        body = self.repeated_head.body_of(data)
+        reply = None if body is None else self._server.gate.refuse_on_arrival(body)
+        if reply is not None:
+            self.transport.write(
+                _raw_retry_later_response(reply.body or b"", reply.retry_after_s)
+            )
+        return reply is not None
 
     def _close_if_read_limit_exceeded(self) -> None:
         if self._read_allowance_bytes < 0 and self._is_idle:
@@ -365,6 +397,10 @@ async def read_body(
     if (request.content_length or 0) > most:
         raise RequestBodyRejectedError(error_response(413, too_large))
     _handle_expect_header(request)
+    connection = cast("HttpConnection", request.protocol)
+    if _has_small_plain_body(request, most):
+        connection.limit_further_incoming_bytes(MAX_PIPELINED_BYTES)
+        return request.content.read_nowait()
     chunks: list[bytes] = []
     size = 0
     try:
@@ -386,10 +422,19 @@ async def read_body(
         # Free the body now, because the traceback keeps local variables alive.
         chunks.clear()
         raise
-    cast("HttpConnection", request.protocol).limit_further_incoming_bytes(
-        MAX_PIPELINED_BYTES
-    )
+    connection.limit_further_incoming_bytes(MAX_PIPELINED_BYTES)
     return b"".join(chunks)
+
+
+def _has_small_plain_body(request: web.BaseRequest, max_bytes: int) -> bool:
+    """Return whether the whole body has arrived, and needs no decoding or metering."""
+    content = request.content
+    return (
+        content.is_eof()
+        and content.total_bytes <= min(max_bytes, UNMETERED_BYTES_PER_REQUEST)
+        and content.exception() is None
+        and "Content-Encoding" not in request.headers
+    )
 
 
 def _handle_expect_header(request: web.BaseRequest) -> None:
@@ -411,7 +456,6 @@ async def _body_chunks(
     loop = asyncio.get_running_loop()
     deadline_s = loop.time() + BODY_TIMEOUT_S
     try:
-        # This loop is usually skipped, because most bodies arrive with their headers.
         while not content.is_eof():
             async with asyncio.timeout_at(deadline_s):
                 chunk = await content.readany()

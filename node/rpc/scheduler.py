@@ -4,66 +4,52 @@
     if not await scheduler.admit(ticket): ...  # refuse the request
     await scheduler.wait_for_time_slice(ticket)  # between the steps of a long request
 
-All requests together get one time slice per event loop iteration, so they delay a
-consensus message by at most one slice. Transactions are served first, then polls for
-receipts, then other reads. Requests of the same priority are served in arrival order.
+Transactions, polls for receipts and other reads each have a queue, which is served in
+arrival order. Each queue gets one short time slice per event loop iteration. Requests
+therefore delay a consensus message only briefly, and no kind of request can starve
+another: a flood of transactions leaves time to confirm those that were accepted.
 
-Overload is detected by applying CoDel (RFC 8289) to the event loop's lag. The node is
-overloaded when every iteration in the last OVERLOAD_DETECTION_WINDOW_S took longer than
-TARGET_EVENT_LOOP_LAG_S. Normally, a request is refused after waiting MAX_QUEUE_DELAY_S.
-Under overload, reads are refused after the shorter OVERLOAD_DETECTION_WINDOW_S.
+A queue is overloaded once its oldest request has waited OVERLOAD_QUEUE_DELAY_S. New
+requests are then refused on arrival, which is the cheapest moment.
 """
 
 import asyncio
+import math
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from enum import IntEnum
 from heapq import heappop, heappush
 from itertools import count
 
-TIME_SLICE_S = 0.001
-"""Seconds per event loop iteration that may be spent on JSON-RPC requests. Handling one
-consensus vote takes about the same time.
-"""
-MIN_RPC_SHARE_OF_LOOP_TIME = 1 / 3
-"""The minimum share of the event loop's time that JSON-RPC requests get, so that other
-work cannot starve them.
-
-The share is applied to the duration of the previous event loop iteration, capped at
-OVERLOAD_DETECTION_WINDOW_S seconds.
-"""
-REQUESTS_PER_TIME_SLICE = 16
-"""Maximum number of requests that are started in one time slice of TIME_SLICE_S
-seconds. About this many cached reads can be served in that time.
-"""
-LONG_QUEUE_THRESHOLD = 256
-"""A request queue counts as long above this many entries. While the event loop lags,
-long queues are served more slowly. One WebSocket client may have this many requests in
-flight.
-"""
-TARGET_EVENT_LOOP_LAG_S = 0.005
-OVERLOAD_DETECTION_WINDOW_S = 0.1
-"""The node counts as overloaded if every event loop iteration in the last
-OVERLOAD_DETECTION_WINDOW_S seconds took longer than TARGET_EVENT_LOOP_LAG_S. Both
-values are the defaults of the CoDel queue management algorithm (RFC 8289).
-"""
 MAX_QUEUE_DELAY_S = 1.0
 """A request is refused if it has been queued for longer than this many seconds. Clients
 commonly time out after 10 s.
 """
+OVERLOAD_QUEUE_DELAY_S = MAX_QUEUE_DELAY_S / 2
+"""A queue takes no new request while its oldest one has waited this long."""
+CHEAP_REQUEST_S = 0.001 / 16
+"""The time that a cached read takes. A time slice lasts this long per request."""
 
 
 class RequestPriority(IntEnum):
-    """The priority of a request. Requests with a lower value are served first."""
+    """The kind of a request, which selects its queue. Lower values are more urgent."""
 
     TRANSACTION = 0
     STATUS_POLL = 1
     READ = 2
 
 
+REQUESTS_PER_TIME_SLICE = {
+    RequestPriority.TRANSACTION: 16,
+    RequestPriority.STATUS_POLL: 16,
+    RequestPriority.READ: 2,
+}
+"""Maximum number of requests that start in one event loop iteration. An order needs
+dozens of iterations, and waits for the reads of each one.
+"""
+SEND_METHODS = ("eth_sendRawTransaction", "eth_sendRawTransactionSync")
 PRIORITY_BY_METHOD = {
-    "eth_sendRawTransaction": RequestPriority.TRANSACTION,
-    "eth_sendRawTransactionSync": RequestPriority.TRANSACTION,
+    **dict.fromkeys(SEND_METHODS, RequestPriority.TRANSACTION),
     "eth_getTransactionReceipt": RequestPriority.STATUS_POLL,
     "eth_getBlockReceipts": RequestPriority.STATUS_POLL,
     "qbft_getReceiptProof": RequestPriority.STATUS_POLL,
@@ -93,11 +79,7 @@ def urgent_call_indices(methods: Sequence[str]) -> set[int]:
     """Return the indices of the calls in a batch that have the priority of a
     transaction. These are its transactions and, if it has any, a few cheap reads.
     """
-    transactions = {
-        index
-        for index, name in enumerate(methods)
-        if PRIORITY_BY_METHOD.get(name) is RequestPriority.TRANSACTION
-    }
+    transactions = {i for i, name in enumerate(methods) if name in SEND_METHODS}
     if not transactions:
         return transactions
     cheap_reads = sorted(
@@ -110,14 +92,15 @@ def urgent_call_indices(methods: Sequence[str]) -> set[int]:
     )
 
 
-def request_priority(methods: Iterable[str]) -> RequestPriority:
+def request_priority(methods: Sequence[str]) -> RequestPriority:
     """Return the priority of calls that are queued together, given their method names.
     It is the priority of the least urgent call.
     """
-    names = list(methods)
-    if len(names) > 1 and len(urgent_call_indices(names)) == len(names):
+    if len(methods) == 1:
+        return PRIORITY_BY_METHOD.get(methods[0], RequestPriority.READ)
+    if methods and len(urgent_call_indices(methods)) == len(methods):
         return RequestPriority.TRANSACTION
-    priorities = (PRIORITY_BY_METHOD.get(name, RequestPriority.READ) for name in names)
+    priorities = (PRIORITY_BY_METHOD.get(m, RequestPriority.READ) for m in methods)
     return max(priorities, default=RequestPriority.READ)
 
 
@@ -135,14 +118,40 @@ class RequestQueueTicket:
         self.arrived_at_s = time.monotonic()
 
 
-_QueuedRequest = tuple[int, int, RequestQueueTicket, "asyncio.Future[None]"]
-"""An entry of a request queue, with four fields:
+class _RequestQueue:
+    """The waiting requests of one priority, and their current time slice."""
 
-- The request's arrival number.
-- A counter that orders the calls within one batch.
-- The request's `RequestQueueTicket`.
-- The future that wakes the request.
-"""
+    def __init__(self, requests_per_slice: int) -> None:
+        self._requests_per_slice = requests_per_slice
+        self.waiting: list[tuple[int, int, float, asyncio.Future[bool]]] = []
+        """A heap of (ticket number, tie-breaker, time of arrival, waiter). The time is
+        infinite for a request that must not be refused.
+        """
+        self.free_slots = requests_per_slice
+        self._slice_ends_at_s: float | None = None
+
+    def oldest_wait_s(self, now_s: float) -> float:
+        """Return how long the next request has waited, unless it was admitted."""
+        return now_s - self.waiting[0][2] if self.waiting else 0.0
+
+    def has_time_left(self) -> bool:
+        """Return whether the time slice has time left. The first call starts it."""
+        now_s = time.monotonic()
+        if self._slice_ends_at_s is None:
+            self._slice_ends_at_s = now_s + self._requests_per_slice * CHEAP_REQUEST_S
+        return now_s < self._slice_ends_at_s
+
+    def wake_next_requests(self, now_s: float) -> None:
+        """Wake the requests of the next time slice, and refuse the expired ones."""
+        self._slice_ends_at_s = None
+        self.free_slots = self._requests_per_slice
+        while self.waiting and (
+            self.free_slots or self.oldest_wait_s(now_s) > MAX_QUEUE_DELAY_S
+        ):
+            waiter = heappop(self.waiting)[3]
+            if not waiter.done():  # The waiting request may have been cancelled.
+                waiter.set_result(self.free_slots > 0)
+                self.free_slots = max(0, self.free_slots - 1)
 
 
 class RequestScheduler:
@@ -158,162 +167,67 @@ class RequestScheduler:
         """
         self.sheds_load = sheds_load
         self._report_event_loop_lag = on_lag
-        self._queues_by_priority: list[list[_QueuedRequest]] = [
-            [] for _ in RequestPriority
+        self._queues = [
+            _RequestQueue(REQUESTS_PER_TIME_SLICE[priority])
+            for priority in RequestPriority
         ]
-        self._waiting_counts_by_priority = [0 for _ in RequestPriority]
-        """For each priority, the number of requests that are waiting to run. This
-        includes requests that were woken but have not resumed yet.
-        """
-        self._immediately_admitted_count = 0
-        """Number of requests that started without queueing in the current event loop
-        iteration.
-        """
-        self._queue_entry_counter = count()
-        self._throttled_dequeue_limit = REQUESTS_PER_TIME_SLICE
-        """Number of requests that a long queue may start per event loop iteration. A
-        queue is long above LONG_QUEUE_THRESHOLD entries. The number drops to one
-        after a slow iteration, and grows by one after each fast iteration.
-        """
-        self._time_slice_s = TIME_SLICE_S
-        self._time_slice_ends_at_s: float | None = None
-        self._loop_iteration_started_at_s: float | None = None
-        self._lagging_since_s: float | None = None
+        self._entry_numbers = count()
+        self._iteration_started_at_s: float | None = None
 
-    @property
-    def is_overloaded(self) -> bool:
-        """Whether every event loop iteration in the last OVERLOAD_DETECTION_WINDOW_S
-        seconds took longer than TARGET_EVENT_LOOP_LAG_S.
-        """
-        since_s = self._lagging_since_s
-        return (
-            since_s is not None
-            and time.monotonic() - since_s >= OVERLOAD_DETECTION_WINDOW_S
-        )
+    def is_overloaded(self, priority: RequestPriority) -> bool:
+        """Return whether new requests of this priority are refused on arrival."""
+        wait_s = self._queues[priority].oldest_wait_s(time.monotonic())
+        return wait_s > OVERLOAD_QUEUE_DELAY_S
 
     async def admit(self, ticket: RequestQueueTicket) -> bool:
         """Wait until a new request may run. Return False if it must be refused."""
-        is_first = not any(self._waiting_counts_by_priority[: ticket.priority + 1])
-        if (
-            is_first
-            and self._immediately_admitted_count < REQUESTS_PER_TIME_SLICE
-            and self._has_time_left_in_slice()
-        ):
-            self._immediately_admitted_count += 1
+        queue = self._queues[ticket.priority]
+        self._watch_iteration()
+        if queue.free_slots and not queue.waiting and queue.has_time_left():
+            queue.free_slots -= 1
             return True
-        return await self._wait_in_queue(ticket, may_expire=True)
+        if self.is_overloaded(ticket.priority):
+            return False
+        return await self._wait_in_queue(queue, ticket, may_expire=self.sheds_load)
 
     async def wait_for_time_slice(self, ticket: RequestQueueTicket) -> None:
         """Wait until a request that was admitted may take its next step."""
-        if (
-            any(self._waiting_counts_by_priority[: ticket.priority])
-            or not self._has_time_left_in_slice()
-        ):
-            await self._wait_in_queue(ticket, may_expire=False)
+        queue = self._queues[ticket.priority]
+        self._watch_iteration()
+        if not queue.has_time_left():
+            await self._wait_in_queue(queue, ticket, may_expire=False)
 
     async def _wait_in_queue(
-        self, ticket: RequestQueueTicket, may_expire: bool
+        self, queue: _RequestQueue, ticket: RequestQueueTicket, may_expire: bool
     ) -> bool:
-        loop = asyncio.get_running_loop()
-        queue = self._queues_by_priority[ticket.priority]
-        self._waiting_counts_by_priority[ticket.priority] += 1
-        try:
-            while True:
-                waiter: asyncio.Future[None] = loop.create_future()
-                heappush(
-                    queue,
-                    (ticket.number, next(self._queue_entry_counter), ticket, waiter),
-                )
-                self._start_timing_loop_iteration()
-                await waiter
-                if may_expire and self._has_request_expired(ticket):
-                    return False
-                if self._has_time_left_in_slice():
-                    return True
-        finally:
-            self._waiting_counts_by_priority[ticket.priority] -= 1
+        arrived_at_s = ticket.arrived_at_s if may_expire else math.inf
+        while True:
+            waiter: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+            entry = ticket.number, next(self._entry_numbers), arrived_at_s, waiter
+            heappush(queue.waiting, entry)
+            if not await waiter:
+                return False
+            self._watch_iteration()
+            if queue.has_time_left():
+                return True
 
-    def _has_request_expired(self, ticket: RequestQueueTicket) -> bool:
-        is_shed = ticket.priority is RequestPriority.READ and self.is_overloaded
-        limit_s = OVERLOAD_DETECTION_WINDOW_S if is_shed else MAX_QUEUE_DELAY_S
-        return self.sheds_load and time.monotonic() - ticket.arrived_at_s > limit_s
+    def _watch_iteration(self) -> None:
+        if self._iteration_started_at_s is None:
+            self._iteration_started_at_s = time.monotonic()
+            asyncio.get_running_loop().call_soon(self._on_iteration_end)
 
-    def _has_time_left_in_slice(self) -> bool:
-        """Return whether JSON-RPC requests have time left in the current event loop
-        iteration. The time is measured from the first call of this method in the
-        iteration.
+    def _on_iteration_end(self) -> None:
+        """Start the next time slices. This callback is not scheduled while the node is
+        idle.
         """
         now_s = time.monotonic()
-        if self._time_slice_ends_at_s is None:
-            self._time_slice_ends_at_s = now_s + self._time_slice_s
-            self._start_timing_loop_iteration()
-        return now_s < self._time_slice_ends_at_s
-
-    def _start_timing_loop_iteration(self) -> None:
-        if self._loop_iteration_started_at_s is None:
-            self._loop_iteration_started_at_s = time.monotonic()
-            asyncio.get_running_loop().call_soon(self._on_loop_iteration_end)
-
-    def _on_loop_iteration_end(self) -> None:
-        """Measure how long the last event loop iteration took, and wake the next queued
-        requests. This callback is not scheduled while the node is idle.
-        """
-        now_s = time.monotonic()
-        assert self._loop_iteration_started_at_s is not None
-        lag_s = now_s - self._loop_iteration_started_at_s
-        self._loop_iteration_started_at_s = self._time_slice_ends_at_s = None
-        self._immediately_admitted_count = 0
+        assert self._iteration_started_at_s is not None
         if self._report_event_loop_lag is not None:
-            self._report_event_loop_lag(lag_s)
-        if lag_s <= TARGET_EVENT_LOOP_LAG_S:
-            self._lagging_since_s = None
-            self._throttled_dequeue_limit = min(
-                REQUESTS_PER_TIME_SLICE, self._throttled_dequeue_limit + 1
-            )
-        else:
-            self._lagging_since_s = self._lagging_since_s or now_s
-            self._throttled_dequeue_limit = 1
-        self._time_slice_s = max(
-            TIME_SLICE_S,
-            MIN_RPC_SHARE_OF_LOOP_TIME * min(lag_s, OVERLOAD_DETECTION_WINDOW_S),
-        )
-        if any(self._waiting_counts_by_priority) or self._lagging_since_s is not None:
-            self._wake_queued_requests()
-            self._start_timing_loop_iteration()
-
-    def _wake_queued_requests(self) -> None:
-        """Wake the queued requests that may run in the next event loop iteration, in
-        order of priority.
-
-        The number of transactions woken grows with the time budget. The number of reads
-        does not. A client sends its next read as soon as it gets a response, so serving
-        more reads would only make the next iteration longer.
-
-        Requests that have waited too long are woken regardless of priority, so that
-        they can be refused. Otherwise a steady stream of receipt polls would leave
-        reads waiting indefinitely.
-        """
-        tx_queue, *read_queues = self._queues_by_priority
-        max_requests = round(
-            REQUESTS_PER_TIME_SLICE * self._time_slice_s / TIME_SLICE_S
-        )
-        for _ in range(min(max_requests, len(tx_queue))):
-            _wake_first_waiter(tx_queue)
-        budget = REQUESTS_PER_TIME_SLICE
-        for queue in read_queues:
-            slot_count = (
-                self._throttled_dequeue_limit
-                if len(queue) > LONG_QUEUE_THRESHOLD
-                else REQUESTS_PER_TIME_SLICE
-            )
-            for _ in range(min(slot_count, len(queue))):
-                if budget <= 0 and not self._has_request_expired(queue[0][2]):
-                    break
-                _wake_first_waiter(queue)
-                budget -= 1
-
-
-def _wake_first_waiter(queue: list[_QueuedRequest]) -> None:
-    waiter = heappop(queue)[3]
-    if not waiter.done():  # The waiting request may have been cancelled.
-        waiter.set_result(None)
+            self._report_event_loop_lag(now_s - self._iteration_started_at_s)
+        self._iteration_started_at_s = None
+        has_waiting_requests = False
+        for queue in self._queues:
+            has_waiting_requests |= bool(queue.waiting)
+            queue.wake_next_requests(now_s)
+        if has_waiting_requests:
+            self._watch_iteration()

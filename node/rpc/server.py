@@ -13,9 +13,10 @@ import ssl
 from collections.abc import Callable
 from typing import Literal, cast
 
-from aiohttp import web
+from aiohttp import HttpVersion11, web
 
 from chandlery.common.connections import wrap_server_tls
+from chandlery.common.listener import TcpListener, bind_all_addresses
 from chandlery.common.ports import (
     WILDCARD_HOSTS,
     bind_error_advice,
@@ -77,9 +78,9 @@ def connection_limit() -> int:
     return min(MAX_CONNECTIONS, descriptors // FILE_DESCRIPTOR_LIMIT_DIVISOR)
 
 
-async def listen_with_connection_limit(
+def listen_with_connection_limit(
     http: HttpServer, host: str, port: int, most: int, tls: ssl.SSLContext | None = None
-) -> asyncio.Server:
+) -> TcpListener:
     """Listen on a port, and serve at most `most` connections at a time. Raises OSError.
 
     Any further client gets an error and is disconnected. The limit keeps file
@@ -91,19 +92,34 @@ async def listen_with_connection_limit(
             return _TooManyConnectionsProtocol(most)
         return http()
 
-    factory: Callable[[], asyncio.Protocol] = make_protocol
-    if tls is not None:
-        handshakes = _TlsHandshakeLimiter(
+    entrance = (
+        _PlainEntrance(make_protocol)
+        if tls is None
+        else _TlsHandshakeLimiter(
             make_protocol, tls, lambda: most - len(http.open_connections)
         )
-        factory = lambda: handshakes  # noqa: E731
-    loop = asyncio.get_running_loop()
-    if host in WILDCARD_HOSTS:
-        sock = listen_dual_stack(port, LISTEN_BACKLOG)
-        return await loop.create_server(factory, sock=sock, backlog=LISTEN_BACKLOG)
-    return await loop.create_server(
-        factory, host, port, reuse_address=True, backlog=LISTEN_BACKLOG
     )
+    sockets = (
+        [listen_dual_stack(port, LISTEN_BACKLOG)]
+        if host in WILDCARD_HOSTS
+        else bind_all_addresses(host, port, LISTEN_BACKLOG)
+    )
+    # Connections that are about to be refused need descriptors too.
+    return TcpListener(lambda: entrance, sockets, max(1, most // 4))
+
+
+class _PlainEntrance(asyncio.Protocol):
+    """Chooses each connection's protocol only once the connection is made. By then, the
+    others that were accepted with it count towards the connection limit.
+    """
+
+    def __init__(self, protocol_factory: Callable[[], asyncio.Protocol]) -> None:
+        self._protocol_factory = protocol_factory
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        protocol = self._protocol_factory()
+        transport.set_protocol(protocol)
+        protocol.connection_made(transport)
 
 
 class _TlsHandshakeLimiter(asyncio.Protocol):
@@ -218,7 +234,7 @@ class RpcServer:
         self._token_auth = BearerTokenAuth(config.token)
         self._trusted_proxies = TrustedProxies(config.trusted_proxies)
         self._websockets: set[web.WebSocketResponse[Literal[False]]] = set()
-        self._listener: asyncio.Server | None = None
+        self._listener: TcpListener | None = None
         self._http_server: HttpServer | None = None
         self.admission_controller = gate or AdmissionController(
             dispatcher, config.rate_per_s
@@ -239,10 +255,10 @@ class RpcServer:
         """Bind and serve. Raises RpcPortUnavailableError."""
         host = self._config.host
         port = self._config.port
-        self._http_server = HttpServer(self._handle_request)
+        self._http_server = HttpServer(self._handle_request, self.admission_controller)
         try:
             limit = connection_limit()
-            self._listener = await listen_with_connection_limit(
+            self._listener = listen_with_connection_limit(
                 self._http_server, host, port, limit, self._tls_context
             )
         except OSError as error:
@@ -257,7 +273,7 @@ class RpcServer:
         """Complete running requests, then close the connections."""
         if self._listener is None or self._http_server is None:
             return
-        self._listener.close()
+        await self._listener.close()
         closing = (
             s.close(code=1001, message=b"the node stops") for s in self._websockets
         )
@@ -331,6 +347,9 @@ class RpcServer:
             self.admission_controller.request_memory_budget.resize_reservation(
                 len(body), 0
             )
+        # Browsers and HTTP/1.0 clients need more headers than a direct refusal has.
+        if request.version == HttpVersion11 and "Origin" not in request.headers:
+            cast("HttpConnection", request.protocol).repeated_head.on_answered(body)
         if reply.retry_after_s:
             return retry_later_response(reply.body or b"", reply.retry_after_s)
         if reply.body is None:

@@ -7,6 +7,7 @@ not need them.
 
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -24,6 +25,7 @@ from chandlery.node.rpc.methods.logs import LogMethods
 from chandlery.node.rpc.methods.state import StateMethods
 from chandlery.node.rpc.methods.tracing import TracingMethods
 from chandlery.node.rpc.methods.transactions import TransactionMethods
+from chandlery.node.rpc.pending import ReceiptPolls, is_transaction_refused
 from chandlery.node.rpc.scheduler import RequestScheduler
 from chandlery.node.rpc.simulate import SimulationMethods
 
@@ -59,6 +61,7 @@ class RpcService:
         self._public_port_config = public if public and public.port else None
         blocks = BlockMethods(chain)
         self._transaction_methods = TransactionMethods(chain, blocks.find_receipt)
+        self._receipt_polls = ReceiptPolls(chain, blocks.find_receipt)
         self._log_methods = LogMethods(
             chain, config.max_log_blocks, config.max_log_results
         )
@@ -74,6 +77,7 @@ class RpcService:
             TracingMethods(chain, *limits).method_table(),
             EthUtilityMethods(chain, config.call_gas_cap).method_table(),
             self._transaction_methods.method_table(),
+            {"eth_getTransactionReceipt": self._receipt_polls.get_receipt},
             self._log_methods.method_table(),
             more_methods or {},
         ):
@@ -136,6 +140,7 @@ class RpcService:
         return bool(
             self._log_methods.filter_count
             or self._transaction_methods.awaited_receipt_count
+            or self._receipt_polls.held_count
             or any(server.websocket_count for server in self._servers)
         )
 
@@ -174,6 +179,7 @@ class RpcService:
         """Close connections and subscriptions."""
         self._transaction_methods.unsubscribe_from_heads()
         self._transaction_methods.unsubscribe_from_drops()
+        self._receipt_polls.stop()
         self._log_methods.stop()
         for server in self._servers:
             await server.stop()
@@ -183,5 +189,9 @@ class RpcService:
     ) -> AdmissionController:
         scheduler = self._scheduler_factory()
         return AdmissionController(
-            dispatcher, config.rate_per_s, scheduler, self.refusal_counts
+            dispatcher,
+            config.rate_per_s,
+            scheduler,
+            self.refusal_counts,
+            partial(is_transaction_refused, self._chain),
         )

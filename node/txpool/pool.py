@@ -13,6 +13,7 @@ from itertools import islice
 
 from chandlery.node.chain.transaction import TxSummary
 from chandlery.node.primitives.types import Address, Hash32
+from chandlery.node.txpool.backlog import BacklogLimit
 from chandlery.node.txpool.drops import RecentDrops
 from chandlery.node.txpool.queues import (
     ADMITTED_RESULT,
@@ -96,6 +97,11 @@ class TxPool:
         """
         self.recent_drops = RecentDrops()
         """The reasons why recent transactions left this pool without being included."""
+        self._backlog_limit = BacklogLimit()
+        self._stuck_sender_count = 0
+        """The senders that had no executable transaction after the last block."""
+        self._contended_since_ms: int | None = None
+        """Since when at least two senders have had a transaction waiting."""
         self._size_bytes = 0
         self._nonce_gapped_count = 0
         self._last_arrival_number = 0
@@ -166,6 +172,8 @@ class TxPool:
                 self._sender_queues[info.sender] = queue
             else:
                 self._sender_queues.pop(info.sender, None)
+        if self._contended_since_ms is None and self._waiting_sender_count > 1:
+            self._contended_since_ms = at_ms
         dropped = mark_just_evicted_txs_as_refused(
             entries, admissions, batch.dropped_transactions
         )
@@ -210,6 +218,11 @@ class TxPool:
         ):
             detail = f"nonce {queue.first_missing_nonce} is missing, tx nonce {nonce}"
             return AdmissionResult(RefusalReason.TOO_MANY_NONCE_GAPPED, detail)
+        if batch.is_local and self._would_wait_too_long(
+            info, queue, batch.submitted_at_ms
+        ):
+            detail = "too many transactions wait for a block; send this one again later"
+            return AdmissionResult(RefusalReason.OVERLOADED, detail)
         is_full = self._is_full(raw, batch.pool_capacity)
         if is_full and not self._evict_to_make_room(info, raw, queue, batch):
             return AdmissionResult(
@@ -219,6 +232,40 @@ class TxPool:
         queue.add_entry(self._create_and_index_entry(info, raw, batch))
         self._nonce_gapped_count += 1 - (queue.first_missing_nonce - old_gap_nonce)
         return ADMITTED_RESULT
+
+    def _would_wait_too_long(
+        self, info: TxSummary, queue: SenderQueue, at_ms: int
+    ) -> bool:
+        # Senders take turns in a block, so a sender's n-th transaction waits for at
+        # most n transactions of each other sender, however many those have sent.
+        turns = info.nonce - queue.nonce + 1
+        other_senders = self._waiting_sender_count - bool(queue.txs)
+        of_others = self.pending_and_queued_counts[0] - (
+            queue.first_missing_nonce - queue.nonce
+        )
+        ahead = min(turns * other_senders, of_others)
+        return self._is_backlog_exceeded(ahead, at_ms) and not self.outbids_backlog(
+            info.priority_fee
+        )
+
+    def is_backlogged(self, at_ms: int) -> bool:
+        """Return whether the pool would refuse even a new sender for overload."""
+        ahead = min(self._waiting_sender_count, self.pending_and_queued_counts[0])
+        return self._is_backlog_exceeded(ahead, at_ms)
+
+    def outbids_backlog(self, priority_fee: int) -> bool:
+        """Return whether a transaction would overtake most of the waiting ones."""
+        return priority_fee > self._backlog_limit.typical_tip
+
+    @property
+    def _waiting_sender_count(self) -> int:
+        return len(self._sender_queues) - self._stuck_sender_count
+
+    def _is_backlog_exceeded(self, ahead: int, at_ms: int) -> bool:
+        since_ms = self._contended_since_ms
+        return since_ms is not None and self._backlog_limit.is_exceeded(
+            ahead, since_ms, at_ms
+        )
 
     def _create_and_index_entry(
         self, info: TxSummary, raw: bytes, batch: _TxAdmissionContext
@@ -455,6 +502,26 @@ class TxPool:
         """Return one sender's transactions, for txpool_contentFrom."""
         queue = self._sender_queues.get(sender)
         return _build_pool_content([queue] if queue is not None else [])
+
+    def measure_backlog(
+        self,
+        included: Sequence[PoolEntry | None],
+        gas_used: Sequence[int],
+        base_fee: int,
+        block_time_ms: int,
+        at_ms: int,
+    ) -> None:
+        """Learn from a final block how much work the pool may accept (`BacklogLimit`).
+        Call this after `on_block_finalized`. Without it, there is no such limit.
+        """
+        self._backlog_limit.on_block(included, gas_used, block_time_ms, at_ms)
+        arrivals_ms = sorted(
+            queue.txs[queue.nonce].at_ms
+            for queue in self._sender_queues.values()
+            if next_tx_covers_base_fee(queue, base_fee)
+        )
+        self._stuck_sender_count = len(self._sender_queues) - len(arrivals_ms)
+        self._contended_since_ms = arrivals_ms[1] if len(arrivals_ms) > 1 else None
 
     # Removal
 

@@ -39,6 +39,7 @@ class RefusalReason(StrEnum):
     EXCEEDS_BLOCK_GAS_LIMIT = "exceeds block gas limit"
     OVERSIZED = "oversized data"
     POOL_FULL = "txpool is full"
+    OVERLOADED = "the node is overloaded"
     SENDER_LIMIT = "account limit exceeded"
     TOO_MANY_NONCE_GAPPED = "too many transactions behind a missing nonce"
     QUARANTINED = "transaction was refused by the executor"

@@ -313,6 +313,7 @@ async def through_a_line(pool: Pool, at_once: int) -> tuple[list[int], OrderProg
     "reason",
     [
         RefusalReason.POOL_FULL,
+        RefusalReason.OVERLOADED,
         RefusalReason.SENDER_LIMIT,
         RefusalReason.TOO_MANY_NONCE_GAPPED,
     ],

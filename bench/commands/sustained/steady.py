@@ -39,6 +39,7 @@ from chandlery.bench.errors import BenchError
 
 TEMPORARY_REFUSALS = (
     "txpool is full",
+    "the node is overloaded",
     "account limit exceeded",
     "too many transactions behind a missing nonce",
 )

@@ -106,7 +106,6 @@ class BlockMethods:
             "eth_getRawTransactionByBlockHashAndIndex": (
                 self.raw_tx_by_block_hash_and_index
             ),
-            "eth_getTransactionReceipt": self.get_receipt,
             "eth_getBlockReceipts": self.get_block_receipts,
             "eth_feeHistory": self.fee_history,
             "debug_getRawBlock": self.raw_block,
@@ -252,9 +251,6 @@ class BlockMethods:
             lambda: self._chain.pooled_transaction(tx_hash)
         )
         return hex_data(pooled_tx.raw) if pooled_tx else None
-
-    async def get_receipt(self, raw: Any) -> dict[str, Any] | None:
-        return await self.find_receipt(Params(raw, 1).hash(0))
 
     async def find_receipt(self, transaction_hash: Hash32) -> dict[str, Any] | None:
         """Return a transaction's receipt, or None if it is not in a block."""

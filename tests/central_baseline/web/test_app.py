@@ -24,7 +24,6 @@ from chandlery.central_baseline.web.app import (
     make_shared_services,
     public_app,
 )
-from chandlery.central_baseline.web.listener import TcpListener
 from chandlery.central_baseline.web.messages import (
     IDEMPOTENCY_KEY_CLOSED_REASON,
     ORDER_NOT_PLACED_REASONS,
@@ -35,6 +34,7 @@ from chandlery.central_baseline.web.messages import (
 from chandlery.central_baseline.web.services import MAX_BUFFERED_LOG_LINES, AccessLog
 from chandlery.central_baseline.web.sessions import not_signed_in_error
 from chandlery.central_baseline.web.settings import WebSettings
+from chandlery.common.listener import TcpListener, bind_all_addresses
 from chandlery.common.ports import LOOPBACK_HOST, find_free_ports
 from chandlery.shop_contract.conformance import load_vectors
 from chandlery.shop_contract.rules import RejectionReason
@@ -243,7 +243,7 @@ async def test_tcp_listener_accepts_its_whole_backlog_in_a_few_loop_iterations()
             iterations.append(now)
             transport.close()
 
-    listener = TcpListener(Accepted, LOOPBACK_HOST, port, share_port=False, backlog=100)
+    listener = TcpListener(Accepted, bind_all_addresses(LOOPBACK_HOST, port, 100), 100)
     with ExitStack() as clients:
         for _ in range(50):
             clients.enter_context(socket.create_connection((LOOPBACK_HOST, port)))

@@ -175,40 +175,25 @@ async def test_transactions_overflowing_the_intake_queue_are_rejected_as_pool_fu
         assert "try again" in message_of(second[0])
 
 
-async def test_full_pool_limits_signature_checks_until_next_block(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("full", ["pool", "admission queue"])
+async def test_resent_transaction_is_recognized_while_new_ones_are_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, full: str
 ) -> None:
-    monkeypatch.setattr(admission, "CLIENT_TX_QUOTA_WHEN_POOL_IS_FULL", 2)
-    calls: list[int] = []
-
-    class Counting(PyEvmExecutor):
-        def recover_senders(self, raws: Sequence[bytes]) -> list[TxSummary | TxError]:
-            calls.append(len(raws))
-            return super().recover_senders(raws)
-
-    cluster = Cluster(tmp_path, 1)
-    cluster.nodes[0].executor_of = Counting
-    async with cluster:
-        driver = cluster.nodes[0].driver
-        # This transaction waits for a missing nonce, so it keeps a one-slot pool full.
-        [first] = await driver.submit_transactions([transfer(0, 5)])
-        assert kind_of(first) is None
-        object.__setattr__(driver.pool, "limits", PoolLimits(max_transactions=1))
-        # These calls do not yield to the event loop, so no block is made between them.
-        is_overrun = driver._transaction_intake._is_throttled_by_full_pool
-        assert [is_overrun(1) for _ in range(3)] == [False, False, True]
-        answers = await driver.submit_transactions([transfer(0, 6), transfer(1, 0)])
-        assert list(map(kind_of, answers)) == [RefusalReason.POOL_FULL] * 2
-        assert (
-            message_of(answers[0])
-            == "txpool is full: 1 transactions are pending; try again"
-        )
-        assert calls == [1]
-        driver._transaction_intake._full_pool_submissions_at_height = (
-            driver.head.header.number - 1,
-            99,
-        )
-        assert not is_overrun(1)
+    async with Cluster(tmp_path, 1) as cluster:
+        node = cluster.nodes[0]
+        final, pending, new = transfer(0, 0), transfer(0, 5), transfer(1, 0)
+        await node.include([final])
+        await node.driver.submit_transactions([pending])
+        if full == "pool":
+            node.pool.limits = PoolLimits(max_transactions=1)
+        else:
+            monkeypatch.setattr(admission, "MAX_QUEUED_TRANSACTIONS", 0)
+        for raws in ([new] * 300, [final, pending, new]):
+            answers = await node.driver.submit_transactions(raws)
+        of_final, of_pending, of_new = map(kind_of, answers)
+        assert of_final in (RefusalReason.NONCE_TOO_LOW, RefusalReason.ALREADY_KNOWN)
+        assert of_pending is RefusalReason.ALREADY_KNOWN
+        assert of_new is RefusalReason.POOL_FULL
 
 
 async def test_pending_submissions_are_rejected_when_node_stops(tmp_path: Path) -> None:

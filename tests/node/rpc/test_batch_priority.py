@@ -4,14 +4,21 @@ import asyncio
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
+from types import SimpleNamespace
 from typing import Any, cast
 
 import aiohttp
 import pytest
 
 from chandlery.node.config import RpcConfig
+from chandlery.node.rpc import gate as gate_module
 from chandlery.node.rpc.dispatch import Dispatcher
-from chandlery.node.rpc.gate import AdmissionController
+from chandlery.node.rpc.errors import LIMIT_EXCEEDED, RpcError
+from chandlery.node.rpc.gate import (
+    MAX_RETRY_AFTER_S,
+    AdmissionController,
+    OverloadBackoff,
+)
 from chandlery.node.rpc.scheduler import (
     MAX_PRIORITIZED_READS_PER_BATCH,
     RequestPriority,
@@ -20,6 +27,7 @@ from chandlery.node.rpc.scheduler import (
     urgent_call_indices,
 )
 from chandlery.node.rpc.server import RpcServer
+from chandlery.node.txpool.queues import RefusalReason
 from tests.node.rpc.test_access import Quiet
 
 SEND = "eth_sendRawTransaction"
@@ -55,9 +63,18 @@ class Node:
         names = (*OF_ETHERS, "eth_call", "eth_getTransactionCount")
         methods = {name: partial(self._run, name) for name in names}
         self.dispatcher = Dispatcher(methods, MAX_BATCH)
-        self.gate = AdmissionController(self.dispatcher, 100_000, scheduler)
+        self.gate = AdmissionController(
+            self.dispatcher,
+            100_000,
+            scheduler,
+            is_transaction_refused=lambda params, is_full: (
+                is_full and params != ["resent"]
+            ),
+        )
 
-    async def _run(self, name: str, _: Any) -> str:
+    async def _run(self, name: str, params: Any) -> str:
+        if params == ["late"]:
+            raise RpcError(LIMIT_EXCEEDED, f"{RefusalReason.OVERLOADED}: the pool")
         self.ran.append(name)
         if name == SEND:
             self.has_transaction.set()
@@ -156,6 +173,61 @@ async def test_retry_after_is_set_only_if_no_call_in_the_batch_was_executed(
     )
     assert reply.retry_after_s == retry_after_s
     assert node.ran == ([] if retry_after_s else [SEND])
+
+
+def send(request_id: int, transaction: str) -> dict[str, Any]:
+    return {"jsonrpc": "2.0", "id": request_id, "method": SEND, "params": [transaction]}
+
+
+@pytest.mark.parametrize(
+    ("message", "expected"),
+    [
+        (send(9, "resent"), [SEND]),
+        ([send(8, "new"), send(9, "resent")], [-32005, SEND]),
+        (
+            [*batch("eth_blockNumber", "eth_call"), send(9, "resent")],
+            ["eth_blockNumber", -32005, SEND],
+        ),
+    ],
+    ids=["alone", "beside a new one", "beside reads"],
+)
+async def test_overloaded_node_answers_a_resent_transaction(
+    node: Node, scheduler: HeldScheduler, message: Any, expected: list[Any]
+) -> None:
+    scheduler.refused = set(RequestPriority)
+    reply = await node.gate.handle_message(json.dumps(message).encode(), "")
+    answer = json.loads(reply.body or b"")
+    assert outcomes(answer if isinstance(message, list) else [answer]) == expected
+    assert not reply.retry_after_s
+
+
+@pytest.mark.parametrize(
+    ("message", "retry_after_s"),
+    [
+        (send(9, "late"), 1),
+        ([*batch("eth_blockNumber", "eth_chainId"), send(9, "late")], 1),
+        ([*batch("eth_call"), send(8, "late"), send(9, "late")], 1),
+        ([send(8, "new"), send(9, "late")], 0),
+    ],
+)
+async def test_retry_after_is_set_if_the_pool_refused_every_transaction_for_overload(
+    node: Node, scheduler: HeldScheduler, message: Any, retry_after_s: int
+) -> None:
+    scheduler.released.set()
+    reply = await node.gate.handle_message(json.dumps(message).encode(), "")
+    assert reply.retry_after_s == retry_after_s
+    assert b"-32005" in (reply.body or b"")
+
+
+def test_retry_after_grows_while_an_overload_lasts_and_starts_anew_after_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    times_s = [0, 0.5, 1.2, 3, 6, 12, 21, 30, 41]
+    clock = SimpleNamespace(monotonic=iter(times_s).__next__)
+    monkeypatch.setattr(gate_module, "time", clock)
+    backoff = OverloadBackoff()
+    waits_s = [backoff.next_retry_after_s() for _ in times_s]
+    assert waits_s == [1, 1, 2, 4, 7, *[MAX_RETRY_AFTER_S] * 3, 1]
 
 
 async def test_batch_with_a_transaction_answers_invalid_calls_but_not_notifications(

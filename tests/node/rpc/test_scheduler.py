@@ -6,19 +6,18 @@ import pytest
 
 from chandlery.node.rpc import scheduler as scheduler_module
 from chandlery.node.rpc.scheduler import (
+    CHEAP_REQUEST_S,
     MAX_QUEUE_DELAY_S,
-    MIN_RPC_SHARE_OF_LOOP_TIME,
-    OVERLOAD_DETECTION_WINDOW_S,
+    OVERLOAD_QUEUE_DELAY_S,
     REQUESTS_PER_TIME_SLICE,
-    TARGET_EVENT_LOOP_LAG_S,
-    TIME_SLICE_S,
     RequestPriority,
     RequestQueueTicket,
     RequestScheduler,
     request_priority,
 )
 
-REQUEST_S = 0.3 * TIME_SLICE_S
+REQUEST_S = 5 * CHEAP_REQUEST_S
+"""Four such transactions or polls start in a time slice, but only one read."""
 
 
 class Loop:
@@ -74,83 +73,62 @@ def test_batch_with_a_transaction_gets_read_priority_if_it_has_an_eth_call() -> 
     assert request_priority([""]) is RequestPriority.READ
 
 
-async def test_queued_transactions_run_before_polls_and_polls_before_reads(
+async def test_each_kind_of_request_gets_a_time_slice_in_every_iteration(
     loop: Loop,
 ) -> None:
-    await asyncio.gather(
-        *(loop.request(name) for name in "abcdefghijk"),
-        *(loop.request(name, RequestPriority.STATUS_POLL) for name in "12"),
-        *(loop.request(name, RequestPriority.TRANSACTION) for name in "AB"),
+    kinds = zip("Tpr", RequestPriority, strict=True)
+    requests = asyncio.gather(
+        *(loop.request(name, priority) for name, priority in kinds for _ in range(100))
     )
-    assert "".join(loop.done) == "abcd" + "AB12" + "efghijk"  # four fit the first slice
+    await loop.consensus(CHEAP_REQUEST_S, requests)
+    assert all(requests.result())
+    assert set("".join(loop.done).split("c")[3:20]) == {"TTTTppppr"}
 
 
-async def test_consensus_waits_at_most_one_time_slice_for_rpc_work(loop: Loop) -> None:
-    reads = loop.burst(200, RequestPriority.READ)
-    await loop.consensus(TIME_SLICE_S / 10, reads)
-    assert all(reads.result())
-    assert max(map(len, "".join(loop.done).split("c"))) == 4
-
-
-async def test_requests_get_minimum_cpu_share_when_event_loop_lags(loop: Loop) -> None:
-    began_s, sent = loop.now_s, loop.burst(500, RequestPriority.TRANSACTION)
-    await loop.consensus(4 * TARGET_EVENT_LOOP_LAG_S, sent)
-    assert all(sent.result())
-    assert 500 * REQUEST_S / (loop.now_s - began_s) > 0.7 * MIN_RPC_SHARE_OF_LOOP_TIME
-
-
-async def test_overloaded_node_refuses_queued_reads_but_still_answers_polls(
-    loop: Loop,
-) -> None:
-    reads, polls = (
-        loop.burst(250, RequestPriority.READ),
-        loop.burst(250, RequestPriority.STATUS_POLL),
-    )
-    await loop.consensus(2 * TARGET_EVENT_LOOP_LAG_S, asyncio.gather(reads, polls))
-    assert all(polls.result())
-    assert sum(reads.result()) < 10
-    assert loop.scheduler.is_overloaded
-    assert await loop.request("a lone read does not wait, so it is served")
-    for _ in range(3):
-        await asyncio.sleep(0)
-    assert not loop.scheduler.is_overloaded
-
-
-@pytest.mark.parametrize(
-    "priority", [RequestPriority.STATUS_POLL, RequestPriority.READ]
-)
-async def test_requests_per_event_loop_iteration_stay_bounded_in_a_retry_storm(
+@pytest.mark.parametrize("priority", RequestPriority)
+async def test_requests_per_iteration_are_limited_even_if_they_seem_free(
     loop: Loop, priority: RequestPriority
 ) -> None:
-    """Receiving a request and sending a refusal take time outside the slice."""
+    """Receiving a request and sending its response take time outside the slice."""
 
-    async def reader() -> None:
-        while True:
-            await loop.request("r", priority)
-            await asyncio.sleep(0)
-            loop.work("h", 3 * REQUEST_S)
+    async def request() -> None:
+        assert await loop.scheduler.admit(RequestQueueTicket(priority))
+        loop.work("r", 0)
 
-    readers = asyncio.gather(*(reader() for _ in range(600)))
-    for stall_s in (2 * MAX_QUEUE_DELAY_S, *[0] * 20):
-        loop.work("c", stall_s)
-        await asyncio.sleep(0)
-    readers.cancel()
-    await asyncio.gather(readers, return_exceptions=True)
+    await loop.consensus(0, asyncio.gather(*(request() for _ in range(200))))
     iterations = "".join(loop.done).split("c")
-    assert (
-        0 < max(each.count("h") for each in iterations) <= 2 * REQUESTS_PER_TIME_SLICE
-    )
+    assert max(map(len, iterations)) == REQUESTS_PER_TIME_SLICE[priority]
 
 
-async def test_lagging_event_loop_serves_one_read_per_iteration_if_many_are_queued(
+async def test_overloaded_queue_refuses_on_arrival_and_keeps_serving(
     loop: Loop,
 ) -> None:
-    reads = loop.burst(2 * scheduler_module.LONG_QUEUE_THRESHOLD, RequestPriority.READ)
-    for _ in range(8):
-        loop.work("c", 2 * TARGET_EVENT_LOOP_LAG_S)
-        await asyncio.sleep(0)
-    assert "".join(loop.done).endswith("crcrcr")
-    await reads
+    waits_s: dict[bool, list[float]] = {True: [], False: []}
+
+    async def request() -> None:
+        began_s = loop.now_s
+        is_served = await loop.request("T", RequestPriority.TRANSACTION)
+        waits_s[is_served].append(loop.now_s - began_s)
+
+    async with asyncio.TaskGroup() as tasks:
+        for _ in range(600):  # Twelve arrive per iteration, and four are served.
+            for _ in range(12):
+                tasks.create_task(request())
+            loop.work("c", 0.004)
+            await asyncio.sleep(0)
+    assert len(waits_s[True]) >= 4 * 600
+    assert OVERLOAD_QUEUE_DELAY_S < max(waits_s[True]) < 1.1 * MAX_QUEUE_DELAY_S
+    assert waits_s[False].count(0) > len(waits_s[False]) / 2
+    assert all(await loop.burst(1_000, RequestPriority.TRANSACTION))
+
+
+async def test_queue_serves_some_requests_even_if_every_iteration_outlasts_the_limit(
+    loop: Loop,
+) -> None:
+    for _ in range(3):
+        sent = loop.burst(50, RequestPriority.TRANSACTION)
+        await loop.consensus(2 * MAX_QUEUE_DELAY_S, sent)
+        assert 4 < sum(sent.result()) < 50
 
 
 async def test_single_event_loop_stall_does_not_cause_requests_to_be_refused(
@@ -158,7 +136,7 @@ async def test_single_event_loop_stall_does_not_cause_requests_to_be_refused(
 ) -> None:
     reads = loop.burst(100, RequestPriority.READ)
     await asyncio.sleep(0)
-    loop.work("c", 3 * OVERLOAD_DETECTION_WINDOW_S)
+    loop.work("c", 0.9 * MAX_QUEUE_DELAY_S)
     assert all(await reads)
 
 
@@ -169,7 +147,7 @@ async def test_requests_over_the_queue_delay_limit_are_shed(
     loop.scheduler = RequestScheduler(sheds_load)
     fitting = round(MAX_QUEUE_DELAY_S / REQUEST_S)
     served = sum(await loop.burst(fitting + 500, RequestPriority.TRANSACTION))
-    assert served == pytest.approx(fitting if sheds_load else fitting + 500, abs=10)
+    assert served == pytest.approx(fitting if sheds_load else fitting + 500, abs=30)
 
 
 async def test_a_long_request_yields_to_transactions_but_not_to_later_reads(
@@ -183,7 +161,7 @@ async def test_a_long_request_yields_to_transactions_but_not_to_later_reads(
 
     later = loop.request("r"), loop.request("T", RequestPriority.TRANSACTION)
     await asyncio.gather(batch(), *later)
-    assert "".join(loop.done) == "bbbbTbbbbbbbbr"
+    assert "".join(loop.done) == "bT" + "b" * 11 + "r"
 
 
 async def test_cancelled_requests_do_not_block_the_queue(loop: Loop) -> None:

@@ -5,10 +5,12 @@ import contextlib
 import gc
 import json
 import resource
+import select
 import socket
 import ssl
 import tracemalloc
 from collections.abc import AsyncIterator, Callable
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, cast
 
@@ -16,6 +18,7 @@ import aiohttp
 import pytest
 import uvloop
 
+from chandlery.common.listener import TcpListener
 from chandlery.contract_testing.devchain.node import (
     DevNode,
     DevSettings,
@@ -207,11 +210,11 @@ REQUEST = b"OPTIONS / HTTP/1.1\r\nHost: localhost\r\n\r\n"
 
 def site() -> HttpServer:
     server = RpcServer(cast("Any", Quiet()), Dispatcher({}, 1), RpcConfig(port=0))
-    return HttpServer(server._handle_request)
+    return HttpServer(server._handle_request, server.admission_controller)
 
 
 async def connect(
-    server: asyncio.Server, tls: ssl.SSLContext | None = None
+    server: TcpListener, tls: ssl.SSLContext | None = None
 ) -> tuple[bytes, asyncio.StreamWriter]:
     """Open a connection and send a request. Return the status line and
     the connection.
@@ -229,7 +232,7 @@ def test_connection_over_the_limit_gets_an_error_response() -> None:
 
     async def scenario() -> None:
         served = site()
-        server = await listen_with_connection_limit(served, "127.0.0.1", 0, 2)
+        server = listen_with_connection_limit(served, "127.0.0.1", 0, 2)
         try:
             kept = [await connect(server) for _ in range(2)]
             assert [line for line, _ in kept] == [b"HTTP/1.1 204 No Content\r\n"] * 2
@@ -245,7 +248,7 @@ def test_connection_over_the_limit_gets_an_error_response() -> None:
                 each.close()
                 await each.wait_closed()
         finally:
-            server.close()
+            await server.close()
             await served.close(1)
 
     uvloop.run(scenario())
@@ -263,7 +266,7 @@ def test_idle_connections_before_tls_handshake_are_evicted_at_limit(
 
     async def scenario() -> None:
         served = site()
-        server = await listen_with_connection_limit(
+        server = listen_with_connection_limit(
             served, "127.0.0.1", 0, most, server_tls_context(tmp_path)
         )
         port = server.sockets[0].getsockname()[1]
@@ -283,7 +286,7 @@ def test_idle_connections_before_tls_handshake_are_evicted_at_limit(
             for writer in (kept, *(w for _, w in silent)):
                 writer.transport.abort()
             await asyncio.sleep(0.05)
-            server.close()
+            await server.close()
             await served.close(1)
 
     run(scenario())
@@ -332,7 +335,7 @@ def test_closed_connection_is_freed_without_garbage_collection(
 
     async def scenario() -> None:
         served = site()
-        server = await listen_with_connection_limit(
+        server = listen_with_connection_limit(
             served, "127.0.0.1", 0, 9, ours if has_tls else None
         )
         port = server.sockets[0].getsockname()[1]
@@ -345,7 +348,7 @@ def test_closed_connection_is_freed_without_garbage_collection(
         finally:
             tracemalloc.stop()
             gc.enable()
-            server.close()
+            await server.close()
             await served.close(1)
 
     uvloop.run(scenario())
@@ -353,7 +356,7 @@ def test_closed_connection_is_freed_without_garbage_collection(
 
 async def test_connection_slot_is_freed_when_a_client_disconnects() -> None:
     served = site()
-    server = await listen_with_connection_limit(served, "127.0.0.1", 0, 1)
+    server = listen_with_connection_limit(served, "127.0.0.1", 0, 1)
     try:
         _, writer = await connect(server)
         line, other = await connect(server)
@@ -366,7 +369,7 @@ async def test_connection_slot_is_freed_when_a_client_disconnects() -> None:
             line, writer = await connect(server)
             writer.close()
     finally:
-        server.close()
+        await server.close()
         await served.close(1)
 
 
@@ -389,7 +392,7 @@ def test_connection_limit_leaves_half_the_file_descriptors_free(
 def test_wildcard_listener_also_accepts_ipv6() -> None:
     async def scenario() -> None:
         served = site()
-        server = await listen_with_connection_limit(served, "0.0.0.0", 0, 2)
+        server = listen_with_connection_limit(served, "0.0.0.0", 0, 2)
         port = server.sockets[0].getsockname()[1]
         try:
             for host in ("127.0.0.1", "::1")[: 1 + socket.has_dualstack_ipv6()]:
@@ -398,7 +401,32 @@ def test_wildcard_listener_also_accepts_ipv6() -> None:
                 assert await reader.readline() == b"HTTP/1.1 204 No Content\r\n"
                 writer.close()
         finally:
-            server.close()
+            await server.close()
             await served.close(1)
+
+    uvloop.run(scenario())
+
+
+def test_burst_of_connections_is_accepted_at_once_but_only_up_to_the_limit() -> None:
+    most, burst = 80, 100
+
+    async def scenario() -> None:
+        served = site()
+        server = listen_with_connection_limit(served, "127.0.0.1", 0, most)
+        address = server.sockets[0].getsockname()
+        with ExitStack() as stack:
+            clients = [
+                stack.enter_context(socket.create_connection(address))
+                for _ in range(burst)
+            ]
+            iterations = 0
+            while not select.select(clients[-1:], [], [], 0)[0]:
+                iterations += 1
+                await asyncio.sleep(0)
+            assert clients[-1].recv(12) == b"HTTP/1.1 503"
+            assert len(served.open_connections) == most
+            assert iterations < burst / 2
+        await server.close()
+        await served.close(1)
 
     uvloop.run(scenario())

@@ -9,57 +9,69 @@ import asyncio
 import logging
 import socket
 from collections.abc import Callable
+from contextlib import ExitStack
 
 ACCEPT_RETRY_DELAY_S = 1.0
 """Seconds before accepting again after the process ran out of file descriptors."""
 
-LOG = logging.getLogger("chandlery.web")
+LOG = logging.getLogger(__name__)
+
+
+def bind_all_addresses(
+    host: str, port: int, backlog: int, share_port: bool = False
+) -> list[socket.socket]:
+    """Return a listening socket for every address of a host. Raises OSError."""
+    addrinfos = socket.getaddrinfo(
+        host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+    )
+    with ExitStack() as bound:
+        sockets = [
+            bound.enter_context(
+                socket.create_server(
+                    address, family=family, backlog=backlog, reuse_port=share_port
+                )
+            )
+            for family, _, _, _, address in dict.fromkeys(addrinfos)
+        ]
+        bound.pop_all()
+    return sockets
 
 
 class TcpListener:
-    """Listens on every address of a host until `close` is called. Its constructor
-    raises OSError if an address cannot be bound.
-    """
+    """Accepts connections on listening sockets until `close` is called."""
 
     def __init__(
         self,
         make_protocol: Callable[[], asyncio.Protocol],
-        host: str,
-        port: int,
-        share_port: bool,
-        backlog: int,
+        sockets: list[socket.socket],
+        max_in_setup: int,
     ) -> None:
-        self._backlog = backlog
+        """At most `max_in_setup` connections hold a file descriptor before their
+        protocol has seen them.
+        """
+        self._max_in_setup = max_in_setup
         self._make_protocol = make_protocol
         self._loop = asyncio.get_running_loop()
         self._connection_setup_tasks: set[asyncio.Task[None]] = set()
-        addrinfos = socket.getaddrinfo(
-            host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
-        )
-        self._sockets = [
-            socket.create_server(
-                address, family=family, backlog=backlog, reuse_port=share_port
-            )
-            for family, _, _, _, address in dict.fromkeys(addrinfos)
-        ]
-        for sock in self._sockets:
+        self.sockets = sockets
+        for sock in sockets:
             sock.setblocking(False)
             self._start_accepting(sock)
 
     async def close(self) -> None:
         """Stop listening; accepted connections stay open."""
-        for sock in self._sockets:
+        for sock in self.sockets:
             self._loop.remove_reader(sock)
             sock.close()
-        self._sockets = []
+        self.sockets = []
         await asyncio.gather(*self._connection_setup_tasks)
 
     def _start_accepting(self, sock: socket.socket) -> None:
-        if sock in self._sockets:
+        if sock in self.sockets:
             self._loop.add_reader(sock, self._accept, sock)
 
     def _accept(self, sock: socket.socket) -> None:
-        for _ in range(self._backlog):
+        while len(self._connection_setup_tasks) < self._max_in_setup:
             try:
                 client, _ = sock.accept()
             except (BlockingIOError, ConnectionAbortedError):
