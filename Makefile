@@ -29,7 +29,7 @@ REST = not (long or lint) and (system or slow)
 LINT_FILES = $(shell grep -rl --include='test_*.py' pytest.mark.lint tests)
 
 .DEFAULT_GOAL := help
-.PHONY: help compare install tools native programs picture report-picture transcripts reference results republish test test-all test-rest test-compare test-containers test-rust test-long check fresh bench-engine network simulate chaos flood overload soak lock clean .provided .compiled
+.PHONY: help compare install tools native programs picture report-picture transcripts reference results republish test test-all test-rest test-compare test-containers test-rust test-long check fresh bench-engine network simulate chaos flood soak lock clean .provided .compiled
 
 help: ## show this list
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 17
@@ -120,9 +120,6 @@ chaos: $(VENV)/.tools .provided ## kill, pause and partition real nodes under lo
 
 flood: $(VENV)/.tools .provided ## flood real nodes with bad frames, SECONDS per kind; fails on loss, a stall or memory growth
 	$(BIN)/python -m tools.flood $(SECONDS)
-
-overload: .provided ## load four validators with 1.5, 2 and 3 times their maximum, or VISITS per second
-	$(BIN)/python -m tools.overload $(VISITS)
 
 soak: $(VENV)/.tools .provided ## measure the growth of memory, disk and logs per block over HOURS
 	$(BIN)/python -m tools.soak $(HOURS) --blocks $(BLOCKS)
