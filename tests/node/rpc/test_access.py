@@ -94,6 +94,7 @@ class Quiet:
     """A backend that publishes no events."""
 
     new_heads_topic = removed_blocks_topic = admitted_txs_topic = PubSubTopic[Any]()
+    missed_blocks_topic = PubSubTopic[Any]()
 
 
 @contextlib.asynccontextmanager
