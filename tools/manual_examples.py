@@ -45,7 +45,15 @@ def pages_with_output(standard: RunResult) -> dict[Path, str]:
 def _gate_lines(run: RunResult) -> list[str]:
     """Return the gate's first conditions, any that do not hold, and its decision."""
     with redirect_stdout(io.StringIO()) as output:
-        gate(argparse.Namespace(folder=run.folder, against=None, json=False))
+        gate(
+            argparse.Namespace(
+                folder=run.folder,
+                against=None,
+                json=False,
+                max_downtime=None,
+                allow_unaudited=False,
+            )
+        )
     lines = output.getvalue().splitlines()
     rest = [line for line in lines[GATE_LINES_SHOWN:] if not line.startswith("holds")]
     return [*lines[:GATE_LINES_SHOWN], "...", *rest]

@@ -67,11 +67,6 @@ class Difference:
     evidence: str
     requests: tuple[RequestRecord, ...]
 
-    @property
-    def statuses(self) -> tuple[int | None, ...]:
-        """The status of each server's response."""
-        return tuple(request.status for request in self.requests)
-
 
 @dataclass(slots=True)
 class ServerComparison:

@@ -42,7 +42,6 @@ class Operation:
     order_id: str | None
     attempt_number: int = 0
     accepted_at_ns: int | None = None
-    state_across_attempts: dict[str, Any] = field(default_factory=dict)
     idempotency_key: str = ""
     journal: RequestJournal | None = None
     """If set, the adapter retries single requests, and `perform` is called once."""

@@ -198,14 +198,13 @@ def gate(arguments: argparse.Namespace) -> int:
     """Run `chandlery bench gate`: print each pass/fail condition of a run, and return
     exit code 0 only if all conditions hold.
     """
-    max_downtime_s = getattr(arguments, "max_downtime", None)
+    max_downtime_s = arguments.max_downtime
     if max_downtime_s is not None and not 0 <= max_downtime_s < math.inf:
         raise BenchError("--max-downtime must be a number of seconds, 0 or more")
     result = read_run_or_variant(arguments.folder)
     against = arguments.against
     baseline = None if against is None else read_run_or_variant(against)
-    allow_unaudited = getattr(arguments, "allow_unaudited", False)
-    judged = analyse_verdict(result, allow_unaudited, max_downtime_s)
+    judged = analyse_verdict(result, arguments.allow_unaudited, max_downtime_s)
     comparison = None if baseline is None else compare_runs(baseline, result)
     conditions = gate_conditions(judged, comparison)
     skipped = skipped_comparisons(comparison) if comparison else []

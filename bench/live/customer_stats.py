@@ -45,7 +45,6 @@ from chandlery.bench.results.samples import INTERRUPTED_ERROR_TEXT, NS_PER_S
 from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.shop import SHOP_WORKLOAD
 
-ORDER_OPERATION = SHOP_WORKLOAD.counted[0]
 # Two limits, in seconds, for requests that the load generator sends behind schedule. At
 # most `SEND_LAG_IN_LATENCY_S_MAX` of the sending delay counts as latency. A failed
 # request is ignored if its sending delay exceeds `LATE_SEND_THRESHOLD_S`.

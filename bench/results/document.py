@@ -106,14 +106,12 @@ class BulletList:
 @dataclass(frozen=True, slots=True)
 class ReportTable:
     """A table, which is omitted if it has no rows. If `has_numeric_columns` is set,
-    every column but the first is right-aligned. `labelled` is ignored and exists for
-    compatibility.
+    every column but the first is right-aligned.
     """
 
     header: Sequence[str]
     rows: Sequence[ReportRow]
     is_sortable: bool = True
-    labelled: bool = False
     has_numeric_columns: bool = False
 
     @property

@@ -68,8 +68,6 @@ class WorkloadWording:
     affected_noun: str = "client"
     affected_plural: str = "clients"
     """The unit in which a failure's impact is counted, as in "3 failed buyers"."""
-    clients_label: str = "Clients"
-    """The label of the load's source in a diagram."""
     read_noun: str = "read"
     """The word for one main read."""
     session_plural: str = "sessions"

@@ -121,8 +121,6 @@ class Comparison:
     """The factor by which the figures, each plus the resolution, must differ to be
     distinguished. It is infinite if no difference could have been shown.
     """
-    worse_beyond: float | None = None
-    """The value beyond which the figure would be worse, or None if there is none."""
     could_be_as_bad_as: float | None = None
     """The worst value that agrees with the figure's measurements, or None if there is
     no limit. A regression up to this value could have been missed.
@@ -176,7 +174,6 @@ def compare(
         outcome=if_different if is_different else Outcome.NOT_DISTINGUISHED,
         ratio=ratio,
         detectable_ratio=factor,
-        worse_beyond=(reference.value + resolution) * worsening - resolution,
         could_be_as_bad_as=(figure.value + resolution) * worsening - resolution,
         is_within_margin=high <= margin * low,
     )

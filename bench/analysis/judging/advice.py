@@ -460,15 +460,6 @@ def disqualification_of(
     return None
 
 
-def slo_verdict(trials: Sequence[TrialResult]) -> bool | None:
-    """Return whether the trials met the SLO.
-
-    The result is False if any trial missed the SLO, and otherwise None if there is no
-    trial or one could not be judged.
-    """
-    return _worst_outcome([trial.slo_verdict.is_met for trial in trials])
-
-
 def _worst_outcome(outcomes: Sequence[bool | None]) -> bool | None:
     if False in outcomes:
         return False

@@ -20,7 +20,6 @@ Source: Denning and Buzen, "The Operational Analysis of Queueing Network Models"
 (service demand law, bottleneck bound).
 """
 
-import math
 import re
 from collections import Counter
 from collections.abc import Iterator, Mapping
@@ -285,20 +284,17 @@ class CapacityProjection:
     mix: str = ""
 
 
-def project_architectures(
-    result: RunResult, cores: float | None = None
-) -> Iterator[CapacityProjection]:
+def project_architectures(result: RunResult) -> Iterator[CapacityProjection]:
     """Project each confirmed architecture from its setup with the most servers.
 
-    Only measured server sizes are projected, and `cores` selects one of them. No setup
-    has fewer servers than the smallest measured one.
+    Only measured server sizes are projected. No setup has fewer servers than the
+    smallest measured one.
     """
     groups: dict[object, list[CapacityModel]] = {}
     for model in confirmed_capacity_models(result):
-        if cores is None or math.isclose(cores, model.cores):
-            counts = frozenset(model.scaled_server_counts(1).items())
-            key = (model.mix, model.target_name_without_numbers, counts, model.cores)
-            groups.setdefault(key, []).append(model)
+        counts = frozenset(model.scaled_server_counts(1).items())
+        key = (model.mix, model.target_name_without_numbers, counts, model.cores)
+        groups.setdefault(key, []).append(model)
     for models in groups.values():
         models.sort(key=lambda model: sum(model.server_counts.values()))
         yield _project_growth(result.scenario, models[-1], models[0].server_counts)

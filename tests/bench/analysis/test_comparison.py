@@ -56,7 +56,6 @@ def test_fewer_or_scattered_measurements_need_a_larger_factor(
     for is_between, factor in ((False, within_run), (True, between_runs)):
         same = compare(reference, reference, between_runs=is_between)
         assert same.detectable_ratio == pytest.approx(factor, abs=0.01)
-        assert same.worse_beyond == pytest.approx(10 * factor, abs=0.1)
         for scale, outcome in (
             (factor * 1.02, Outcome.WORSE),
             (factor * 0.98, Outcome.NOT_DISTINGUISHED),

@@ -115,7 +115,7 @@ def test_each_model_is_checked_on_the_other_setups_of_its_architecture(result):
 
 
 def test_the_projection_adds_web_servers_until_the_database_is_saturated(result):
-    shop, _, seven = project_architectures(result, CORES)
+    shop, _, seven = project_architectures(result)
     assert [*shop.servers.values()] == [3, 3, 5]
     assert shop.bottleneck == "database"
     peak_orders_per_s = shop.visits_per_day_max * DAILY_VISITS_TO_PEAK_RATE_FACTOR / 2
@@ -124,7 +124,7 @@ def test_the_projection_adds_web_servers_until_the_database_is_saturated(result)
 
 
 def test_server_size_that_was_not_measured_is_not_projected(result):
-    assert not [*project_architectures(result, 1.0)]
+    assert {one.cores for one in project_architectures(result)} == {CORES}
 
 
 @pytest.mark.parametrize(

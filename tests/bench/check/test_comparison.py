@@ -272,7 +272,10 @@ async def test_redirect_to_the_login_page_is_a_difference_in_status(tmp_path):
     [difference] = (
         await compare(tmp_path, reading("/me"), RedirectsToLogin)
     ).differences
-    assert (difference.kind, set(difference.statuses)) == ("status", {200, 302})
+    assert (difference.kind, {r.status for r in difference.requests}) == (
+        "status",
+        {200, 302},
+    )
 
 
 async def test_get_request_that_is_an_operations_write_is_not_sent_again(tmp_path):
