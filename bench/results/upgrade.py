@@ -311,7 +311,7 @@ def _trial_of_medians(
         "goodput_orders_per_s": values["goodput_orders_per_s"],
         "operations": {
             order: _operation_of_medians(order, values, "order"),
-            read: _operation_of_medians(read, values, "browse"),
+            read: _operation_of_medians(read, values, read),
         },
         "buyer_session_result": _operation_of_medians("journey", {}, ""),
         "resource_usage": _usage_of_medians(values.get("cpu_ms_per_order")),
