@@ -55,7 +55,7 @@ def _trace(source_port: int, port: int) -> str | None:
             if Path(f"/proc/{pid}/comm").read_text() == "etcd\n" and any(
                 _is_socket(link, row[1]) for link in Path(f"/proc/{pid}/fd").iterdir()
             ):
-                tag = psutil.Process(pid).environ().get(COMPONENT_TAG_ENV_VAR, "")
+                tag: str = psutil.Process(pid).environ().get(COMPONENT_TAG_ENV_VAR, "")
                 return tag.rpartition(":")[2]
     return None
 
