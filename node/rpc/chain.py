@@ -463,6 +463,14 @@ class Chain(ABC):
         is_executable = next_nonce is not None and entry.info.nonce < next_nonce
         return PooledTransaction(entry.info, entry.raw, is_executable)
 
+    def may_have_accepted(self, transaction_hash: Hash32) -> bool:
+        """Return False only if a transaction is neither pending nor final. This is
+        called on the event loop.
+        """
+        return transaction_hash in self.pool or bool(
+            self.locate_transaction(transaction_hash)
+        )
+
     def find_dropped_transaction(
         self, transaction_hash: Hash32
     ) -> DroppedTransaction | None:

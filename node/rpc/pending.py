@@ -104,6 +104,6 @@ def is_transaction_refused(chain: Chain, params: Any, is_queue_full: bool) -> bo
     except (RpcError, ValueError):
         return is_queue_full  # Otherwise the handler names the fault.
     try:
-        return tx_hash not in chain.pool and chain.locate_transaction(tx_hash) is None
+        return not chain.may_have_accepted(tx_hash)
     except DataDamaged:
         return False  # It may be final, which its nonce will show.

@@ -9,6 +9,8 @@ from aiohttp import ClientSession, WSMsgType
 from chandlery.node.gateway import adapter, follower, nodes, sender
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import hex_data
+from chandlery.node.rpc.pending import is_transaction_refused
+from chandlery.node.txpool.queues import RefusalReason
 from tests.node.chain.made_chain import BUYER, SECOND, SHOP
 from tests.node.fake_upstream import sum_call
 from tests.node.test_gateway_paths import (
@@ -182,6 +184,26 @@ async def test_only_the_refused_calls_of_a_batch_are_repeated(network, monkeypat
     node.refusals.clear()
     assert all("result" in response for response in await batch)
     assert node.transactions.count(accepted) == 1
+
+
+async def test_overloaded_gateway_leaves_the_refusal_of_a_transaction_to_the_nodes(
+    network,
+):
+    await network.start(CERTIFIED)
+    chain = network.gateway._chain_adapter
+    assert not is_transaction_refused(chain, [payment(network)], is_queue_full=True)
+
+
+async def test_overload_of_the_nodes_reaches_the_client_with_a_retry_after(
+    network, monkeypatch
+):
+    monkeypatch.setattr(nodes, "MAX_RETRY_WAIT_S", 0)
+    [node] = await network.start(CERTIFIED)
+    node.errors[SEND] = BUSY | {"message": RefusalReason.OVERLOADED}
+    url = f"http://127.0.0.1:{network.gateway.rpc_service.port}"
+    request = {"jsonrpc": "2.0", "id": 1, "method": SEND, "params": [payment(network)]}
+    async with ClientSession() as session, session.post(url, json=request) as reply:
+        assert (reply.status, "Retry-After" in reply.headers) == (429, True)
 
 
 async def test_long_wait_is_passed_on_as_the_error_of_a_limit(network):
