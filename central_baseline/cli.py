@@ -14,6 +14,8 @@ from pathlib import Path
 from shlex import quote
 from typing import TypeAlias
 
+from chandlery.central_baseline.backup.cli import add_backup_options, configure_restore
+
 SHOP_STARTUP_TIMEOUT_S = 90.0
 CUSTOM_APP_STARTUP_TIMEOUT_S = 600.0  # Up to eight copies start one at a time.
 Subparsers: TypeAlias = "argparse._SubParsersAction[argparse.ArgumentParser]"
@@ -87,6 +89,7 @@ def _add_up_command(commands: Subparsers) -> None:
         "horizontal)",
     )
     _add_database_name_option(up)
+    add_backup_options(up)
     _add_custom_app_options(up)
     up.add_argument(
         "--detection-s",
@@ -299,6 +302,13 @@ def _add_maintenance_commands(commands: Subparsers) -> None:
     )
     copy.set_defaults(run=run_copy_orders)
 
+    restore = commands.add_parser(
+        "restore",
+        help="restore a stopped shop from its backup, and keep the data it replaces",
+    )
+    configure_restore(restore)
+    add_dir_and_json_options(restore)
+
     password = commands.add_parser(
         "password", help="issue a password reset code for a customer"
     )
@@ -465,6 +475,9 @@ def run_up(arguments: argparse.Namespace) -> int:
         balancers=arguments.balancers,
         host=arguments.host,
         cores=arguments.cores,
+        backup=arguments.backup,
+        backup_days=arguments.backup_days,
+        no_backup=arguments.no_backup,
         service=arguments.service,
         service_dir=arguments.service_dir,
         service_health=arguments.service_health,
@@ -530,7 +543,8 @@ def run_down(arguments: argparse.Namespace) -> int:
 
 def run_status(arguments: argparse.Namespace) -> int:
     """Print the state of each server component. Return the exit code, which is 0 if all
-    components are running and no database has a problem, and 1 otherwise.
+    components are running and no database or backup has a problem, and
+    1 otherwise.
     """
 
     from chandlery.central_baseline import operations as operating
@@ -545,6 +559,7 @@ def run_status(arguments: argparse.Namespace) -> int:
     healthy = status["up"] and all(
         component["state"] == "running" for component in status["components"]
     )
+    healthy = healthy and "problem" not in status.get("backup", {})
     return 0 if healthy and "database_problems" not in status else 1
 
 

@@ -82,6 +82,10 @@ class DeploymentSettings:
         LOOPBACK_HOST  # The public port and the admin ports listen on this address.
     )
     cores: float | None = None  # The CPU allowance to which each server is sized.
+    # The backup directory and its retention. None keeps the shop's present choice.
+    backup: str | None = None
+    backup_days: float | None = None
+    no_backup: bool = False
     # A command that the app servers run instead of the shop, its working directory, and
     # the path of its health check.
     service: str | None = field(default=None, repr=False)
@@ -158,6 +162,9 @@ class DeploymentSettings:
         if self.database_dsn is not None:
             check_dsn(self.database_dsn)
         parse_database_names(self.database_name, self.database_dsn)
+        check_backup_options(
+            self.backup, self.backup_days, self.no_backup, self.database_dsn
+        )
         self._check_custom_app_options()
 
     def _check_custom_app_options(self) -> None:
@@ -202,6 +209,20 @@ class DeploymentSettings:
     def load(cls, path: Path) -> "DeploymentSettings":
         stored = read_json_object(path)
         return cls(**{**stored, "folder": Path(stored["folder"])})
+
+
+def check_backup_options(
+    folder: str | None, days: float | None, is_off: bool, database_dsn: str | None
+) -> None:
+    """Raise UsageError unless the backup options fit together."""
+    if days is not None and not 0 < days < math.inf:
+        raise UsageError("--backup-days must be a positive number")
+    if folder is not None and is_off:
+        raise UsageError("give either --backup or --no-backup")
+    if folder is not None and database_dsn is not None:
+        raise UsageError(
+            "--backup covers only the shop's own servers, not that of --database-dsn"
+        )
 
 
 def split_custom_app_command(command: str, flag: str = "--service") -> list[str]:

@@ -24,6 +24,7 @@ from typing import Any
 
 import aiohttp
 
+from chandlery.central_baseline.backup.component import backup_status, describe_status
 from chandlery.central_baseline.config import (
     DirectoryLayout,
     read_json_if_exists,
@@ -75,6 +76,7 @@ def deployment_status(folder: Path) -> dict[str, Any]:
     (sentences that explain any outages). If there is a database cluster with a primary,
     "primary" holds the primary's name and "copies" lists its synchronous standbys. If a
     running database has a problem, "database_problems" maps its name to the problem.
+    A shop with a backup directory has "backup" (see `backup.component.read_status`).
     """
     layout = DirectoryLayout(folder)
     if not layout.is_locked():
@@ -116,6 +118,8 @@ def deployment_status(folder: Path) -> dict[str, Any]:
         leader_lease_s=admin_config.get("leader_lease_s", LEADER_LEASE_S),
         dcs=admin_config.get("dcs", "own"),
     )
+    if backup := backup_status(layout):
+        status["backup"] = backup
     if layout.moved_file.exists():
         meaning.append(describe_moved_shop(layout))
     return {**status, "meaning": meaning}
@@ -150,6 +154,8 @@ def status_lines(rung: str, found: dict[str, Any]) -> list[str]:
         lines.append(
             f"  {found['primary']} is the primary; synchronous standbys: {standbys}"
         )
+    if "backup" in found:
+        lines.append(f"  {describe_status(found['backup'])}")
     return lines + [f"  {sentence}" for sentence in found["meaning"]]
 
 
@@ -206,6 +212,7 @@ _OUTAGE_MESSAGES = {
         "without {dead}, the other app servers serve everything",
     ),
     "database": ("no order is accepted or read until {dead} is back; none is lost", ""),
+    "backup": ("orders are not backed up until {dead} is back", ""),
     "cache": (
         "without {dead}, all reads go to the database, which is only slower",
         "",

@@ -10,6 +10,7 @@ from functools import partial
 from importlib.metadata import version
 from pathlib import Path
 
+from chandlery.central_baseline.backup.component import build_backup_components
 from chandlery.central_baseline.composition.addressing import (
     ListenAddresses,
     listen_url,
@@ -126,6 +127,13 @@ def build_deployment_plan(
         periodic_tasks=graph.periodic_tasks,
         admin_config=_build_admin_config(tier, edges, settings.dcs),
     )
+    servers = database.address_by_component
+    # The archiver runs beside the first database. As the first group, it stops last.
+    holder = "server" if topology.is_single_machine else next(iter(servers))
+    if database.components and addressing.is_component_local(holder):
+        backup = build_backup_components(settings, layout, servers.values())
+        if backup:
+            plan.parallel_startup_groups = [[backup], *plan.parallel_startup_groups]
     # If the shop has several hosts, the benchmark waits until it serves.
     if not addressing.cluster_placement:
         plan.readiness_check = tier.is_serving

@@ -61,7 +61,7 @@ def reset_unfinished_databases(layout: DirectoryLayout, etcd_hosts: str | None) 
         return  # The start fails next, and names the missing variable.
     # The data goes last, because it proves that the keys in etcd are this shop's.
     if etcd_hosts is not None:
-        _run_etcd_reset(layout.folder, etcd_hosts)
+        reset_external_etcd(layout.folder, etcd_hosts)
     folders = [node / name for name in (STORE_FOLDER, "data") for node in nodes]
     paths = [path for folder in folders for path in paths_to_set_aside(folder)]
     set_aside(layout.folder, paths)
@@ -100,9 +100,9 @@ def refuse_lost_database(layout: DirectoryLayout) -> None:
     refuse_if_all_data_is_lost(folders)
 
 
-def _run_etcd_reset(folder: Path, hosts: str) -> None:
-    """Use a separate process, because Patroni's client starts threads, which a
-    supervisor that forks must not have.
+def reset_external_etcd(folder: Path, hosts: str) -> None:
+    """Delete the shop's keys from the user's etcd. This uses a separate process,
+    because Patroni's client starts threads, which a forking supervisor must not have.
     """
     result = subprocess.run(
         [*PYTHON_MODULE_COMMAND, __name__, str(folder)],

@@ -24,6 +24,12 @@ HAS_DATA_MARKER_TEXT = (
     "replace a lost database with an empty one.\n"
 )
 START_EMPTY_FILE = "start-empty"
+MAY_LEAD_FILE = "may-lead"
+"""With this file, the operator gives up the orders that only missing nodes have."""
+RESTORING_MARKER = "restoring"
+"""While this file exists, the server's data may be only partly replaced."""
+DAMAGED_MARKER = "damaged"
+"""While this file exists, the server's data is known to be damaged."""
 
 
 def has_had_data(folder: Path) -> bool:
@@ -57,10 +63,18 @@ def forget_data_of_new_shop(layout: DirectoryLayout) -> None:
             remove_durably(marker)
 
 
+def refuse_interrupted_restore(folder: Path) -> None:
+    """Raise StorageError if a restore has not finished with the server in a folder."""
+    if (folder / RESTORING_MARKER).exists():
+        raise StorageError(f"the restore of {folder} was interrupted: repeat it")
+
+
 def refuse_if_all_data_is_lost(folders: Sequence[Path]) -> None:
     """Raise StorageError if the servers in these folders, which hold all copies of a
     shop's database, would start without it.
     """
+    for folder in folders:
+        refuse_interrupted_restore(folder)
     has_data = any((folder / "data/PG_VERSION").exists() for folder in folders)
     if has_data or any(map(may_start_empty, folders)):
         return
@@ -75,7 +89,8 @@ def refuse_if_all_data_is_lost(folders: Sequence[Path]) -> None:
 def describe_remedies(folder: Path) -> str:
     """Say what an operator can do if no server has the shop's data."""
     return (
-        "Mount its disk or restore it. To give up all orders and start an empty shop, "
+        "Mount its disk, or restore the directory of --backup with `chandlery central "
+        "restore`. To give up all orders and start an empty shop, "
         f"run `touch {quote(str(folder / START_EMPTY_FILE))}` and start it again"
     )
 

@@ -59,6 +59,7 @@ from chandlery.central_baseline.servers.lost_data import (
 from chandlery.central_baseline.servers.postgres import (
     INITDB_SYNC_METHOD,
     SUPERUSER,
+    WAL_KEEP_SIZE,
     base_postgres_settings,
 )
 from chandlery.common.documents import UnreadableInputError, parse_json
@@ -501,7 +502,7 @@ def patroni_dynamic_config(cluster: PatroniClusterConfig) -> Mapping[str, Any]:
             "parameters": {
                 "max_connections": cluster.database_sizing.max_connections,
                 "wal_log_hints": "on",
-                "wal_keep_size": "128MB",
+                "wal_keep_size": WAL_KEEP_SIZE,
                 "max_slot_wal_keep_size": MAX_SLOT_WAL_KEEP_SIZE,
                 "hot_standby": "on",
             },

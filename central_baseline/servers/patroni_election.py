@@ -28,12 +28,11 @@ from patroni.api import RestApiHandler
 from patroni.exceptions import PostgresConnectionException
 from patroni.ha import Ha
 
+from chandlery.central_baseline.servers.lost_data import MAY_LEAD_FILE
 from chandlery.central_baseline.servers.patroni_bootstrap import CYCLES_BETWEEN_REPORTS
 from chandlery.common.durable_files import remove_durably
 
 LOG = logging.getLogger("chandlery.watchdog")
-MAY_LEAD_FILE = "may-lead"
-"""With this file, the operator gives up the orders that only missing nodes have."""
 PRIMARY_NODE_ROLE_NAMES = {"primary", "promoted"}
 # Artificial WAL positions that sort below and above all real ones. The low value is not
 # 0, because Patroni takes 0 to mean that the node is not running.

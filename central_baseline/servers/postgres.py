@@ -45,6 +45,8 @@ READINESS_PROBE_TIMEOUT_S = 2.0
 # since version 5.8.
 INITDB_SYNC_METHOD = "syncfs"
 INITDB_DRAFT_PREFIX = "initdb-unfinished-"
+WAL_KEEP_SIZE = "128MB"
+"""The WAL that a server keeps for a backup or a standby that has fallen behind."""
 COMMAND_LINE_SETTINGS = ("listen_addresses", "port", "hba_file")
 """These differ between starts, so postgresql.conf omits them and can keep a user's
 edits. A path on the command line also needs no quoting.
@@ -134,7 +136,8 @@ class PostgresServer(ThirdPartyServer):
         settings = standalone_postgres_settings(
             self._instance_config, self._database_sizing
         )
-        options = (f"--{name}={settings[name]}" for name in COMMAND_LINE_SETTINGS)
+        options = [f"--{name}={settings[name]}" for name in COMMAND_LINE_SETTINGS]
+        options.append(f"--wal_keep_size={WAL_KEEP_SIZE}")
         command = self.build_command(
             "-D", str(self._data_dir), config, *options, cores=self._cpu_affinity
         )

@@ -46,6 +46,7 @@ from chandlery.central_baseline.servers.disk_stall import (
     WAL_SAMPLE_SQL,
     WalSample,
 )
+from chandlery.central_baseline.servers.lost_data import refuse_interrupted_restore
 from chandlery.central_baseline.servers.patroni_bootstrap import BootstrapGuard
 from chandlery.central_baseline.servers.patroni_election import (
     EmptyStoreGuard,
@@ -254,6 +255,7 @@ def main(path: Path) -> None:
     """
     config = read_json(path)
     server = config["postgresql"]
+    refuse_interrupted_restore(Path(server["data_dir"]).parent)
     set_aside_unfinished_clone(Path(server["data_dir"]))
     lease_s = config["bootstrap"]["dcs"]["ttl"]
     hang_timeout_s = max(lease_s, PATRONI_MIN_TTL_S)

@@ -1,0 +1,1 @@
+"""Continuous backups of a shop, and their restore to any moment."""

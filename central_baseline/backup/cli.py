@@ -1,0 +1,77 @@
+"""The backup options of `chandlery central`, and its subcommand `restore`."""
+
+import argparse
+import json
+import os
+from pathlib import Path
+from shlex import quote
+
+
+def add_backup_options(parser: argparse.ArgumentParser) -> None:
+    """Add the options that `up` and `manifests` share."""
+    parser.add_argument(
+        "--backup",
+        metavar="DIR",
+        type=os.path.abspath,
+        help="keep a continuous backup of the database and the keys in this directory, "
+        "which should be on another disk (default: the shop's present choice, and none "
+        "for a new shop)",
+    )
+    parser.add_argument(
+        "--backup-days",
+        metavar="DAYS",
+        type=float,
+        help="how far back a restore must be possible; older backups are deleted "
+        "(default: the shop's present choice, or 7)",
+    )
+    parser.add_argument(
+        "--no-backup",
+        action="store_true",
+        help="end the shop's backups, and leave their directory as it is",
+    )
+
+
+def configure_restore(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments of `restore`, except for --dir and --json."""
+    parser.add_argument(
+        "backup", metavar="BACKUP", type=Path, help="the directory given to --backup"
+    )
+    parser.add_argument(
+        "--time",
+        help="restore to this moment, such as 2027-01-31T14:05:00Z, or without Z for "
+        "local time (default: the latest moment)",
+    )
+    parser.set_defaults(run=run_restore)
+
+
+def run_restore(arguments: argparse.Namespace) -> int:
+    """Restore a stopped shop, and say how to start it."""
+    from chandlery.central_baseline.servers.binaries import require_linux
+
+    require_linux()
+    from chandlery.central_baseline.backup import restore
+    from chandlery.central_baseline.backup.archive import Archive, format_time
+    from chandlery.central_baseline.backup.component import CHOICE_FILE
+    from chandlery.central_baseline.errors import StorageError
+
+    time_s = restore.parse_time(arguments.time)
+    try:
+        archive = Archive.load(arguments.backup.absolute())
+        folder = (arguments.dir or Path(f"central-{archive.topology}")).absolute()
+        kept = restore.restore_shop(archive, folder, time_s)
+    except OSError as error:
+        raise StorageError(f"the restore has failed: {error}") from None
+    time_s = time_s or archive.generations[-1].until_s
+    if arguments.json:
+        result = {"rung": archive.topology, "folder": str(folder), "time_s": time_s}
+        print(json.dumps(result | {"replaced": list(map(str, kept))}))
+        return 0
+    print(f"restored {archive.topology} to {format_time(time_s)}")
+    for path in kept:
+        print(f"  kept   {path}")
+    print(
+        f"  start  chandlery central up {archive.topology} --dir {quote(str(folder))}"
+    )
+    if not (folder / CHOICE_FILE).exists():
+        print("  note   this directory has no backup until you add --backup to `up`")
+    return 0

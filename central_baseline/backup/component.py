@@ -1,0 +1,184 @@
+"""Runs the archiver as the component `backup` of a shop, and reports on its work.
+
+A shop remembers its backup directory in `backup-to.json`, so that a start without the
+option cannot end its backups unnoticed.
+"""
+
+import json
+import logging
+import os
+import time
+from collections.abc import Iterable
+from dataclasses import asdict, replace
+from pathlib import Path
+from typing import Any
+
+from chandlery.central_baseline.backup import archiver
+from chandlery.central_baseline.backup.archive import (
+    ANOTHER_SHOP,
+    INDEX_FILE,
+    SECRETS_FILE,
+    Archive,
+    format_time,
+)
+from chandlery.central_baseline.config import (
+    DeploymentSettings,
+    DirectoryLayout,
+    read_json_if_exists,
+)
+from chandlery.central_baseline.errors import (
+    StorageError,
+    UnsafeOperationError,
+    UsageError,
+)
+from chandlery.central_baseline.servers.binaries import (
+    POSTGRES,
+    ThirdPartyServer,
+    find_companion_tool,
+    postgres_data_folders,
+)
+from chandlery.common.documents import write_json
+from chandlery.common.durable_files import remove_durably
+from chandlery.common.install_info import PYTHON_MODULE_COMMAND
+from chandlery.common.processes.children import Command, SystemAccount
+from chandlery.common.processes.component import Component
+
+LOG = logging.getLogger(__name__)
+NAME = "backup"
+"""The name and the role of the component."""
+CHOICE_FILE = "backup-to.json"
+DEFAULT_KEEP_DAYS = 7.0
+MAX_AGE_S = 10.0
+"""Archiving has failed if the newest confirmed heartbeat is older than this."""
+FIRST_BACKUP_WAIT_S = 45.0
+"""Seconds after which a shop is up although its backup is not yet current."""
+
+
+def remember_choice(shop: Path, folder: Path, keep_days: float) -> None:
+    write_json(shop / CHOICE_FILE, {"folder": str(folder), "keep_days": keep_days})
+
+
+def build_backup_components(
+    settings: DeploymentSettings, layout: DirectoryLayout, servers: Iterable[str]
+) -> list[Component]:
+    """Return the archiver if the shop has a backup directory. Raises CentralError if it
+    may not write there.
+    """
+    if settings.no_backup:
+        remove_durably(layout.folder / CHOICE_FILE)
+    choice = read_json_if_exists(layout.folder / CHOICE_FILE) or {}
+    if not (name := settings.backup or choice.get("folder")):
+        if settings.backup_days is not None:
+            raise UsageError("--backup-days needs --backup")
+        return []
+    folder = Path(name)
+    if settings.backup is None and not (folder / INDEX_FILE).exists():
+        raise StorageError(
+            f"the shop's backup in {folder} is missing. Mount its disk, begin a new "
+            "one with --backup DIR, or start with --no-backup"
+        )
+    archive = Archive.claim(folder, settings.rung, str(layout.folder))
+    os.close(archiver.lock_archive(folder))
+    password = layout.secrets().superuser
+    if archive.generations and not _has_same_secrets(archive, layout):
+        raise UnsafeOperationError(ANOTHER_SHOP.format(folder))
+    keep_days = settings.backup_days or choice.get("keep_days", DEFAULT_KEEP_DAYS)
+    remember_choice(layout.folder, folder, keep_days)
+    data = postgres_data_folders(layout.folder)
+    archiver_settings = archiver.ArchiverSettings(
+        folder=str(folder),
+        keep_days=keep_days,
+        topology=settings.rung,
+        shop=str(layout.folder),
+        key_folder=str(layout.folder),
+        state_folder=str(layout.runtime_dir / NAME),
+        bin_dir=str(find_companion_tool(POSTGRES, "pg_receivewal", data).parent),
+        servers=list(servers),
+        password=password,
+    )
+    return [Component(NAME, NAME, [ArchiverServer(archiver_settings, layout)])]
+
+
+def _has_same_secrets(archive: Archive, layout: DirectoryLayout) -> bool:
+    """The password of the superuser is the one secret that an operator cannot edit."""
+    stored = json.loads(archive.read_keys()[SECRETS_FILE])
+    return bool(stored["superuser"] == layout.secrets().superuser)
+
+
+class ArchiverServer(ThirdPartyServer):
+    """The process that runs `archiver`."""
+
+    name = "archiver"
+    program = POSTGRES
+    start_timeout_s = 2 * FIRST_BACKUP_WAIT_S
+
+    def __init__(self, settings: archiver.ArchiverSettings, layout: DirectoryLayout):
+        data = postgres_data_folders(layout.folder)
+        state = Path(settings.state_folder)
+        super().__init__(state, layout.log_file(NAME), settings.folder, data)
+        self.os_account = SystemAccount()  # It reads the keys, as the shop's owner.
+        self._settings = settings
+        self._started_s = 0.0
+
+    def config_files(self) -> dict[str, str]:
+        return {"archiver.json": json.dumps(asdict(self._settings), indent=2)}
+
+    def command(self) -> Command:
+        self._started_s = time.time()
+        file = str(self.state_dir / "archiver.json")
+        argv = (*PYTHON_MODULE_COMMAND, archiver.__name__, file)
+        return replace(self.build_command(), argv=argv)
+
+    async def is_ready(self) -> bool:
+        """Wait for a current backup, but never keep the shop from selling."""
+        status = read_status(Path(self._settings.folder), self.state_dir)
+        if status.get("until_s", 0) > self._started_s:
+            return True
+        if time.time() < self._started_s + FIRST_BACKUP_WAIT_S:
+            return False
+        LOG.warning("%s; see %s", describe_status(status), self.log_path)
+        return True
+
+
+def backup_status(layout: DirectoryLayout) -> dict[str, Any] | None:
+    """Return `read_status` for a shop, or None if it has no backup directory."""
+    choice = read_json_if_exists(layout.folder / CHOICE_FILE)
+    return choice and read_status(Path(choice["folder"]), layout.runtime_dir / NAME)
+
+
+def read_status(folder: Path, state_folder: Path) -> dict[str, Any]:
+    """Return "folder", and "problem" if archiving fails. Once a restore is possible,
+    there are also its limits "from_s" and "until_s", "age_s" and "base_age_s".
+    """
+    status: dict[str, Any] = {"folder": str(folder)}
+    try:
+        generations = Archive.load(folder).generations
+    except (StorageError, OSError) as error:
+        return status | {"problem": str(error)}
+    problem = "the first base backup is not finished"
+    if generations:
+        status |= {
+            "from_s": generations[0].from_s,
+            "until_s": generations[-1].until_s,
+            "age_s": time.time() - generations[-1].until_s,
+            "base_age_s": time.time() - generations[-1].from_s,
+        }
+        problem = "no WAL arrives" if status["age_s"] > MAX_AGE_S else ""
+    if (report := state_folder / archiver.PROBLEM_FILE).exists():
+        problem = report.read_text() or problem
+    return status | ({"problem": problem} if problem else {})
+
+
+def describe_status(status: dict[str, Any]) -> str:
+    """Word the result of `read_status`."""
+    text = f"the backup in {status['folder']} "
+    if "age_s" in status:
+        text += (
+            f"is {status['age_s']:.0f} s old, and reaches back to "
+            f"{format_time(status['from_s'])}"
+        )
+    else:
+        text += "cannot be restored"
+    return text + (
+        f"; archiving fails: {status['problem']}" if "problem" in status else ""
+    )

@@ -1,0 +1,292 @@
+"""Tests backups and restores of real shops, through the command line."""
+
+import asyncio
+import json
+import shutil
+import sys
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import asyncpg
+import pytest
+
+from chandlery.central_baseline import daemon
+from chandlery.central_baseline.backup import restore
+from chandlery.central_baseline.backup.archive import (
+    DAY_S,
+    Archive,
+    Generation,
+    format_time,
+)
+from chandlery.central_baseline.errors import StorageError
+from tests.central_baseline.client import UpRung, client_of
+from tests.central_baseline.web_shop import superuser_dsn
+
+pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
+
+
+async def central(*arguments: object) -> tuple[int | None, str]:
+    """Run a subcommand, and return its exit code and output."""
+    process = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-m", "chandlery.central_baseline", *map(str, arguments)),
+        stdout=asyncio.subprocess.PIPE,
+        stderr=asyncio.subprocess.STDOUT,
+    )
+    output, _ = await process.communicate()
+    return process.returncode, output.decode()
+
+
+async def until(condition: Callable[[], object]) -> None:
+    async with asyncio.timeout(120):
+        while not await asyncio.to_thread(condition):  # noqa: ASYNC110
+            await asyncio.sleep(0.2)
+
+
+@dataclass
+class Shop:
+    topology: str
+    folder: Path
+    backup: Path
+
+    @property
+    def rung(self) -> UpRung:
+        return UpRung(self.topology, self.folder)
+
+    @property
+    def generations(self) -> list[Generation]:
+        return Archive.load(self.backup).generations
+
+    async def up(self, *options: object) -> tuple[int | None, str]:
+        arguments = ("--dir", self.folder, "--servers", 1, "--cores", 1, *options)
+        return await central("up", self.topology, *arguments)
+
+    @asynccontextmanager
+    async def running(self, *options: object) -> AsyncIterator[None]:
+        try:
+            code, output = await self.up(*options)
+            assert code == 0, output
+            yield
+        finally:
+            await asyncio.to_thread(daemon.stop_deployment, self.folder)
+
+    async def restore(self, time_s: float | None = None) -> tuple[int | None, str]:
+        options = ("--time", format_time(time_s)) if time_s else ()
+        return await central("restore", self.backup, "--dir", self.folder, *options)
+
+    async def restored(self, time_s: float | None = None) -> None:
+        code, output = await self.restore(time_s)
+        assert code == 0, output
+
+    async def status(self) -> tuple[int | None, Any]:
+        code, output = await central("status", "--dir", self.folder, "--json")
+        return code, json.loads(output)
+
+    async def buy(self, count: int) -> set[str]:
+        """Place orders as soon as the shop serves, and return their references."""
+        references: set[str] = set()
+        async with client_of(self.rung) as client, asyncio.timeout(120):
+            while True:
+                with suppress(AssertionError, aiohttp.ClientError):
+                    [token] = await client.provision()
+                    break
+                await asyncio.sleep(0.5)
+            for _ in range(count):
+                answer = await client.buy(token)
+                assert answer.status == 201, answer
+                references.add(answer.body["order"]["reference"])
+        return references
+
+    async def orders(self) -> set[str]:
+        async with client_of(self.rung) as client:
+            return {order["reference"] for order in await client.all_orders()}
+
+    async def sql(self, *statements: str) -> Any:
+        dsn = superuser_dsn(self.rung.layout, self.rung.admin["dsn"])
+        connection = await asyncpg.connect(dsn)
+        try:
+            return [await connection.fetchval(one) for one in statements][-1]
+        finally:
+            await connection.close()
+
+    async def archived(self) -> None:
+        now_s = time.time()
+        await until(lambda: self.generations[-1].until_s > now_s)
+
+    def copy_to(self, root: Path) -> "Shop":
+        for path in (self.folder, self.backup):
+            shutil.copytree(path, root / path.name)
+        (root / "shop/backup-to.json").unlink()
+        return Shop(self.topology, root / "shop", root / "backup")
+
+
+def new_shop(topology: str, factory: pytest.TempPathFactory) -> Shop:
+    root = factory.mktemp("b")
+    return Shop(topology, root / "shop", root / "backup")
+
+
+def contents(folder: Path) -> dict[Path, int]:
+    files = (path for path in folder.rglob("*") if path.is_file())
+    return {
+        path.relative_to(folder): hash(path.read_bytes())
+        for path in files
+        if path.name != "lock"
+    }
+
+
+@pytest.mark.parametrize(
+    "topology", ["single", pytest.param("redundant", marks=pytest.mark.long)]
+)
+async def test_restore_to_just_before_a_delete_has_every_acknowledged_order(
+    topology, tmp_path_factory
+):
+    shop = new_shop(topology, tmp_path_factory)
+    async with shop.running("--backup", shop.backup):
+        orders = await shop.buy(5)
+        before_switchover = set(orders), time.time()
+        if topology == "redundant":
+            assert (await central("switchover", "--dir", shop.folder))[0] == 0
+            orders |= await shop.buy(3)
+            await shop.archived()
+            [generation] = shop.generations
+            assert generation.timeline == 2
+        orders |= await shop.buy(2)
+        moment_s = time.time()
+        await shop.sql("DELETE FROM orders")
+        assert await shop.orders() == set()
+        await shop.archived()
+        code, status = await shop.status()
+        assert (code, status["backup"]["folder"]) == (0, str(shop.backup))
+        code, output = await shop.restore(moment_s)
+        assert code == 3
+        assert "central down" in output
+    paths = (shop.backup, *shop.backup.rglob("*"))
+    assert [path for path in paths if path.stat().st_mode & 0o077] == []
+
+    await shop.restored(moment_s)
+    assert list(shop.folder.glob("d*/before-restore-*/data/PG_VERSION"))
+    async with shop.running():
+        assert await shop.orders() == orders
+        orders |= await shop.buy(2)
+        await shop.archived()
+        assert len(shop.generations) == 2
+
+    # The backup has continued, and is all that is left.
+    key = (shop.folder / "delivery.pem").read_bytes()
+    shutil.rmtree(shop.folder)
+    code, output = await shop.up("--backup", shop.backup)
+    assert code == 3
+    assert "central restore" in output
+    await shop.restored()
+    assert (shop.folder / "delivery.pem").read_bytes() == key
+    async with shop.running():
+        assert await shop.orders() == orders
+        assert len(shop.generations) == 3
+    if topology == "redundant":
+        await shop.restored(before_switchover[1])
+        async with shop.running():
+            assert await shop.orders() == before_switchover[0]
+            await shop.buy(1)
+
+
+@dataclass
+class Stopped:
+    """A stopped shop. Its backup has `early` before `moment_s`, and `late` in a later
+    WAL segment.
+    """
+
+    shop: Shop
+    early: set[str]
+    moment_s: float
+    late: set[str]
+
+
+@pytest.fixture(scope="module")
+def stopped(tmp_path_factory) -> Stopped:
+    async def run() -> Stopped:
+        shop = new_shop("single", tmp_path_factory)
+        async with shop.running("--backup", shop.backup):
+            early = await shop.buy(3)
+            moment_s = time.time()
+            await shop.archived()
+            await shop.sql("SELECT pg_switch_wal()")
+            late = await shop.buy(3)
+            await shop.archived()
+        return Stopped(shop, early, moment_s, late)
+
+    return asyncio.run(run())
+
+
+def flip_bit(path: Path, offset: int = 100) -> None:
+    content = bytearray(path.read_bytes())
+    content[offset] ^= 1
+    path.write_bytes(content)
+
+
+def truncate(path: Path) -> None:
+    path.write_bytes(path.read_bytes()[:100])
+
+
+@pytest.mark.parametrize(
+    ("pattern", "damage"),
+    [
+        ("1/base/base/1/1259", flip_bit),
+        ("1/base/global/1262", Path.unlink),
+        ("1/base/backup_manifest", Path.unlink),
+        ("1/wal/*.partial", flip_bit),
+        ("1/wal/*.partial", truncate),
+        ("1/wal/*.partial", Path.unlink),
+        ("1/wal/" + "?" * 24, Path.unlink),
+        ("keys/*delivery.pem", flip_bit),
+        ("keys/*secrets.json", Path.unlink),
+        ("backup.json", truncate),
+    ],
+)
+def test_damaged_or_incomplete_backup_is_refused_and_nothing_changes(
+    stopped, tmp_path, pattern, damage
+):
+    backup = shutil.copytree(stopped.shop.backup, tmp_path / "backup")
+    damage(max(backup.glob(pattern)))
+    before = contents(stopped.shop.folder)
+    with pytest.raises((StorageError, FileNotFoundError)):
+        restore.restore_shop(Archive.load(backup), stopped.shop.folder, None)
+    assert contents(stopped.shop.folder) == before
+    shutil.rmtree(backup)
+
+
+async def test_backup_with_damaged_wal_is_restored_to_an_earlier_time(
+    stopped, tmp_path_factory
+):
+    shop = stopped.shop.copy_to(tmp_path_factory.mktemp("b"))
+    flip_bit(max(shop.backup.glob("1/wal/*.partial")))
+    for time_s in (None, time.time(), stopped.moment_s - DAY_S):
+        code, output = await shop.restore(time_s)
+        assert code == 4
+        assert "Another --time" in output
+    await shop.restored(stopped.moment_s)
+    async with shop.running():
+        assert await shop.orders() == stopped.early
+
+
+async def test_interrupted_restore_keeps_the_old_data_and_is_repeated(
+    stopped, tmp_path_factory, monkeypatch
+):
+    shop = stopped.shop.copy_to(tmp_path_factory.mktemp("b"))
+    old_data = contents(shop.folder / "database/data")
+    moves = iter([shutil.move] * 12)
+    with monkeypatch.context() as patched:
+        patched.setattr(shutil, "move", lambda *paths: next(moves)(*paths))
+        with pytest.raises(StopIteration):
+            restore.restore_shop(Archive.load(shop.backup), shop.folder, None)
+    [kept] = shop.folder.glob("database/before-restore-*/data")
+    code, output = await shop.up()
+    assert code == 4
+    assert "interrupted: repeat it" in output
+    await shop.restored()
+    assert contents(kept) == old_data
+    async with shop.running():
+        assert await shop.orders() == stopped.early | stopped.late
