@@ -247,6 +247,7 @@ def _add_manifests_command(commands: Subparsers) -> None:
         help="the shop's domain name, for cdn and multi-region (default: shop.test)",
     )
     _add_benchmark_host_option(manifests)
+    add_backup_options(manifests)
     manifests.set_defaults(run=run_manifests)
 
 
@@ -577,6 +578,7 @@ def run_manifests(arguments: argparse.Namespace) -> int:
         parse_etcd_hosts,
         parse_region_addresses,
     )
+    from chandlery.central_baseline.manifests.image import CONTAINER_UID
     from chandlery.central_baseline.manifests.target import benchmark_instructions
     from chandlery.central_baseline.manifests.writing import write_manifests
     from chandlery.common.endpoints import parse_advertised_host
@@ -600,6 +602,9 @@ def run_manifests(arguments: argparse.Namespace) -> int:
             arguments.database_name, arguments.database_dsn
         ),
         benchmark_target_hosts=tuple(map(parse_advertised_host, arguments.host)),
+        backup=arguments.backup,
+        backup_days=arguments.backup_days,
+        no_backup=arguments.no_backup,
     )
     name = f"manifests-{arguments.rung}-{arguments.format}"
     paths = write_manifests(options, arguments.format, arguments.out or Path(name))
@@ -609,6 +614,12 @@ def run_manifests(arguments: argparse.Namespace) -> int:
         print(
             "To update a running shop, whose databases must restart one at a time:\n"
             f"  {script}",
+            file=sys.stderr,
+        )
+    if arguments.backup:
+        print(
+            "Before the first start, give the backup directory to the containers:\n"
+            f"  sudo install -d -m 700 -o {CONTAINER_UID} {quote(arguments.backup)}",
             file=sys.stderr,
         )
     print(benchmark_instructions(options, arguments.format, paths[-1]), file=sys.stderr)

@@ -10,6 +10,7 @@ moment of its span. One that the index does not list is unfinished or has expire
 """
 
 import hashlib
+import json
 import os
 from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
@@ -54,6 +55,7 @@ class Archive:
     # The directory of the shop, or "" if it runs in containers.
     shop: str
     system_id: str = ""
+    keep_days: float = 0.0
     # The SHA-256 of each of the shop's key files, by its name.
     keys: dict[str, str] = field(default_factory=dict)
     generations: list[Generation] = field(default_factory=list)
@@ -120,6 +122,11 @@ class Archive:
             if hashlib.sha256(content).hexdigest() != self.keys[name]:
                 raise StorageError(f"{self._key_path(name)} is damaged")
         return contents
+
+    def superuser_password(self) -> str:
+        """Return the secret by which a shop is recognized. Raises like `read_keys`."""
+        secrets = json.loads(self.read_keys().get(SECRETS_FILE, "{}"))
+        return str(secrets.get("rung", secrets).get("superuser"))  # Manifests nest it.
 
     def _key_path(self, name: str) -> Path:
         return self.folder / "keys" / f"{self.keys[name][:16]}-{name}"

@@ -105,6 +105,7 @@ class _Session:
         self._lineage = lineage
         self._archive = Archive.load(Path(settings.folder))
         self._archive.shop = settings.shop
+        self._archive.keep_days = settings.keep_days
         self._streams: list[_Stream] = []
         self._heartbeats: deque[Any] = deque(maxlen=MAX_UNCONFIRMED_HEARTBEATS)
 

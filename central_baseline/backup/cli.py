@@ -5,6 +5,10 @@ import json
 import os
 from pathlib import Path
 from shlex import quote
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from chandlery.central_baseline.backup.archive import Archive
 
 
 def add_backup_options(parser: argparse.ArgumentParser) -> None:
@@ -57,6 +61,8 @@ def run_restore(arguments: argparse.Namespace) -> int:
     time_s = restore.parse_time(arguments.time)
     try:
         archive = Archive.load(arguments.backup.absolute())
+        if not archive.shop:
+            return _restore_manifest_keys(archive, arguments)
         folder = (arguments.dir or Path(f"central-{archive.topology}")).absolute()
         kept = restore.restore_shop(archive, folder, time_s)
     except OSError as error:
@@ -74,4 +80,22 @@ def run_restore(arguments: argparse.Namespace) -> int:
     )
     if not (folder / CHOICE_FILE).exists():
         print("  note   this directory has no backup until you add --backup to `up`")
+    return 0
+
+
+def _restore_manifest_keys(archive: "Archive", arguments: argparse.Namespace) -> int:
+    """Only a container reaches the volumes of a Compose deployment."""
+    from chandlery.central_baseline.backup.restore import restore_manifest_keys
+
+    folder = arguments.dir or Path(f"manifests-{archive.topology}-compose")
+    restore_manifest_keys(archive, folder)
+    steps = (
+        "restored the keys of a Compose deployment. To restore its database, run\n"
+        f"  chandlery central manifests {archive.topology} --out {quote(str(folder))} "
+        f"--backup {quote(str(archive.folder))}\n"
+        "and there `docker compose create` and `docker compose run --rm restore`, "
+        "which also accepts --time"
+    )
+    result = {"rung": archive.topology, "folder": str(folder)}
+    print(json.dumps(result) if arguments.json else steps)
     return 0

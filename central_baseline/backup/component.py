@@ -9,7 +9,7 @@ import logging
 import os
 import time
 from collections.abc import Iterable
-from dataclasses import asdict, replace
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +17,6 @@ from chandlery.central_baseline.backup import archiver
 from chandlery.central_baseline.backup.archive import (
     ANOTHER_SHOP,
     INDEX_FILE,
-    SECRETS_FILE,
     Archive,
     format_time,
 )
@@ -54,8 +53,27 @@ FIRST_BACKUP_WAIT_S = 45.0
 """Seconds after which a shop is up although its backup is not yet current."""
 
 
-def remember_choice(shop: Path, folder: Path, keep_days: float) -> None:
-    write_json(shop / CHOICE_FILE, {"folder": str(folder), "keep_days": keep_days})
+@dataclass(frozen=True)
+class BackupChoice:
+    """Where a shop keeps its backup, and for how long."""
+
+    folder: str
+    keep_days: float = DEFAULT_KEEP_DAYS
+
+    def remember(self, shop: Path) -> None:
+        write_json(shop / CHOICE_FILE, asdict(self))
+
+
+def choose_backup(
+    shop: Path, folder: str | None, keep_days: float | None
+) -> BackupChoice | None:
+    """Complete the options with the shop's present choice. Raises UsageError."""
+    stored = read_json_if_exists(shop / CHOICE_FILE) or {}
+    if not (folder := folder or stored.get("folder")):
+        if keep_days is not None:
+            raise UsageError("--backup-days needs --backup")
+        return None
+    return BackupChoice(folder, keep_days or stored.get("keep_days", DEFAULT_KEEP_DAYS))
 
 
 def build_backup_components(
@@ -66,12 +84,10 @@ def build_backup_components(
     """
     if settings.no_backup:
         remove_durably(layout.folder / CHOICE_FILE)
-    choice = read_json_if_exists(layout.folder / CHOICE_FILE) or {}
-    if not (name := settings.backup or choice.get("folder")):
-        if settings.backup_days is not None:
-            raise UsageError("--backup-days needs --backup")
+    choice = choose_backup(layout.folder, settings.backup, settings.backup_days)
+    if choice is None:
         return []
-    folder = Path(name)
+    folder = Path(choice.folder)
     if settings.backup is None and not (folder / INDEX_FILE).exists():
         raise StorageError(
             f"the shop's backup in {folder} is missing. Mount its disk, begin a new "
@@ -80,14 +96,13 @@ def build_backup_components(
     archive = Archive.claim(folder, settings.rung, str(layout.folder))
     os.close(archiver.lock_archive(folder))
     password = layout.secrets().superuser
-    if archive.generations and not _has_same_secrets(archive, layout):
+    if archive.generations and archive.superuser_password() != password:
         raise UnsafeOperationError(ANOTHER_SHOP.format(folder))
-    keep_days = settings.backup_days or choice.get("keep_days", DEFAULT_KEEP_DAYS)
-    remember_choice(layout.folder, folder, keep_days)
+    choice.remember(layout.folder)
     data = postgres_data_folders(layout.folder)
     archiver_settings = archiver.ArchiverSettings(
         folder=str(folder),
-        keep_days=keep_days,
+        keep_days=choice.keep_days,
         topology=settings.rung,
         shop=str(layout.folder),
         key_folder=str(layout.folder),
@@ -97,12 +112,6 @@ def build_backup_components(
         password=password,
     )
     return [Component(NAME, NAME, [ArchiverServer(archiver_settings, layout)])]
-
-
-def _has_same_secrets(archive: Archive, layout: DirectoryLayout) -> bool:
-    """The password of the superuser is the one secret that an operator cannot edit."""
-    stored = json.loads(archive.read_keys()[SECRETS_FILE])
-    return bool(stored["superuser"] == layout.secrets().superuser)
 
 
 class ArchiverServer(ThirdPartyServer):

@@ -23,8 +23,7 @@ from pathlib import Path
 from chandlery.central_baseline.backup.archive import Archive, Generation, format_time
 from chandlery.central_baseline.backup.component import (
     CHOICE_FILE,
-    DEFAULT_KEEP_DAYS,
-    remember_choice,
+    BackupChoice,
 )
 from chandlery.central_baseline.composition.databases import ETCD_HOSTS_ENV_VAR
 from chandlery.central_baseline.config import EXTERNAL_ETCD, DirectoryLayout
@@ -102,9 +101,16 @@ def restore_shop(archive: Archive, folder: Path, time_s: float | None) -> list[P
             reset_external_etcd(layout.folder, etcd_hosts)
         # A trial restore into another directory must not write to the shop's backup.
         if archive.shop == str(layout.folder) and not (folder / CHOICE_FILE).exists():
-            remember_choice(folder, archive.folder, DEFAULT_KEEP_DAYS)
+            BackupChoice(str(archive.folder), archive.keep_days).remember(folder)
         allow_start(nodes)
     return [path / kept for path in (folder, *nodes) if (path / kept).exists()]
+
+
+def restore_manifest_keys(archive: Archive, folder: Path) -> None:
+    """Restore the files from which `central manifests` writes the same deployment."""
+    keys = archive.read_keys()
+    make_folder(folder)
+    replace_keys(keys, folder, name_for_replaced_data())
 
 
 def replace_keys(keys: dict[str, bytes], folder: Path, kept: str) -> None:

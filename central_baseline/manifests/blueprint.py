@@ -113,15 +113,18 @@ class ContainerPort:
 
 @dataclass(frozen=True)
 class HealthProbe:
-    """A health check of kind "http", "tcp", "dns" or "postgres"."""
+    """A health check of kind "http", "tcp", "dns", "postgres" or "command"."""
 
     kind: str
     port: int
     path_or_dns_name: str = ""
+    argv: tuple[str, ...] = ()
 
     @property
     def command(self) -> list[str]:
         """The command that runs this check inside the container."""
+        if self.kind == "command":
+            return list(self.argv)
         if self.kind == "postgres":
             server_args = [
                 f"--host={LOOPBACK_HOST}",
@@ -166,6 +169,8 @@ class Container:
     # A check that includes the servers behind this one. Only Compose uses it, because
     # Kubernetes would stop sending requests that this container can still serve.
     upstream_probe: HealthProbe | None = None
+    # The type, source and target of each further mount. Only Compose has them.
+    mounts: tuple[tuple[str, str, str], ...] = ()
 
     @property
     def compose_probe(self) -> HealthProbe | None:
@@ -302,6 +307,10 @@ class ManifestOptions:
     includes_etcd: bool | None = None
     # The addresses at which the benchmark reaches the deployment.
     benchmark_target_hosts: tuple[str, ...] = ()
+    # The backup options, as in `DeploymentSettings`.
+    backup: str | None = None
+    backup_days: float | None = None
+    no_backup: bool = False
 
 
 def build_manifest_options(

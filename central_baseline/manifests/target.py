@@ -98,7 +98,7 @@ def write_benchmark_target_files(
         components=[
             {"name": unit.name, "role": unit.role}
             for unit in blueprint.units
-            if unit.role not in ("setup", "etcd")
+            if unit.role not in ("setup", "etcd", "restore")
         ],
         durability=blueprint.durability_description,
         software={"chandlery": version("chandlery")},

@@ -17,8 +17,10 @@ from pathlib import Path
 
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
+from chandlery.central_baseline.backup.component import CHOICE_FILE, choose_backup
 from chandlery.central_baseline.config import (
     DeploymentSecrets,
+    check_backup_options,
     read_json_object,
     read_secret,
 )
@@ -28,6 +30,10 @@ from chandlery.central_baseline.delivery_keys import (
 )
 from chandlery.central_baseline.errors import UnsafeOperationError, UsageError
 from chandlery.central_baseline.generated import GeneratedFile, write_generated_files
+from chandlery.central_baseline.manifests.backup import (
+    add_backup_units,
+    check_can_back_up,
+)
 from chandlery.central_baseline.manifests.blueprint import (
     ADMIN_PORT,
     COMPOSE_SUBNET_PREFIX,
@@ -68,7 +74,7 @@ from chandlery.common.containers import (
     revoke_group_access_script,
 )
 from chandlery.common.documents import write_json
-from chandlery.common.durable_files import make_folder
+from chandlery.common.durable_files import make_folder, remove_durably
 
 NETWORK_NAMESPACE_CONTAINER = Container(
     "address", ("sleep", "infinity"), memory_mb=16, stop_grace_period_s=1
@@ -99,6 +105,8 @@ NETWORKS_BY_ROLE = {
     "setup": ("data",),
     "database": ("data",),
     "cache": ("data",),
+    "backup": ("data",),
+    "restore": ("data",),
     "etcd": ("lease",),
     "server": ("public", "data"),
     "web": ("web", "data"),
@@ -169,6 +177,10 @@ def write_manifests(options: ManifestOptions, form: str, folder: Path) -> list[P
         _resolve_region_ip_options(options, form), has_dynamic_ips=form == "compose"
     )
     options = with_lease_store(options, form, folder)
+    check_backup_options(options.backup, options.backup_days, options.no_backup, None)
+    backup = choose_backup(folder, options.backup, options.backup_days)
+    if backup and not options.no_backup:
+        check_can_back_up(options, form)
     # Find invalid options before the secrets make the directory a deployment's.
     _benchmark_files(
         build_deployment_model(options, ManifestSecrets.generate(), ""),
@@ -181,6 +193,11 @@ def write_manifests(options: ManifestOptions, form: str, folder: Path) -> list[P
     model = build_deployment_model(
         options, secrets, public_key_for_delivery_addresses(folder)
     )
+    if options.no_backup:
+        remove_durably(folder / CHOICE_FILE)
+    elif backup:
+        backup.remember(folder)
+        add_backup_units(model, backup, folder, secrets.rung.superuser)
     files = {
         ".gitignore": GeneratedFile(GITIGNORE_TEXT, READABLE),
         "Dockerfile": GeneratedFile(dockerfile(), READABLE),

@@ -25,6 +25,7 @@ from chandlery.central_baseline.servers.environment import (
 )
 from chandlery.central_baseline.servers.etcd import STORE_FOLDER, has_member_data
 from chandlery.central_baseline.servers.lost_data import (
+    MAY_LEAD_FILE,
     mark_if_shop_has_run,
     refuse_if_all_data_is_lost,
 )
@@ -34,10 +35,11 @@ from chandlery.central_baseline.servers.patroni import (
 )
 from chandlery.central_baseline.servers.unfinished import (
     has_user_data,
+    is_unused_base_backup,
     paths_to_set_aside,
     read_system_id,
 )
-from chandlery.common.durable_files import rename_durably
+from chandlery.common.durable_files import rename_durably, write_durably
 from chandlery.common.install_info import PYTHON_MODULE_COMMAND
 from chandlery.common.processes.children import ProcessStartError
 from chandlery.common.redaction import redact_urls_in_text
@@ -75,6 +77,9 @@ def discard_unusable_lease_store(
     The store continues if the shop was last up with it, and a majority of its members
     has data. Otherwise all members begin empty, which loses no order. After an
     interruption, the same condition holds again.
+
+    If the only data is a base backup that the operator has put there, the store
+    describes other data. It begins empty too, and that node may lead.
     """
     count = settings.database_node_count
     wanted = [layout.folder / f"db{n}" / STORE_FOLDER for n in range(1, count + 1)]
@@ -82,6 +87,10 @@ def discard_unusable_lease_store(
         settings.dcs == layout.dcs_of_last_start() == OWN_ETCD
         and 2 * sum(map(has_member_data, wanted)) > count
     )
+    copies = [path.parent for path in layout.folder.glob("db[0-9]/data/PG_VERSION")]
+    if len(copies) == 1 and is_unused_base_backup(copies[0]):
+        write_durably(copies[0].with_name(MAY_LEAD_FILE), "")
+        continues = False
     for folder in layout.folder.glob(f"db[0-9]/{STORE_FOLDER}"):
         if not (continues and folder in wanted):
             # Without its log, a member deletes the rest.

@@ -46,6 +46,13 @@ def read_system_id(data: Path) -> str | None:
     return str(int.from_bytes(field, sys.byteorder)) if field else None
 
 
+def is_unused_base_backup(data: Path) -> bool:
+    """Return whether a directory is a whole base backup that nothing has started."""
+    names = _list_if_present(data)
+    is_unused = "backup_label" in names and "standby.signal" not in names
+    return is_unused and read_system_id(data) is not None
+
+
 def set_aside_unfinished_clone(data: Path) -> None:
     """Rename a standby's partial copy of the primary, so that Patroni clones again.
 

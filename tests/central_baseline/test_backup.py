@@ -16,14 +16,16 @@ import asyncpg
 import pytest
 
 from chandlery.central_baseline import daemon
-from chandlery.central_baseline.backup import restore
+from chandlery.central_baseline.backup import container, restore
 from chandlery.central_baseline.backup.archive import (
     DAY_S,
     Archive,
     Generation,
     format_time,
 )
+from chandlery.central_baseline.dsn import Dsn
 from chandlery.central_baseline.errors import StorageError
+from chandlery.central_baseline.operations import deployment_status, run_postgres_tool
 from tests.central_baseline.client import UpRung, client_of
 from tests.central_baseline.web_shop import superuser_dsn
 
@@ -290,3 +292,136 @@ async def test_interrupted_restore_keeps_the_old_data_and_is_repeated(
     assert contents(kept) == old_data
     async with shop.running():
         assert await shop.orders() == stopped.early | stopped.late
+
+
+@pytest.mark.long
+async def test_single_server_loses_no_order_older_than_a_second_with_its_disk(
+    tmp_path_factory,
+):
+    shop = new_shop("single", tmp_path_factory)
+    acknowledged_s: dict[str, float] = {}
+
+    async def keep_buying() -> None:
+        while True:
+            acknowledged_s.update(dict.fromkeys(await shop.buy(1), time.time()))
+
+    async with shop.running("--backup", shop.backup):
+        buyer = asyncio.create_task(keep_buying())
+        await until(lambda: len(acknowledged_s) > 60)
+        lost_s = time.time()
+        await shop.rung.control("kill", component="server", restart_after_s=-1)
+        buyer.cancel()
+        await asyncio.gather(buyer, return_exceptions=True)
+        shutil.rmtree(shop.folder / "database")
+    code, output = await shop.up()
+    assert code == 4
+    assert "central restore" in output
+    await shop.restored()
+    async with shop.running():
+        lost = acknowledged_s.keys() - await shop.orders()
+    print(f"lost {len(lost)} of {len(acknowledged_s)} orders")
+    assert all(acknowledged_s[reference] > lost_s - 1 for reference in lost)
+
+
+@pytest.mark.long
+async def test_backup_follows_a_failover_and_never_confirms_an_order(tmp_path_factory):
+    shop = new_shop("replicated", tmp_path_factory)
+    async with shop.running("--backup", shop.backup):
+        orders = await shop.buy(3)
+        # PostgreSQL counts only the standbys that report a flush position.
+        reports = await shop.sql(
+            "SELECT array_agg(flush_lsn) FROM pg_stat_replication "
+            "WHERE application_name LIKE 'backup-%'"
+        )
+        assert reports == [None]
+        primary = (await shop.status())[1]["primary"]
+        await shop.rung.control("kill", component=primary, process="postgres")
+        await until(lambda: shop.generations[-1].timeline > 1)
+        orders |= await shop.buy(3)
+    shutil.rmtree(shop.folder)
+    await shop.restored()
+    async with shop.running():
+        assert await shop.orders() == orders
+
+
+@pytest.mark.long
+async def test_status_fails_with_archiving_and_a_gap_begins_a_generation(
+    tmp_path_factory,
+):
+    shop = new_shop("single", tmp_path_factory)
+    async with shop.running("--backup", shop.backup, "--backup-days", 1):
+        away = shop.backup.rename(shop.backup.with_name("away"))
+        await until(lambda: "problem" in deployment_status(shop.folder)["backup"])
+        assert (await shop.status())[0] == 1
+        away.rename(shop.backup)
+        await until(lambda: "problem" not in deployment_status(shop.folder)["backup"])
+
+        await shop.rung.control("kill", component="backup", restart_after_s=-1)
+        await until(lambda: "problem" in deployment_status(shop.folder)["backup"])
+        for _ in range(11):
+            await shop.sql("SELECT pg_switch_wal()", "CHECKPOINT")
+        orders = await shop.buy(2)
+        await shop.rung.control("restart", component="backup")
+        assert [generation.number for generation in shop.generations] == [1, 2]
+
+        # Three days later, only the last day is needed.
+        await shop.rung.control("kill", component="backup", restart_after_s=-1)
+        archive = Archive.load(shop.backup)
+        for generation in archive.generations:
+            generation.from_s -= 3 * DAY_S
+        archive.save()
+        await shop.rung.control("restart", component="backup")
+        await until(lambda: not (shop.backup / "1").exists())
+        assert [generation.number for generation in shop.generations] == [2, 3]
+        assert (await shop.status())[0] == 0
+    await shop.restored()
+
+    shop.backup.rename(away)
+    code, output = await shop.up()
+    assert code == 4
+    assert "--no-backup" in output
+    async with shop.running("--backup", shop.backup):
+        assert await shop.orders() == orders
+        assert len(shop.generations) == 1
+    shutil.rmtree(shop.backup)
+    async with shop.running("--no-backup"):
+        assert "backup" not in (await shop.status())[1]
+
+
+@pytest.mark.long
+async def test_cluster_starts_from_a_base_backup_of_the_operator(tmp_path_factory):
+    shop = new_shop("replicated", tmp_path_factory)
+    copy = shop.backup
+    async with shop.running():
+        orders = await shop.buy(3)
+        options = (f"--pgdata={copy}", "--checkpoint=fast", "--no-sync")
+        result = run_postgres_tool(shop.rung.layout, "pg_basebackup", *options)
+        assert result.returncode == 0, result.stderr
+        await shop.sql("SELECT pg_switch_wal()", "DELETE FROM orders")
+    for data in shop.folder.glob("db*/data"):
+        shutil.rmtree(data)
+    copy.rename(shop.folder / "db1/data")
+    async with shop.running():
+        assert await shop.orders() == orders
+
+
+async def test_restore_service_fills_the_first_volume_and_empties_the_others(
+    stopped, tmp_path_factory, capsys
+):
+    root = tmp_path_factory.mktemp("b")
+    shop = stopped.shop.copy_to(root)
+    shutil.rmtree(shop.folder / "database")
+    (root / "etcd1/lease-store/member").mkdir(parents=True)
+    file = shop.folder / "run/backup/archiver.json"
+    arguments = ["restore", file, shop.folder / "database", root / "etcd1"]
+    assert container.main(list(map(str, arguments))) == 0
+    assert not (root / "etcd1/lease-store").exists()
+    async with shop.running():
+        assert await shop.orders() == stopped.early | stopped.late
+        [server] = Dsn.parse(shop.rung.admin["dsn"]).host_port_pairs
+        settings = json.loads(file.read_text()) | {
+            "servers": [f"127.0.0.1:{server[1]}"]
+        }
+        file.write_text(json.dumps(settings))
+        assert container.main(list(map(str, arguments))) == 3
+    assert "docker compose stop" in capsys.readouterr().err
