@@ -104,8 +104,6 @@ class _Session:
         self._connection = connection
         self._lineage = lineage
         self._archive = Archive.load(Path(settings.folder))
-        self._archive.shop = settings.shop
-        self._archive.keep_days = settings.keep_days
         self._streams: list[_Stream] = []
         self._heartbeats: deque[Any] = deque(maxlen=MAX_UNCONFIRMED_HEARTBEATS)
 
@@ -113,6 +111,9 @@ class _Session:
         if self._archive.generations and self._archive.system_id != system_id:
             raise CentralError(ANOTHER_SHOP.format(self._archive.folder))
         self._archive.system_id = system_id
+        self._archive.topology = self._settings.topology
+        self._archive.shop = self._settings.shop
+        self._archive.keep_days = self._settings.keep_days
         now = await self._connection.fetchrow(HEARTBEAT_SQL)
         tasks = [
             asyncio.create_task(self._record_progress()),

@@ -49,7 +49,7 @@ CHOICE_FILE = "backup-to.json"
 DEFAULT_KEEP_DAYS = 7.0
 MAX_AGE_S = 10.0
 """Archiving has failed if the newest confirmed heartbeat is older than this."""
-FIRST_BACKUP_WAIT_S = 45.0
+FIRST_BACKUP_WAIT_S = 75.0
 """Seconds after which a shop is up although its backup is not yet current."""
 
 
@@ -141,7 +141,7 @@ class ArchiverServer(ThirdPartyServer):
     async def is_ready(self) -> bool:
         """Wait for a current backup, but never keep the shop from selling."""
         status = read_status(Path(self._settings.folder), self.state_dir)
-        if status.get("until_s", 0) > self._started_s:
+        if "problem" not in status and status["until_s"] > self._started_s:
             return True
         if time.time() < self._started_s + FIRST_BACKUP_WAIT_S:
             return False
