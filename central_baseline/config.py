@@ -52,6 +52,7 @@ shop's own.
 DIRECTORY_FORMAT_VERSION = 1
 OWN_ETCD = "own"
 EXTERNAL_ETCD = "etcd3"
+ETCD_HOSTS_ENV_VAR = "CHANDLERY_ETCD_HOSTS"
 SECRET_PATTERN = re.compile(r"[\w.~!$&()*+,;=-]+", re.ASCII)
 """Secrets are put into URLs and configuration files without escaping."""
 

@@ -19,7 +19,11 @@ from pathlib import Path
 from typing import Any
 
 from chandlery.central_baseline.composition.programs import provide_programs
-from chandlery.central_baseline.config import DeploymentSettings, DirectoryLayout
+from chandlery.central_baseline.config import (
+    ETCD_HOSTS_ENV_VAR,
+    DeploymentSettings,
+    DirectoryLayout,
+)
 from chandlery.central_baseline.errors import CentralError, UnsafeOperationError
 from chandlery.central_baseline.servers.environment import using_own_database
 from chandlery.central_baseline.supervisor import DeploymentPlan, Supervisor
@@ -194,7 +198,6 @@ async def run_deployment_until_shutdown(
     # modules. At module level, the import would slow down commands that start no
     # servers.
     from chandlery.central_baseline.composition.compose import build_deployment_plan
-    from chandlery.central_baseline.composition.databases import ETCD_HOSTS_ENV_VAR
     from chandlery.central_baseline.servers.first_start import (
         discard_unusable_lease_store,
         refuse_lost_database,

@@ -25,8 +25,11 @@ from chandlery.central_baseline.backup.component import (
     CHOICE_FILE,
     BackupChoice,
 )
-from chandlery.central_baseline.composition.databases import ETCD_HOSTS_ENV_VAR
-from chandlery.central_baseline.config import EXTERNAL_ETCD, DirectoryLayout
+from chandlery.central_baseline.config import (
+    ETCD_HOSTS_ENV_VAR,
+    EXTERNAL_ETCD,
+    DirectoryLayout,
+)
 from chandlery.central_baseline.errors import (
     StorageError,
     UnsafeOperationError,

@@ -23,6 +23,7 @@ from chandlery.central_baseline.composition.addressing import (
 )
 from chandlery.central_baseline.composition.detection import DetectionTimeouts
 from chandlery.central_baseline.config import (
+    ETCD_HOSTS_ENV_VAR,
     EXISTING_SERVER_TEXT,
     DatabasePasswords,
     DeploymentSecrets,
@@ -84,7 +85,6 @@ REPLICATED_DURABILITY_TEXT = (
 )
 CLUSTER_SETUP_TIMEOUT_S = 60.0
 CLUSTER_SETUP_RETRY_INTERVAL_S = 0.2
-ETCD_HOSTS_ENV_VAR = "CHANDLERY_ETCD_HOSTS"
 ETCD_RELAYS_ENV_VAR = "CHANDLERY_ETCD_RELAYS"
 """NODE=RELAY_PORT:PEER_PORT entries, which the benchmark sets to emulate sites."""
 

@@ -39,6 +39,7 @@ FOLDERS = {
     *(f"central {verb} --dir" for verb in ("restart", "bench", "password", "copy")),
     *(
         "central copy --to",
+        "central restore backup",
         "central manifests --out",
         "init directory",
         "network up directory",
@@ -69,6 +70,7 @@ TEXTS = {
     *("central manifests --etcd", "central manifests --address", "simulate --keep"),
     *("central manifests --domain", "central up rung", "central manifests rung"),
     *("bench sustained --shop", "fault kill component", "central restart --component"),
+    "central restore --time",
     *("central switchover --to", "central down rung", "verify --shop"),
     *("central password name", "central up --database-name", "central up --host"),
     *("trace hash", "trace --url", "arena --target", "gateway --node"),
@@ -135,6 +137,7 @@ AS_GIVEN = {
     *("compare --workers", "bench reproduce --workers", "validators list --block"),
     *("arena --out", "genesis agree --out", "join --rpc-host", "node new --rpc-host"),
     *("snapshot file", "story --host", "central manifests --host"),
+    *("central up --backup", "central manifests --backup", "central restore --dir"),
     *("node manifests --host", "node manifests --out"),
 }
 # tests/contract_testing/devchain/test_fork_client.py tests these against a real node.
@@ -242,6 +245,8 @@ LINES = {
     "central manifests --address": "central manifests cdn --address {}",
     "central manifests --domain": "central manifests cdn --domain {}",
     "central restart --component": "central restart database --component {}",
+    "central restore backup": "central restore {}",
+    "central restore --time": "central restore missing --time {}",
     "central copy --dir": "central copy --dir {} --to elsewhere",
     "central copy --to": "central copy database --to {}",
     "central switchover --to": "central switchover replicated --to {}",
