@@ -100,7 +100,7 @@ class Shop:
             for _ in range(count):
                 answer = await client.buy(token)
                 assert answer.status == 201, answer
-                references.add(answer.body["order"]["reference"])
+                references.add(answer.body["reference"])
         return references
 
     async def orders(self) -> set[str]:

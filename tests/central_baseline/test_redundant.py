@@ -13,8 +13,7 @@ import psutil
 import pytest
 
 from chandlery.central_baseline import daemon
-from chandlery.central_baseline.composition.databases import ETCD_HOSTS_ENV_VAR
-from chandlery.central_baseline.config import DeploymentSettings
+from chandlery.central_baseline.config import ETCD_HOSTS_ENV_VAR, DeploymentSettings
 from chandlery.central_baseline.manifests.container import (
     update_patroni_settings,
 )
