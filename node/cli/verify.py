@@ -57,6 +57,7 @@ def run(arguments: argparse.Namespace) -> int:
     """Verify the receipt and print the result. The exit code is 1 if it is invalid."""
     from chandlery.node.chain.proofs import ProofInvalid, verify_order_receipt
 
+    shop = None if arguments.shop is None else parse_account_address(arguments.shop)
     genesis = load_trusted_genesis(arguments)
     receipt = read_bytes(arguments.receipt)
     try:
@@ -65,7 +66,7 @@ def run(arguments: argparse.Namespace) -> int:
         raise CommandError(f"the receipt is not JSON: {error}") from None
     try:
         order = verify_order_receipt(document, genesis)
-        if order.shop_address != _trusted_shop(arguments):
+        if order.shop_address != (shop or _shop_beside(arguments.trust)):
             raise ProofInvalid(
                 f"shop: the receipt belongs to the shop at 0x{order.shop_address.hex()}"
             )
@@ -82,13 +83,11 @@ def run(arguments: argparse.Namespace) -> int:
     return int(ExitCode.OK)
 
 
-def _trusted_shop(arguments: argparse.Namespace) -> bytes:
-    """Return the shop's address. The receipt cannot vouch for it, because anybody can
-    deploy a contract that emits the same events.
+def _shop_beside(genesis: Path) -> bytes:
+    """Return the address of the shop in a trusted genesis file's directory. A receipt
+    cannot vouch for its shop, because anybody can deploy a contract with such events.
     """
-    if arguments.shop is not None:
-        return parse_account_address(arguments.shop)
-    path = arguments.trust.with_name("shop.json")
+    path = genesis.with_name("shop.json")
     config = read_json(path) if path.exists() else None
     if not isinstance(config, dict) or "address" not in config:
         raise CommandError(
