@@ -214,6 +214,7 @@ async def visit_every_route(shop: MeteredShop, orders: int) -> None:
     await visit_lists(shop, buyer, owner["token"], orders)
     await visit_owner_routes(shop, owner["token"])
     await shop.ask("POST /admin/codes", ADMIN_TOKEN, {"name": name})
+    await shop.ask("POST /admin/owner", ADMIN_TOKEN, {})
     change = {**login, "new_password": PASSWORD}
     buyer = (await shop.ask("PUT /api/password", body=change))["token"]
     await shop.ask("POST /api/profile/close", buyer, {"password": PASSWORD})

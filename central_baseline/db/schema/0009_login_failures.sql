@@ -7,3 +7,6 @@ CREATE TABLE login_failures (
     expires_at timestamptz NOT NULL
 );
 CREATE INDEX login_failures_expiry ON login_failures (expires_at);
+
+-- The login link looks up the shop's present owner.
+CREATE INDEX IF NOT EXISTS accounts_owners ON accounts (id) WHERE 'owner' = ANY(roles);

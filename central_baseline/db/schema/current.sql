@@ -623,6 +623,8 @@ ALTER TABLE ONLY public.skus
 ALTER TABLE ONLY public.withdrawals
     ADD CONSTRAINT withdrawals_pkey PRIMARY KEY (id);
 
+CREATE INDEX accounts_owners ON public.accounts USING btree (id) WHERE ('owner'::text = ANY (roles));
+
 CREATE INDEX events_of_order ON public.events USING btree (order_id);
 
 CREATE INDEX login_failures_expiry ON public.login_failures USING btree (expires_at);
