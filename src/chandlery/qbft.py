@@ -19,12 +19,14 @@ from chandlery.contract_testing.testing.simulated import (
     QbftSimulation,
     SimulationFailed,
 )
+from chandlery.node.chain.genesis import ConsensusConfig
 from chandlery.node.simulation.plan import FAULTS_END_AT_S, Misbehaviour
 from chandlery.node.simulation.run import SimulationResult
 
 __all__ = [
     "DEADLINE_S",
     "FAULTS_END_AT_S",
+    "ConsensusConfig",
     "Misbehaviour",
     "NetworkFailed",
     "QbftNetwork",

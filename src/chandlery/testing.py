@@ -62,6 +62,7 @@ from chandlery.contract_testing.testing.storage import (
     StorageMapping,
     StorageStruct,
 )
+from chandlery.node.config import RpcConfig
 from chandlery.node.execution.dev import RemoteChainError
 
 __all__ = [
@@ -87,6 +88,7 @@ __all__ = [
     "Receipt",
     "RemoteChainError",
     "Reverted",
+    "RpcConfig",
     "SourcesError",
     "StorageArray",
     "StorageMapping",

@@ -88,7 +88,9 @@ DEVCHAIN_DEFAULTS = {"clock": AUTO_CLOCK_MODE}
 INTRODUCTION = """\
 This page defines chandlery's public Python API. The [testing guide](../testing.md) has
 examples. Anything that neither page shows is internal. `DevChain` can also be
-imported from `chandlery` itself."""
+imported from `chandlery` itself. The [configuration reference](configuration.md) lists
+the fields of `RpcConfig` under `[rpc]`, and those of `ConsensusConfig` with the genesis
+file."""
 
 
 def markdown_blocks() -> Iterator[str]:
@@ -203,8 +205,9 @@ def _render_class_section(class_: type, module: str = "") -> Iterator[str]:
             if isinstance(node, FunctionDefNode) and _is_public(node.name):
                 if ".setter" in decorator_source_texts(node):
                     continue
+                mark = " (`async`)" if isinstance(node, ast.AsyncFunctionDef) else ""
                 members[node.name] = (
-                    f"`{node.name}{format_method_signature(node)}`",
+                    f"`{node.name}{format_method_signature(node)}`{mark}",
                     texts[node.name],
                 )
             elif is_workload and isinstance(node, ast.Assign | ast.AnnAssign):
