@@ -11,12 +11,10 @@ import asyncio
 import logging
 from collections.abc import Callable
 from functools import partial
-from itertools import pairwise
 
 from chandlery.node.chain.block import (
     Block,
     compute_bloom_mask,
-    receipt_cumulative_gas,
 )
 from chandlery.node.chain.changes import SETTINGS_CONTRACT_ADDRESS
 from chandlery.node.chain.validators import (
@@ -269,10 +267,9 @@ class BlockCommitter:
                 final.transaction_hashes, body.execution_result.touched, context.now_ms
             )
         )
-        gas_totals = [0, *map(receipt_cumulative_gas, final.receipts)]
         pool.measure_backlog(
             included,
-            [after - before for before, after in pairwise(gas_totals)],
+            body.execution_result.gas_used,
             context.next_base_fee,
             max(config.min_block_interval_ms, config.gathering_ms),
             context.now_ms,
