@@ -129,7 +129,8 @@ class DevChainProcess:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._process.terminate()
+        # Neither chain stores anything, and anvil can miss a SIGTERM while it starts.
+        self._process.kill()
         self._process.wait(STOP_TIMEOUT_S)
         self._output_reader_thread.join(STOP_TIMEOUT_S)
         if self._process.stdout is not None:
