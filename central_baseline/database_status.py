@@ -1,6 +1,6 @@
 """Asks a deployment's running database servers for problems that a supervisor cannot
-see: a stalled disk, damaged data, or a PostgreSQL server that is down while its Patroni
-runs.
+see: a stalled disk, damaged data, a standby that does not replicate, or a PostgreSQL
+server that is down while its Patroni runs.
 """
 
 import asyncio
@@ -12,10 +12,20 @@ import asyncpg
 from chandlery.central_baseline.config import DirectoryLayout
 from chandlery.central_baseline.db.database import STATEMENT_ERROR_TYPES
 from chandlery.central_baseline.dsn import Dsn
+from chandlery.central_baseline.servers.binaries import (
+    POSTGRES,
+    find_companion_tool,
+    postgres_data_folders,
+)
+from chandlery.central_baseline.servers.checksums import (
+    CHECKSUM_FAILURES_SQL,
+    are_checksums_valid,
+)
 from chandlery.central_baseline.servers.disk_stall import (
     RESPONSE_TIMEOUT_S,
     is_disk_stalled,
 )
+from chandlery.central_baseline.servers.lost_data import DAMAGED_MARKER
 from chandlery.central_baseline.servers.patroni import LEADER_LEASE_S
 from chandlery.central_baseline.servers.postgres import SUPERUSER
 
@@ -23,7 +33,11 @@ DATABASE_ROLES = ("database", "server")
 STALLED_DISK = "disk stalled"
 NO_ANSWER = "not answering"
 DAMAGED_DATA = "damaged data"
-CHECKSUM_FAILURES_SQL = "SELECT sum(checksum_failures) FROM pg_stat_database"
+NOT_REPLICATING = "not replicating"
+STREAMING_STANDBYS_SQL = """
+SELECT ARRAY(SELECT application_name FROM pg_stat_replication WHERE state = 'streaming')
+WHERE NOT pg_is_in_recovery()
+"""
 
 
 async def find_database_problems(
@@ -31,8 +45,8 @@ async def find_database_problems(
     components: Sequence[Mapping[str, Any]],
     admin_config: Mapping[str, Any],
 ) -> dict[str, str]:
-    """Return STALLED_DISK, DAMAGED_DATA or NO_ANSWER for each running server that has a
-    problem.
+    """Return STALLED_DISK, DAMAGED_DATA, NOT_REPLICATING or NO_ANSWER for each running
+    server that has a problem.
     """
     databases = [entry for entry in components if entry["role"] in DATABASE_ROLES]
     if not databases or "dsn" not in admin_config:
@@ -41,33 +55,48 @@ async def find_database_problems(
     names = admin_config.get("agents") or [databases[0]["name"]]
     addresses = Dsn.parse(admin_config["dsn"]).host_port_pairs
     running = {entry["name"] for entry in databases if entry["state"] == "running"}
-    login = f"{SUPERUSER}:{layout.secrets().superuser}"
     checks = {
-        name: _find_problem(f"postgresql://{login}@{host}:{port}/postgres")
+        name: _examine(layout, name, f"{host}:{port}")
         for name, (host, port) in zip(names, addresses, strict=True)
         if name in running
     }
-    problems = zip(checks, await asyncio.gather(*checks.values()), strict=True)
-    return {name: problem for name, problem in problems if problem}
+    results = dict(zip(checks, await asyncio.gather(*checks.values()), strict=True))
+    views = [standbys for _, standbys in results.values() if standbys is not None]
+    problems = {}
+    for name, (problem, standbys) in results.items():
+        if problem:
+            problems[name] = problem
+        elif standbys is None and views and not any(name in view for view in views):
+            problems[name] = NOT_REPLICATING
+    return problems
 
 
-async def _find_problem(superuser_dsn: str) -> str | None:
+async def _examine(
+    layout: DirectoryLayout, name: str, address: str
+) -> tuple[str | None, list[str] | None]:
+    """Return a server's own problem, and its streaming standbys if it is a primary."""
+    password = layout.secrets().superuser
+    dsn = f"postgresql://{SUPERUSER}:{password}@{address}/postgres"
     try:
-        if await is_disk_stalled(superuser_dsn):
-            return STALLED_DISK
-        return DAMAGED_DATA if await _has_read_damaged_page(superuser_dsn) else None
+        if await is_disk_stalled(dsn):
+            return STALLED_DISK, None
+        connection = await asyncpg.connect(
+            dsn, timeout=RESPONSE_TIMEOUT_S, command_timeout=RESPONSE_TIMEOUT_S
+        )
+        try:
+            failures = await connection.fetchval(CHECKSUM_FAILURES_SQL)
+            standbys = await connection.fetchval(STREAMING_STANDBYS_SQL)
+        finally:
+            connection.terminate()
     except STATEMENT_ERROR_TYPES:
-        return NO_ANSWER
-
-
-async def _has_read_damaged_page(dsn: str) -> bool:
-    connection = await asyncpg.connect(
-        dsn, timeout=RESPONSE_TIMEOUT_S, command_timeout=RESPONSE_TIMEOUT_S
-    )
-    try:
-        return bool(await connection.fetchval(CHECKSUM_FAILURES_SQL))
-    finally:
-        connection.terminate()
+        return NO_ANSWER, None
+    is_damaged = (layout.folder / name / DAMAGED_MARKER).exists()
+    if failures and not is_damaged:
+        data = postgres_data_folders(layout.folder)
+        tool = find_companion_tool(POSTGRES, "pg_basebackup", data)
+        is_valid = await asyncio.to_thread(are_checksums_valid, tool, address, password)
+        is_damaged = not is_valid
+    return DAMAGED_DATA if is_damaged else None, standbys
 
 
 def describe_database_problems(
@@ -87,14 +116,20 @@ def describe_database_problems(
             sentences.append(f"PostgreSQL on {name} does not answer; see {log}")
         elif problem == DAMAGED_DATA:
             remedy = (
-                "stop that node and delete its `data` directory, so that Patroni "
-                "clones it again"
+                "it is rebuilt as soon as an intact node can be the primary"
                 if is_cluster
-                else "restore the database from a backup"
+                else "stop the shop, and run `chandlery central restore`"
             )
             sentences.append(
                 f"PostgreSQL on {name} has read a page with a wrong checksum, which "
                 f"{log} names; {remedy}"
+            )
+        elif problem == NOT_REPLICATING:
+            sentences.append(
+                f"{name} has not caught up with the primary. If {log} says that a WAL "
+                "segment has been removed, it never will: stop the shop and delete "
+                f"{layout.folder / name / 'data'}, and the next start clones the "
+                "primary"
             )
         elif not is_cluster:
             sentences.append(f"{stall} no order is accepted until it recovers")

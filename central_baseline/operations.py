@@ -285,8 +285,7 @@ def _describe_cluster_health(
     if lagging_nodes:
         lines.append(
             f"{_format_english_list(lagging_nodes)} must catch up before serving as a "
-            "synchronous standby; a standby whose log says that a WAL segment was "
-            "removed must be cloned again (central_baseline/README.md)"
+            "synchronous standby"
         )
     return lines
 

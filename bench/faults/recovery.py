@@ -14,7 +14,7 @@ from pathlib import Path
 
 from chandlery.bench.clients.control import SupervisorClient
 from chandlery.bench.errors import BenchError, file_errors_as_bench_errors
-from chandlery.bench.faults.corruption import DatabaseCopy, NodeCopy, StoredCopy
+from chandlery.bench.faults.corruption import DatabaseCopy, StoredCopy
 from chandlery.bench.faults.processes import ProcessFaultTracker
 from chandlery.bench.faults.storage import DATABASE_ROLES, NODE_ROLES, ServerStorage
 from chandlery.common.durable_files import PRIVATE_MODE, make_folder, write_durably
@@ -124,10 +124,10 @@ class Operator:
 
     async def repair(self, copies: Sequence[StoredCopy]) -> None:
         """Repair the damaged copies whose servers still report errors."""
-        broken = [copy for copy in copies if await _stays_broken(copy)]
+        servers = self.storage.with_role((*NODE_ROLES, *DATABASE_ROLES))
+        broken = [copy for copy in copies if await _stays_broken(copy, len(servers))]
         if not broken:
             return
-        servers = self.storage.with_role((*NODE_ROLES, *DATABASE_ROLES))
         if len(broken) < len(servers):
             with file_errors_as_bench_errors():
                 await self._refill_from_peers([copy.name for copy in broken])
@@ -158,10 +158,10 @@ class Operator:
         return await self.storage.run_command([str(word) for word in arguments])
 
 
-async def _stays_broken(copy: StoredCopy) -> bool:
-    """Return whether reads fail. A node first gets time to repair itself."""
+async def _stays_broken(copy: StoredCopy, server_count: int) -> bool:
+    """Return whether reads fail. One of several servers may first repair itself."""
     clock = asyncio.get_running_loop().time
-    deadline_s = clock() + (SELF_REPAIR_TIMEOUT_S if isinstance(copy, NodeCopy) else 0)
+    deadline_s = clock() + (SELF_REPAIR_TIMEOUT_S if server_count > 1 else 0)
     while (await copy.read_orders()).alerts_operator:
         if clock() >= deadline_s:
             return True

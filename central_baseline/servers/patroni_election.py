@@ -30,6 +30,7 @@ from patroni.ha import Ha
 
 from chandlery.central_baseline.servers.lost_data import MAY_LEAD_FILE
 from chandlery.central_baseline.servers.patroni_bootstrap import CYCLES_BETWEEN_REPORTS
+from chandlery.central_baseline.servers.patroni_damage import DamageGuard
 from chandlery.common.durable_files import remove_durably
 
 LOG = logging.getLogger("chandlery.watchdog")
@@ -138,12 +139,21 @@ class EmptyStoreGuard:
             )
 
 
-def patch_elections(guard: EmptyStoreGuard) -> None:
+def patch_elections(guard: EmptyStoreGuard, damage: DamageGuard) -> None:
     """Apply the rules to Patroni in this process."""
 
     def is_healthiest(ha: Any, *arguments: Any, **options: Any) -> bool:
+        if damage.must_yield(ha):
+            return False
         return guard.may_lead(ha) and _ORIGINAL_IS_HEALTHIEST(ha, *arguments, **options)
 
-    RestApiHandler.get_postgresql_status = get_status
+    def get_status_with_damage(handler: Any, retry: bool = False) -> Any:
+        status = get_status(handler, retry)
+        if damage.is_damaged:
+            # Among nodes with equal WAL, no other must wait for this one.
+            status |= {"is_damaged": True, "tags": {"failover_priority": 1}}
+        return status
+
+    RestApiHandler.get_postgresql_status = get_status_with_damage
     Ha.fetch_nodes_statuses = fetch_node_statuses
     Ha._is_healthiest_node = is_healthiest

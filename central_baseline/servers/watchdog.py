@@ -48,6 +48,7 @@ from chandlery.central_baseline.servers.disk_stall import (
 )
 from chandlery.central_baseline.servers.lost_data import refuse_interrupted_restore
 from chandlery.central_baseline.servers.patroni_bootstrap import BootstrapGuard
+from chandlery.central_baseline.servers.patroni_damage import DamageGuard
 from chandlery.central_baseline.servers.patroni_election import (
     EmptyStoreGuard,
     patch_elections,
@@ -260,6 +261,8 @@ def main(path: Path) -> None:
     lease_s = config["bootstrap"]["dcs"]["ttl"]
     hang_timeout_s = max(lease_s, PATRONI_MIN_TTL_S)
 
+    damage = DamageGuard(server)
+
     # As a container's first process, Patroni forks. The threads belong in the child.
     def init_with_watchdog(ha: Any, agent: Any) -> None:
         _ORIGINAL_INIT(ha, agent)
@@ -271,6 +274,7 @@ def main(path: Path) -> None:
                 hang_timeout_s,
             ),
             partial(replace_primary_on_stall, ha, lease_s),
+            partial(damage.watch, ha),
         ):
             threading.Thread(target=watch, daemon=True).start()
 
@@ -281,10 +285,13 @@ def main(path: Path) -> None:
     def run_guarded_cycle(ha: Any) -> str:
         guard.record_data_once_present()
         store_guard.use_up_permission(ha)
-        return run_cycle(ha)
+        outcome = run_cycle(ha)
+        if not KILL_IN_PROGRESS.locked():
+            damage.act(ha)
+        return outcome
 
     apply_patches(lease_s)
-    patch_elections(store_guard)
+    patch_elections(store_guard, damage)
     Ha.__init__ = init_with_watchdog
     Ha.run_cycle = run_guarded_cycle
     Ha.bootstrap = lambda ha: guard.bootstrap(ha, _ORIGINAL_BOOTSTRAP)

@@ -136,7 +136,7 @@ async def test_cluster_refills_a_standby_but_refuses_once_all_data_is_lost(
         assert not (folder / "db1" / START_EMPTY_FILE).exists()
 
 
-async def test_status_reports_a_page_with_a_wrong_checksum(tmp_path_factory):
+async def test_status_reports_a_wrong_checksum_until_it_is_repaired(tmp_path_factory):
     with running(tmp_path_factory.mktemp("shop"), "single") as rung:
         dsn = superuser_dsn(rung.layout, rung.admin["dsn"])
         connection = await asyncpg.connect(dsn)
@@ -157,3 +157,12 @@ async def test_status_reports_a_page_with_a_wrong_checksum(tmp_path_factory):
         status = await asyncio.to_thread(deployment_status, rung.folder)
         assert status["database_problems"] == {"server": DAMAGED_DATA}
         assert "wrong checksum" in " ".join(status["meaning"])
+
+        connection = await asyncpg.connect(dsn)
+        try:
+            await connection.execute("SET ignore_checksum_failure = on")
+            await connection.execute("VACUUM FULL wicks")
+        finally:
+            await connection.close()
+        status = await asyncio.to_thread(deployment_status, rung.folder)
+        assert "database_problems" not in status
