@@ -101,6 +101,11 @@ class Archive:
     def wal_of(self, generation: Generation) -> Path:
         return self.folder / str(generation.number) / "wal"
 
+    def is_present(self, generation: Generation) -> bool:
+        """Return False if a listed generation has been deleted or unmounted."""
+        manifest = self.base_of(generation) / "backup_manifest"
+        return manifest.exists() and self.wal_of(generation).exists()
+
     def store_keys(self, source: Path) -> None:
         """Copy the key files of a shop's directory. None is ever overwritten, so the
         saved index stays valid until the next `save`.
@@ -112,7 +117,7 @@ class Archive:
             self.keys[path.name] = hashlib.sha256(content).hexdigest()
             copy = self._key_path(path.name)
             if not copy.exists() or copy.read_bytes() != content:
-                make_folder(copy.parent, 0o700)
+                copy.parent.mkdir(0o700, exist_ok=True)  # A lost parent is an error.
                 write_durably(copy, content, PRIVATE_MODE)
 
     def read_keys(self) -> dict[str, bytes]:

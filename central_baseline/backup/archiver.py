@@ -131,10 +131,12 @@ class _Session:
             self._heartbeats.append(await self._connection.fetchrow(HEARTBEAT_SQL))
             received = dict(await self._connection.fetch(RECEIVED_SQL))
             for stream in self._streams:
-                self._flush(stream.generation)
+                generation = stream.generation
+                if generation.from_s and not self._archive.is_present(generation):
+                    raise CentralError("the newest base backup has disappeared")
+                self._flush(generation)
                 position = received.get(stream.name) or 0
                 if beats := [one for one in self._heartbeats if one["lsn"] < position]:
-                    generation = stream.generation
                     generation.until_s, generation.timeline, generation.lsn = beats[-1]
                     stream.has_advanced.set()
             self._archive.store_keys(Path(self._settings.key_folder))
@@ -151,8 +153,11 @@ class _Session:
         async with AsyncExitStack() as receivers:
             stream = None
             for last in self._archive.generations[-1:]:
-                is_behind = position < (last.timeline, last.lsn)
-                if last.lineage == self._lineage and not is_behind:
+                if (
+                    last.lineage == self._lineage
+                    and position >= (last.timeline, last.lsn)
+                    and self._archive.is_present(last)
+                ):
                     stream = await receivers.enter_async_context(self._receiving(last))
                     if await self._advances(stream):
                         report_problem(self._settings, "")

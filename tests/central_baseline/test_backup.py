@@ -374,6 +374,9 @@ async def test_status_fails_with_archiving_and_a_gap_begins_a_generation(
         await until(lambda: not (shop.backup / "1").exists())
         assert [generation.number for generation in shop.generations] == [2, 3]
         assert (await shop.status())[0] == 0
+
+        shutil.rmtree(shop.backup / "3/base")
+        await until(lambda: shop.generations[-1].number == 4)
     await shop.restored()
 
     shop.backup.rename(away)
