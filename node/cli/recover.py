@@ -128,7 +128,11 @@ def _replace_safety_log(
     from dataclasses import replace
 
     from chandlery.node.chain.genesis import load_genesis
-    from chandlery.node.repair.lost_blocks import end_refilling, replace_lost_store
+    from chandlery.node.repair.lost_blocks import (
+        begin_refilling,
+        end_refilling,
+        replace_lost_store,
+    )
     from chandlery.node.storage import log_recovery
     from chandlery.node.storage.block_store import SqliteBlockStore
     from chandlery.node.storage.directory import StateDirectory, has_lost_block_store
@@ -158,6 +162,8 @@ def _replace_safety_log(
         state = log_recovery.plan_safety_log_recovery(
             node, validators, sign_above, others, discard
         )
+        if discard and node.height < state.signs_only_above_height:
+            begin_refilling(directory)
         timestamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
         backup_path = state_dir.replace_safety_log(log_owner, state, timestamp)
         if discard and node.height == sign_above:

@@ -160,6 +160,7 @@ def _describe_remedies(directory: Path) -> str:
     node = quote(str(directory))
     return (
         f"Mount its disk, or run `chandlery restore {node} BACKUP`. To give up the "
-        "blocks after HEIGHT (0 for the whole chain), stop all nodes and run "
-        f"`chandlery recover {node} --above HEIGHT --discard --i-understand` for each"
+        f"lost blocks, stop all nodes and run `chandlery recover {node} --above HEIGHT "
+        "--discard --i-understand` for each, where HEIGHT is the newest block that any "
+        "node still has, or 0"
     )

@@ -11,7 +11,7 @@ this also runs on a simulated disk.
 
 from collections.abc import Sequence
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from chandlery.node.chain.validators import max_faulty
@@ -108,6 +108,9 @@ def plan_safety_log_recovery(
     if node.address in validators:
         limit = None if above_height is None else state.signs_only_above_height
         _refuse_ban_that_breaks_quorum(node, validators, limit, others)
+    if known_votes.height > node.height + 1:
+        # Even below the ban, these votes are the proof that the node lacks blocks.
+        return replace(state, records=known_votes.records)
     return state
 
 

@@ -1,11 +1,20 @@
 """Tests that `chandlery recover` never leaves a chain that cannot continue."""
 
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from chandlery.node.chain.genesis import load_genesis
+from chandlery.node.chain.validators import MessageCode
 from chandlery.node.cli.main import main
+from chandlery.node.config import load_config
+from chandlery.node.consensus.safety import SafetyRecord
+from chandlery.node.damage import DamageLog
 from chandlery.node.networks.layout import NetworkPlan, create_network
+from chandlery.node.repair.lost_blocks import is_refilling, prepare_refill_or_refuse
+from chandlery.node.storage.directory import StateDirectory
+from chandlery.node.storage.keystore import read_node_key_address
 from tests.common.wording import mentions
 
 
@@ -83,3 +92,27 @@ def test_recover_shortens_a_signing_ban_only_if_given_an_explicit_height(
     for words, height in ((["--above", "9"], 9), ([], 9), (["--above", "0"], 0)):
         assert main(["restore", node, "--copied"]) == recover(node, *words) == 0
         assert f"only above height {height}" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("above", ["19", "20", "21"])
+def test_validator_still_knows_that_it_lacks_blocks_after_it_is_recovered(
+    tmp_path: Path, above: str
+) -> None:
+    node = Path(network(tmp_path, 4)[0])
+    genesis, own = load_genesis(node), read_node_key_address(node)
+    with closing(StateDirectory.open(node)) as directory:
+        store, log = directory.open_stores(genesis.digest, own)
+        with closing(store), closing(log):
+            log.append([SafetyRecord(20, 1, MessageCode.ROUND_CHANGE, None, None)])
+    assert main(["restore", str(node), "--copied"]) == 0
+    assert recover(str(node), "--above", above) == 0
+    prepare_refill_or_refuse(load_config(node), genesis, own, DamageLog())
+    assert is_refilling(node)
+
+
+def test_validator_that_gives_up_later_blocks_still_waits_for_the_earlier_ones(
+    tmp_path: Path,
+) -> None:
+    node = Path(network(tmp_path, 4)[0])
+    assert recover(str(node), "--above", "5", "--discard") == 0
+    assert is_refilling(node)
