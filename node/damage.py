@@ -73,6 +73,7 @@ class DamageLog:
             if self._problems.pop((kind, height), None) is None:
                 return
             self._repair_counts[kind] += 1
+            self.unavailable_heights -= {height}
         part = f"the {kind}" if height is None else f"{kind} {height}"
         log.warning("repaired %s: %s", part, how)
 

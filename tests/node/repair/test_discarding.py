@@ -104,6 +104,8 @@ async def test_pruning_passes_a_damaged_block_that_no_peer_has(
         stored = {h for h in range(1, 36) if not store.is_row_missing(h)}
         assert stored == {1, CHANGE_HEIGHT, *kept}
         assert store.damage.is_damaged("block", height) == (height in stored)
+        # A pruned block is no reason for a snapshot when other damage turns up.
+        assert store.damage.unavailable_heights == stored & {height}
         assert store.damage.is_damaged(PRUNED_HISTORY) == has_lost_preimages
         if has_lost_preimages:
             with pytest.raises(StorageFileCorrupt):
