@@ -3,6 +3,7 @@ signs.
 """
 
 import sys
+import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -14,6 +15,11 @@ from chandlery.common.commands import (
 from chandlery.common.ethereum.fees import fee_cap_wei, validate_fee
 from chandlery.common.jsonrpc import NoResponseError, RpcResponseError, call
 from chandlery.common.node_urls import check_node_genesis_hash
+from chandlery.common.rpc_limits import (
+    LIMIT_EXCEEDED_CODE,
+    TOTAL_RETRY_TIMEOUT_S,
+    Backoff,
+)
 from chandlery.common.timing import wait_until
 from chandlery.node.chain.contracts import VALIDATOR_CONTRACT_ADDRESS
 from chandlery.node.primitives.keccak import keccak256
@@ -21,6 +27,19 @@ from chandlery.node.primitives.types import Address
 
 VALIDATOR_CONTRACT_HEX = "0x" + VALIDATOR_CONTRACT_ADDRESS.hex()
 WORD_HEX_DIGITS = 64
+
+
+def _call_patiently(url: str, method: str, *params: Any) -> Any:
+    """Like `call`, but wait for an overloaded node. A vote may be its remedy."""
+    backoff = Backoff(TOTAL_RETRY_TIMEOUT_S)
+    while True:
+        try:
+            return call(url, method, *params)
+        except RpcResponseError as error:
+            wait_s = backoff.next_wait_s(error.retry_after_s)
+            if error.code != LIMIT_EXCEEDED_CODE or wait_s is None:
+                raise
+        time.sleep(wait_s)
 
 
 class ValidatorContractReader:
@@ -94,7 +113,7 @@ class ValidatorContractReader:
         transaction = {"to": VALIDATOR_CONTRACT_HEX, "data": data} | (
             {"from": sender} if sender else {}
         )
-        return str(call(self._url, "eth_call", transaction, self._block_tag))
+        return str(_call_patiently(self._url, "eth_call", transaction, self._block_tag))
 
 
 def encode_call_data(signature: str, address: str | None = None) -> str:
@@ -128,7 +147,7 @@ def estimate_wei_needed_by_candidate(url: str) -> int:
     """Return the wei with which a candidate can pay for accepting and for voting.
     The node names the price, so the amount is limited like a fee.
     """
-    price = int(call(url, "eth_gasPrice"), 16)
+    price = int(_call_patiently(url, "eth_gasPrice"), 16)
     return min(VOTES_TO_BUDGET_GAS_FOR * VOTE_GAS_LIMIT * price, fee_cap_wei())
 
 
@@ -160,20 +179,24 @@ def send_tx_with_node_key(
     }
     # Simulate the transaction first. If it would revert, this call raises an error with
     # the reason.
-    call(url, "eth_call", tx_request, "latest")
-    tip = int(call(url, "eth_maxPriorityFeePerGas"), 16)
-    max_fee = 2 * int(call(url, "eth_gasPrice"), 16)
+    _call_patiently(url, "eth_call", tx_request, "latest")
+    tip = int(_call_patiently(url, "eth_maxPriorityFeePerGas"), 16)
+    max_fee = 2 * int(_call_patiently(url, "eth_gasPrice"), 16)
     validate_fee(gas, max(tip, max_fee))
     transaction = {
         **tx_request,
-        "nonce": int(call(url, "eth_getTransactionCount", sender, "pending"), 16),
+        "nonce": int(
+            _call_patiently(url, "eth_getTransactionCount", sender, "pending"), 16
+        ),
         "chainId": chain_id,
         "gas": gas,
         "maxPriorityFeePerGas": tip,
         "maxFeePerGas": max_fee,
     }
     signed = Account.sign_transaction(transaction, key.secret)
-    tx_hash = call(url, "eth_sendRawTransaction", signed.raw_transaction.to_0x_hex())
+    tx_hash = _call_patiently(
+        url, "eth_sendRawTransaction", signed.raw_transaction.to_0x_hex()
+    )
     return _wait_for_receipt(
         url, tx_hash, tx_request, RECEIPT_TIMEOUT_S + 2 * block_time_s
     )
@@ -194,7 +217,7 @@ def _verify_and_read_chain_params(url: str, node_dir: Path) -> tuple[int, float]
             "there to have the chain checked before signing",
             file=sys.stderr,
         )
-        return int(call(url, "eth_chainId"), 16), 0.0
+        return int(_call_patiently(url, "eth_chainId"), 16), 0.0
     genesis = load_genesis(node_dir)
     check_node_genesis_hash(url, "0x" + genesis.digest.hex(), node_dir)
     return genesis.chain_id, genesis.consensus.min_block_interval_ms / 1000
@@ -212,7 +235,7 @@ def _wait_for_receipt(
         nonlocal failure
         failure = ""
         try:
-            return call(url, "eth_getTransactionReceipt", tx_hash)
+            return _call_patiently(url, "eth_getTransactionReceipt", tx_hash)
         except NoResponseError as error:  # A node that restarts keeps the transaction.
             failure = f" ({error})"
             return None
@@ -230,7 +253,7 @@ def _wait_for_receipt(
     if receipt["status"] != "0x1":
         # The transaction reverted, but a receipt holds no revert reason. Repeat the
         # transaction with `eth_call`, so that the node reports the reason as an error.
-        call(url, "eth_call", tx_request, "latest")
+        _call_patiently(url, "eth_call", tx_request, "latest")
         raise CommandError(
             "the contract rejected the vote, because another vote came first in the "
             "same block; check the votes and try again",

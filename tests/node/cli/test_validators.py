@@ -6,14 +6,17 @@ from typing import Any
 
 import pytest
 
-from chandlery.common.jsonrpc import NoResponseError
+from chandlery.common.jsonrpc import NoResponseError, RpcResponseError
 from chandlery.node.chain.genesis import save_genesis
 from chandlery.node.cli import validators
 from chandlery.node.cli.main import main
 from chandlery.node.networks import voting
 from chandlery.node.networks.founding import create_node
 from chandlery.node.primitives.keccak import keccak256
+from chandlery.node.primitives.secp256k1 import PrivateKey
+from chandlery.node.storage import keystore
 from tests.node.execution.local_chain import genesis_for
+from tests.shop_contract.rpc_node import RpcNode
 
 THERE = "http://there.example:8545"
 LOST_LOG = {"can_sign": False, "signing": "its safety log was lost"}
@@ -92,6 +95,26 @@ def test_waiting_for_a_receipt_survives_a_restart_of_the_node(monkeypatch) -> No
 
     monkeypatch.setattr(voting, "call", answer)
     assert voting._wait_for_receipt(THERE, "0x01", {}) == {"status": "0x1"}
+
+
+@pytest.mark.parametrize(
+    "refused", ["eth_call", "eth_sendRawTransaction", "eth_getTransactionReceipt"]
+)
+def test_vote_waits_for_an_overloaded_node(tmp_path, monkeypatch, refused) -> None:
+    refusals = [{"code": -32005, "message": "the node is overloaded"}]
+    call = voting.call
+
+    def answer(url: str, method: str, *params: object) -> object:
+        if method == refused and refusals:
+            raise RpcResponseError(method, refusals.pop(), 429)
+        return call(url, method, *params)
+
+    monkeypatch.setattr(voting, "call", answer)
+    monkeypatch.setattr(keystore, "load_node_key", lambda _: PrivateKey(b"\x07" * 32))
+    with RpcNode() as node:
+        receipt = voting.send_tx_with_node_key(node.url, tmp_path, b"\x12" * 20, b"")
+    assert [*node.receipts.values()] == [receipt]
+    assert not refusals
 
 
 VOTED, STRANGER = "0x" + "12" * 20, "0x" + "34" * 20
