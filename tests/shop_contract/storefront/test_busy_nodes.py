@@ -31,7 +31,7 @@ return [...visits, await visit(), await visit()];
 
 COMING_BACK = """
 const { Rpc } = await load("chain/rpc");
-const [status, refusals] = given;
+const [status, refusals, asksAll] = given;
 const asked = [];
 const [fetch, setTimeout, random] = [window.fetch, window.setTimeout, Math.random];
 const waits = [];
@@ -49,7 +49,9 @@ window.fetch = async (url) => {
 };
 try {
   const nodes = ["a", "b"].map((name) => ({ name, url: `http://${name}/` }));
-  const asking = new Rpc(nodes).call("eth_blockNumber");
+  const rpc = new Rpc(nodes);
+  const height = async (ask) => (await ask([["eth_blockNumber"]]))[0];
+  const asking = asksAll ? rpc.any(height) : rpc.call("eth_blockNumber");
   const found = await asking.catch(({ message }) => message);
   return [found, asked.length, waits];
 } finally {
@@ -98,3 +100,10 @@ def test_storefront_skips_overloaded_nodes_and_retries_if_all_are_overloaded(
     found, asked, waits = in_modules(COMING_BACK, 503, 10**9)
     assert "503" in found
     assert (asked, len(waits)) == (12, 5)
+
+
+def test_request_to_all_nodes_is_repeated_if_all_are_overloaded(in_modules):
+    assert in_modules(COMING_BACK, 429, 1, True) == ["0x5", 2, []]
+    assert in_modules(COMING_BACK, 429, 2, True) == ["0x5", 4, [10_500]]
+    found, asked, waits = in_modules(COMING_BACK, 429, 10**9, True)
+    assert (found, asked, len(waits)) == ("no node answers", 12, 5)

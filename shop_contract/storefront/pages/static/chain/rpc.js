@@ -61,14 +61,12 @@ export class Rpc {
     const proven = (node) => prove((calls) => this.#ask(node, calls));
     const asked = await this.#servers.quickest(proven).catch((all) => {
       const errors = [...all.values()];
-      const soonest = Math.min(...errors.map((error) => error.after ?? Infinity));
+      const soonest = soonestRetry(errors);
       if (returns && soonest < Infinity) return { soonest };
       throw asUnproven(errors.find(isLie) ?? errors[0]);
     });
     if (asked.soonest !== undefined) {
-      // The jitter keeps visitors from retrying together.
-      const wait = 1_000 * asked.soonest * (1 + Math.random());
-      await new Promise((resolve) => setTimeout(resolve, wait));
+      await pause(asked.soonest);
       return this.first(prove, returns - 1);
     }
     const { found, failed } = asked;
@@ -78,20 +76,22 @@ export class Rpc {
 
   // Like `first`, but asks all nodes concurrently. Returns the first result that is not null, or
   // null.
-  async any(prove) {
+  async any(prove, returns = RETURNS) {
     const { nodes } = this;
     const patience = nodes.length > 1 ? this.#servers.patience(BRIEF_MS) : TIMEOUT_MS;
-    const silent = new NoAnswer("no node answers");
     const tries = nodes.map(async (node) => {
       const found = await prove((calls) => this.#ask(node, calls, patience)).catch((error) => {
-        if (error instanceof NoAnswer) throw silent;
+        if (error instanceof NoAnswer) throw error;
         if (isLie(error)) this.#servers.demote(node, true);
       });
       return found ?? Promise.reject(null);
     });
-    return Promise.any(tries).catch(({ errors }) => {
-      if (errors.every((error) => error === silent)) throw silent;
-      return null;
+    return Promise.any(tries).catch(async ({ errors }) => {
+      if (errors.includes(null)) return null;
+      const soonest = soonestRetry(errors);
+      if (!returns || soonest === Infinity) throw new NoAnswer("no node answers");
+      await pause(soonest);
+      return this.any(prove, returns - 1);
     });
   }
 
@@ -179,6 +179,12 @@ export class Rpc {
     return this.#servers.watch(node, ask(node.url, calls, patience));
   }
 }
+
+const soonestRetry = (errors) => Math.min(...errors.map((error) => error.after ?? Infinity));
+
+// The jitter keeps visitors from retrying together.
+const pause = (seconds) =>
+  new Promise((resolve) => setTimeout(resolve, 1_000 * seconds * (1 + Math.random())));
 
 // A majority in which honest nodes outnumber faulty ones, if fewer than a third are faulty.
 const mostOf = (count) =>
