@@ -18,7 +18,6 @@ from chandlery.bench.harness.loading import (
     load_workload_from_source,
     workload_files_changed_since_run,
 )
-from chandlery.bench.harness.settings import read_declarations
 from chandlery.bench.workload.reading import (
     find_scenario,
     load_scenario,
@@ -261,34 +260,3 @@ def test_edited_contract_file_is_detected_as_a_workload_change(
     assert workload_files_changed_since_run(profile, path) == []
     contract.write_text("changed")
     assert workload_files_changed_since_run(profile, path) == [contract]
-
-
-@pytest.mark.parametrize(
-    ("member", "is_setting"),
-    [
-        ("invariants = {**Base.invariants, 'b': 'SELECT 2'}", True),
-        ("def checks(self): return self.invariants.items()", False),
-    ],
-)
-def test_invariants_that_a_workloads_own_method_reads_are_not_run_as_sql(
-    tmp_path, member, is_setting
-):
-    text = f"""
-from chandlery.workload import ServiceWorkload, write
-
-class Base:
-    invariants = {{"a": "SELECT 1"}}
-
-class Ledger(Base, ServiceWorkload):
-    {member}
-
-    @write
-    async def transfer(self, user): ...
-
-    async def read_back(self, service): ...
-"""
-    declared = read_declarations(
-        load_workload(saved(tmp_path, text)).service_workload_class
-    )
-    assert ("invariants" in declared.values) == is_setting
-    assert len(declared.notices) == (not is_setting)

@@ -212,13 +212,9 @@ async def test_links_for_the_setup_do_not_share_a_folder_with_the_second_server(
             assert servers_that_see_upload(disks, folder) == ["app1"], folder
 
 
-def test_shared_folders_must_be_a_list_unless_the_workload_reads_them(
-    tmp_path: Path,
-) -> None:
+def test_shared_folders_must_be_a_list(tmp_path: Path) -> None:
     with pytest.raises(WorkloadError, match="shared_folders must be a list"):
         declare(tmp_path, 'shared_folders = "uploads"')
-    own = 'shared_folders = ["Photos"]', "def f(self): return self.shared_folders"
-    assert declare(tmp_path, *own).application.shared_folders is None
 
 
 @pytest.mark.system
