@@ -433,6 +433,8 @@ class BearerTokenAuth:
         )
         response = error_response(401, message, UNAUTHORIZED)
         response.headers["WWW-Authenticate"] = "Bearer"
+        # This makes a browser ask for the token, on behalf of the node's web pages.
+        response.headers.add("WWW-Authenticate", 'Basic realm="chandlery"')
         return response
 
 

@@ -311,6 +311,14 @@ async def test_public_port_serves_any_origin_but_only_allowlisted_methods(
     assert (await ask(own, "eth_blockNumber"))[0] in (401, 403)
 
 
+async def test_private_port_makes_a_browser_ask_for_its_token(service):
+    url = f"http://127.0.0.1:{service.port}"
+    async with aiohttp.ClientSession() as session, session.post(url, json={}) as answer:
+        assert answer.status == 401
+        challenges = answer.headers.getall("WWW-Authenticate")
+    assert challenges == ["Bearer", 'Basic realm="chandlery"']
+
+
 async def test_root_url_redirects_browsers_to_explorer_or_on_public_port_to_shop(
     service: RpcService,
 ) -> None:
