@@ -1,6 +1,7 @@
 """Tests that the centralized shop keeps its orders in Docker Compose."""
 
 import json
+import os
 import time
 from http.client import HTTPException
 from ipaddress import ip_address
@@ -235,3 +236,39 @@ def test_database_without_patroni_keeps_orders_through_a_restart(
 
     project.restart_everything()
     customer.find_every_order()
+
+
+@pytest.mark.parametrize(
+    ("topology", "entrance"), [("database", "app1"), ("replicated", "balancer")]
+)
+def test_backup_restores_all_orders_onto_empty_volumes(
+    project, image, tmp_path, topology, entrance
+):
+    backup = tmp_path / "backup"
+    backup.mkdir(mode=0o700)
+
+    def give_backup_to(user):
+        mount = ("--user", "0", "--volume", f"{backup}:/backup")
+        docker("run", "--rm", *mount, image, "chown", "-R", str(user), "/backup")
+
+    def is_archived(time_s):
+        index = project.compose("exec", "-T", "backup", "cat", "/backup/backup.json")
+        return json.loads(index)["generations"][-1]["until_s"] > time_s
+
+    project.generate("central", "manifests", topology, "--backup", str(backup))
+    give_backup_to(project.services["backup"]["user"])
+    try:
+        project.up()
+        customer = Customer(project, entrance)
+        customer.order_everywhere()
+        ordered_at_s = time.time()
+        wait_until(lambda: is_archived(ordered_at_s), "the order's WAL", WAIT_S)
+
+        project.compose("down", "--volumes")
+        project.compose("create")
+        project.compose("run", "--rm", "-T", "restore")
+        project.up()
+        customer.order_everywhere()
+        customer.find_every_order()
+    finally:
+        give_backup_to(os.getuid())
