@@ -50,10 +50,11 @@ def find_inputs(source: Path, search_folders: Sequence[Path]) -> VyperInputs:
         except OSError:  # The compiler reports this if it needs the file.
             content = b""
         inputs.hashes[path] = hashlib.sha256(content).hexdigest()
-        own_folder = os.path.dirname(path)
+        # Vyper 0.4 imports relative to the target of a link.
+        own = {os.path.dirname(path), os.path.dirname(os.path.realpath(path))}
         for dots, module in _imported_modules(content.decode(errors="replace")):
-            relative = [os.path.join(own_folder, "../" * (dots - 1))]
-            for folder in relative if dots else [own_folder, *folders]:
+            relative = [os.path.join(folder, "../" * (dots - 1)) for folder in own]
+            for folder in relative if dots else [*own, *folders]:
                 stem = os.path.abspath(os.path.join(folder, module.replace(".", "/")))
                 parent = os.path.dirname(stem)
                 inputs.revisions.setdefault(parent, file_revision(parent))

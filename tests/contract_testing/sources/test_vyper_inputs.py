@@ -36,6 +36,20 @@ def test_inputs_are_the_files_that_an_import_could_mean(tmp_path, statement, fil
     assert found.keys() == {str(tmp_path / name) for name in ("src/Main.vy", *files)}
 
 
+def test_edit_beside_the_target_of_a_link_reaches_the_contract(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / ".cache"))
+    getter = "@external\ndef fee() -> uint256:\n    return rates.FEE\n"
+    write(tmp_path, "shared/Pool.vy", f"from . import rates\n{getter}")
+    (root := tmp_path / "project").mkdir()
+    (root / "Pool.vy").symlink_to(tmp_path / "shared/Pool.vy")
+    codes = set()
+    for fee in (1, 2):
+        write(tmp_path, "shared/rates.vy", f"FEE: constant(uint256) = {fee}\n")
+        [contract] = vyper.compile_vyper(root / "Pool.vy", root)
+        codes.add(contract.creation_code_hex)
+    assert len(codes) == 2
+
+
 @pytest.mark.parametrize("is_new_process", [False, True])
 def test_only_a_change_of_its_inputs_recompiles_a_contract(
     tmp_path, monkeypatch, is_new_process
