@@ -361,6 +361,11 @@ class DirectoryLayout:
         """Return the lease store with which the shop was last up, or None."""
         return (read_json_if_exists(self.admin_config_file) or {}).get("dcs")
 
+    def node_count_of_last_start(self) -> int:
+        """Return the size of the cluster with which the shop was last up, or 0."""
+        admin_config = read_json_if_exists(self.admin_config_file) or {}
+        return len(admin_config.get("agents", ()))
+
     def has_run_own_database(self) -> bool:
         """Return whether the shop has been up, and not on an existing PostgreSQL."""
         try:

@@ -13,11 +13,11 @@ import sys
 from pathlib import Path
 
 from chandlery.central_baseline.config import (
-    OWN_ETCD,
     DeploymentSettings,
     DirectoryLayout,
     read_json_object,
 )
+from chandlery.central_baseline.errors import UnsafeOperationError
 from chandlery.central_baseline.servers.binaries import postgres_data_folders
 from chandlery.central_baseline.servers.environment import (
     ETCD_LOGIN_VARIABLES,
@@ -80,14 +80,24 @@ def discard_unusable_lease_store(
 
     If the only data is a base backup that the operator has put there, the store
     describes other data. It begins empty too, and that node may lead.
+
+    Raises UnsafeOperationError if a new store would begin with another number of nodes,
+    because its first election must compare the nodes that have taken the orders.
     """
     count = settings.database_node_count
+    last_count = layout.node_count_of_last_start() or count
     wanted = [layout.folder / f"db{n}" / STORE_FOLDER for n in range(1, count + 1)]
-    continues = (
-        settings.dcs == layout.dcs_of_last_start() == OWN_ETCD
-        and 2 * sum(map(has_member_data, wanted)) > count
+    continues = settings.dcs == layout.dcs_of_last_start() and (
+        settings.uses_external_etcd
+        or 2 * sum(map(has_member_data, wanted)) > last_count
     )
     copies = [path.parent for path in layout.folder.glob("db[0-9]/data/PG_VERSION")]
+    if not continues and count != last_count and len(copies) > 1:
+        raise UnsafeOperationError(
+            f"the shop needs a new lease store, which must compare the data of all its "
+            f"{last_count} database nodes. Start it once with --replicas "
+            f"{last_count - 1}, and change that number afterwards"
+        )
     if len(copies) == 1 and is_unused_base_backup(copies[0]):
         write_durably(copies[0].with_name(MAY_LEAD_FILE), "")
         continues = False

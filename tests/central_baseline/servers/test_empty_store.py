@@ -7,6 +7,7 @@ import pytest
 from patroni.dcs import Member
 
 from chandlery.central_baseline.config import DeploymentSettings, DirectoryLayout
+from chandlery.central_baseline.errors import UnsafeOperationError
 from chandlery.central_baseline.servers import patroni_election
 from chandlery.central_baseline.servers.etcd import STORE_FOLDER
 from chandlery.central_baseline.servers.first_start import discard_unusable_lease_store
@@ -87,26 +88,57 @@ def test_operators_permission_is_valid_once_and_not_against_a_newer_node(
     assert not guard.may_lead(node_among([None, None]))
 
 
+def stored_shop(folder, dcs, node_count, members_with_data):
+    nodes = [f"db{number}" for number in range(1, node_count + 1)]
+    admin = {"dcs": dcs, "agents": dict.fromkeys(nodes, "url")}
+    (folder / "admin.json").write_text(json.dumps(admin))
+    for node in nodes:
+        (folder / node / "data").mkdir(parents=True)
+        (folder / node / "data/PG_VERSION").touch()
+    for number in members_with_data:
+        wal = folder / f"db{number}" / STORE_FOLDER / "member/wal"
+        wal.mkdir(parents=True)
+        (wal / "0.wal").touch()
+    return DirectoryLayout(folder)
+
+
+def members_in(folder):
+    return "".join(sorted(p.parent.name[2:] for p in folder.glob(f"*/{STORE_FOLDER}")))
+
+
 @pytest.mark.parametrize(
     ("last_start", "now", "with_data", "kept"),
     [
-        ("own", "own", "123", "123"),
-        ("own", "own", "13", "13"),
-        ("own", "own", "2", ""),
-        ("own", "own", "12345", "123"),
-        ("raft", "own", "123", ""),
-        ("own", "etcd3", "123", ""),
+        (("own", 3), ("own", 3), "123", "123"),
+        (("own", 3), ("own", 3), "13", "13"),
+        (("own", 3), ("own", 3), "2", ""),
+        (("own", 3), ("own", 5), "13", "13"),
+        (("own", 5), ("own", 3), "12345", "123"),
+        (("raft", 3), ("own", 3), "123", ""),
+        (("own", 3), ("etcd3", 3), "123", ""),
+        (("etcd3", 3), ("etcd3", 5), "", ""),
     ],
 )
 def test_store_continues_only_with_a_majority_of_its_last_start(
     tmp_path, last_start, now, with_data, kept
 ):
-    (tmp_path / "admin.json").write_text(json.dumps({"dcs": last_start}))
-    for number in with_data:
-        wal = tmp_path / f"db{number}" / STORE_FOLDER / "member/wal"
-        wal.mkdir(parents=True)
-        (wal / "0.wal").touch()
-    settings = DeploymentSettings("replicated", tmp_path, dcs=now)
-    discard_unusable_lease_store(DirectoryLayout(tmp_path), settings)
-    left = sorted(path.parent.name for path in tmp_path.glob(f"*/{STORE_FOLDER}"))
-    assert left == [f"db{number}" for number in kept]
+    layout = stored_shop(tmp_path, *last_start, with_data)
+    dcs, count = now
+    settings = DeploymentSettings("replicated", tmp_path, dcs=dcs, replicas=count - 1)
+    discard_unusable_lease_store(layout, settings)
+    assert members_in(tmp_path) == kept
+
+
+@pytest.mark.parametrize(
+    ("last_dcs", "last_count", "count", "with_data"),
+    [("raft", 5, 3, ""), ("raft", 3, 5, ""), ("own", 5, 3, "1245"), ("own", 5, 3, "4")],
+)
+def test_new_store_needs_the_nodes_of_the_last_start(
+    tmp_path, last_dcs, last_count, count, with_data
+):
+    """Two omitted nodes may have the newest orders, and two new ones cannot vote."""
+    layout = stored_shop(tmp_path, last_dcs, last_count, with_data)
+    settings = DeploymentSettings("replicated", tmp_path, replicas=count - 1)
+    with pytest.raises(UnsafeOperationError, match=f"--replicas {last_count - 1}"):
+        discard_unusable_lease_store(layout, settings)
+    assert members_in(tmp_path) == with_data
