@@ -78,14 +78,6 @@ BEGIN
     END IF;
     EXECUTE 'TRUNCATE ' || shop_tables;
 END $$"""
-# A source with a schema before 0006 has no case-folded names. This statement derives
-# them as that migration does.
-FILL_LOGIN_NAMES_SQL = """
-UPDATE public.accounts SET login = lower(name COLLATE "C")
-WHERE NOT EXISTS (SELECT FROM public.accounts WHERE login IS NOT NULL) AND id IN (
-    SELECT min(id) FROM public.accounts WHERE name <> 'till' AND closed_at_s IS NULL
-    GROUP BY lower(name COLLATE "C"))
-"""
 LAST_ACCOUNT_SQL = "SELECT max(id) FROM public.accounts"
 COUNT_ORDERS_SQL = "SELECT count(*) FROM public.orders"
 PSQL_QUIET_OPTIONS = ("--no-psqlrc", "--quiet", "--tuples-only", "--no-align")
@@ -167,7 +159,6 @@ def _load_shop(
             f"--command={END_WEB_CONNECTIONS_SQL}",
             f"--command={TRUNCATE_TARGET_DATABASE_SQL}",
             f"--file=/dev/fd/{dump.fileno()}",
-            f"--command={FILL_LOGIN_NAMES_SQL}",
             "--command=ANALYZE public.orders, public.events, public.accounts",
             f"--command={COUNT_ORDERS_SQL}",
             pass_fds=(dump.fileno(), output.fileno(), lock.fileno()),
@@ -238,12 +229,9 @@ def _web_servers_stopped(
             may_be_down=may_be_down,
         )
     except ControlRequestError as error:
-        reason = str(error)
-        if reason.startswith("unknown op"):
-            reason = "it runs an earlier release; restart it with 'down' and 'up'"
         raise UnsafeOperationError(
             f"nothing was copied, because the web servers in {layout.folder} cannot be "
-            f"stopped: {reason}"
+            f"stopped: {error}"
         ) from None
     try:
         yield

@@ -334,15 +334,6 @@ async def test_killed_copy_keeps_requests_away_until_it_ends_and_leaves_a_whole_
         assert await ship(client, staff, order) == "1 Wick Lane"
 
 
-async def test_names_copied_from_an_older_schema_are_case_insensitive(
-    bigger, request_in_progress
-):
-    await request_in_progress.execute("INSERT INTO accounts (name) VALUES ('Nina')")
-    await request_in_progress.execute(copying.FILL_LOGIN_NAMES_SQL)
-    async with client_of(bigger) as client:
-        assert (await client.ask("POST", "/api/accounts", NINA)).reason == "name_taken"
-
-
 def test_copying_orders_fails_if_the_destination_shop_is_not_running(
     database_rung: UpRung, tmp_path: Path
 ) -> None:
