@@ -42,9 +42,11 @@ are flushed to disk after the load and before trial.json is written, so a trial 
 this file survives a power loss.
 """
 
+import gzip
 import secrets
 import time
 import typing
+from collections.abc import Iterator
 from dataclasses import is_dataclass
 from enum import Enum
 from functools import cache
@@ -319,3 +321,14 @@ def convert_json_or_raise(data: Any, value_type: type[ValueT], problem: str) -> 
             f"{problem}: {format_redacted_error(error)}", ExitCode.STORAGE_ERROR
         ) from None
     return value
+
+
+def iterate_complete_lines(path: Path) -> Iterator[bytes]:
+    """Yield the complete lines of samples, whose file may be compressed or absent."""
+    gzip_path = path.with_name(path.name + ".gz")
+    if not path.exists() and not gzip_path.exists():
+        return
+    with path.open("rb") if path.exists() else gzip.open(gzip_path, "rb") as source:
+        for line in source:
+            if line.endswith(b"\n"):
+                yield line

@@ -6,11 +6,12 @@ from dataclasses import asdict, dataclass, field, fields
 from enum import StrEnum
 from operator import attrgetter
 from pathlib import Path
-from typing import IO, Any, cast
+from typing import Any
 
 import orjson
 
 from chandlery.bench.errors import BenchError, StorageError
+from chandlery.bench.results.folder import iterate_complete_lines
 from chandlery.bench.results.upgrade import AUDIT
 from chandlery.common.commands import ExitCode
 from chandlery.common.durable_files import open_durably
@@ -223,7 +224,7 @@ class LineWriter:
 
 def iterate_records(path: Path) -> Iterator[OperationRecord]:
     """Yield the complete records of a history file, which may be compressed."""
-    for number, line in enumerate(_iterate_complete_lines(path), 1):
+    for number, line in enumerate(iterate_complete_lines(path), 1):
         yield decode_record(line, f"{path.name}, line {number}")
 
 
@@ -233,7 +234,7 @@ def read_json_lines(path: Path) -> list[dict[str, Any]]:
     """
     return [
         _decode_object(line, f"{path.name}, line {number}")
-        for number, line in enumerate(_iterate_complete_lines(path), 1)
+        for number, line in enumerate(iterate_complete_lines(path), 1)
     ]
 
 
@@ -245,22 +246,6 @@ def _decode_object(line: bytes, where: str) -> dict[str, Any]:
     if not isinstance(data, dict):
         raise _corrupt_sample_error(where, "expected a JSON object")
     return data
-
-
-def _iterate_complete_lines(path: Path) -> Iterator[bytes]:
-    gzip_path = path.with_name(path.name + ".gz")
-    if not path.exists() and not gzip_path.exists():
-        return
-    with _open_plain_or_gzip(path, gzip_path) as source:
-        for line in source:
-            if line.endswith(b"\n"):
-                yield line
-
-
-def _open_plain_or_gzip(path: Path, gzip_path: Path) -> IO[bytes]:
-    if path.exists():
-        return path.open("rb")
-    return cast("IO[bytes]", gzip.open(gzip_path, "rb"))
 
 
 class RequestOutcome(StrEnum):

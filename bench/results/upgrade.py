@@ -9,32 +9,41 @@ version number. A run's scenario.toml, target.json and trial.json have no number
 because a resumed run mixes releases. They are recognized by the keys that they lack.
 """
 
+import json
 import tomllib
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import cache
+from hashlib import shake_128
 from pathlib import Path
 from typing import Any, TypeAlias
 
 from chandlery.bench.errors import BenchError, read_errors_as_bench_errors
 from chandlery.bench.results.folder import (
     FIGURES_FILE,
+    HISTORY_FILE,
     RESULTS_FILE,
     SCENARIO_FILE,
     SWEEP_PROBE_FOLDER_PREFIX,
     TRIAL_FILE,
     TRIAL_FOLDER_PREFIX,
     RunFolder,
+    iterate_complete_lines,
     read_json,
     to_json_data,
 )
 from chandlery.bench.results.records import parse_detection_timeouts
 from chandlery.bench.workload.scenario import ServiceLevelObjective
-from chandlery.bench.workload.shop import SHOP_WORKLOAD
+from chandlery.bench.workload.shop import (
+    ADDRESS_CHANGE_OPERATION,
+    SHOP_WORKLOAD,
+    address_written_by_step,
+)
 from chandlery.common.commands import ExitCode
 from chandlery.common.documents import parse_toml, read_text
 from chandlery.common.durable_files import write_durably
+from chandlery.common.ethereum.keccak import keccak256
 from chandlery.common.redaction import format_redacted_error
 
 Document: TypeAlias = dict[str, Any]
@@ -107,10 +116,6 @@ def _rename_keys(record: Any, kind: str) -> None:
             _rename_keys(value, change["kind"])
         if "kind_of_values" in change:
             _rename_keys([*value.values()], change["kind_of_values"])
-
-
-def _renaming(kind: str) -> Callable[[Document, Path], None]:
-    return lambda document, _: _rename_keys(document, kind)
 
 
 # The manifest and the scenario
@@ -218,7 +223,24 @@ def sweep_load_folders(run: RunFolder, name: str) -> list[tuple[int, Path]]:
     return [(n, path) for n, path in loads if not _is_search_probe(records[path])]
 
 
-AUDIT = StoredFormat("an audit", "format", {5: _renaming("audit_snapshot")})
+def _complete_audit(audit: Document, path: Path) -> None:
+    """The digests are of addresses that lacked an envelope's first two bytes."""
+    _rename_keys(audit, "audit_snapshot")
+    if not audit.get("addresses"):
+        return
+    new_digests = {}
+    for line in iterate_complete_lines(path.with_name(HISTORY_FILE)):
+        if ADDRESS_CHANGE_OPERATION.encode() in line:
+            change = json.loads(line)
+            session, step = change["session"], change["step"]
+            new = address_written_by_step(session, step)
+            old = shake_128(f"address/{session}/{step + 1}".encode()).digest(len(new))
+            new_digests[keccak256(old).hex()] = keccak256(new).hex()
+    for address in audit["addresses"]:
+        address["digest"] = new_digests.get(address["digest"], address["digest"])
+
+
+AUDIT = StoredFormat("an audit", "format", {5: _complete_audit})
 
 
 # Published results

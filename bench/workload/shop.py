@@ -74,22 +74,10 @@ def fake_encrypted_address(session: int, version: int) -> bytes:
     """Return pseudorandom bytes that stand in for an encrypted delivery address. Every
     target gets the same bytes. A different `version` gives a different address.
     """
-    return b"\x01\x04" + _address_noise(session, version)[2:]
-
-
-def _address_noise(session: int, version: int) -> bytes:
     seed = f"address/{session}/{version}".encode()
-    return shake_128(seed).digest(ENCRYPTED_ADDRESS_BYTES)
+    return b"\x01\x04" + shake_128(seed).digest(ENCRYPTED_ADDRESS_BYTES)[2:]
 
 
 def address_written_by_step(session: int, step_index: int) -> bytes:
     """Return the delivery address that a step stores, which no other step does."""
     return fake_encrypted_address(session, step_index + 1)
-
-
-def stored_forms_of_address(session: int, step_index: int) -> tuple[bytes, bytes]:
-    """Return the addresses whose digests show that a step was applied. Stored runs can
-    hold the digest of an address without an envelope's first bytes.
-    """
-    unprefixed = _address_noise(session, step_index + 1)
-    return address_written_by_step(session, step_index), unprefixed

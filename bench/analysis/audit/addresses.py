@@ -16,7 +16,7 @@ from chandlery.bench.results.samples import (
 )
 from chandlery.bench.workload.shop import (
     ADDRESS_CHANGE_OPERATION,
-    stored_forms_of_address,
+    address_written_by_step,
 )
 from chandlery.common.ethereum.keccak import keccak256
 
@@ -53,11 +53,10 @@ def _allowed_digests(changes: Sequence[OperationRecord]) -> set[str]:
     """Return the digests of the changes that may have been applied last."""
     last_sent_ns = max(c.sent_ns for c in changes if c.outcome == RequestOutcome.OK)
     return {
-        keccak256(address).hex()
+        keccak256(address_written_by_step(change.session, change.step)).hex()
         for change in changes
         if _may_be_applied_late(change)
         or (change.outcome == RequestOutcome.OK and change.final_ns >= last_sent_ns)
-        for address in stored_forms_of_address(change.session, change.step)
     }
 
 

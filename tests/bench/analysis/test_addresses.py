@@ -15,6 +15,7 @@ from chandlery.bench.results.samples import (
     RequestAttempt,
     StoredAddress,
     audit_json,
+    encode_record,
 )
 from chandlery.bench.shop.data import add_addresses_to_audit
 from chandlery.bench.workload.shop import address_written_by_step
@@ -97,7 +98,13 @@ def test_addresses_are_stored_with_the_audit(tmp_path):
     assert read_audit(tmp_path / "audit.json") == holding(1)
 
 
-def test_stored_run_whose_addresses_lack_an_envelopes_prefix_passes():
+@pytest.mark.parametrize(("version", "passes"), [(4, True), (5, False)])
+def test_address_without_an_envelopes_prefix_passes_only_in_an_old_audit(
+    tmp_path, version, passes
+):
     digest = keccak256(shake_128(b"address/1/3").digest(125)).hex()
     audit = replace(WITHOUT_ADDRESSES, addresses=(StoredAddress(7, digest),))
-    assert address_check([change(1, 0, 1)], audit).passed
+    write_json(tmp_path / "audit.json", audit_json(audit) | {"format": version})
+    (tmp_path / "history.jsonl").write_bytes(encode_record(change(1, 0, 1)))
+    check = address_check([change(1, 0, 1)], read_audit(tmp_path / "audit.json"))
+    assert check.passed is passes
