@@ -379,7 +379,7 @@ async def _lose_disks(fault: FaultInjection) -> None:
     async def replace_disks() -> None:
         try:
             with file_errors_as_bench_errors():
-                await operator.replace_disks()
+                fault.affected_components += await operator.replace_disks()
         except BenchError:
             fault.affected_components.clear()  # They could not start.
             raise

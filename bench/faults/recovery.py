@@ -15,11 +15,13 @@ from pathlib import Path
 from chandlery.bench.clients.control import SupervisorClient
 from chandlery.bench.errors import BenchError, file_errors_as_bench_errors
 from chandlery.bench.faults.corruption import DatabaseCopy, StoredCopy
-from chandlery.bench.faults.processes import ProcessFaultTracker
+from chandlery.bench.faults.processes import ProcessFaultKind, ProcessFaultTracker
 from chandlery.bench.faults.storage import DATABASE_ROLES, NODE_ROLES, ServerStorage
 from chandlery.common.durable_files import PRIVATE_MODE, make_folder, write_durably
 
 START_EMPTY_FILE = "start-empty"
+MAY_LEAD_FILE = "may-lead"
+LEASE_STORE_FOLDER = "lease-store"
 KEPT_NODE_FILES = ("key.json", "password", "node.toml", "genesis.json")
 GIVE_UP_CHAIN_OPTIONS = ("--above", "0", "--discard", "--i-understand")
 SELF_REPAIR_TIMEOUT_S = 20.0
@@ -38,13 +40,33 @@ class Operator:
     """The former content of each lost disk, from which the kept files are taken."""
     _has_started_anew: bool = False
 
-    async def replace_disks(self) -> None:
-        """Prepare the stopped servers that have lost their disks for their start."""
+    async def replace_disks(self) -> list[str]:
+        """Prepare the stopped servers that have lost their disks for their start.
+        Return the other servers that must start together with them.
+        """
+        databases = self.storage.with_role(DATABASE_ROLES)
+        survivors = [name for name in databases if not self._is_empty(name)]
         if any(map(self.storage.is_node, self.lost_folders)):
             await self._replace_nodes()
-        elif all(map(self._is_empty, self.storage.with_role(DATABASE_ROLES))):
+        elif not survivors:
             await self._allow_empty_database(next(iter(self.lost_folders)))
+        elif 2 * len(survivors) <= len(databases):
+            await self._give_up_lease_store(survivors)
+            return survivors
         # Otherwise Patroni clones the primary by itself.
+        return []
+
+    async def _give_up_lease_store(self, survivors: list[str]) -> None:
+        for name in survivors:
+            await self.processes.begin_fault(self.control, name, ProcessFaultKind.KILL)
+            await self.processes.end_fault(self.control, name, ProcessFaultKind.KILL)
+            folder = self.storage.folder_of(name)
+            self.storage.remove(name, folder.glob(LEASE_STORE_FOLDER))
+            write_durably(folder / MAY_LEAD_FILE, "")
+        self.steps.append(
+            f"began a new lease store, and created `{MAY_LEAD_FILE}` for "
+            f"{', '.join(survivors)}, because no majority of the disks was left"
+        )
 
     def _is_empty(self, name: str) -> bool:
         return not any(self.storage.folder_of(name).iterdir())

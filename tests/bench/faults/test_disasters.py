@@ -228,6 +228,14 @@ async def test_replicas_refill_a_lost_disk(target, count, step, tmp_path):
     assert bool(step) == bool(outcome.steps)
 
 
+@long
+async def test_last_database_with_a_disk_refills_the_other_two(tmp_path):
+    settings = "roles = ['database'], count = 2"
+    outcome = await measure("replicated-detect-5s", "disk-loss", tmp_path, settings)
+    assert "may-lead" in outcome.steps
+    assert outcome.earlier_orders - set(outcome.verdict.lost)
+
+
 @asynccontextmanager
 async def replicate_asynchronously_with_lag(running):
     """Let the primary acknowledge alone, and keep its WAL senders from sending."""
