@@ -385,27 +385,27 @@ class RequestBodyRejectedError(Exception):
 
 
 async def read_body(
-    request: web.BaseRequest, gate: AdmissionController, most: int
+    request: web.BaseRequest, gate: AdmissionController, max_bytes: int
 ) -> bytes:
     """Read and decompress a request body. Raise RequestBodyRejectedError if it is
-    invalid or larger than `most` bytes.
+    invalid or larger than `max_bytes` bytes.
 
     The body's size is added to the memory counter `gate.request_memory_budget` as it
     arrives. The caller must subtract that size again when the request is answered.
     """
-    too_large = f"the body is larger than {most} bytes"
-    if (request.content_length or 0) > most:
+    too_large = f"the body is larger than {max_bytes} bytes"
+    if (request.content_length or 0) > max_bytes:
         raise RequestBodyRejectedError(error_response(413, too_large))
     _handle_expect_header(request)
     connection = cast("HttpConnection", request.protocol)
-    if _has_small_plain_body(request, most):
+    if _has_small_plain_body(request, max_bytes):
         connection.limit_further_incoming_bytes(MAX_PIPELINED_BYTES)
         return request.content.read_nowait()
     chunks: list[bytes] = []
     size = 0
     try:
-        async for chunk in _decoded_body_chunks(request, gate, most):
-            if size + len(chunk) > most:
+        async for chunk in _decoded_body_chunks(request, gate, max_bytes):
+            if size + len(chunk) > max_bytes:
                 raise RequestBodyRejectedError(error_response(413, too_large))
             if not gate.request_memory_budget.resize_reservation(
                 size, size + len(chunk)

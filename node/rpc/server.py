@@ -79,24 +79,28 @@ def connection_limit() -> int:
 
 
 def listen_with_connection_limit(
-    http: HttpServer, host: str, port: int, most: int, tls: ssl.SSLContext | None = None
+    http: HttpServer,
+    host: str,
+    port: int,
+    limit: int,
+    tls: ssl.SSLContext | None = None,
 ) -> TcpListener:
-    """Listen on a port, and serve at most `most` connections at a time. Raises OSError.
+    """Listen on a port, and serve up to `limit` connections at a time. Raises OSError.
 
     Any further client gets an error and is disconnected. The limit keeps file
     descriptors free for the node's peer connections and files.
     """
 
     def make_protocol() -> asyncio.Protocol:
-        if len(http.open_connections) >= most:
-            return _TooManyConnectionsProtocol(most)
+        if len(http.open_connections) >= limit:
+            return _TooManyConnectionsProtocol(limit)
         return http()
 
     entrance = (
         _PlainEntrance(make_protocol)
         if tls is None
         else _TlsHandshakeLimiter(
-            make_protocol, tls, lambda: most - len(http.open_connections)
+            make_protocol, tls, lambda: limit - len(http.open_connections)
         )
     )
     sockets = (
@@ -105,7 +109,7 @@ def listen_with_connection_limit(
         else bind_all_addresses(host, port, LISTEN_BACKLOG)
     )
     # Connections that are about to be refused need descriptors too.
-    return TcpListener(lambda: entrance, sockets, max(1, most // 4))
+    return TcpListener(lambda: entrance, sockets, max(1, limit // 4))
 
 
 class _PlainEntrance(asyncio.Protocol):
