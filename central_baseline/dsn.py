@@ -26,6 +26,7 @@ from urllib.parse import quote, urlencode
 DEFAULT_PORT = 5432
 
 _PASSWORD_ESCAPING_HINT = "/, @ and % in a password are written %2F, %40 and %25"
+_SETTING_HINT = "a server setting is written options=-cNAME%3DVALUE"
 _ADDRESS_AND_LOGIN_OPTIONS = {"host", "hostaddr", "port", "user", "password", "dbname"}
 # asyncpg interprets these URL options the same way as libpq.
 _ASYNCPG_SUPPORTED_OPTIONS = {
@@ -95,8 +96,6 @@ class InvalidDsn(ValueError):
 class Dsn:
     """A parsed PostgreSQL connection URL, stored as a mapping of libpq keywords to
     values.
-
-    Options that are not libpq's own are sent to the server as session settings.
     """
 
     options: Mapping[str, str]
@@ -310,7 +309,8 @@ def _parse_with_libpq(url: str) -> dict[str, str]:
     except ProgrammingError as error:
         # The rest of libpq's message quotes the URL.
         cause = str(error).partition('"')[0].strip(": \n")
-        raise InvalidDsn(f"{cause}; {_PASSWORD_ESCAPING_HINT}") from None
+        hint = _SETTING_HINT if "query parameter" in cause else _PASSWORD_ESCAPING_HINT
+        raise InvalidDsn(f"{cause}; {hint}") from None
     # libpq would take the rest of such a password for the host or the database.
     if re.match(r"[^/]*//([^/?]*/|[^/@]*@)[^?]*@", url):
         raise InvalidDsn(_PASSWORD_ESCAPING_HINT)

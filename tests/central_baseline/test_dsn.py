@@ -55,6 +55,11 @@ def test_dsn_derived_for_a_database_role_keeps_hosts_and_replaces_credentials(
     assert found.get("sslmode") == admin.options.get("sslmode")
 
 
+def test_server_setting_in_the_query_is_refused_with_its_remedy():
+    with pytest.raises(InvalidDsn, match="options=-cNAME%3DVALUE"):
+        Dsn.parse("postgresql://one/books?jit=off")
+
+
 def test_client_side_dsn_options_are_not_sent_as_postgres_server_settings() -> None:
     query = "connect_timeout=3&keepalives=1&gssencmode=disable&sslmode=require"
     url = f"postgresql://one/books?{query}&options=-cjit%3Doff"

@@ -136,7 +136,7 @@ async def test_read_only_server_is_not_accepted_as_primary(
     shop: Client,
 ) -> None:
     dsn = superuser_dsn(shop.rung.layout, shop.rung.admin["dsn"])
-    standby = f"{dsn}?default_transaction_read_only=on"
+    standby = f"{dsn}?options=-cdefault_transaction_read_only%3Don"
     anyone = Database(standby, 1, "test")
     assert (await anyone.read("SELECT 1 AS one"))[0]["one"] == 1
     await anyone.close()
