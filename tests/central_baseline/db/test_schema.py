@@ -191,12 +191,13 @@ async def other_client(older):
 
 @pytest.fixture
 async def built_indexes(other_client):
-    """Build the indexes of 0007, because a build would wait for the test's own
+    """Build the indexes of 0007 and 0009, because a build would wait for the test's own
     transaction.
     """
     await other_client.execute(
         "CREATE INDEX orders_by_status ON orders (status, id); "
-        "CREATE INDEX sessions_of_account ON sessions (account_id)"
+        "CREATE INDEX sessions_of_account ON sessions (account_id); "
+        "CREATE INDEX accounts_owners ON accounts (id) WHERE 'owner' = ANY(roles)"
     )
 
 

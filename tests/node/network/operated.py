@@ -116,7 +116,7 @@ class Server:
             self.process = None
 
     def call(self, method: str, *params: Any) -> Any:
-        """Call a method, and retry while the server is restarting or overloaded."""
+        """Call a method, and retry while the server restarts, refills or is busy."""
 
         def attempt() -> list[Any]:
             assert self.process is not None
@@ -124,7 +124,7 @@ class Server:
             try:
                 return [call(self.url, method, *params, timeout_s=DEADLINE_S)]
             except RpcResponseError as error:
-                if error.code != LIMIT_EXCEEDED:
+                if error.code != LIMIT_EXCEEDED and "lost its blocks" not in str(error):
                     raise
                 return []
 
