@@ -11,7 +11,11 @@ from typing import Any
 
 import pytest
 
-from chandlery.node.compiled.loading import MODULES, read_build_sources
+from chandlery.node.compiled.loading import (
+    MODULES,
+    PACKAGE_DIRECTORY,
+    read_build_sources,
+)
 from chandlery.node.compiled.preparing import (
     CLASSES_WITH_PYTHON_SUBCLASSES,
     rewrite_for_mypyc,
@@ -82,7 +86,9 @@ async def test_tracebacks_of_code_rewritten_for_mypyc_keep_original_line_numbers
 def test_compiled_classes_with_interpreted_subclasses_are_marked_subclassable() -> None:
     """An interpreted subclass would fail only when it is first instantiated."""
     structs, bases = set(), set()
-    for name, text in read_build_sources().items():
+    testing = (PACKAGE_DIRECTORY / "contract_testing").rglob("*.py")
+    sources = read_build_sources() | {str(path): path.read_bytes() for path in testing}
+    for name, text in sources.items():
         classes = [c for c in ast.walk(ast.parse(text)) if isinstance(c, ast.ClassDef)]
         for item in classes:
             own = {ast.unparse(base).partition("[")[0] for base in item.bases}
