@@ -173,6 +173,10 @@ class Node(Server):
         )
         self.start()
 
+    def head(self) -> int:
+        """Return the height of the newest block, also while the node is refilling."""
+        return int(self.call("qbft_status")["head"]["height"])
+
     def needs_snapshot(self) -> bool:
         return bool(self.call("qbft_status")["needs_snapshot"])
 
@@ -217,7 +221,7 @@ class Network:
         return [node for node in self.nodes if node.process]
 
     def newest(self) -> Node:
-        return max(self.running(), key=Node.height)
+        return max(self.running(), key=Node.head)
 
     def validators(self) -> list[Node]:
         members = self.newest().call("qbft_getValidatorsByBlockNumber", "latest")

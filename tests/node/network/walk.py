@@ -260,7 +260,7 @@ class Walk:
         self.network.assert_healthy()
 
     def _catches_up(self, node: Node, height: int) -> bool:
-        if node.height() >= height:
+        if node.head() >= height:
             return True
         if node.needs_snapshot():
             node.kill()
