@@ -327,6 +327,7 @@ def _site_json(site: SiteResult) -> dict[str, Any]:
         "order_p95_ms": site.order_p95_ms,
         "after_fault": site.sessions_after_fault,
         "served_after": site.sessions_served_after_fault,
+        "page_p50_ms": site.page_p50_ms,
     }
 
 
