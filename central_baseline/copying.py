@@ -35,12 +35,13 @@ from chandlery.central_baseline.operations import (
     describe_moved_shop,
     run_postgres_tool,
 )
-from chandlery.central_baseline.web.admin_routes import MAX_ACCOUNT_ID
 from chandlery.common.documents import write_json
 from chandlery.common.durable_files import remove_durably
 from chandlery.common.processes.children import ControlRequestError
 from chandlery.common.processes.control import send_blocking_request
 
+# No account has a higher id, and a web server accepts no higher number as a setting.
+ALL_ACCOUNTS = 10**12
 # Seconds for which a failing `pg_dump` is retried, because the cluster may be electing
 # a new primary.
 PG_DUMP_RETRY_TIMEOUT_S = 40.0
@@ -123,7 +124,7 @@ def _source_closed(layout: DirectoryLayout, lock: IO[bytes]) -> Iterator[None]:
     block certainly copied nothing.
     """
     earlier = read_json_if_exists(layout.moved_file)
-    write_json(layout.moved_file, {"last_account": MAX_ACCOUNT_ID})
+    write_json(layout.moved_file, {"last_account": ALL_ACCOUNTS})
     with ExitStack() as stack:
         try:
             # A web server that is down reads the file when it starts.

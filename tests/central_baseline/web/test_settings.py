@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from chandlery.central_baseline.copying import ALL_ACCOUNTS
 from chandlery.central_baseline.web.__main__ import main
 from chandlery.central_baseline.web.settings import WebSettings, load_settings
 from chandlery.common.documents import write_json
@@ -30,6 +31,11 @@ def test_settings_file_loads_with_bom_and_crlf_line_endings(path: Path) -> None:
     assert load_settings(path) == SETTINGS
     path.write_bytes(b"\xef\xbb\xbf" + path.read_bytes().replace(b"\n", b"\r\n"))
     assert load_settings(path) == SETTINGS
+
+
+def test_web_server_starts_while_its_shop_is_being_copied(path):
+    write_json(path, asdict(SETTINGS) | {"last_moved_account": ALL_ACCOUNTS})
+    assert load_settings(path).last_moved_account == ALL_ACCOUNTS
 
 
 def test_omitted_optional_settings_use_their_defaults(path: Path) -> None:
