@@ -145,7 +145,8 @@ def test_a_pod_without_privileges_may_open_port_443(
     with (public / "node.toml").open("a") as file:
         file.write("[public]\nport = 443\n")
     documents = list(yaml.safe_load_all(printed(public, "kubernetes", capsys)))
-    rights = documents[1]["spec"]["template"]["spec"]["securityContext"]
+    [workload] = [one for one in documents if one["kind"] == "StatefulSet"]
+    rights = workload["spec"]["template"]["spec"]["securityContext"]
     lowest = {"name": "net.ipv4.ip_unprivileged_port_start", "value": "0"}
     assert rights["sysctls"] == [lowest]
     with api_server(tmp_path) as api:
