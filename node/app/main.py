@@ -14,7 +14,6 @@ import logging
 import os
 import platform
 import resource
-import signal
 import threading
 from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass, replace
@@ -100,6 +99,7 @@ from chandlery.node.repair.state import (
     executor_settings,
     open_executor_state,
 )
+from chandlery.node.repair.stop_signals import stopping_on_signal
 from chandlery.node.rpc.cache import ResponseCache
 from chandlery.node.rpc.scheduler import RequestScheduler
 from chandlery.node.rpc.service import RpcService
@@ -296,15 +296,11 @@ async def _run_node_until_stopped(
     if problem or repairer.damage.is_damaged(BLOCK_STORE):
         config = replace(config, public=replace(public, port=0))
     retry_tasks: list[asyncio.Task[Callable[[], None]]] = []
-    async with open_node(config, genesis, key, repairer) as node:
-
-        def on_signal() -> None:
-            exit_signal.set()
-            node.consensus_driver.stop()
-
-        loop = asyncio.get_running_loop()
-        for signum in (signal.SIGINT, signal.SIGTERM):
-            loop.add_signal_handler(signum, on_signal)
+    async with contextlib.AsyncExitStack() as stack:
+        node = await stack.enter_async_context(
+            open_node(config, genesis, key, repairer)
+        )
+        stack.enter_context(stopping_on_signal(exit_signal, node.consensus_driver.stop))
         tune_garbage_collector()
         if warning := _unused_cores_warning(config):
             log.warning(warning)

@@ -14,7 +14,6 @@ import asyncio
 import contextlib
 import logging
 import shutil
-import signal
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Generator, Iterator
@@ -52,6 +51,7 @@ from chandlery.node.primitives.types import Address
 from chandlery.node.repair.chain_verifier import ChainVerifier, export_verified_blocks
 from chandlery.node.repair.restore import verify_and_stage_snapshot
 from chandlery.node.repair.salvage import RestoreRefused
+from chandlery.node.repair.stop_signals import stopping_on_signal
 from chandlery.node.storage.block_export import open_block_export
 from chandlery.node.storage.block_store import SqliteBlockStore
 from chandlery.node.storage.directory import StateDirectory
@@ -438,13 +438,7 @@ async def restore_snapshot_from_peer(
         stack.push_async_callback(mesh.stop)
         rounds = DOWNLOAD_ROUNDS if needed else OPTIONAL_DOWNLOAD_ROUNDS
         restore = asyncio.create_task(client.restore(first_block, store_id, rounds))
-
-        def on_signal() -> None:
-            exit_signal.set()
-            restore.cancel()
-
-        for signum in (signal.SIGINT, signal.SIGTERM):
-            asyncio.get_running_loop().add_signal_handler(signum, on_signal)
+        stack.enter_context(stopping_on_signal(exit_signal, restore.cancel))
         await asyncio.wait([restore])
         if not restore.cancelled() and not restore.result() and needed:
             raise StorageFailed(f"no peer has sent a snapshot, and {needed}")
