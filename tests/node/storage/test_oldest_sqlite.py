@@ -16,7 +16,6 @@ from chandlery.node.app.main import open_node
 from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.cli.main import main
 from chandlery.node.config import load_config
-from chandlery.node.damage import DamageLog
 from chandlery.node.networks.layout import NetworkPlan, create_network
 from chandlery.node.primitives.types import hex_data
 from chandlery.node.repair.scrub import check_stopped_node
@@ -30,10 +29,8 @@ from tests.programs import oldest_sqlite
 
 async def pay_and_check(folder: Path) -> None:
     """Store a transaction whose hash has a zero byte, and check all stored data."""
-    damage, key = DamageLog(), load_node_key(folder)
-    async with open_node(
-        load_config(folder), load_genesis(folder), key, damage
-    ) as node:
+    key = load_node_key(folder)
+    async with open_node(load_config(folder), load_genesis(folder), key) as node:
         running = asyncio.create_task(node.consensus_driver.run())
 
         async def ask(method: str, *params: str) -> dict[str, str]:
@@ -50,7 +47,7 @@ async def pay_and_check(folder: Path) -> None:
             nonce += 1
         node.consensus_driver.stop()
         await running
-    assert not damage.status()["found"]
+    assert not node.chain.damage.status()["found"]
     assert not check_stopped_node(folder, lambda _: None).status()["found"]
 
 
