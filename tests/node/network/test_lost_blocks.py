@@ -1,11 +1,11 @@
 """Tests that a node that has lost its blocks never presents an empty chain."""
 
 import shutil
-from contextlib import closing, suppress
+from contextlib import closing
 
 import pytest
 
-from chandlery.common.jsonrpc import RpcResponseError
+from chandlery.common.jsonrpc import RpcResponseError, call
 from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.config import load_config
 from chandlery.node.repair.lost_blocks import (
@@ -36,11 +36,14 @@ def refusal_of(node: Node) -> str:
     return node.output.read_text()
 
 
-def block_hash(node: Node, height: int) -> str | None:
-    """Return a block's hash, or None while the node refuses to answer."""
-    with suppress(RpcResponseError):
-        return node.call("eth_getBlockByNumber", hex(height), False)["hash"]
-    return None
+def assert_refuses_clients(node: Node) -> None:
+    with pytest.raises(RpcResponseError, match="has lost its blocks"):
+        until(lambda: call(node.url, "eth_blockNumber"), "the node answers")
+
+
+def block_hash(node: Node, height: int) -> str:
+    """Return a block's hash, after waiting for the node to refill."""
+    return node.call("eth_getBlockByNumber", hex(height), False)["hash"]
 
 
 def test_sole_validator_refuses_until_its_chain_is_given_up(tmp_path):
@@ -80,7 +83,7 @@ def test_founder_without_configured_peers_refills_from_those_it_knows(tmp_path):
         lose(founder, ["blocks"])
         founder.configure({"p2p.peers": []})
         founder.start()
-        assert until(lambda: block_hash(founder, 2), "it has refilled") == expected
+        assert block_hash(founder, 2) == expected
 
 
 def test_validator_with_an_old_copy_of_its_blocks_refuses_until_it_gives_up(tmp_path):
@@ -97,8 +100,7 @@ def test_validator_with_an_old_copy_of_its_blocks_refuses_until_it_gives_up(tmp_
         lose(node, ["blocks"])
         copy.rename(blocks)
         node.start()
-        with pytest.raises(RpcResponseError, match="has lost its blocks"):
-            node.height()
+        assert_refuses_clients(node)
         node.kill()
         must("recover", node.directory, "--above", height, *START_ANEW[2:])
         node.start()
@@ -128,14 +130,13 @@ def test_validator_answers_errors_until_it_has_refilled_from_its_peers(tmp_path,
         network.close()
         lose(node, names)
         node.start()
-        with pytest.raises(RpcResponseError, match="has lost its blocks"):
-            node.height()
+        assert_refuses_clients(node)
         status = node.call("qbft_status")
         assert "chandlery restore" in status["damage"]["problems"][0]
         assert status["consensus"]["can_sign"] == ("safety.log" not in names)
 
         network.start()
-        assert until(lambda: block_hash(node, 2), "the node has refilled") == expected
+        assert block_hash(node, 2) == expected
         assert not is_refilling(node.directory)
         assert node.call("qbft_status")["damage"]["unrepaired"] == 0
         network.assert_healthy()
