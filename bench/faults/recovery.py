@@ -1,29 +1,39 @@
 """Does what the manuals tell an operator to do after a server has lost data.
 
 The procedures are those of docs/operating.md for nodes, and of
-central_baseline/README.md for databases. The operator has kept each node's key and
-settings, and the topology's own files, but no backup of any data. Each function adds a
+central_baseline/README.md for databases. Even without a backup, the operator has kept
+each node's key and settings, and the topology's own files. Each function adds a
 sentence to `steps`, and raises BenchError if a step fails.
 """
 
 import asyncio
 import json
+import shutil
+import tempfile
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from pathlib import Path
 
 from chandlery.bench.clients.control import SupervisorClient
 from chandlery.bench.errors import BenchError, file_errors_as_bench_errors
 from chandlery.bench.faults.corruption import DatabaseCopy, StoredCopy
-from chandlery.bench.faults.processes import ProcessFaultKind, ProcessFaultTracker
+from chandlery.bench.faults.processes import (
+    ProcessFaultKind,
+    ProcessFaultTracker,
+    RestartFailed,
+)
 from chandlery.bench.faults.storage import DATABASE_ROLES, NODE_ROLES, ServerStorage
+from chandlery.bench.results.descriptor import PRIMARY
 from chandlery.common.durable_files import PRIVATE_MODE, make_folder, write_durably
 
 START_EMPTY_FILE = "start-empty"
 MAY_LEAD_FILE = "may-lead"
 LEASE_STORE_FOLDER = "lease-store"
+REPLACED_BY_RESTORE = ("data", LEASE_STORE_FOLDER, "damaged", MAY_LEAD_FILE)
 KEPT_NODE_FILES = ("key.json", "password", "node.toml", "genesis.json")
-GIVE_UP_CHAIN_OPTIONS = ("--above", "0", "--discard", "--i-understand")
+DISCARD_OPTIONS = ("--discard", "--i-understand")
 SELF_REPAIR_TIMEOUT_S = 20.0
 SELF_REPAIR_POLL_INTERVAL_S = 0.5
 
@@ -40,6 +50,72 @@ class Operator:
     """The former content of each lost disk, from which the kept files are taken."""
     _has_started_anew: bool = False
 
+    @property
+    def has_backup(self) -> bool:
+        """Whether there is a backup to restore."""
+        folder = self.storage.backup_folder
+        return folder is not None and folder.exists()
+
+    @property
+    def _backup(self) -> Path:
+        if self.storage.backup_folder is None or not self.has_backup:
+            raise BenchError("the target has no backup")
+        return self.storage.backup_folder
+
+    async def restore(self, time_s: float | None = None) -> None:
+        """Restore a running target to a Unix time, or to the backup's latest moment,
+        and start it again. A chain can only go back to its snapshots.
+        """
+        backup = self._backup
+        servers = [name for name in self.storage.role_by_component if name != PRIMARY]
+        await self._kill(servers)
+        try:
+            with file_errors_as_bench_errors():
+                if self.storage.with_role(NODE_ROLES):
+                    await self._roll_chain_back(backup)
+                else:
+                    await self._restore_database(backup, time_s)
+        finally:
+            with suppress(RestartFailed):  # The caller sees which servers run.
+                await self.processes.restart_dead_components(self.control, servers)
+
+    async def _kill(self, names: Sequence[str]) -> None:
+        for name in names:
+            await self.processes.begin_fault(self.control, name, ProcessFaultKind.KILL)
+            await self.processes.end_fault(self.control, name, ProcessFaultKind.KILL)
+
+    async def _restore_database(self, backup: Path, time_s: float | None) -> None:
+        """Restore into another directory, and move the result into the stopped servers.
+        The manual's `down` and `up` would change the ports that the load uses.
+        """
+        storage = self.storage
+        options = []
+        if time_s is not None:
+            options = ["--time", datetime.fromtimestamp(time_s, UTC).isoformat()]
+        restored = Path(tempfile.mkdtemp(dir=backup.parent))
+        restored.chmod(0o711)  # PostgreSQL may run as another user.
+        await self._run("central", "restore", backup, "--dir", restored, *options)
+        databases = storage.with_role(DATABASE_ROLES)
+        for name in databases:
+            replaced = (storage.folder_of(name) / part for part in REPLACED_BY_RESTORE)
+            await asyncio.to_thread(storage.remove, name, filter(Path.exists, replaced))
+        first = storage.folder_of(databases[0])
+        for path in (restored / first.name).iterdir():
+            await asyncio.to_thread(shutil.move, path, first / path.name)
+        moment = "its latest moment" if time_s is None else "an earlier moment"
+        self.steps.append(f"restored the backup to {moment} with `central restore`")
+
+    async def _roll_chain_back(self, backup: Path) -> None:
+        """Give up everything after the first node's snapshot, on all stopped nodes."""
+        names = self.storage.with_role(NODE_ROLES)
+        for name in names:
+            node = self.storage.folder_of(name)
+            height = await self._height("restore", node, backup / names[0], "--discard")
+        for name in self.storage.with_role(("validator",)):
+            node = self.storage.folder_of(name)
+            await self._run("recover", node, "--above", height, *DISCARD_OPTIONS)
+        self.steps.append(f"restored the snapshot of block {height} on every node")
+
     async def replace_disks(self) -> list[str]:
         """Prepare the stopped servers that have lost their disks for their start.
         Return the other servers that must start together with them.
@@ -48,6 +124,8 @@ class Operator:
         survivors = [name for name in databases if not self._is_empty(name)]
         if any(map(self.storage.is_node, self.lost_folders)):
             await self._replace_nodes()
+        elif not survivors and self.has_backup:
+            await self._restore_database(self._backup, None)
         elif not survivors:
             await self._allow_empty_database(next(iter(self.lost_folders)))
         elif 2 * len(survivors) <= len(databases):
@@ -57,9 +135,8 @@ class Operator:
         return []
 
     async def _give_up_lease_store(self, survivors: list[str]) -> None:
+        await self._kill(survivors)
         for name in survivors:
-            await self.processes.begin_fault(self.control, name, ProcessFaultKind.KILL)
-            await self.processes.end_fault(self.control, name, ProcessFaultKind.KILL)
             folder = self.storage.folder_of(name)
             self.storage.remove(name, folder.glob(LEASE_STORE_FOLDER))
             write_durably(folder / MAY_LEAD_FILE, "")
@@ -91,9 +168,22 @@ class Operator:
         survivors = [
             name for name in storage.with_role(NODE_ROLES) if not self._is_empty(name)
         ]
-        if not survivors:
-            await self._start_chain_anew()
-            return
+        if self.has_backup:
+            for name in lost_folders:
+                await self._run("restore", storage.folder_of(name), self._backup / name)
+            self.steps.append(f"restored the snapshot of {', '.join(lost_folders)}")
+            if not survivors:
+                await self._roll_chain_back(self._backup)
+        else:
+            await (self._join_again() if survivors else self._start_chain_anew())
+        validators = storage.with_role(("validator",))
+        affected = [name for name in lost_folders if name in validators]
+        if survivors and 3 * len(affected) >= len(validators):
+            async with self.processes.stopped(self.control, survivors):
+                await self._restore_from_newest_node(affected, survivors)
+
+    async def _join_again(self) -> None:
+        storage, lost_folders = self.storage, self.lost_folders
         for name, lost_folder in lost_folders.items():
             folder = storage.folder_of(name)
             options = ["--dir", folder, "--key", lost_folder / "key.json", "--no-start"]
@@ -105,11 +195,6 @@ class Operator:
             f"ran `chandlery join --key` for {', '.join(lost_folders)}, with the kept "
             "key and settings"
         )
-        validators = storage.with_role(("validator",))
-        affected = [name for name in lost_folders if name in validators]
-        if 3 * len(affected) >= len(validators):
-            async with self.processes.stopped(self.control, survivors):
-                await self._restore_from_newest_node(affected, survivors)
 
     async def _start_chain_anew(self) -> None:
         for name, lost_folder in self.lost_folders.items():
@@ -118,7 +203,7 @@ class Operator:
                 content = (lost_folder / file).read_bytes()
                 write_durably(folder / file, content, PRIVATE_MODE)
             make_folder(folder / "logs")
-            await self._run("recover", folder, *GIVE_UP_CHAIN_OPTIONS)
+            await self._run("recover", folder, "--above", 0, *DISCARD_OPTIONS)
         self.steps.append("started from the genesis block, because no copy was left")
 
     async def _restore_from_newest_node(
@@ -129,8 +214,7 @@ class Operator:
         heights = {}
         for name in survivors:
             node = self.storage.folder_of(name)
-            output = await self._run("snapshot", node, folder / name, "--json")
-            heights[name] = json.loads(output[output.index("{") :])["height"]
+            heights[name] = await self._height("snapshot", node, folder / name)
         newest = max(heights, key=heights.__getitem__)
         nodes = [self.storage.folder_of(name) for name in validators]
         for node in nodes:
@@ -153,6 +237,8 @@ class Operator:
         if len(broken) < len(servers):
             with file_errors_as_bench_errors():
                 await self._refill_from_peers([copy.name for copy in broken])
+        elif self.has_backup:
+            await self.restore()
         elif isinstance(broken[0], DatabaseCopy):
             await broken[0].salvage()
             self.steps.append(
@@ -174,6 +260,11 @@ class Operator:
                         self.storage.remove, name, [folder / "data"]
                     )
                     self.steps.append(f"deleted {name}'s data, to clone the primary")
+
+    async def _height(self, *arguments: object) -> int:
+        """Run `snapshot` or `restore`, and return the height that it reports."""
+        output = await self._run(*arguments, "--json")
+        return int(json.loads(output[output.index("{") :])["height"])
 
     async def _run(self, *arguments: object) -> str:
         assert self.storage.run_command is not None, "only the launcher's faults end"

@@ -36,6 +36,8 @@ class ServerStorage:
     role_by_component: RoleByComponent
     run_command: CommandRunner | None = None
     """Runs the operator's commands. Without it, recovery is left to the user."""
+    backup_folder: Path | None = None
+    """The centralized shop's backup directory, or a snapshot per node, by its name."""
     loop_disks: dict[str, LoopDisk] = field(default_factory=dict)
     no_loop_disk_reason: str = "its data was not put on a disk whose power can be cut"
     _logs_before_cut: dict[str, bytes] = field(default_factory=dict)

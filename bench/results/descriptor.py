@@ -34,6 +34,10 @@ SCHEMA_VERSION = 1
 # The key in `TargetDescriptor.software` that describes the target's failure detection
 # timeouts.
 DETECTION_TIMEOUTS_KEY = "failure detection"
+BACKUP = "backup"
+"""The key in `software` that describes a target's backup. In resource samples, it is
+also the name and the role of the backup, which is not one of the target's servers.
+"""
 HEALTH_CHECK_PERIOD_S = 0.5  # the interval of the clients' health checks
 BACKENDS = ("chain", "central")
 ENDPOINT_PROTOCOLS = ("jsonrpc", "http")
@@ -206,6 +210,11 @@ class TargetDescriptor:
             if data[key] is None:
                 del data[key]
         return data
+
+    @property
+    def has_backup(self) -> bool:
+        """Whether the benchmark has given the target a backup."""
+        return BACKUP in self.software
 
     @property
     def has_external_database(self) -> bool:

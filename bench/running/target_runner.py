@@ -139,6 +139,8 @@ class TargetRunner:
         cores = self._cpu_allowance.cores or None
         spec = adapt_target_to_faults(state.spec, faults) or state.spec
         full_spec = apply_external_chain_settings(spec, self._run.scenario.externals)
+        if full_spec.has_backup is None:
+            full_spec = replace(full_spec, has_backup=self._run.scenario.backups)
         launcher = (
             ClusterLauncher(
                 self._cluster, spec, state.spec.name, log_folder, has_cgroups

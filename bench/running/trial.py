@@ -9,7 +9,7 @@ and still runs the audit.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import (
     AbstractAsyncContextManager,
     AsyncExitStack,
@@ -43,6 +43,7 @@ from chandlery.bench.clients.interface import (
 )
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults import commands
+from chandlery.bench.faults.storage import DATABASE_ROLES
 from chandlery.bench.harness.loading import WorkloadFile
 from chandlery.bench.load.closed_loop import ClosedLoopGenerator, make_load_generator
 from chandlery.bench.load.generator import LoadGenerator, LoadReport
@@ -53,6 +54,7 @@ from chandlery.bench.load.workers import (
     read_client_config_files,
 )
 from chandlery.bench.results.allowance import SERVER_CORES_KEY
+from chandlery.bench.results.descriptor import BACKUP
 from chandlery.bench.results.folder import (
     AUDIT_FILE,
     BLOCK_OBSERVATIONS_FILE,
@@ -121,7 +123,7 @@ class TrialPlan:
     pool, this process does. `cpu_limiter` holds the target's servers to their CPU
     allowance during the load. `workload` is the user's workload; the default is the
     built-in shop. `setup_results` holds the result of an earlier setup on the same
-    running target, and receives this one.
+    running target, and receives this one. The load waits for `before_load`.
     """
 
     scenario: Scenario
@@ -136,6 +138,7 @@ class TrialPlan:
     workload: WorkloadFile | None = None
     setup_results: list[SetupResult] = field(default_factory=list)
     closed_loop: ClosedLoopMetadata | None = None
+    before_load: Callable[[], Awaitable[None]] | None = None
 
     @property
     def is_part_of_sweep(self) -> bool:
@@ -210,6 +213,9 @@ async def _measure_trial(plan: TrialPlan, session: LoadSession) -> None:
         provisioning = await load.provision(plan.report_progress)
         provisioning["provisioning_s"] = monotonic() - began_s
         if not plan.is_part_of_sweep:
+            if (snapshots := plan.running_target.snapshots) is not None:
+                plan.report_progress("backing up the nodes")
+                await snapshots.take()
             provisioning |= await _measure_cpu_at_idle_and_per_read(session, sessions)
         start_metadata = {
             **plan.metadata,
@@ -229,6 +235,8 @@ async def _measure_trial(plan: TrialPlan, session: LoadSession) -> None:
             plan.report_progress("applying the delays between sites")
             plan.running_target.site_network.enable_delays()
             await asyncio.sleep(SITE_DELAY_SETTLE_TIME_S)
+        if plan.before_load is not None:
+            await plan.before_load()
         _collect_longest_host_outage(plan)  # Only silence during the load matters.
         aborted_at_s = None
         if plan.closed_loop is not None:
@@ -306,6 +314,9 @@ async def _hold_to_cpu_allowance(
         yield
         return
     servers = {c.name: c.pids for c in await control.components()}
+    if database := session.descriptor.find_component_by_role(DATABASE_ROLES):
+        # The archiver runs on the machine of the first database.
+        servers[database.name] += servers.pop(BACKUP, ())
     with plan.cpu_limiter.limit_server_cpu(servers) as limits:
         async with AsyncExitStack() as undo:
             for name, limit in limits.items():
@@ -652,6 +663,8 @@ async def _store_resource_sample(
 ) -> None:
     try:
         line = await sample_resources(control)
+        if (snapshots := session.running_target.snapshots) is not None:
+            line["components"].append(asdict(snapshots.as_component()))
     except SupervisorRequestError as error:  # record the gap in the samples
         line = {
             "components": [],

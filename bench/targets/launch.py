@@ -60,6 +60,7 @@ from chandlery.bench.machine.cleanup import (
     remove_folder_if_killed,
 )
 from chandlery.bench.results.descriptor import (
+    BACKUP,
     DETECTION_TIMEOUTS_KEY,
     PRIMARY,
     TargetDescriptor,
@@ -91,6 +92,7 @@ from chandlery.bench.targets.processes import (
 from chandlery.bench.targets.programs import programs_of_target, provide_programs
 from chandlery.bench.targets.service_disks import ServiceDisks
 from chandlery.bench.targets.service_warnings import restart_warnings
+from chandlery.bench.targets.snapshots import Snapshots
 from chandlery.bench.targets.spec import (
     PROVEN_READS_OPTION,
     TargetSpec,
@@ -142,7 +144,8 @@ class RunningTarget:
     `folder` holds the files that its clients need, such as credentials. `fault_tools`
     holds the fault-injection tools. `site_network` emulates the delays between its
     geographic sites. Each trial runs within `make_trial_funding_context`, which checks
-    and returns the funds on a chain that belongs to the user.
+    and returns the funds on a chain that belongs to the user. `snapshots` is set for a
+    chain with backups.
     """
 
     name: str
@@ -153,6 +156,7 @@ class RunningTarget:
     make_trial_funding_context: Callable[
         [Scenario], AbstractAsyncContextManager[None]
     ] = lambda scenario: nullcontext()
+    snapshots: Snapshots | None = None
 
 
 class Launcher:
@@ -204,6 +208,8 @@ class Launcher:
         self._watcher_fds: list[int] = []
         self._service = self.spec.application if self.spec.kind == "central" else None
         self._has_own_disks = has_own_disks
+        has_backup = self.spec.has_backup and self.spec.backend
+        self._backup_folder = self._temp_folder / BACKUP if has_backup else None
         self.disks: ServiceDisks | None = None
         """The files of a user's service; `start` sets this."""
         self.warnings: list[str] = []
@@ -234,7 +240,7 @@ class Launcher:
         # Mount namespaces come first, or they would keep the target's disks mounted.
         service_folder = await asyncio.to_thread(self._create_service_disks)
         await self._prepare_fault_tools(target_dir)
-        await self._prepare_storage(target_dir)
+        storage = await self._prepare_storage(target_dir)
         argv = up_command(
             self.spec, target_dir, self._cpu_allowance_cores, service_folder
         )
@@ -244,6 +250,11 @@ class Launcher:
                 find_free_ports(1)[0],
             )
             argv += ["--port", str(self._site_network.load_balancer_address[1])]
+        snapshots = None
+        if self._backup_folder and self.spec.kind == "central":
+            argv += ["--backup", str(self._backup_folder)]
+        elif self._backup_folder:
+            snapshots = Snapshots(storage, self._backup_folder)
         if self._synthetic_settings is not None:
             argv.append(self._synthetic_settings)
         if (service := self._service) is not None:
@@ -257,6 +268,8 @@ class Launcher:
         await child.start(pass_fds=[folder_watcher.pipe_fd, *self._watcher_fds])
         await self._wait_until_serving(child, target_dir)
         descriptor = load_descriptor(target_dir / "descriptor.json")
+        if self._backup_folder:
+            descriptor = _descriptor_with_backup(descriptor)
         if (relays := self._fault_tools.relays) is not None:
             links = relays.proxied_links(descriptor.links)
             descriptor = replace(descriptor, links=links)
@@ -288,6 +301,7 @@ class Launcher:
             target_dir,
             self._fault_tools,
             self._site_network,
+            snapshots=snapshots,
         )
 
     async def reset_service(self) -> None:
@@ -473,15 +487,17 @@ class Launcher:
                 watcher = Watcher(UNMOUNT_SCRIPT, target_dir / node.name)
                 self._exit_stack.enter_context(watcher)
 
-    async def _prepare_storage(self, target_dir: Path) -> None:
+    async def _prepare_storage(self, target_dir: Path) -> ServerStorage:
         """Give faults access to the data folders. For a power loss, put each of them on
         a loop device, or record why this machine cannot.
         """
         roles = target_roles_by_component(self.spec)
-        storage = ServerStorage(target_dir, roles, self._run_as_operator)
+        storage = ServerStorage(
+            target_dir, roles, self._run_as_operator, self._backup_folder
+        )
         self._fault_tools.storage = storage
         if POWER_LOSS_FAULT not in self._fault_kinds or self.spec.kind == "synthetic":
-            return
+            return storage
         reason = why_no_loop_disk()
         if self._fault_tools.fillable_disk_by_component:
             reason = "a disk that can be filled is in memory, and has no power to cut"
@@ -492,6 +508,7 @@ class Launcher:
                 await self._mount_loop_disk(storage, name)
         except BenchError as error:
             storage.no_loop_disk_reason = str(error)
+        return storage
 
     async def _mount_loop_disk(self, storage: ServerStorage, name: str) -> None:
         disk = LoopDisk(storage.folder_of(name), self._temp_folder / f"{name}.disk")
@@ -678,6 +695,17 @@ async def _prepare_first_validator_to_lie(
         await install_dishonest_node(folder, control, descriptor.components[0].name)
     finally:
         await control.close()
+
+
+def _descriptor_with_backup(descriptor: TargetDescriptor) -> TargetDescriptor:
+    """Describe the backup, which is another disk and not another server."""
+    is_chain = descriptor.world == "chain"
+    text = "daily snapshots" if is_chain else "daily base backup and WAL archive"
+    return replace(
+        descriptor,
+        components=tuple(c for c in descriptor.components if c.role != BACKUP),
+        software={**descriptor.software, BACKUP: text},
+    )
 
 
 async def _is_target_serving(descriptor_path: Path) -> bool:

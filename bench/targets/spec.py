@@ -5,6 +5,7 @@
     replicated-web-4-replicas-3    a topology with four web servers and three standbys
     single-size-2                  any local target with twice the CPU per server
     cached-dbsize-2                a topology with twice the CPU per database server
+    single-nobackup                any local target without the scenario's backups
     validators-4                   a local chain with four validators
     validators-4-followers-2       the chain with two followers that serve the reads
     validators-4-blocks-250ms      the chain with at most one block every 250 ms
@@ -78,6 +79,7 @@ CENTRAL_RUNGS = (
 SCALING_SUFFIX_PATTERN = re.compile(
     r"-(web|replicas|followers|size|dbsize)-([0-9]{1,9})(?=-|$)"
 )
+NO_BACKUP_SUFFIX_PATTERN = re.compile(r"-nobackup(?=-|$)")
 SERVER_CPU_MULTIPLIER_MAX = 64
 BLOCK_TIME_SUFFIX_PATTERN = re.compile(r"-blocks-([0-9]{1,9})ms(?=-|$)")
 BLOCK_TIME_MS_MIN, BLOCK_TIME_MS_MAX = 200, 3_600_000  # the limits of `network up`
@@ -101,7 +103,7 @@ REMOTE_TARGET_PATTERN = re.compile(
 HOST_PORT_PATTERN = re.compile(r"[\w.-]+:[0-9]+(,.*)?")
 _TARGET_NAME_SUFFIXES_HINT = (
     " (a name may end in -web-N, -replicas-N, -followers-N, -size-N, -dbsize-N, "
-    "-blocks-Nms and -detect-Ns)"
+    "-blocks-Nms, -nobackup and -detect-Ns)"
 )
 
 
@@ -118,7 +120,8 @@ class TargetSpec:
     0 for the topology's default. `size` multiplies each server's CPU allowance, in runs
     that set allowances, and `dbsize` further multiplies that of the database servers.
     `block_time_ms` is a chain's block time, or 0 for blocks on demand. `application` is
-    the user's application that runs instead of the shop.
+    the user's application that runs instead of the shop. `has_backup` is None until the
+    scenario decides it, unless the name does.
     """
 
     text: str
@@ -137,6 +140,7 @@ class TargetSpec:
     block_time_ms: int = 0
     application: UserApplication | None = field(default=None, repr=False)
     dbsize: int = 1
+    has_backup: bool | None = None
 
     @property
     def backend(self) -> str:
@@ -154,7 +158,7 @@ class TargetSpec:
     @property
     def topology(self) -> str:
         """The name of a local centralized topology, without counts or a timeout."""
-        text = base_target_name(self.text)
+        text = NO_BACKUP_SUFFIX_PATTERN.sub("", base_target_name(self.text))
         return SCALING_SUFFIX_PATTERN.sub("", text.partition("-detect-")[0])
 
     @property
@@ -189,6 +193,8 @@ def parse_target(text: str) -> TargetSpec:
         return _apply_detection_timeout_suffix(
             text, parse_target(match[1]), int(match[2])
         )
+    if NO_BACKUP_SUFFIX_PATTERN.search(text) and "=" not in text:
+        return _parse_without_backup(text)
     if SCALING_SUFFIX_PATTERN.search(text) and not REMOTE_TARGET_PATTERN.fullmatch(
         text
     ):
@@ -268,6 +274,14 @@ def _parse_variant(text: str) -> TargetSpec:
             f"{spec.name}@VARIANT: the variant comes last, and has {VARIANT_NAME_RULE}"
         )
     return replace(spec, text=text, name=text)
+
+
+def _parse_without_backup(text: str) -> TargetSpec:
+    """Parse a name such as `single-nobackup`."""
+    spec = parse_target(NO_BACKUP_SUFFIX_PATTERN.sub("", text, count=1))
+    if spec.has_backup is not None or spec.detection_timeout_s:
+        raise BenchError(f"'{text}': -nobackup comes once, and before -detect-Ns")
+    return replace(spec, text=text, name=text, has_backup=False)
 
 
 def _apply_detection_timeout_suffix(

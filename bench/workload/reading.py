@@ -213,6 +213,12 @@ class TopLevelScenarioSettings:
     """Number of orders that are placed before the load starts, to give the shop a
     history.
     """
+    backups: bool = False
+    """Whether each local target has a backup, unless its name has `-nobackup`: a base
+    backup with a WAL archive for PostgreSQL, and a daily snapshot of each node of a
+    chain. Its CPU time and writes count as cost, and the operator restores from it
+    after a disaster. Targets on a `--cluster` have none.
+    """
     first_port: Annotated[int, NumberRange(1024, 65_000)] = DEFAULT_CLUSTER_BASE_PORT
     """With `--cluster`: the first TCP port that components listen on. Each component of
     a target takes the next four ports.

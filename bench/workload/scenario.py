@@ -98,6 +98,7 @@ TOP_LEVEL_SCENARIO_KEYS = (
     "targets",
     "client",
     "past_orders",
+    "backups",
     "phases",
     "arrivals",
     "designs",
@@ -553,6 +554,10 @@ class TrialSettings:
     """Two results count as equivalent if the larger is at most this many times the
     smaller.
     """
+    side_by_side: bool = False
+    """Whether the targets run each extra trial of a fault at the same time, to save
+    time. This applies only to local targets at the rate of `[arrivals]`.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -669,6 +674,7 @@ class Scenario:
     client: str
     source: str
     past_orders: int = 0
+    backups: bool = False
     sites: "tuple[Site, ...]" = ()
     site_arrivals: tuple[tuple[ArrivalRatePoint, ...], ...] = ()
     """Each site's arrival rate curve, shifted to the site's time zone. Empty unless the

@@ -1,20 +1,24 @@
 """Disk loss, power loss and corruption under load, on real servers of both backends."""
 
 import asyncio
+import time
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import asyncpg
 import psutil
 import pytest
 
 from chandlery.bench.analysis.audit.orders import OrderVerdict, run_correctness_checks
+from chandlery.bench.analysis.costs.resources import baseline_resource_usage
 from chandlery.bench.clients.control import SupervisorClient, make_primary_db_lookup
+from chandlery.bench.faults import effects
 from chandlery.bench.faults.devices import compile_preload_library
 from chandlery.bench.faults.loop_disk import why_no_loop_disk
 from chandlery.bench.results.history import RawTrial, read_trial
 from chandlery.bench.running.trial import TrialPlan, run_trial
 from chandlery.bench.targets.launch import Launcher
+from chandlery.bench.targets.spec import parse_target
 from chandlery.bench.workload.reading import parse_scenario
 from chandlery.central_baseline.servers.patroni import send_config_change_to_node
 from chandlery.common.documents import read_json
@@ -66,11 +70,19 @@ async def plant_nothing(running):
 
 
 async def measure(
-    target, kind, folder, settings="count = 1", plant=plant_nothing, **load
+    target,
+    kind,
+    folder,
+    settings="count = 1",
+    plant=plant_nothing,
+    backup=False,
+    **load,
 ):
     load = {"before_s": 2, "after_s": 1, "rate": 10} | load
     text = SCENARIO.format(kind=kind, settings=settings, **load)
-    launcher = Launcher(target, folder, faults={kind})
+    launcher = Launcher(
+        replace(parse_target(target), has_backup=backup), folder, faults={kind}
+    )
     try:
         running = await launcher.start()
         async with plant(running):
@@ -280,6 +292,54 @@ async def test_lagging_asynchronous_replication_loses_orders_with_its_disk(tmp_p
         plant=replicate_asynchronously_with_lag,
     )
     assert outcome.earlier_orders & set(outcome.verdict.lost)
+
+
+# Backups
+
+
+@pytest.mark.parametrize(
+    ("target", "kind", "settings"),
+    [
+        ("single", "disk-loss", "count = 1"),
+        pytest.param("single", "corruption", "count = 1", marks=long),
+        pytest.param("replicated-detect-5s", "disk-loss", "count = 'all'", marks=long),
+        pytest.param("validators-4", "disk-loss", "count = 1", marks=long),
+        pytest.param("validators-4", "disk-loss", "count = 2", marks=long),
+    ],
+)
+async def test_operator_restores_earlier_orders_from_the_backup(
+    target, kind, settings, tmp_path
+):
+    outcome = await measure(target, kind, tmp_path, settings, backup=True)
+    assert outcome.steps.startswith("restored")
+    assert not outcome.earlier_orders & set(outcome.verdict.lost)
+    usage = baseline_resource_usage(outcome.trial)
+    (backup,) = (one for one in usage.components if one.role == "backup")
+    assert backup.cpu_s > 0
+
+
+@long
+@pytest.mark.parametrize("target", ["single", "redundant", "validators-4"])
+async def test_running_target_is_restored_to_an_earlier_time(
+    target, tmp_path, monkeypatch
+):
+    async def go_back(fault):
+        time_s = time.time()
+        await asyncio.sleep(2)
+        fault.report.evidence.append("two seconds have passed")
+        await effects._operator_of(fault).restore(time_s)
+
+    monkeypatch.setitem(effects.EFFECT_BY_KIND, "disk-loss", go_back)
+    outcome = await measure(
+        target, "disk-loss", tmp_path, backup=True, after_s=50, rate=4
+    )
+    lost = set(outcome.verdict.lost)
+    assert lost - outcome.earlier_orders
+    assert outcome.verdict.stored_count > len(outcome.earlier_orders - lost)
+    if target == "validators-4":  # Its snapshot is from before the load.
+        assert outcome.earlier_orders <= lost
+    else:
+        assert not outcome.earlier_orders & lost
 
 
 # Corruption
