@@ -10,9 +10,9 @@ from chandlery.bench.check.judging import (
     Observation,
     Problem,
     ProblemKind,
-    Step,
     StepResult,
 )
+from chandlery.bench.check.lines import Step
 from chandlery.bench.report.audit import UNDECLARED_DELETION_NOTE
 from chandlery.bench.report.verdict import SESSIONS_ADVICE, SIGNED_OUT_STATUSES
 
@@ -33,37 +33,6 @@ LOST_UPDATE_ADVICE = (
     "a time.",
     "Usual remedy: update in one statement (SET n = n + 1), or SELECT ... FOR UPDATE.",
 )
-SIGTERM_REMEDY = (
-    "Usual remedy: on SIGTERM, stop accepting, finish all requests and pending work, "
-    "and then exit. In `sh -c`, start the server with `exec`."
-)
-REMEDY_BY_STEP = {
-    Step.ONE_SERVER: "Usual remedy: correct the workload or the application.",
-    Step.TWO_SERVERS: (
-        "Usual remedy: keep all state that outlives a request in the database."
-    ),
-    Step.REPEATED_WRITE: (
-        "Usual remedy: store the idempotency key under a unique constraint, in the "
-        "write's transaction. If the request has no such key, declare "
-        "@write(idempotent=False)."
-    ),
-    Step.CONCURRENT_WRITES: (
-        "Usual remedy: lock rows in one order, retry a transaction that fails, and "
-        "give each request its own connection."
-    ),
-    Step.LAGGING_STANDBY: "Usual remedy: after a user's write, read from the primary.",
-    Step.WEB_SERVER_LOSS: (
-        "Usual remedy: let any server do any job, with its state in the database."
-    ),
-    Step.FAILOVER: (
-        "Usual remedy: take connections from a pool that replaces broken ones."
-    ),
-    Step.ROLLING_RESTART: SIGTERM_REMEDY,
-    Step.SIMULTANEOUS_START: (
-        "Usual remedy: migrate and seed once, before the servers start (`prepare`), or "
-        "under pg_advisory_lock."
-    ),
-}
 FAULT_STEPS = (Step.WEB_SERVER_LOSS, Step.FAILOVER)
 
 
@@ -76,10 +45,13 @@ def advice_for(line: ChecklistLine, problem: Problem) -> tuple[str, ...]:
         if kind in (ProblemKind.ERROR, ProblemKind.WRONG_ANSWER):
             return ("The operation failed after one of its requests was sent again.",)
         return NO_KEY_ADVICE
-    is_explained = Observation.RESTART_HELPED in result.observations and (
+    is_explained = Observation.RESTART_HELPED in result.outcome.observations and (
         kind is ProblemKind.NOT_RECOVERED
     )
-    if Observation.LISTENERS_ARE_GONE in result.observations and not is_explained:
+    if (
+        Observation.LISTENERS_ARE_GONE in result.outcome.observations
+        and not is_explained
+    ):
         return LISTEN_ADVICE
     if kind is ProblemKind.LOST:
         return _lost_write_advice(result.step)
@@ -92,7 +64,7 @@ def advice_for(line: ChecklistLine, problem: Problem) -> tuple[str, ...]:
         return (
             "These requests were not cut off by SIGTERM. They failed under the load, "
             "or on a server that had been restarted.",
-            REMEDY_BY_STEP[Step.TWO_SERVERS],
+            Step.TWO_SERVERS.remedy,
         )
     if result.step in FAULT_STEPS:
         if kind in (ProblemKind.INVARIANT, ProblemKind.UNEXPECTED):
@@ -100,21 +72,25 @@ def advice_for(line: ChecklistLine, problem: Problem) -> tuple[str, ...]:
         if kind is ProblemKind.WRONG_ANSWER:
             return ("Usual remedy: answer 5xx while a request cannot be served.",)
     ran_on_two = result.operation_count and result.web_servers > 1
-    if result.step is Step.LAGGING_STANDBY and ran_on_two and not result.observations:
+    if (
+        result.step is Step.LAGGING_STANDBY
+        and ran_on_two
+        and not result.outcome.observations
+    ):
         return (
             "No read from a standby was seen, so the lag may not be the cause.",
-            REMEDY_BY_STEP[Step.TWO_SERVERS],
+            Step.TWO_SERVERS.remedy,
         )
     if result.step is Step.SIMULTANEOUS_START and problem.subject:
         return (
             "Both servers had started, so this may also be a defect of two servers "
             "that shows only sometimes.",
             *filter(None, [_guess(line)]),
-            REMEDY_BY_STEP[Step.TWO_SERVERS],
+            Step.TWO_SERVERS.remedy,
         )
     if result.step is Step.TWO_SERVERS:
         return _second_server_advice(result, problem)
-    return (*filter(None, [_guess(line)]), REMEDY_BY_STEP[result.step])
+    return (*filter(None, [_guess(line)]), result.step.remedy)
 
 
 def _lost_write_advice(step: Step) -> tuple[str, ...]:
@@ -129,21 +105,22 @@ def _lost_write_advice(step: Step) -> tuple[str, ...]:
 
 
 def _second_server_advice(result: StepResult, problem: Problem) -> tuple[str, ...]:
-    remedy = REMEDY_BY_STEP[Step.TWO_SERVERS]
+    remedy = Step.TWO_SERVERS.remedy
     if problem.kind is ProblemKind.START:
         return ("Usual remedy: let no server need a fixed port or a lock for itself.",)
     if problem.http_status in SIGNED_OUT_STATUSES:
         return SESSIONS_ADVICE
     statuses = [request.status or 0 for request in problem.requests]
-    if result.written_files and max(statuses, default=0) >= 400:
+    if result.outcome.written_files and max(statuses, default=0) >= 400:
         return (
             "Guess: a file exists on only one server. The servers wrote to their own "
-            f"disks, in {result.written_files}.",
+            f"disks, in {result.outcome.written_files}.",
             f"{remedy} If your servers share a network file system, declare its "
             "folders in `shared_folders`.",
         )
     if problem.kind is ProblemKind.DIFFERENCE and problem.http_status is None:
-        files = f", or files in {result.written_files}" if result.written_files else ""
+        written = result.outcome.written_files
+        files = f", or files in {written}" if written else ""
         return (
             "Guess: each server has state of its own, because they differ although "
             f"they have one database: a stale cache or sessions in memory{files}.",
@@ -154,7 +131,7 @@ def _second_server_advice(result: StepResult, problem: Problem) -> tuple[str, ..
         other.kind is ProblemKind.DIFFERENCE
         and other.http_status is None
         and other.subject == problem.subject
-        for other in result.problems
+        for other in result.outcome.problems
     )
     return () if has_guess else (remedy,)
 
@@ -175,13 +152,13 @@ def _guess(line: ChecklistLine) -> str:
                 f'say "{found}".'
             )
         case Step.LAGGING_STANDBY if (
-            Observation.STANDBY_WAS_READ in result.observations
+            Observation.STANDBY_WAS_READ in result.outcome.observations
         ):
             return (
                 "Guess: the application reads its own writes from a standby, because "
                 "it queried one while they were behind."
             )
-        case Step.FAILOVER if Observation.RESTART_HELPED in result.observations:
+        case Step.FAILOVER if Observation.RESTART_HELPED in result.outcome.observations:
             return (
                 "Guess: a database connection is opened once and never again, because "
                 "everything worked after a restart of the web servers."

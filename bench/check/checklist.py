@@ -21,8 +21,8 @@ from chandlery.bench.check.judging import (
     Problem,
     ProblemKind,
     Status,
-    Step,
 )
+from chandlery.bench.check.lines import Step
 from chandlery.bench.report.logs import quote_errors
 from chandlery.bench.results.document import format_count, render_template
 from chandlery.bench.results.folder import convert_json_or_raise
@@ -32,34 +32,13 @@ from chandlery.bench.results.upgrade import CHECKLIST
 ERRORS_QUOTED_PER_LOG = 1
 REQUESTS_IN_TERMINAL_MAX = 6
 EXCUSED_ERRORS_IN_TERMINAL_MAX = 4
-DETAIL_INDENT = " " * 14
-TITLE_BY_STEP = {
-    Step.ONE_SERVER: "One server",
-    Step.TWO_SERVERS: "Two web servers",
-    Step.REPEATED_WRITE: "Repeated write",
-    Step.CONCURRENT_WRITES: "Concurrent writes",
-    Step.LAGGING_STANDBY: "Lagging standby",
-    Step.WEB_SERVER_LOSS: "Loss of a web server",
-    Step.FAILOVER: "Database failover",
-    Step.ROLLING_RESTART: "Rolling restart",
-    Step.SIMULTANEOUS_START: "Simultaneous start",
-}
-SUCCESS_BY_STEP = {
-    Step.ONE_SERVER: "every operation works",
-    Step.TWO_SERVERS: "every operation works on both",
-    Step.REPEATED_WRITE: "a write that is sent again is applied once",
-    Step.CONCURRENT_WRITES: "the invariants hold",
-    Step.LAGGING_STANDBY: "every operation works while the standbys are behind",
-    Step.WEB_SERVER_LOSS: "every operation works on the other server",
-    Step.FAILOVER: "every operation works again on the new primary",
-    Step.ROLLING_RESTART: "a server finishes its work before it exits",
-    Step.SIMULTANEOUS_START: "both servers can make their first start together",
-}
+DETAIL_INDENT = " " * 18
 TONE_BY_STATUS = {
     Status.PASSED: "good",
     Status.WARNING: "note",
     Status.FAILED: "bad",
     Status.NOT_TESTED: "note",
+    Status.NOT_APPLICABLE: "soft",
 }
 TONE_BY_ANSWER = {Answer.YES: "good", Answer.NO: "bad", Answer.NOT_FULLY_TESTED: "note"}
 UNDECIDED_ADVICE = "To test this, run the check again, if possible on an idle machine."
@@ -100,10 +79,10 @@ def word_checklist(checklist: Checklist, name: str, run: Path) -> WordedChecklis
     lines = [
         WordedLine(
             line.result.step,
-            TITLE_BY_STEP[line.result.step],
-            line.result.status,
+            line.result.step.heading,
+            line.result.outcome.status,
             line_summary(line),
-            line.result.problems,
+            list(line.result.outcome.problems),
             line_details(line),
             list(line.excused_errors),
             _find_logs(run, line.result.log_folder),
@@ -142,10 +121,12 @@ def _evidence_lines(problem: Problem) -> list[str]:
 def line_summary(line: ChecklistLine) -> str:
     """Return the words that follow a line's title, if any."""
     result = line.result
-    if result.status is Status.PASSED:
-        return f"{SUCCESS_BY_STEP[result.step]} ({result.situation})"
-    if result.status is Status.NOT_TESTED:
-        return result.not_tested or "nothing shows that the situation occurred"
+    if result.outcome.status is Status.PASSED:
+        return f"{result.step.success} ({result.outcome.situation})"
+    if result.outcome.status is Status.NOT_TESTED:
+        return result.outcome.not_tested or "nothing shows that the situation occurred"
+    if result.outcome.status is Status.NOT_APPLICABLE:
+        return result.outcome.inapplicable
     if not line.needs_two_servers:
         return ""
     if result.step is Step.CONCURRENT_WRITES:
@@ -156,15 +137,17 @@ def line_summary(line: ChecklistLine) -> str:
 def line_details(line: ChecklistLine) -> list[str]:
     """Return a line's evidence, the errors in the logs, and the advice."""
     result = line.result
-    details = [text for problem in result.problems for text in _evidence_lines(problem)]
-    if result.has_failed or result.is_undecided:
+    details = [
+        text for problem in result.outcome.problems for text in _evidence_lines(problem)
+    ]
+    if result.outcome.has_failed or result.outcome.is_undecided:
         details += quote_errors(result.logged_errors, ERRORS_QUOTED_PER_LOG)
-    if result.not_tested and result.status is Status.WARNING:
-        details.append(f"Not tested: {result.not_tested}.")
-    if result.is_undecided:
+    if result.outcome.not_tested and result.outcome.status is Status.WARNING:
+        details.append(f"Not tested: {result.outcome.not_tested}.")
+    if result.outcome.is_undecided:
         details.append(UNDECIDED_ADVICE)
-    advice = (text for one in result.problems for text in advice_for(line, one))
-    return [*details, *dict.fromkeys(advice), *dict.fromkeys(result.notes)]
+    advice = (text for one in result.outcome.problems for text in advice_for(line, one))
+    return [*details, *dict.fromkeys(advice), *dict.fromkeys(result.outcome.notes)]
 
 
 def _question(document: WordedChecklist) -> str:

@@ -1,4 +1,4 @@
-"""The steps of the check that inject a fault. They work like those in `check_steps`."""
+"""The steps of the check that inject a fault."""
 
 import asyncio
 from collections.abc import Sequence
@@ -10,7 +10,7 @@ from chandlery.bench.check.database import count_listeners, watched_standbys
 from chandlery.bench.check.judging import (
     ErrorKind,
     Observation,
-    Step,
+    Outcome,
     StepResult,
     error_of,
 )
@@ -37,43 +37,41 @@ NO_DATABASE_REASON = (
     "the operations do not seem to use PostgreSQL; keep the data in $DATABASE_URL"
 )
 NO_STANDBY_READ_REASON = (
-    "the application read nothing from a standby; if it can use a read replica, give "
+    "the application reads nothing from a standby; if it can use a read replica, give "
     "it $DATABASE_REPLICA_URL"
 )
 
 
-def _is_database_unused(session: CheckSession) -> bool:
-    return is_database_unused(session.adapter.audit_rules.findings)
+def _require_database(session: CheckSession) -> Outcome:
+    is_unused = is_database_unused(session.adapter.audit_rules.findings)
+    return Outcome(not_tested=NO_DATABASE_REASON if is_unused else "")
 
 
-async def lag_standbys(
-    session: CheckSession, result: StepResult, earlier: Sequence[StepResult]
-) -> None:
+async def lag_standbys(session: CheckSession, earlier: Sequence[StepResult]) -> Outcome:
     """Run every operation while the standbys replay nothing."""
     if not session.writes:
-        result.not_tested = NO_WRITE_REASON
-        return
+        return Outcome(not_tested=NO_WRITE_REASON)
     async with watched_standbys(session.folder) as standbys:
         async with paused_replay(session.folder):
             await standbys.begin()
-            result.problems += await session.wait_until_working(
+            outcome = await session.wait_until_working(
                 session.names, EXCUSED_WITH_STANDBYS
             )
             was_queried = await standbys.was_queried()
         if was_queried and await standbys.were_tables_read():
-            result.observations.add(Observation.STANDBY_WAS_READ)
             count = format_count(len(session.records), "operation")
-            result.situation = f"the application queried them during {count}"
+            outcome += Outcome(
+                situation=f"the application queried them during {count}",
+                observations={Observation.STANDBY_WAS_READ},
+            )
         else:
-            result.not_tested = NO_STANDBY_READ_REASON
-    if _is_database_unused(session):
-        result.not_tested = NO_DATABASE_REASON
-    result.problems += await session.audit(result)
+            outcome += Outcome(inapplicable=NO_STANDBY_READ_REASON)
+    return outcome + _require_database(session) + await session.audit()
 
 
 async def lose_web_server(
-    session: CheckSession, result: StepResult, earlier: Sequence[StepResult]
-) -> None:
+    session: CheckSession, earlier: Sequence[StepResult]
+) -> Outcome:
     """Kill a web server that has all of the load, and continue on the other."""
     lost, other = session.servers
     session.router.only_server = lost
@@ -81,16 +79,11 @@ async def lose_web_server(
     situation = await _kill_under_load(session, lost)
     session.router.only_server = other
     session.phase = "after the loss"
-    result.problems += await session.wait_until_working(
-        session.names, EXCUSED_DURING_FAULT
-    )
-    result.problems += await session.audit(result)
-    result.situation = situation
+    outcome = await session.wait_until_working(session.names, EXCUSED_DURING_FAULT)
+    return outcome + await session.audit() + Outcome(situation=situation)
 
 
-async def fail_over(
-    session: CheckSession, result: StepResult, earlier: Sequence[StepResult]
-) -> None:
+async def fail_over(session: CheckSession, earlier: Sequence[StepResult]) -> Outcome:
     """Kill the primary database, and continue when a standby has taken over."""
     load, names = session.load_session, session.names
     is_replicated = await wait_for_standbys(session.folder, load.report_progress)
@@ -115,41 +108,19 @@ async def fail_over(
             await session.perform_concurrently(names)
             await asyncio.sleep(PAUSE_DURING_FAILOVER_S)
         session.phase = "after the database was back"
-        problems = await session.wait_until_working(names, EXCUSED_DURING_FAULT)
-        if problems and not await has_new_primary():
+        outcome = await session.verify(EXCUSED_DURING_FAULT)
+        if outcome.has_failed and not await has_new_primary():
             raise BenchError("the new primary did not keep running")
     finally:
         watch_task.cancel()
         await asyncio.wait([watch_task])
-    result.problems += problems
-    if comparable := _comparable_operations(session, [*earlier, result]):
-        await session.compare_servers(result, comparable, EXCUSED_DURING_FAULT)
-        if not result.is_undecided:
-            result.not_tested = ""  # A workload without reads has still met the fault.
-    else:
-        result.problems += await session.audit(result)
-        if not result.has_failed and len(session.servers) > 1:
-            result.notes.append(
-                "The web servers were not compared again, as they had already differed."
-            )
-    result.situation = situation
-    if _is_database_unused(session):
-        result.not_tested = NO_DATABASE_REASON
+    observations = set()
     if listeners and not await count_listeners(session.folder):
-        result.observations.add(Observation.LISTENERS_ARE_GONE)
-    if problems and await _works_after_restart(session):
-        result.observations.add(Observation.RESTART_HELPED)
-
-
-def _comparable_operations(
-    session: CheckSession, results: Sequence[StepResult]
-) -> list[str]:
-    """Return the operations on which the web servers have agreed so far. There are none
-    once they have differed, because any write may show in any read.
-    """
-    steps = (Step.TWO_SERVERS, Step.FAILOVER)
-    has_failed = any(result.has_failed for result in results if result.step in steps)
-    return [] if has_failed or len(session.servers) < 2 else list(session.names)
+        observations.add(Observation.LISTENERS_ARE_GONE)
+    if outcome.failing_operations and await _works_after_restart(session):
+        observations.add(Observation.RESTART_HELPED)
+    outcome += Outcome(situation=situation, observations=observations)
+    return outcome + _require_database(session)
 
 
 async def _works_after_restart(session: CheckSession) -> bool:

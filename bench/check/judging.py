@@ -13,6 +13,7 @@ from enum import Enum, StrEnum, auto
 from chandlery.bench.analysis.audit.answers import FAILED_ASSERT_PATTERN
 from chandlery.bench.analysis.judging.second_server import BUSY_STATUSES
 from chandlery.bench.analysis.logs import LoggedError
+from chandlery.bench.check.lines import Step
 from chandlery.bench.results.exchanges import RequestRecord
 from chandlery.bench.results.samples import WORKLOAD_ERROR_PREFIX, OperationRecord
 from chandlery.common.commands import ExitCode
@@ -22,20 +23,6 @@ NO_RESPONSE_PATTERN = re.compile(rf"timeout$|(?!{WORKLOAD_ERROR_PREFIX})\w+: ")
 """Matches the error of a request without a response, such as `ClientOSError: ...`."""
 
 
-class Step(StrEnum):
-    """A line of the checklist."""
-
-    ONE_SERVER = "one_server"
-    TWO_SERVERS = "two_web_servers"
-    REPEATED_WRITE = "repeated_write"
-    CONCURRENT_WRITES = "concurrent_writes"
-    LAGGING_STANDBY = "lagging_standby"
-    WEB_SERVER_LOSS = "web_server_loss"
-    FAILOVER = "failover"
-    ROLLING_RESTART = "rolling_restart"
-    SIMULTANEOUS_START = "simultaneous_start"
-
-
 class Status(StrEnum):
     """The result of a line. A warning does not fail the check."""
 
@@ -43,6 +30,7 @@ class Status(StrEnum):
     WARNING = "warning"
     FAILED = "failed"
     NOT_TESTED = "not tested"
+    NOT_APPLICABLE = "not applicable"
 
 
 class Answer(StrEnum):
@@ -114,28 +102,44 @@ class ExcusedError:
     count: int
 
 
-@dataclass(slots=True)
-class StepResult:
-    """What one step showed on one target."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Outcome:
+    """What a step, or a part of one, has shown. `+` joins the parts."""
 
-    step: Step
-    web_servers: int
-    operation_count: int = 0
-    problems: list[Problem] = field(default_factory=list)
+    situation: str = ""
+    """The evidence that the step's situation occurred. Without it, nothing passes."""
+    problems: Sequence[Problem] = ()
     not_tested: str = ""
     """Why the step shows nothing, or too little to pass."""
     is_undecided: bool = False
     """Whether the reason lies in the run, rather than in what the workload declares."""
-    notes: list[str] = field(default_factory=list)
-    logged_errors: Counter[LoggedError] = field(default_factory=Counter)
-    situation: str = ""
-    """The evidence that the step's situation occurred. Without it, nothing passes."""
-    excused_errors: list[ExcusedError] = field(default_factory=list)
-    observations: set[Observation] = field(default_factory=set)
+    inapplicable: str = ""
+    """Why the step's situation cannot arise for this application."""
+    notes: Sequence[str] = ()
+    observations: Collection[Observation] = ()
     written_files: str = ""
     """Where the web servers wrote on their own disks."""
-    log_folder: str = ""
-    """The folder of the target's logs, relative to that of the run."""
+    data: object = None
+    """A measurement for later steps."""
+
+    def __add__(self, later: "Outcome") -> "Outcome":
+        reason = max(self, later, key=lambda o: (o.is_undecided, bool(o.not_tested)))
+        return Outcome(
+            situation=later.situation or self.situation,
+            problems=(*self.problems, *later.problems),
+            not_tested=reason.not_tested,
+            is_undecided=reason.is_undecided,
+            inapplicable=self.inapplicable or later.inapplicable,
+            notes=(*self.notes, *later.notes),
+            observations={*self.observations, *later.observations},
+            written_files=later.written_files or self.written_files,
+            data=self.data if later.data is None else later.data,
+        )
+
+    def plus_new(self, problems: Iterable[Problem]) -> "Outcome":
+        """Add the problems, except those of operations that have failed already."""
+        known = self.failing_operations
+        return self + Outcome(problems=[p for p in problems if p.subject not in known])
 
     @property
     def failing_operations(self) -> set[str]:
@@ -160,12 +164,41 @@ class StepResult:
             return Status.FAILED
         if self.problems and not self.is_undecided:
             return Status.WARNING
-        return Status.PASSED if self.is_tested else Status.NOT_TESTED
+        if not self.is_complete:
+            return Status.NOT_TESTED
+        return Status.NOT_APPLICABLE if self.inapplicable else Status.PASSED
 
     @property
-    def is_tested(self) -> bool:
-        """Whether the step created its whole situation."""
-        return bool(self.situation) and not self.not_tested
+    def is_complete(self) -> bool:
+        """Whether the step created its whole situation, or has none to create."""
+        return bool(self.situation or self.inapplicable) and not self.not_tested
+
+
+def failure(kind: ProblemKind, evidence: str, *, is_warning: bool = False) -> Outcome:
+    """Return an outcome with one problem, for which no operation is to blame."""
+    return Outcome(problems=[Problem(kind, "", evidence, is_warning=is_warning)])
+
+
+def undecided(reason: str) -> Outcome:
+    """Return the outcome of a step that this run could not decide."""
+    return Outcome(not_tested=reason, is_undecided=True)
+
+
+ENDED_EARLY = undecided("the check ended early")
+
+
+@dataclass(frozen=True, slots=True)
+class StepResult:
+    """The outcome of one step on one target, and what was recorded meanwhile."""
+
+    step: Step
+    web_servers: int
+    outcome: Outcome
+    operation_count: int = 0
+    logged_errors: Counter[LoggedError] = field(default_factory=Counter)
+    excused_errors: Sequence[ExcusedError] = ()
+    log_folder: str = ""
+    """The folder of the target's logs, relative to that of the run."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -188,9 +221,11 @@ class Checklist:
     def answer(self) -> Answer:
         """The answer to the check's question. A warning does not make it "no"."""
         results = [line.result for line in self.lines]
-        if any(r.has_failed and not _is_mistake_in_workload(r) for r in results):
+        if any(
+            r.outcome.has_failed and not _is_mistake_in_workload(r) for r in results
+        ):
             return Answer.NO
-        if all(result.is_tested and not result.has_failed for result in results):
+        if all(r.outcome.is_complete and not r.outcome.has_failed for r in results):
             return Answer.YES
         return Answer.NOT_FULLY_TESTED
 
@@ -202,9 +237,9 @@ class Checklist:
         results = [line.result for line in self.lines]
         if any(_is_mistake_in_workload(result) for result in results):
             return ExitCode.USAGE_ERROR
-        if any(result.has_failed for result in results):
+        if any(result.outcome.has_failed for result in results):
             return ExitCode.CHECK_FAILED
-        if any(result.is_undecided for result in results):
+        if any(result.outcome.is_undecided for result in results):
             return ExitCode.INVALID_MEASUREMENT
         return ExitCode.OK
 
@@ -212,7 +247,7 @@ class Checklist:
 def _is_mistake_in_workload(result: StepResult) -> bool:
     return result.step is Step.ONE_SERVER and any(
         problem.kind is ProblemKind.SETUP and (problem.http_status or 0) < 500
-        for problem in result.problems
+        for problem in result.outcome.problems
     )
 
 
@@ -223,25 +258,27 @@ def judge_steps(results: Sequence[StepResult]) -> Checklist:
     lines = []
     for step in Step:
         own = [result for result in results if result.step is step] or [
-            StepResult(step, 0, not_tested="the check ended early", is_undecided=True)
+            StepResult(step, 0, ENDED_EARLY)
         ]
         # Among equal results, the later one had more web servers.
         worst = max(reversed(own), key=_severity)
         is_fine_alone = step is Step.TWO_SERVERS or any(
-            result.web_servers == 1 and not result.problems for result in own
+            result.web_servers == 1 and not result.outcome.problems for result in own
         )
-        needs_two = worst.web_servers > 1 and worst.has_failed and is_fine_alone
+        needs_two = worst.web_servers > 1 and worst.outcome.has_failed and is_fine_alone
         excused = [error for result in own for error in result.excused_errors]
         lines.append(ChecklistLine(worst, needs_two, excused))
     return Checklist(lines)
 
 
 def _severity(result: StepResult) -> tuple[bool, ...]:
+    outcome = result.outcome
     return (
-        result.has_failed,
-        result.is_undecided,
-        bool(result.problems),
-        not result.is_tested,
+        outcome.has_failed,
+        outcome.is_undecided,
+        bool(outcome.problems),
+        not outcome.is_complete,
+        not outcome.inapplicable,
     )
 
 

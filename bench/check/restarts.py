@@ -1,6 +1,4 @@
-"""The steps of the check that start and stop web servers, as a deployment does. They
-work like those in `check_steps`.
-"""
+"""The steps of the check that start and stop web servers, as a deployment does."""
 
 import asyncio
 from collections.abc import Mapping, Sequence
@@ -15,14 +13,16 @@ from chandlery.bench.check.database import (
     locked_tables,
 )
 from chandlery.bench.check.judging import (
+    Outcome,
     Problem,
     ProblemKind,
-    Step,
     StepResult,
     error_of,
+    failure,
 )
+from chandlery.bench.check.lines import Step
 from chandlery.bench.check.session import CheckSession, background
-from chandlery.bench.check.steps import EXCUSED_WITHOUT_FAULT
+from chandlery.bench.check.steps import EXCUSED_WITHOUT_FAULT, run_operations
 from chandlery.bench.clients.control import SupervisorClient, SupervisorRequestError
 from chandlery.bench.harness.routing import Exchange
 from chandlery.bench.results.samples import OperationRecord
@@ -61,8 +61,8 @@ async def tell_supervisor(session: CheckSession, action: str, server: str) -> No
         await control.close()
 
 
-async def _start(session: CheckSession, server: str) -> list[Problem]:
-    """Start a stopped web server. Return a problem if the application fails to."""
+async def start_server(session: CheckSession, server: str) -> Outcome:
+    """Start a stopped web server. The outcome fails if the application does."""
     try:
         await tell_supervisor(session, "restart", server)
     except SupervisorRequestError as error:
@@ -71,8 +71,8 @@ async def _start(session: CheckSession, server: str) -> list[Problem]:
         reason = reason.replace(SERVICE_START_HINT, "")  # It has started before.
         heading, *output = session.redact(reason).splitlines()
         output = [line for line in output if line.strip(" ^~")][-START_ERROR_LINES:]
-        return [Problem(ProblemKind.START, "", "\n".join([heading, *output]))]
-    return []
+        return failure(ProblemKind.START, "\n".join([heading, *output]))
+    return Outcome()
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,8 +85,8 @@ class _Shutdown:
 
 
 async def restart_in_turn(
-    session: CheckSession, result: StepResult, earlier: Sequence[StepResult]
-) -> None:
+    session: CheckSession, earlier: Sequence[StepResult]
+) -> Outcome:
     """Restart each web server while the other has the load.
 
     As an orchestrator would, the check first takes the server out of rotation. It must
@@ -96,7 +96,7 @@ async def restart_in_turn(
         name
         for other in earlier
         if other.step is Step.CONCURRENT_WRITES
-        for name in other.failing_operations
+        for name in other.outcome.failing_operations
     }
     load = [name for name in session.names if name not in conflicting]
     users = session.load_session.scenario.customers
@@ -107,16 +107,13 @@ async def restart_in_turn(
         await session.perform_concurrently(load * users)
         async with AsyncExitStack() as stack:
             shutdowns[server] = await _stop(session, server, other, load, stack)
-            if problems := await _start(session, server):
-                result.problems += problems
-                return
+            if (started := await start_server(session, server)).has_failed:
+                return started
     session.router.only_server = None
-    _judge_shutdowns(session, result, shutdowns)
+    outcome = _judge_shutdowns(session, shutdowns)
     session.phase = "after the restart"
-    interrupted = result.failing_operations
-    problems = await session.wait_until_working(session.names, EXCUSED_WITHOUT_FAULT)
-    result.problems += [p for p in problems if p.subject not in interrupted]
-    result.problems += await session.audit(result)
+    after = await session.wait_until_working(session.names, EXCUSED_WITHOUT_FAULT)
+    return outcome.plus_new(after.problems) + await session.audit()
 
 
 async def _stop(
@@ -175,9 +172,8 @@ async def _hold_operation(
     return None
 
 
-def _judge_shutdowns(
-    session: CheckSession, result: StepResult, shutdowns: dict[str, _Shutdown]
-) -> None:
+def _judge_shutdowns(session: CheckSession, shutdowns: dict[str, _Shutdown]) -> Outcome:
+    problems = []
     held = {name: one.operation for name, one in shutdowns.items() if one.operation}
     failed = {server: record for server, record in held.items() if error_of(record)}
     for server, record in list(failed.items())[-1:]:
@@ -186,26 +182,29 @@ def _judge_shutdowns(
             ProblemKind.INTERRUPTED, record.operation, error_of(record), prefix
         )
         # If the other server finished its request, this may have been the machine.
-        result.problems.append(replace(problem, is_warning=len(failed) < len(held)))
+        problems.append(replace(problem, is_warning=len(failed) < len(held)))
     for server, shutdown in shutdowns.items():
         if shutdown.duration_s >= STOP_TIMEOUT_S:
             evidence = (
                 f"{server} or its worker still ran {STOP_TIMEOUT_S:g} s after SIGTERM, "
                 "and was killed"
             )
-            result.problems.append(
+            problems.append(
                 Problem(ProblemKind.DEPLOYMENT, "", evidence, is_warning=True)
             )
-    if held:
-        result.situation = f"{' and '.join(held)} got SIGTERM during a request"
-    else:
-        result.not_tested = (
-            "no request was in progress at SIGTERM, because none waited for the "
-            "database; add a @write that commits before it is answered"
+    if not held:
+        return Outcome(
+            problems=problems,
+            not_tested="no request was in progress at SIGTERM, because none waited for "
+            "the database; add a @write that commits before it is answered",
         )
+    situation = f"{' and '.join(held)} got SIGTERM during a request"
+    return Outcome(problems=problems, situation=situation)
 
 
-async def start_together(session: CheckSession, result: StepResult) -> None:
+async def start_together(
+    session: CheckSession, earlier: Sequence[StepResult]
+) -> Outcome:
     """Repeat the first start of the web servers, but with both at the same time. This
     comes before the workload's setup.
 
@@ -227,18 +226,17 @@ async def start_together(session: CheckSession, result: StepResult) -> None:
             await asyncio.sleep(SETTLE_S)
             waiting = await locks.wait_for_waiting(2, wait_s, starts.done)
         await locks.release()
-    result.problems += starts.result()
-    result.situation = (
+    if starts.result().has_failed:
+        return starts.result()
+    situation = (
         "their first writes to the database were made to collide"
         if waiting > 1
         else "only one of them wrote to the database at a time"
         if waiting
         else "neither wrote to the database while it started"
     )
-    if not result.problems:
-        result.problems += await find_rows_seeded_twice(
-            session.folder, rows_before, rows_in_turn
-        )
+    problems = await find_rows_seeded_twice(session.folder, rows_before, rows_in_turn)
+    return Outcome(situation=situation, problems=problems)
 
 
 async def find_rows_seeded_twice(
@@ -271,15 +269,13 @@ async def find_rows_seeded_twice(
     ]
 
 
-async def _start_all(session: CheckSession) -> list[Problem]:
-    starts = (_start(session, server) for server in session.servers)
-    return [one for problems in await asyncio.gather(*starts) for one in problems]
+async def _start_all(session: CheckSession) -> Outcome:
+    starts = (start_server(session, server) for server in session.servers)
+    return sum(await asyncio.gather(*starts), Outcome())
 
 
 async def run_after_starting_together(
-    session: CheckSession, result: StepResult, earlier: Sequence[StepResult]
-) -> None:
+    session: CheckSession, earlier: Sequence[StepResult]
+) -> Outcome:
     """Run every operation on the servers that `start_together` has started."""
-    names = session.names
-    result.problems += await session.wait_until_working(names, EXCUSED_WITHOUT_FAULT)
-    result.problems += await session.audit(result)
+    return replace(await run_operations(session, earlier), situation="")

@@ -8,11 +8,19 @@ not retried, because a retry would hide them.
 import asyncio
 import linecache
 from collections import Counter, defaultdict
-from collections.abc import AsyncIterator, Collection, Coroutine, Iterable, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Collection,
+    Coroutine,
+    Iterable,
+    Mapping,
+    Sequence,
+)
 from contextlib import asynccontextmanager, nullcontext
+from dataclasses import dataclass, replace
 from itertools import cycle, takewhile
 from time import monotonic
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from chandlery.bench.analysis.audit.answers import FAILED_ASSERT_PATTERN
 from chandlery.bench.analysis.audit.orders import check_invariant, check_writes
@@ -20,16 +28,20 @@ from chandlery.bench.analysis.logs import LoggedError, count_errors, log_source
 from chandlery.bench.check.judging import (
     ErrorKind,
     ExcusedError,
+    Outcome,
     Problem,
     ProblemKind,
-    StepResult,
     Streak,
     classify_error,
     count_unexcused_errors,
     error_of,
+    failure,
     http_status_of,
+    undecided,
 )
 from chandlery.bench.check.servers import compare_servers, patience_for
+from chandlery.bench.errors import BenchError, StorageError
+from chandlery.bench.harness.loading import WorkloadFile
 from chandlery.bench.harness.repeats import WriteRepeater
 from chandlery.bench.harness.routing import Pattern, Plan, RequestRouter
 from chandlery.bench.harness.service import ServiceWorkloadAdapter
@@ -41,6 +53,7 @@ from chandlery.bench.running.session import LoadSession
 from chandlery.bench.targets.application import read_log_end, topology_secrets
 from chandlery.bench.targets.launch import Launcher, web_server_names
 from chandlery.bench.targets.service_warnings import restart_warnings
+from chandlery.bench.workload.profile import UserApplication
 from chandlery.common.service_variables import remove_secrets
 
 SUCCESSES_IN_A_ROW = 16
@@ -56,15 +69,39 @@ EVIDENCE_BY_ANOMALY = {
 T = TypeVar("T")
 
 
+@dataclass(frozen=True, slots=True)
+class Subject:
+    """What the check is about."""
+
+    workload: WorkloadFile
+    application: UserApplication
+    next_version: UserApplication | None = None
+
+
+class Companion(Protocol):
+    """A server that the check runs for the application, such as a cache."""
+
+    @property
+    def variables(self) -> Mapping[str, str]:
+        """The environment variables with which the application finds it."""
+
+
 class CheckSession:
     """One running target of the check. `broken_invariants` were reported earlier."""
 
     def __init__(
-        self, session: LoadSession, launcher: Launcher, broken_invariants: Iterable[str]
+        self,
+        session: LoadSession,
+        launcher: Launcher,
+        subject: Subject,
+        companions: Sequence[Companion],
+        broken_invariants: Iterable[str],
     ) -> None:
         assert isinstance(session.adapter, ServiceWorkloadAdapter), "a service's check"
         self.load_session = session
         self.launcher = launcher
+        self.subject = subject
+        self._companions = companions
         self.folder = session.running_target.folder
         self.servers = web_server_names(launcher.spec)
         self.adapter = session.adapter
@@ -76,6 +113,7 @@ class CheckSession:
         """The operations that the current step runs."""
         self.pinned: Collection[str] = ()
         """Operations that use only the first web server, as some fail on two."""
+        self.have_servers_differed = False
         self.phase = ""
         """Says when an excused error came, as in "during the failover"."""
         self.records: list[OperationRecord] = []
@@ -90,6 +128,10 @@ class CheckSession:
         self._error_counts = Counter[tuple[str, str, str]]()
         self._reported_errors: set[tuple[str, str]] = set()
         self._latest_failures: dict[tuple[str, str], OperationRecord] = {}
+
+    def companion(self, kind: type[T]) -> T:
+        """Return the running companion of this type."""
+        return next(one for one in self._companions if isinstance(one, kind))
 
     def begin_step(self, names: Sequence[str]) -> None:
         """Forget the previous step's operations and errors."""
@@ -154,10 +196,10 @@ class CheckSession:
 
     async def wait_until_working(
         self, names: Sequence[str], excused: Collection[ErrorKind]
-    ) -> list[Problem]:
-        """Run each operation until it works reliably on every web server in use. Return
-        a problem for each that never does, or that has had an error in this step which
-        is not excused.
+    ) -> Outcome:
+        """Run each operation until it works reliably on every web server in use. It is
+        a problem if one never does, or has had an error in this step which is not
+        excused.
         """
         is_routed = not self.router.only_server and set(names) - set(self.pinned)
         deadline_s = monotonic() + GIVE_UP_AFTER_S
@@ -168,13 +210,13 @@ class CheckSession:
             # The load balancer hides a server that fails its health check.
             silent = [server for server in self.servers if server not in answered]
             if problems or not (is_routed and silent):
-                return problems
+                return Outcome(problems=problems)
             if monotonic() > deadline_s:
                 evidence = (
                     f"{silent[0]} has served no request for {GIVE_UP_AFTER_S:g} s, "
                     "because it is down or fails its health check"
                 )
-                return [Problem(ProblemKind.NOT_RECOVERED, "", evidence)]
+                return failure(ProblemKind.NOT_RECOVERED, evidence)
             await asyncio.sleep(PAUSE_AFTER_ERROR_S)
 
     async def _run_streaks(
@@ -270,15 +312,30 @@ class CheckSession:
         paths = (path for path in self.adapter.code.files if path.name == file_name)
         return linecache.getline(str(next(paths, "")), int(number)).strip()
 
+    async def verify(self, excused: Collection[ErrorKind]) -> Outcome:
+        """Run every operation until it works, audit, and compare the web servers. This
+        follows every fault and restart.
+        """
+        outcome = await self.wait_until_working(self.names, excused)
+        # Once the servers have differed, any write may show in any read.
+        if self.have_servers_differed or outcome.has_failed or len(self.servers) < 2:
+            return outcome + await self.audit()
+        compared = await self.compare_servers(self.names, excused)
+        if not compared.is_undecided:
+            # A workload without reads has still met the fault.
+            compared = replace(compared, not_tested="")
+        return outcome + compared
+
     async def compare_servers(
-        self, result: StepResult, names: Sequence[str], excused: Collection[ErrorKind]
-    ) -> None:
+        self, names: Sequence[str], excused: Collection[ErrorKind]
+    ) -> Outcome:
         """Run these operations in every pattern, audit them, and compare what the web
         servers answer to their reads.
         """
+        audits: list[Outcome] = []
 
         async def audit() -> None:
-            result.problems += await self.audit(result)
+            audits.append(await self.audit())
             self.load_session.report_progress("comparing the web servers' responses")
 
         comparison = await compare_servers(
@@ -289,15 +346,16 @@ class CheckSession:
             settle=audit,
             patience_s=patience_for(self.adapter),
         )
-        errors = self.error_problems(names, excused)
-        known = result.failing_operations
-        result.problems += [one for one in errors if one.subject not in known]
+        self.have_servers_differed |= bool(comparison.differences)
+        outcome = sum(audits, Outcome())
+        outcome = outcome.plus_new(self.error_problems(names, excused))
+        problems = []
         for difference in comparison.differences:
             is_status = difference.kind == "status"
-            if is_status and difference.operation in result.failing_operations:
+            if is_status and difference.operation in outcome.failing_operations:
                 continue
             status = max(request.status or 0 for request in difference.requests)
-            result.problems.append(
+            problems.append(
                 Problem(
                     ProblemKind.DIFFERENCE,
                     difference.operation,
@@ -306,9 +364,12 @@ class CheckSession:
                     requests=difference.requests,
                 )
             )
-        result.notes += comparison.notes
-        result.not_tested = comparison.not_tested
-        result.is_undecided = comparison.is_undecided
+        return outcome + Outcome(
+            problems=problems,
+            notes=comparison.notes,
+            not_tested=comparison.not_tested,
+            is_undecided=comparison.is_undecided,
+        )
 
     def redact(self, text: str) -> str:
         """Return a text without the secrets of the topology and of the workload."""
@@ -321,17 +382,20 @@ class CheckSession:
         """
         return self.router.masker(self.redact)(text)
 
-    async def audit(self, result: StepResult) -> list[Problem]:
-        """Return what has gone wrong with the stored data since the last audit. Raises
-        BenchError if it cannot be read.
-        """
+    async def audit(self) -> Outcome:
+        """Return what has gone wrong with the stored data since the last audit."""
         if not self.workload.write_operation_names:
-            return []
+            return Outcome()
         if not self.workload.audited:
-            result.notes.append("Writes were not audited, for lack of a read_back.")
-            return []
+            return Outcome(notes=["Writes were not audited, for lack of a read_back."])
         self._history.flush()
-        audit = await self.load_session.audit()
+        try:
+            audit = await self.load_session.audit()
+        except StorageError:
+            raise
+        except BenchError as error:
+            return undecided(self.redact(str(error)))
+        notes = []
         anomalies: dict[tuple[str, str], list[AuditedWrite]] = defaultdict(list)
         for kind, write in check_writes(audit).anomalies:
             if (kind, write.reference) not in self._reported_anomalies:
@@ -347,18 +411,18 @@ class CheckSession:
             for (kind, name), writes in anomalies.items()
         ]
         if audit.unidentified_count:
-            result.notes.append("Writes with unknown ids were not audited.")
+            notes.append("Writes with unknown ids were not audited.")
         for invariant in audit.invariants:
             name = invariant.name
             if name in self.broken_invariants:
-                result.notes.append(
+                notes.append(
                     f'The invariant "{name}" was not judged, as it had already failed.'
                 )
             elif invariant.violation_count:
                 self.broken_invariants.add(name)
                 detail = self.redact(check_invariant(invariant).detail)
                 problems.append(Problem(ProblemKind.INVARIANT, name, detail))
-        return problems
+        return Outcome(problems=problems, notes=notes)
 
     def _requests_of_write(self, write: AuditedWrite) -> tuple[RequestRecord, ...]:
         for record in self.records:

@@ -1,10 +1,6 @@
-"""The steps of the check that inject no fault. Each one fills in its `StepResult`.
+"""The steps of the check that inject no fault."""
 
-A step says in `situation` what shows that it has tested something. It raises BenchError
-if it cannot create its situation, or cannot read the data. Its last argument has the
-results of the earlier steps.
-"""
-
+import asyncio
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import pairwise
@@ -14,14 +10,15 @@ from chandlery.bench.check.database import locked_tables
 from chandlery.bench.check.judging import (
     ErrorKind,
     Observation,
+    Outcome,
     Problem,
     ProblemKind,
     StepResult,
     classify_error,
     error_of,
+    undecided,
 )
 from chandlery.bench.check.session import CheckSession, background
-from chandlery.bench.errors import BenchError
 from chandlery.bench.harness.repeats import RepeatedWrite
 from chandlery.bench.results.document import format_count
 from chandlery.bench.results.exchanges import RequestRecord
@@ -36,38 +33,60 @@ TRIES_TO_REPEAT_MAX = 5
 NO_WRITE_REASON = "the workload has no write that works; add a @write"
 
 
-async def run_on_one_server(
-    session: CheckSession, result: StepResult, earlier: Sequence[StepResult]
-) -> None:
+async def run_operations(
+    session: CheckSession, earlier: Sequence[StepResult]
+) -> Outcome:
     """Run every operation until it works reliably."""
-    names = session.names
-    result.problems += await session.wait_until_working(names, EXCUSED_WITHOUT_FAULT)
-    result.problems += await session.audit(result)
-    result.situation = format_count(len(session.records), "operation")
+    outcome = await session.wait_until_working(session.names, EXCUSED_WITHOUT_FAULT)
+    return outcome + await session.audit() + _count_operations(session)
+
+
+def _count_operations(session: CheckSession) -> Outcome:
+    return Outcome(situation=format_count(len(session.records), "operation"))
 
 
 async def run_on_two_servers(
-    session: CheckSession, result: StepResult, earlier: Sequence[StepResult]
-) -> None:
+    session: CheckSession, earlier: Sequence[StepResult]
+) -> Outcome:
     """Run every operation on both web servers, and compare their answers."""
-    problems = await session.wait_until_working(session.names, EXCUSED_WITHOUT_FAULT)
-    result.problems += problems
+    outcome = await session.wait_until_working(session.names, EXCUSED_WITHOUT_FAULT)
     # An operation that fails on some patterns may still reveal another defect.
-    stuck = {one.subject for one in problems if one.kind is ProblemKind.NOT_RECOVERED}
+    stuck = {p.subject for p in outcome.problems if p.kind is ProblemKind.NOT_RECOVERED}
     if names := [name for name in session.names if name not in stuck]:
-        await session.compare_servers(result, names, EXCUSED_WITHOUT_FAULT)
+        compared = await session.compare_servers(names, EXCUSED_WITHOUT_FAULT)
+        outcome = outcome.plus_new(compared.problems) + replace(compared, problems=())
     else:
-        result.problems += await session.audit(result)
-    result.situation = format_count(len(session.records), "operation")
+        outcome += await session.audit()
+    disks = await _inspect_disks(session, outcome.has_failed)
+    return outcome + disks + _count_operations(session)
+
+
+async def _inspect_disks(session: CheckSession, has_failed: bool) -> Outcome:
+    """Report the files that the servers have written. After a restart, those that every
+    start writes would look like uploads.
+    """
+    disks = session.launcher.disks
+    assert disks is not None, "the check runs a user's service"
+    notes = [f"Note: {disks.limitation}."] if disks.limitation else []
+    files = await asyncio.to_thread(disks.written_names)
+    if files and not has_failed:
+        notes.append(
+            f"The servers wrote to their own disks, in {files}. If users need those "
+            "files, add a @read that requests them."
+        )
+    problems = [
+        Problem(ProblemKind.DEPLOYMENT, "", warning, is_warning=True)
+        for warning in await asyncio.to_thread(disks.warnings)
+    ]
+    return Outcome(problems=problems, notes=notes, written_files=files)
 
 
 async def write_concurrently(
-    session: CheckSession, result: StepResult, earlier: Sequence[StepResult]
-) -> None:
+    session: CheckSession, earlier: Sequence[StepResult]
+) -> Outcome:
     """Let each write collide with itself, and then run all operations in a mix."""
     if not (writes := session.writes):
-        result.not_tested = NO_WRITE_REASON
-        return
+        return Outcome(not_tested=NO_WRITE_REASON)
     for name in writes:
         await _collide(session, name)
     mix = [
@@ -79,21 +98,21 @@ async def write_concurrently(
     ]
     Random(session.load_session.scenario.seed).shuffle(mix)
     await session.perform_concurrently(mix)
-    result.problems += session.error_problems(session.names, EXCUSED_WITHOUT_FAULT)
-    result.problems += await session.audit(result)
+    problems = session.error_problems(session.names, EXCUSED_WITHOUT_FAULT)
+    outcome = Outcome(problems=problems) + await session.audit()
     records = [record for record in session.records if record.operation in writes]
     periods = sorted((r.sent_ns, r.final_ns) for r in records if not error_of(r))
     if len(periods) < len(records) / 2:
-        raise BenchError(f"only {len(periods)} of {len(records)} writes succeeded")
+        reason = f"only {len(periods)} of {len(records)} writes succeeded"
+        return outcome + undecided(reason)
     overlaps = sum(start < end for (_, end), (start, _) in pairwise(periods))
     if not overlaps:
-        raise BenchError("no two writes were in progress at the same time")
-    result.situation = f"{format_count(overlaps, 'write')} overlapped with another"
+        return outcome + undecided("no two writes were in progress at the same time")
     if not session.adapter.invariants:
-        result.not_tested = (
-            "no concurrent write failed, but updates were not checked; declare "
-            "`invariants` to find a lost update"
-        )
+        reason = "updates were not checked; declare `invariants` to find a lost update"
+        return outcome + Outcome(not_tested=reason)
+    situation = f"{format_count(overlaps, 'write')} overlapped with another"
+    return outcome + Outcome(situation=situation)
 
 
 async def _collide(session: CheckSession, name: str) -> None:
@@ -108,23 +127,25 @@ async def _collide(session: CheckSession, name: str) -> None:
 
 
 async def repeat_writes(
-    session: CheckSession, result: StepResult, earlier: Sequence[StepResult]
-) -> None:
+    session: CheckSession, earlier: Sequence[StepResult]
+) -> Outcome:
     """Send each write request again, and look for second records."""
     writes = session.writes
     if not (writes and session.workload.audited):
-        result.not_tested = (
-            "no write is audited; declare a `read_back` that lists what a @write stores"
+        return Outcome(
+            not_tested="no write is audited; declare a `read_back` that lists what a "
+            "@write stores"
         )
-        return
+    outcome = Outcome()
     unchecked = []
     unrepeated = []
     for name in writes:
         repeated, requests = await _repeat_operation(session, name)
+        audit = await session.audit()
         problems = [
             # A second record under a new id cannot be traced, but only this one ran.
             replace(problem, subject=problem.subject or name, requests=requests)
-            for problem in await session.audit(result)
+            for problem in audit.problems
         ]
         ids_max = max((len(write.ids) for write in repeated), default=0)
         if ids_max > 1 and not problems:
@@ -133,37 +154,38 @@ async def repeat_writes(
                 Problem(ProblemKind.DUPLICATED, name, evidence, requests=requests)
             )
         is_warning = not _sends_key(session, name, repeated, earlier)
-        result.problems += [
+        found = [
             replace(p, is_warning=is_warning and p.kind is not ProblemKind.LOST)
             for p in problems
         ]
         # The repeat may just have used up a token that the next request needed.
         errors = session.error_problems([name], EXCUSED_WITHOUT_FAULT)
-        result.problems += [replace(problem, is_warning=True) for problem in errors]
+        found += [replace(problem, is_warning=True) for problem in errors]
+        outcome += replace(audit, problems=found)
         if not (repeated and (ids_max or _audit_shows_duplicates(session, name))):
             unchecked.append(name)
         elif not (problems or _were_all_answered(repeated)):
             unrepeated.append(name)
     count = len(writes) - len(unchecked)
-    result.situation = (
-        f"the requests of {format_count(count, 'write')} were sent {REPEATS + 1} times"
+    outcome += Outcome(
+        situation=f"the requests of {format_count(count, 'write')} were sent "
+        f"{REPEATS + 1} times"
     )
+    if unrepeated:
+        outcome += Outcome(
+            not_tested=f"the repeats of {', '.join(unrepeated)} timed out, or were "
+            "told to try again later; raise the application's rate limit for the check"
+        )
     if unchecked:
         reason = (
             f"the audit cannot see duplicates of {', '.join(unchecked)}; store "
             "`user.key` or return the new record's id, and list it in `read_back`"
         )
-        if len(unchecked) == len(writes):
-            result.not_tested = reason
-        else:
-            result.notes.append(f"Note: {reason}.")
-    if unrepeated:
-        result.not_tested = (
-            f"the repeats of {', '.join(unrepeated)} timed out, or were told to try "
-            "again later; raise the application's rate limit for the check"
-        )
-    if not (result.problems or result.not_tested):
-        result.observations.add(Observation.REPEATS_WERE_APPLIED_ONCE)
+        note = Outcome(notes=[f"Note: {reason}."])
+        outcome += note if count else Outcome(not_tested=reason)
+    if outcome.problems or outcome.not_tested:
+        return outcome
+    return outcome + Outcome(observations={Observation.REPEATS_WERE_APPLIED_ONCE})
 
 
 def _were_all_answered(repeated: Sequence[RepeatedWrite]) -> bool:
@@ -205,7 +227,7 @@ def _sends_key(
     if not all(one.is_idempotent for one in repeated):
         return False
     was_applied_once = any(
-        Observation.REPEATS_WERE_APPLIED_ONCE in result.observations
+        Observation.REPEATS_WERE_APPLIED_ONCE in result.outcome.observations
         for result in earlier
     )
     return (

@@ -13,7 +13,9 @@ from chandlery.bench.check.checklist import (
     word_checklist,
 )
 from chandlery.bench.check.judging import judge_steps
-from chandlery.bench.check.run import STAGES, ApplicationCheck
+from chandlery.bench.check.run import ApplicationCheck
+from chandlery.bench.check.session import Subject
+from chandlery.bench.check.stages import STAGES
 from chandlery.bench.commands.workload_options import (
     WorkloadOptions,
     apply_workload_to_targets,
@@ -58,9 +60,8 @@ def run(arguments: argparse.Namespace) -> int:
     check_platform(apply_workload_to_targets(specs, workload))
     folder = RunFolder.create(Path(arguments.out), CHECK_SCENARIO)
     terminal = Terminal()
-    check = ApplicationCheck(
-        workload.loaded_file, workload.application, folder, terminal, arguments.seed
-    )
+    subject = Subject(workload.loaded_file, workload.application)
+    check = ApplicationCheck(subject, folder, terminal, arguments.seed)
     stop_code = 0
     try:
         run_event_loop(check.run())

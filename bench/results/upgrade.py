@@ -458,4 +458,5 @@ def _add_answer(checklist: Document, _: Path) -> None:
 
 SPOF = StoredFormat("a matrix", "schema", {4: _complete_matrices})
 COSTS = StoredFormat("a list of costs", "schema", {3: _drop_machine_from_prices})
-CHECKLIST = StoredFormat("a checklist", "format", {2: _add_answer})
+CHECKLIST = StoredFormat("a checklist", "format", {2: _add_answer, 3: lambda *_: None})
+"""Format 3 only adds steps, kinds of problem and the status `not applicable`."""

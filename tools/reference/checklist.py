@@ -10,9 +10,9 @@ writes `checklist.json` to the run's directory, and prints it with `--json`. The
 holds one [check](#check). Later releases may add keys, steps and kinds of problem, but
 a released one keeps its name and meaning. Sentences may be reworded.
 
-Format 1 lacks `name`, `answer`, `excused_errors`, `logs` and `requests`, and the steps
-`rolling_restart` and `simultaneous_start`. `chandlery bench report` draws both formats.
-For format 1, its answer is `no` or `not fully tested`."""
+Format 2 lacks the status `not applicable`, and some steps. Format 1 also lacks `name`,
+`answer`, `excused_errors`, `logs` and `requests`, so its answer is `no` or
+`not fully tested`. `chandlery bench report` draws all formats."""
 
 
 def load_descriptions() -> dict[str, dict[str, figures.KeyDescription]]:

@@ -11,7 +11,7 @@ import pytest
 
 from chandlery.bench.check import restarts as check_restarts
 from chandlery.bench.check import run as check
-from chandlery.bench.check.judging import Step
+from chandlery.bench.check.lines import Step
 from chandlery.bench.cli import configure_compare, configure_spof
 from chandlery.bench.errors import BenchError
 
@@ -95,10 +95,14 @@ def lines_with(status):
     return {step for step, line in checklist().items() if line["status"] == status}
 
 
+def with_steps(stage, *steps):
+    return replace(stage, steps={step: stage.steps[step] for step in steps})
+
+
 def run_only(monkeypatch, *steps):
     """Run the stages that begin with these steps, after the shortest first stage."""
-    first = replace(check.STAGES[0], steps=(Step.ONE_SERVER,))
-    stages = [stage for stage in check.STAGES if stage.steps[0] in steps]
+    first = with_steps(check.STAGES[0], Step.ONE_SERVER)
+    stages = [stage for stage in check.STAGES if next(iter(stage.steps)) in steps]
     monkeypatch.setattr(check, "STAGES", [first, *stages])
 
 
@@ -139,7 +143,7 @@ def test_no_line_passes_without_an_invariant_that_fails_on_one_server(
     compare, monkeypatch
 ):
     steps = (Step.ONE_SERVER, Step.REPEATED_WRITE)
-    monkeypatch.setattr(check, "STAGES", [replace(check.STAGES[0], steps=steps)])
+    monkeypatch.setattr(check, "STAGES", [with_steps(check.STAGES[0], *steps)])
     workload = f"{WORKLOAD}\n    invariants = {{'no loans': 'SELECT id FROM loans'}}"
     code, output = compare("--scenario=check", workload=workload)
     assert code == 1
@@ -154,8 +158,8 @@ def test_no_later_line_passes_without_an_invariant_that_fails_on_two_servers(
 ):
     first, second, *_ = check.STAGES
     stages = [
-        replace(first, steps=(Step.ONE_SERVER,)),
-        replace(second, steps=(Step.TWO_SERVERS, Step.CONCURRENT_WRITES)),
+        with_steps(first, Step.ONE_SERVER),
+        with_steps(second, Step.TWO_SERVERS, Step.CONCURRENT_WRITES),
     ]
     monkeypatch.setattr(check, "STAGES", stages)
     _, output = compare("--scenario=check", defects="local-count")
@@ -169,7 +173,7 @@ def test_broken_invariant_does_not_excuse_a_duplicate_on_two_servers(
     compare, monkeypatch
 ):
     stages = [
-        replace(stage, steps=(stage.steps[0], Step.REPEATED_WRITE))
+        with_steps(stage, next(iter(stage.steps)), Step.REPEATED_WRITE)
         for stage in check.STAGES[:2]
     ]
     monkeypatch.setattr(check, "STAGES", stages)
@@ -214,7 +218,7 @@ def test_secrets_that_a_response_quotes_are_not_shown(compare, monkeypatch):
 def test_read_of_another_operations_local_file_fails_only_one_line(
     compare, monkeypatch
 ):
-    stages = [replace(stage, steps=stage.steps[:1]) for stage in check.STAGES]
+    stages = [with_steps(stage, next(iter(stage.steps))) for stage in check.STAGES]
     monkeypatch.setattr(check, "STAGES", [*stages[:2], stages[3]])
     workload = WORKLOAD + (
         "    @write(audit=False)\n    async def upload(self, user):\n"
@@ -233,8 +237,8 @@ def test_read_of_another_operations_local_file_fails_only_one_line(
 def test_sigterm_between_two_requests_is_not_a_tested_restart(compare, monkeypatch):
     first, second, *_ = check.STAGES
     stages = [
-        replace(first, steps=(Step.ONE_SERVER,)),
-        replace(second, steps=(Step.TWO_SERVERS, Step.ROLLING_RESTART)),
+        with_steps(first, Step.ONE_SERVER),
+        with_steps(second, Step.TWO_SERVERS, Step.ROLLING_RESTART),
     ]
     monkeypatch.setattr(check, "STAGES", stages)
     monkeypatch.setattr(check_restarts, "REQUEST_ARRIVAL_TIMEOUT_S", 0)
@@ -307,7 +311,7 @@ def test_failover_finds_a_dead_listener_without_assertions(compare, monkeypatch)
     )
     assert findings() == {("failover", "failed", "difference", "notice")}
     assert "Guess: a connection that ran LISTEN" in output
-    assert checklist()["lagging_standby"]["status"] == "not tested"
+    assert checklist()["lagging_standby"]["status"] == "not applicable"
     assert "$DATABASE_REPLICA_URL" in checklist()["lagging_standby"]["summary"]
 
 

@@ -17,15 +17,16 @@ from chandlery.bench.check.judging import (
     ErrorKind,
     ExcusedError,
     Observation,
+    Outcome,
     Problem,
     ProblemKind,
     Status,
-    Step,
     StepResult,
     Streak,
     classify_error,
     judge_steps,
 )
+from chandlery.bench.check.lines import Step
 from chandlery.bench.commands.runs import report
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.exchanges import RequestRecord
@@ -36,8 +37,13 @@ RUN = Path("runs/latest")
 DUPLICATE = Problem(ProblemKind.DUPLICATED, "borrow", "twice")
 
 
+def result_of(step, servers, runs=0, *, excused_errors=(), log_folder="", **fields):
+    recorded = {"excused_errors": excused_errors, "log_folder": log_folder}
+    return StepResult(step, servers, Outcome(**fields), runs, **recorded)
+
+
 def checklist_with(*results):
-    passed = (StepResult(step, 1, situation="it happened") for step in Step)
+    passed = (result_of(step, 1, situation="it happened") for step in Step)
     return judge_steps([*passed, *results])
 
 
@@ -90,20 +96,20 @@ def test_streak_survives_a_rate_limit_but_no_error():
     ],
 )
 def test_line_and_exit_code_follow_the_worst_target(fields, status, code):
-    checklist = checklist_with(StepResult(Step.REPEATED_WRITE, 2, **fields))
+    checklist = checklist_with(result_of(Step.REPEATED_WRITE, 2, **fields))
     line = checklist.lines[2]
-    assert (line.result.status, checklist.exit_code) == (status, code)
+    assert (line.result.outcome.status, checklist.exit_code) == (status, code)
     assert line.needs_two_servers == (status is Status.FAILED)
 
 
 def test_check_that_ended_early_does_not_pass():
-    assert judge_steps([StepResult(Step.ONE_SERVER, 1)]).exit_code == 5
+    assert judge_steps([result_of(Step.ONE_SERVER, 1)]).exit_code == 5
 
 
 @pytest.mark.parametrize("step", list(Step))
 def test_only_a_refusal_on_two_servers_is_blamed_on_sessions(step):
     refusal = Problem(ProblemKind.ERROR, "home", "status 401", 401)
-    checklist = checklist_with(StepResult(step, 2, problems=[refusal]))
+    checklist = checklist_with(result_of(step, 2, problems=[refusal]))
     [line] = (line for line in checklist.lines if line.result.step is step)
     text = " ".join(line_details(line))
     assert "Usual remedy" in text
@@ -114,6 +120,8 @@ def test_only_a_refusal_on_two_servers_is_blamed_on_sessions(step):
     ("step", "fields", "answer"),
     [
         (Step.FAILOVER, {"situation": "it happened"}, Answer.YES),
+        (Step.FAILOVER, {"inapplicable": "never"}, Answer.YES),
+        (Step.FAILOVER, {"inapplicable": "never", "problems": [DUPLICATE]}, Answer.NO),
         (Step.FAILOVER, {}, Answer.NOT_FULLY_TESTED),
         (Step.FAILOVER, {"problems": [DUPLICATE], "not_tested": "partly"}, Answer.NO),
         (
@@ -124,7 +132,7 @@ def test_only_a_refusal_on_two_servers_is_blamed_on_sessions(step):
     ],
 )
 def test_first_line_answers_the_question(step, fields, answer):
-    checklist = checklist_with(StepResult(step, 2, **fields))
+    checklist = checklist_with(result_of(step, 2, **fields))
     first, *_ = checklist_lines(word_checklist(checklist, "Library", RUN), RUN)
     assert first == f"Is Library safe on several servers? {answer.capitalize()}."
 
@@ -138,22 +146,23 @@ def test_first_line_answers_the_question(step, fields, answer):
     ],
 )
 def test_guess_needs_its_evidence(step, kind, observation, words):
-    result = StepResult(step, 2, problems=[Problem(ProblemKind(kind), "home", "bad")])
+    problems = [Problem(ProblemKind(kind), "home", "bad")]
+    result = result_of(step, 2, problems=problems)
     assert "Guess" not in details_of(result)
-    result.observations.add(observation)
+    result = result_of(step, 2, problems=problems, observations={observation})
     assert "Guess" in details_of(result)
     assert words in details_of(result)
 
 
 @pytest.mark.parametrize("kind", [ProblemKind.INTERRUPTED, ProblemKind.ERROR])
 def test_only_an_interrupted_request_is_blamed_on_the_shutdown(kind):
-    result = StepResult(Step.ROLLING_RESTART, 2, problems=[Problem(kind, "home", "")])
+    result = result_of(Step.ROLLING_RESTART, 2, problems=[Problem(kind, "home", "")])
     assert ("stop accepting" in details_of(result)) == (kind is ProblemKind.INTERRUPTED)
 
 
 @pytest.mark.parametrize("step", [Step.LAGGING_STANDBY, Step.SIMULTANEOUS_START])
 def test_failure_that_a_line_did_not_cause_gets_the_remedy_for_two_servers(step):
-    result = StepResult(step, 2, 40, [Problem(ProblemKind.ERROR, "home", "")])
+    result = result_of(step, 2, 40, problems=[Problem(ProblemKind.ERROR, "home", "")])
     assert "state that outlives a request" in details_of(result)
 
 
@@ -165,18 +174,19 @@ def test_failure_with_standbys_is_blamed_on_two_servers_only_if_both_served(
     kind, web_servers, operation_count
 ):
     problems = [Problem(kind, "home", "")]
-    result = StepResult(Step.LAGGING_STANDBY, web_servers, operation_count, problems)
+    result = result_of(
+        Step.LAGGING_STANDBY, web_servers, operation_count, problems=problems
+    )
     assert "state that outlives a request" not in details_of(result)
     assert "primary" in details_of(result)
 
 
 def test_excused_errors_of_every_target_are_shown_on_a_line_that_passes():
+    excused = [ExcusedError("home", "HTTP status 503", "", 3)]
     results = [
-        StepResult(Step.CONCURRENT_WRITES, servers, situation="it happened")
-        for servers in (1, 2)
+        result_of(Step.CONCURRENT_WRITES, n, situation="seen", excused_errors=excused)
+        for n in (1, 2)
     ]
-    for result in results:
-        result.excused_errors.append(ExcusedError("home", "HTTP status 503", "", 3))
     document = word_checklist(checklist_with(*results), "Library", RUN)
     for text in ("".join(checklist_lines(document, RUN)), checklist_html(document)):
         assert "Excused 6 errors" in text
@@ -188,7 +198,7 @@ def test_evidence_stays_text():
     request = RequestRecord("app1", "GET", hostile, 500, hostile)
     problem = Problem(ProblemKind.ERROR, "home", hostile, requests=(request,))
     excused = [ExcusedError("home", hostile, "", 1)]
-    result = StepResult(Step.FAILOVER, 1, problems=[problem], excused_errors=excused)
+    result = result_of(Step.FAILOVER, 1, problems=[problem], excused_errors=excused)
     document = word_checklist(checklist_with(result), "<script>", RUN)
     assert "<script>" not in checklist_html(document)
     assert "\x1b" not in "".join(checklist_lines(document, RUN))
@@ -200,7 +210,7 @@ def stored(tmp_path):
     (tmp_path / "targets/a").mkdir(parents=True)
     (tmp_path / "targets/a/service-app2.log").touch()
     request = RequestRecord("app2", "GET", "/shelf", 500, "it has collapsed")
-    result = StepResult(
+    result = result_of(
         Step.FAILOVER,
         2,
         problems=[Problem(ProblemKind.ERROR, "home", "a\nb", requests=(request,))],
@@ -242,7 +252,7 @@ def test_report_redraws_format_1_and_leaves_the_file(tmp_path, capsys, code, ans
     assert (tmp_path / "checklist.json").read_text() == text
 
 
-@pytest.mark.parametrize("text", ['{"format": 3}', '{"format": 2}', "[]", "{"])
+@pytest.mark.parametrize("text", ['{"format": 4}', '{"format": 2}', "[]", "{"])
 def test_unreadable_checklist_is_named(tmp_path, text):
     (tmp_path / "checklist.json").write_text(text)
     with pytest.raises(BenchError, match=r"checklist\.json"):
