@@ -505,7 +505,7 @@ def _audit_writes(
     if reason := why_not_audited(workload, raw.typed_metadata.audit_error):
         return None, [CheckResult(name, None, f"not audited: {reason}")]
     if raw.audit is not None:
-        return run_correctness_checks(raw.records, raw.audit, workload)
+        return run_correctness_checks(raw.records, raw.audit, workload, raw.events)
     reason = raw.typed_metadata.audit_error or "no audit was kept"
     is_excused = (
         raw.typed_metadata.interrupted_s is not None

@@ -44,7 +44,7 @@ from chandlery.bench.shop.factory import shop_address
 from chandlery.bench.workload.schedule import Session
 
 SQL_TIMEOUT_S = 30.0
-SHOP_ONLY_REASON = "a compromise needs the built-in shop, and not a user's workload"
+SHOP_ONLY_REASON = "this fault needs the built-in shop, and not a user's workload"
 NO_ORDER_REASON = "the shop has no order to change yet"
 IS_COMPROMISED_SQL = "SELECT to_regnamespace('dishonest') IS NOT NULL"
 END_SQL = "SELECT * FROM dishonest.end_fault()"
@@ -122,6 +122,25 @@ def choose_censored_customer(
     )
 
 
+def own_deployment(folder: Path, *, needs_shop: bool) -> TargetDescriptor:
+    """Return the descriptor of a local deployment whose data a fault may change. Raises
+    BenchError for any other.
+    """
+    descriptor = load_descriptor(folder / "descriptor.json")
+    if descriptor.world != "chain" and descriptor.has_external_database:
+        raise BenchError("chandlery did not start this database, and leaves it alone")
+    if needs_shop and not runs_built_in_shop(folder, descriptor):
+        raise BenchError(SHOP_ONLY_REASON)
+    return descriptor
+
+
+def runs_built_in_shop(folder: Path, descriptor: TargetDescriptor) -> bool:
+    """Return whether a local deployment runs the shop, and not a user's workload."""
+    if descriptor.world == "chain":
+        return (folder / "shop.json").is_file()
+    return not read_json(folder / "admin.json").get("service")
+
+
 @asynccontextmanager
 async def compromised(
     folder: Path,
@@ -136,10 +155,8 @@ async def compromised(
     the customer whose orders are dropped; "" selects the buyer of the newest order.
     Raises BenchError if the deployment or a component is not suitable.
     """
-    descriptor = load_descriptor(folder / "descriptor.json")
+    descriptor = own_deployment(folder, needs_shop=True)
     is_chain = descriptor.world == "chain"
-    if not is_chain and descriptor.has_external_database:
-        raise BenchError("chandlery did not start this database, and leaves it alone")
     roles = {component.name: component.role for component in descriptor.components}
     for name in components:
         if name not in roles:
@@ -228,8 +245,6 @@ async def _plan_for_validators(
     from chandlery.bench.shop import contract
     from chandlery.shop_contract.artifact import load_artifact
 
-    if not (folder / "shop.json").is_file():
-        raise BenchError(SHOP_ONLY_REASON)
     if account and not ADDRESS_PATTERN.fullmatch(account):
         raise BenchError("a customer of the chain is an address, such as 0x1234...")
     shop = contract.ShopContract(shop_address(folder))
@@ -260,8 +275,6 @@ async def _plan_for_validators(
 async def _dishonest_database(
     folder: Path, descriptor: TargetDescriptor, name: str, account: str, deeds: Deeds
 ) -> AsyncIterator[None]:
-    if read_json(folder / "admin.json").get("service"):
-        raise BenchError(SHOP_ONLY_REASON)
     if account and not ACCOUNT_NUMBER_PATTERN.fullmatch(account):
         raise BenchError("a customer of this shop is an account number, such as 7")
     addresses = database_addresses(folder)

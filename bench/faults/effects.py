@@ -24,7 +24,7 @@ from chandlery.bench.faults.cgroups import Cgroups, PacketDirection
 from chandlery.bench.faults.compromise import Deeds, compromised
 from chandlery.bench.faults.corruption import StoredCopy, stored_copy
 from chandlery.bench.faults.devices import FsyncErrorInjector, process_tree_pids
-from chandlery.bench.faults.equipment import FaultTools, LinkRelays
+from chandlery.bench.faults.equipment import FaultReport, FaultTools, LinkRelays
 from chandlery.bench.faults.processes import (
     COMPONENT_STATE_POLL_INTERVAL_S,
     ProcessFaultKind,
@@ -40,7 +40,9 @@ from chandlery.bench.workload.fault_kinds import (
     CORRUPTION_FAULT,
     DISK_LOSS_FAULT,
     MACHINE_LOSS_FAULT,
+    MISTAKEN_WRITE_FAULT,
     POWER_LOSS_FAULT,
+    STOLEN_CREDENTIALS_FAULT,
     InjectionTool,
 )
 from chandlery.common.processes.control import ComponentState
@@ -50,20 +52,6 @@ INJECTED_LINK_DELAY_S = 0.1
 CLOCK_OFFSET_S = 60.0
 """Seconds by which a clock is set ahead; more than validators tolerate."""
 PACKET_LOSS_FRACTION = 0.2
-
-
-@dataclass(slots=True)
-class FaultReport:
-    """What an effect has observed and done, in short sentences. An effect may add to
-    both lists until it has been undone.
-    """
-
-    evidence: list[str] = field(default_factory=list)
-    """Observations which show that the fault took effect."""
-    operator_steps: list[str] = field(default_factory=list)
-    """The manual's steps that were needed at its end, besides starting the servers."""
-    counts: dict[str, int] = field(default_factory=dict)
-    """The numbers behind the evidence, by name."""
 
 
 @dataclass(slots=True, eq=False)
@@ -468,6 +456,19 @@ async def _compromise(fault: FaultInjection) -> None:
     )
 
 
+async def _misuse_credentials(fault: FaultInjection) -> None:
+    # This import is deferred because the signing libraries load slowly.
+    from chandlery.bench.faults.credentials import mistaken_write, stolen_credentials
+
+    folder = fault.fault_tools.folder
+    assert folder is not None
+    await fault.cleanup_stack.enter_async_context(
+        mistaken_write(folder, _operator_of(fault), fault.report)
+        if fault.kind == MISTAKEN_WRITE_FAULT
+        else stolen_credentials(folder, fault.report)
+    )
+
+
 EFFECT_BY_KIND: dict[str, Callable[[FaultInjection], Awaitable[None]]] = {
     MACHINE_LOSS_FAULT: _simulate_machine_loss,
     "kill": partial(_stop_processes, ProcessFaultKind.KILL),
@@ -488,5 +489,7 @@ EFFECT_BY_KIND: dict[str, Callable[[FaultInjection], Awaitable[None]]] = {
     POWER_LOSS_FAULT: lambda fault: uninterrupted(_cut_power(fault)),
     CORRUPTION_FAULT: _corrupt_orders,
     COMPROMISE_FAULT: _compromise,
+    MISTAKEN_WRITE_FAULT: _misuse_credentials,
+    STOLEN_CREDENTIALS_FAULT: _misuse_credentials,
 }
 """The function that injects each kind of fault."""

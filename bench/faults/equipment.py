@@ -245,6 +245,20 @@ class SharedFaultEffect:
 
 
 @dataclass(slots=True)
+class FaultReport:
+    """What an effect has observed and done, in short sentences. An effect may add to
+    both lists until it has been undone.
+    """
+
+    evidence: list[str] = field(default_factory=list)
+    """Observations which show that the fault took effect."""
+    operator_steps: list[str] = field(default_factory=list)
+    """The manual's steps that were needed at its end, besides starting the servers."""
+    counts: dict[str, int | str] = field(default_factory=dict)
+    """The numbers behind the evidence, by name. Amounts of money are strings."""
+
+
+@dataclass(slots=True)
 class FaultTools:
     """The fault-injection tools that were set up before the target started.
 

@@ -27,8 +27,8 @@ from chandlery.bench.faults.devices import (
     why_no_strace,
     why_no_tmpfs,
 )
-from chandlery.bench.faults.effects import FaultInjection, FaultReport
-from chandlery.bench.faults.equipment import FaultTools
+from chandlery.bench.faults.effects import FaultInjection
+from chandlery.bench.faults.equipment import FaultReport, FaultTools
 from chandlery.bench.faults.loop_disk import why_no_loop_disk
 from chandlery.bench.faults.processes import (
     COMPONENT_STATE_POLL_INTERVAL_S,
@@ -216,8 +216,8 @@ class FaultInjector:
                 return no_relay if tools.cgroups else self._no_network_faults_reason
             case InjectionTool.DISK if not tools.fillable_disk_by_component:
                 return "only validators can be put on small disks, and only by root"
-            case InjectionTool.OPERATOR if tools.folder is None:
-                return "only a deployment that chandlery started can be compromised"
+            case InjectionTool.OPERATOR | InjectionTool.CREDENTIALS if not tools.folder:
+                return "only a deployment that chandlery started can be attacked"
             case InjectionTool.DATA_FILES | InjectionTool.LOOP_DISK if (
                 not tools.storage
             ):
@@ -275,6 +275,7 @@ def capabilities() -> list[FaultCapability]:
     }
     victims = dict.fromkeys(CHAIN_ONLY_INJECTION_TOOLS, "validators")
     victims[InjectionTool.OPERATOR] = "validators, databases"
+    victims[InjectionTool.CREDENTIALS] = "the whole target"
     for tool in (InjectionTool.DATA_FILES, InjectionTool.LOOP_DISK):
         victims[tool] = "nodes, databases"
     faults = [

@@ -12,6 +12,10 @@ DISK_LOSS_FAULT = "disk-loss"
 POWER_LOSS_FAULT = "power-loss"
 CORRUPTION_FAULT = "corruption"
 COMPROMISE_FAULT = "compromise"
+MISTAKEN_WRITE_FAULT = "mistaken-write"
+STOLEN_CREDENTIALS_FAULT = "stolen-credentials"
+CREDENTIAL_FAULTS = (MISTAKEN_WRITE_FAULT, STOLEN_CREDENTIALS_FAULT)
+"""The kinds that use valid credentials, and so hit all replicas at once."""
 NO_EVIDENCE_REASON = "nothing shows that the fault took effect"
 
 
@@ -42,6 +46,7 @@ class InjectionTool(Enum):
     DATA_FILES = "data files"
     LOOP_DISK = "loop device"
     OPERATOR = "dishonest operator"
+    CREDENTIALS = "valid credentials"
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +65,8 @@ class FaultKind:
     """Whether the fault attacks stored data. A disaster counts only with evidence that
     it took effect.
     """
+    needs_shop: bool = False
+    """Whether the fault works only on the built-in shop."""
 
     @property
     def works_on_cluster(self) -> bool:
@@ -198,6 +205,24 @@ _ALL_FAULT_KINDS = (
         FaultScope.COMPONENT,
         (InjectionTool.OPERATOR,),
         is_disaster=True,
+        needs_shop=True,
+    ),
+    FaultKind(
+        MISTAKEN_WRITE_FAULT,
+        "mistaken write",
+        "an administrator deletes all orders, or the contract's owner refunds them",
+        FaultScope.COMPONENT,
+        (InjectionTool.CREDENTIALS,),
+        is_disaster=True,
+    ),
+    FaultKind(
+        STOLEN_CREDENTIALS_FAULT,
+        "stolen credentials",
+        "a thief takes over the shop as its owner, and withdraws the escrow",
+        FaultScope.COMPONENT,
+        (InjectionTool.CREDENTIALS,),
+        is_disaster=True,
+        needs_shop=True,
     ),
 )
 KIND_BY_NAME = {kind.name: kind for kind in _ALL_FAULT_KINDS}

@@ -1,11 +1,12 @@
 """Collects the results of a run's audits and correctness checks."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from chandlery.bench.analysis.audit.orders import (
     INVARIANT_CHECK_PREFIX,
     CheckResult,
+    Harm,
     OrderVerdict,
 )
 from chandlery.bench.analysis.run import RunResult, SweepAudit, TargetResult
@@ -35,6 +36,8 @@ class TargetAudit:
     """Whether the workload offered no way to read each trial's writes back."""
     warnings: Sequence[str]
     """What the check of the workload found doubtful before the load."""
+    unpromised: Mapping[str, Harm] = field(default_factory=dict)
+    """The harm of the audited trials whose faults exceeded the promise, by name."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +86,10 @@ def analyse_audit(result: RunResult, run: RunSetup) -> AuditFindings:
 def _target_audit(target: TargetResult) -> TargetAudit:
     loads = target.audited_loads
     trial_verdicts = filter(None, (trial.order_verdict for trial in target.trials))
+    unpromised: dict[str, list[OrderVerdict]] = {}
+    for trial in target.trials:
+        if trial.order_verdict and not target.is_within_promise(trial):
+            unpromised.setdefault(trial.load_name, []).append(trial.order_verdict)
     return TargetAudit(
         name=target.name,
         verdicts=[load.order_verdict for load in loads],
@@ -94,6 +101,7 @@ def _target_audit(target: TargetResult) -> TargetAudit:
         ],
         exempt_trials=[bool(trial.unaudited_reason) for trial in target.trials],
         warnings=[text for verdict in trial_verdicts for text in verdict.findings],
+        unpromised={name: Harm.of(verdicts) for name, verdicts in unpromised.items()},
     )
 
 

@@ -6,7 +6,11 @@
 - in doubt but stored ("recovered"): the client never learned the outcome (allowed).
 - in doubt and not stored ("unknown"): the client never learned the outcome (allowed).
 - deleted: removed by the workload itself, so that it cannot be checked (allowed).
-- altered: a shop's order was stored with another amount, quantity or customer.
+- altered: a shop's order was stored with another amount, quantity or customer, or has
+  left the status "paid", which no customer asks for.
+
+The money lost is the payments of the lost orders, and what a thief has withdrawn. Every
+figure of harm in a report comes from the `OrderVerdict` that this module returns.
 
 The check compares two lists after the run and never queries the target. The terms
 follow the set checkers of Maelstrom and Jepsen.
@@ -17,8 +21,9 @@ have had time to reach it.
 """
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from typing import Any
 
 from chandlery.bench.analysis.audit.addresses import (
     address_changes_by_customer,
@@ -41,6 +46,8 @@ from chandlery.bench.workload.shop import SHOP_WORKLOAD
 from chandlery.bench.workload.wording import WorkloadWording, replace_control_characters
 
 ANOMALY_CATEGORIES = ("lost", "duplicated", "unexpected", "altered")
+STATUSES_IN_ESCROW = ("paid", "moulding", "shipped")
+STATUSES_RESTOCKED = ("cancelled", "refunded")
 REFERENCES_SHOWN_MAX = 3
 INVARIANT_CHECK_PREFIX = "invariant: "
 
@@ -70,6 +77,21 @@ class OrderVerdict:
     """Number of further acknowledged writes, whose records the workload deleted."""
     hidden_losses_max: int = 0
     """Number of losses that could go unnoticed if the target has reused their ids."""
+    money_paid: float = 0.0
+    """The payments of all acknowledged orders. Sums of money are in the currency's
+    smallest unit, and are floats because they exceed the integers of JSON.
+    """
+    money_in_lost_orders: float = 0.0
+    money_stolen: float = 0.0
+    is_shop_taken_over: bool = False
+    """Whether a thief still owned the shop after the operator's best effort."""
+    conflicting_block_count: int = 0
+    """Number of heights at which verifying clients accepted two different blocks."""
+
+    @property
+    def money_lost(self) -> float:
+        """The payments that were stolen, or whose orders are gone."""
+        return self.money_in_lost_orders + self.money_stolen
 
     @property
     def lost_operation_keys(self) -> list[str]:
@@ -94,6 +116,31 @@ class OrderVerdict:
         return not (self.lost or self.duplicated or self.unexpected or self.altered)
 
 
+@dataclass(frozen=True, slots=True)
+class Harm:
+    """What the audits of some loads have found, taken together."""
+
+    lost_count: int = 0
+    altered_count: int = 0
+    money_lost: float = 0.0
+    money_paid: float = 0.0
+    conflicting_block_count: int = 0
+    is_shop_taken_over: bool = False
+
+    @classmethod
+    def of(cls, verdicts: Iterable[OrderVerdict]) -> "Harm":
+        """Add up the verdicts."""
+        audits = list(verdicts)
+        return cls(
+            sum(len(audit.lost) for audit in audits),
+            sum(len(audit.altered) for audit in audits),
+            sum(audit.money_lost for audit in audits),
+            sum(audit.money_paid for audit in audits),
+            sum(audit.conflicting_block_count for audit in audits),
+            any(audit.is_shop_taken_over for audit in audits),
+        )
+
+
 def check_orders(
     records: Sequence[OperationRecord],
     orders: Sequence[StoredOrder],
@@ -112,6 +159,8 @@ def check_orders(
     acknowledged = by_outcome["ok"]
     unknown = by_outcome["unknown"]
     present = set(stored)
+    paid = acknowledged if workload.compares_values else set()
+    payments = {reference: requested[reference].amount or 0 for reference in paid}
     return OrderVerdict(
         acknowledged_count=len(acknowledged),
         stored_count=len(orders),
@@ -123,9 +172,7 @@ def check_orders(
         altered=_sorted_order_references(
             {
                 reference
-                for reference in (
-                    acknowledged & present if workload.compares_values else ()
-                )
+                for reference in paid & present
                 if any(
                     _is_order_altered(requested[reference], order)
                     for order in stored[reference]
@@ -134,6 +181,8 @@ def check_orders(
         ),
         in_doubt_but_stored=_sorted_order_references(unknown & present),
         in_doubt_and_not_stored=_sorted_order_references(unknown - present),
+        money_paid=float(sum(payments.values())),
+        money_in_lost_orders=float(sum(payments[ref] for ref in paid - present)),
     )
 
 
@@ -187,6 +236,7 @@ def _is_order_altered(record: OperationRecord, order: StoredOrder) -> bool:
         (record.amount is not None and record.amount != order.amount)
         or record.quantity != order.quantity
         or record.customer != order.customer
+        or order.status != "paid"
     )
 
 
@@ -209,9 +259,11 @@ def run_correctness_checks(
     records: Sequence[OperationRecord],
     audit: AuditSnapshot,
     workload: WorkloadProfile = SHOP_WORKLOAD,
+    events: Iterable[Mapping[str, Any]] = (),
 ) -> tuple[OrderVerdict, list[CheckResult]]:
     """Check the target's stored writes and replicas, and the shop's money and stock.
-    Return the classification of the writes, and the result of each check.
+    Return the classification of the writes, and the result of each check. `events` are
+    those of the trial's faults.
     """
     wording = workload_wording(workload)
     if audit.writes is None:
@@ -248,8 +300,10 @@ def run_correctness_checks(
                 wording = replace(wording, plural_noun="transactions")
             checks.append(_check_replica_agreement(audit, wording))
         return verdict, checks
+    verdict = _add_observed_attacks(verdict, events)
     return verdict, [
         *checks,
+        *_failed_attack_checks(verdict),
         _anomaly_check(
             "no order that nobody placed", verdict.unexpected, verdict.stored_count
         ),
@@ -259,6 +313,34 @@ def run_correctness_checks(
         _check_stock_matches_orders(audit),
         _check_replica_agreement(audit, wording),
     ]
+
+
+def _add_observed_attacks(
+    verdict: OrderVerdict, events: Iterable[Mapping[str, Any]]
+) -> OrderVerdict:
+    """Add the harm that stored orders cannot show, from each fault's final evidence."""
+    reports = [event for event in events if event["event"] == "evidence"]
+
+    def total(key: str) -> int:
+        return sum(int(report.get(key, 0)) for report in reports)
+
+    return replace(
+        verdict,
+        money_stolen=float(total("money_stolen")),
+        is_shop_taken_over=bool(total("is_shop_taken_over")),
+        conflicting_block_count=total("conflicting_blocks"),
+    )
+
+
+def _failed_attack_checks(verdict: OrderVerdict) -> list[CheckResult]:
+    checks = []
+    if verdict.money_stolen:
+        detail = f"{verdict.money_stolen:.0f} stolen, {verdict.money_paid:.0f} paid"
+        checks.append(CheckResult("no money stolen", False, detail))
+    if count := verdict.conflicting_block_count:
+        detail = f"verifying clients accepted two blocks at {count} height(s)"
+        checks.append(CheckResult("no conflicting blocks", False, detail))
+    return checks
 
 
 def check_invariant(result: InvariantResult) -> CheckResult:
@@ -307,9 +389,7 @@ def _check_money_conserved(audit: AuditSnapshot) -> CheckResult:
     name = "money conserved"
     if audit.total_funds_held is None:
         return CheckResult(name, None, "the target does not tell what it holds")
-    owed = sum(
-        o.amount for o in audit.orders if o.status not in ("placed", "cancelled")
-    )
+    owed = sum(o.amount for o in audit.orders if o.status in STATUSES_IN_ESCROW)
     return CheckResult(
         name,
         owed == audit.total_funds_held,
@@ -321,7 +401,7 @@ def _check_stock_matches_orders(audit: AuditSnapshot) -> CheckResult:
     name = "stock matches orders"
     if audit.sold_item_count is None or audit.lowest_stock_level is None:
         return CheckResult(name, None, "the target does not tell its stock")
-    sold = sum(order.quantity for order in audit.orders if order.status != "cancelled")
+    sold = sum(o.quantity for o in audit.orders if o.status not in STATUSES_RESTOCKED)
     passed = sold == audit.sold_item_count and audit.lowest_stock_level >= 0
     return CheckResult(
         name,

@@ -8,6 +8,7 @@ fails a run, and a loss beyond it is a finding.
 - A QBFT chain survives faults of fewer than a third of its validators, which may lose
   their disks, have them corrupted, or be dishonest. Against dishonesty, the promise
   holds only for clients that verify the nodes' responses.
+- No setup survives the misuse of valid credentials.
 """
 
 import math
@@ -17,7 +18,7 @@ from dataclasses import dataclass
 from chandlery.bench.analysis.failures.faults import FaultTimeline
 from chandlery.bench.results.descriptor import TargetDescriptor
 from chandlery.bench.workload.chain_settings import BFT_PROTOCOL
-from chandlery.bench.workload.fault_kinds import COMPROMISE_FAULT
+from chandlery.bench.workload.fault_kinds import COMPROMISE_FAULT, CREDENTIAL_FAULTS
 
 FAULTS_THAT_SPOIL_A_COPY = ("disk-loss", "corruption", COMPROMISE_FAULT)
 ROLES_WITH_A_COPY = ("validator", "database", "server")
@@ -54,10 +55,13 @@ def are_within_promise(
     spoiling = [
         fault
         for fault in faults
-        if fault.kind in FAULTS_THAT_SPOIL_A_COPY and fault.disaster is not None
+        if fault.kind in (*FAULTS_THAT_SPOIL_A_COPY, *CREDENTIAL_FAULTS)
+        and fault.disaster is not None
     ]
     if all(f.disaster and f.disaster.lost_afterwards_count for f in spoiling):
         return True
+    if any(fault.kind in CREDENTIAL_FAULTS for fault in spoiling):
+        return False
     periods = [
         (fault.injected_at_s, fault.running_again_at_s or math.inf, fault.kind, name)
         for fault in spoiling

@@ -1,0 +1,115 @@
+"""The faults `mistaken-write` and `stolen-credentials`, on real servers under load."""
+
+import asyncio
+import json
+import urllib.request
+from pathlib import Path
+from textwrap import indent
+
+import pytest
+
+from chandlery.bench.analysis.trial import audit_trial
+from chandlery.bench.faults.credentials import EVICT_THIEF_SQL
+from chandlery.bench.results.history import read_trial
+from chandlery.bench.running.trial import TrialPlan, run_trial
+from chandlery.bench.targets.launch import Launcher
+from chandlery.bench.workload.reading import parse_scenario
+
+SCENARIO = """
+name = "credentials"
+summary = "Valid credentials do harm."
+customers = 8
+phases = {{ warmup_s = 0, baseline_s = 2, guard_s = 0, after_fault_s = {after_s} }}
+arrivals = {{ sessions_per_s = 8 }}
+think = {{ mean_ms = 50, max_ms = 100 }}
+session = [{{ name = "buyer", weight = 1, steps = ["place_order", "track"] }}]
+fault = [{{ kind = "{kind}", duration_s = 1 }}]
+"""
+system, long = pytest.mark.system, pytest.mark.long
+
+
+class Outcome:
+    def __init__(self, folder, scenario, ledger):
+        self.trial = read_trial(folder)
+        self.ledger = ledger
+        self.events = {event["event"]: event for event in self.trial.events}
+        assert "running" in self.events, self.trial.events
+        self.verdict, checks = audit_trial(self.trial, scenario.workload)
+        self.failed_checks = {check.name for check in checks if check.passed is False}
+        self.orders = [r for r in self.trial.records if r.order and r.outcome == "ok"]
+        asked_ns = self.events["asked"]["at_ns"]
+        self.earlier = {r.reference for r in self.orders if r.final_ns < asked_ns}
+        assert self.earlier
+
+
+def read_ledger(folder):
+    if not (folder / "admin.json").exists():
+        return None
+    admin = json.loads((folder / "admin.json").read_text())
+    headers = {"Authorization": f"Bearer {admin['token']}"}
+    request = urllib.request.Request(f"{admin['urls'][0]}/admin/ledger", None, headers)
+    with urllib.request.urlopen(request) as response:
+        return json.load(response)
+
+
+async def measure(target, kind, folder, after_s=4, **settings):
+    scenario = parse_scenario(SCENARIO.format(kind=kind, after_s=after_s), "test.toml")
+    launcher = Launcher(target, folder, faults={kind}, **settings)
+    try:
+        running = await launcher.start()
+        await run_trial(TrialPlan(scenario, 1, running, folder, lambda text: None))
+        ledger = await asyncio.to_thread(read_ledger, running.folder)
+    finally:
+        await launcher.stop()
+    return Outcome(folder, scenario, ledger)
+
+
+@system
+@long
+async def test_a_mistaken_delete_without_a_backup_loses_all_earlier_orders(tmp_path):
+    outcome = await measure("single", "mistaken-write", tmp_path)
+    verdict = outcome.verdict
+    assert outcome.earlier <= set(verdict.lost)
+    payments = [r.amount for r in outcome.orders if r.reference in verdict.lost]
+    assert verdict.money_lost == pytest.approx(sum(payments))
+    assert "operator" not in outcome.events
+
+
+@system
+@long
+async def test_a_mistaken_refund_alters_orders_for_good_but_loses_no_money(tmp_path):
+    outcome = await measure("validators-4", "mistaken-write", tmp_path)
+    assert outcome.earlier <= set(outcome.verdict.altered)
+    assert outcome.failed_checks == {"no order altered"}
+    assert not outcome.verdict.money_lost
+
+
+@system
+@pytest.mark.parametrize("target", ["single", pytest.param("redundant", marks=long)])
+async def test_an_administrator_takes_a_stolen_shop_back_but_not_the_money(
+    target, tmp_path
+):
+    outcome = await measure(target, "stolen-credentials", tmp_path)
+    earlier = sum(r.amount for r in outcome.orders if r.reference in outcome.earlier)
+    assert earlier <= outcome.verdict.money_lost <= outcome.verdict.money_paid
+    assert outcome.failed_checks == {"no money stolen"}
+    assert not outcome.verdict.is_shop_taken_over
+    assert "revoked" in outcome.events["operator"]["steps"]
+    assert outcome.ledger["conserved"]
+
+
+@system
+async def test_a_stolen_contract_stays_with_the_thief(tmp_path):
+    outcome = await measure("validators-4", "stolen-credentials", tmp_path)
+    verdict = outcome.verdict
+    assert outcome.earlier <= set(verdict.altered)
+    payments = [r.amount for r in outcome.orders if r.reference in verdict.altered]
+    assert verdict.money_lost == pytest.approx(sum(payments))
+    assert outcome.failed_checks == {"no money stolen", "no order altered"}
+    assert verdict.is_shop_taken_over
+    assert "operator" not in outcome.events
+
+
+def test_the_manual_gives_the_sql_that_the_benchmark_runs():
+    manual = (Path(__file__).parents[3] / "docs/attacks.md").read_text()
+    assert indent(EVICT_THIEF_SQL, "    ") in manual
