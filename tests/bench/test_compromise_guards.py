@@ -13,7 +13,9 @@ from chandlery.bench.faults.compromise import (
 )
 from chandlery.bench.faults.equipment import FaultTools
 from chandlery.bench.faults.injector import FaultInjector, FaultUnavailable
+from chandlery.bench.faults.storage import ServerStorage
 from chandlery.bench.results.descriptor import parse_descriptor
+from chandlery.bench.workload.fault_kinds import CREDENTIAL_FAULTS
 from chandlery.bench.workload.schedule import Session, SessionStep
 
 SHOP = {"database": "database", "app1": "web"}
@@ -35,10 +37,11 @@ def descriptor_of(roles):
     }
 
 
-async def test_a_target_that_chandlery_did_not_start_is_refused():
+@pytest.mark.parametrize("kind", ["compromise", *CREDENTIAL_FAULTS])
+async def test_a_target_that_chandlery_did_not_start_is_refused(kind):
     injector = FaultInjector(None, SimpleNamespace(links=()), FaultTools())
     with pytest.raises(FaultUnavailable, match="that chandlery started"):
-        await injector.begin("compromise", "node1")
+        await injector.begin(kind, "node1")
 
 
 @pytest.mark.parametrize(
@@ -61,6 +64,25 @@ async def test_anything_but_a_server_of_the_shop_is_refused_before_any_request(
     with pytest.raises(BenchError, match=reason):
         async with compromised(tmp_path, None, [component], account, Deeds()):
             pytest.fail("the fault began")
+
+
+@pytest.mark.parametrize(
+    ("kind", "roles", "admin", "reason"),
+    [
+        ("mistaken-write", {"app1": "web"}, {}, "did not start this database"),
+        ("mistaken-write", CHAIN, {}, "built-in shop"),
+        ("stolen-credentials", {"app1": "web"}, {}, "did not start this database"),
+        ("stolen-credentials", SHOP, {"service": True}, "built-in shop"),
+    ],
+)
+async def test_credentials_are_not_used_on_a_foreign_database_or_application(
+    tmp_path, kind, roles, admin, reason
+):
+    (tmp_path / "descriptor.json").write_text(json.dumps(descriptor_of(roles)))
+    (tmp_path / "admin.json").write_text(json.dumps(admin))
+    tools = FaultTools(folder=tmp_path, storage=ServerStorage(tmp_path, roles))
+    with pytest.raises(FaultUnavailable, match=reason):
+        await FaultInjector(None, None, tools).begin(kind, next(iter(roles)))
 
 
 def test_an_operator_who_did_nothing_leaves_no_evidence():

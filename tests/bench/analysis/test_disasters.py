@@ -100,6 +100,8 @@ def effect_of(result):
         ("validators-4-proven", "compromise", "validator1", True),
         ("validators-4-proven", "compromise", "validator1+validator2", False),
         ("single", "disk-loss", "by command", True),
+        ("redundant", "mistaken-write", "database1", False),
+        ("validators-4-proven", "stolen-credentials", "validator1", False),
     ],
 )
 def test_loss_fails_the_run_only_within_the_promise_of_the_setup(

@@ -2,7 +2,11 @@
 
 import dataclasses
 
-from chandlery.bench.analysis.audit.orders import check_orders, run_correctness_checks
+from chandlery.bench.analysis.audit.orders import (
+    Harm,
+    check_orders,
+    run_correctness_checks,
+)
 from chandlery.bench.results.samples import (
     AuditSnapshot,
     OperationRecord,
@@ -108,6 +112,25 @@ def test_audit_fails_if_money_or_stock_does_not_match_the_orders() -> None:
     assert failed(total_funds_held=199) == ["money conserved"]
     assert failed(sold_item_count=3) == ["stock matches orders"]
     assert failed(lowest_stock_level=-1) == ["stock matches orders"]
+
+
+def test_money_lost_is_the_payments_of_lost_orders_plus_the_final_theft() -> None:
+    records = [placed("a"), placed("b", amount=300), placed("c", "unknown")]
+    events = [
+        {"event": "done", "money_stolen": "50", "is_shop_taken_over": 1},
+        {"event": "evidence", "money_stolen": "200", "is_shop_taken_over": 0},
+    ]
+    verdict, checks = run_correctness_checks(records, audit(), events=events)
+    assert Harm.of([verdict] * 2) == Harm(2, money_lost=1000, money_paid=1000)
+    assert "no money stolen" in [c.name for c in checks if c.passed is False]
+
+
+def test_refunded_order_is_altered_but_loses_no_money() -> None:
+    orders = (held("a", status="refunded"),)
+    assert failed(orders=orders, total_funds_held=0, sold_item_count=0) == [
+        "no order altered"
+    ]
+    assert not check_orders([placed("a")], orders).money_lost
 
 
 def test_audit_fails_when_replicas_disagree() -> None:

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import urllib.request
+from dataclasses import replace
 from pathlib import Path
 from textwrap import indent
 
@@ -13,6 +14,7 @@ from chandlery.bench.faults.credentials import EVICT_THIEF_SQL
 from chandlery.bench.results.history import read_trial
 from chandlery.bench.running.trial import TrialPlan, run_trial
 from chandlery.bench.targets.launch import Launcher
+from chandlery.bench.targets.spec import parse_target
 from chandlery.bench.workload.reading import parse_scenario
 
 SCENARIO = """
@@ -52,9 +54,10 @@ def read_ledger(folder):
         return json.load(response)
 
 
-async def measure(target, kind, folder, after_s=4, **settings):
+async def measure(target, kind, folder, after_s=4, has_backup=False):
     scenario = parse_scenario(SCENARIO.format(kind=kind, after_s=after_s), "test.toml")
-    launcher = Launcher(target, folder, faults={kind}, **settings)
+    spec = replace(parse_target(target), has_backup=has_backup)
+    launcher = Launcher(spec, folder, faults={kind})
     try:
         running = await launcher.start()
         await run_trial(TrialPlan(scenario, 1, running, folder, lambda text: None))
@@ -73,6 +76,16 @@ async def test_a_mistaken_delete_without_a_backup_loses_all_earlier_orders(tmp_p
     payments = [r.amount for r in outcome.orders if r.reference in verdict.lost]
     assert verdict.money_lost == pytest.approx(sum(payments))
     assert "operator" not in outcome.events
+
+
+@system
+@pytest.mark.parametrize("target", ["single", pytest.param("redundant", marks=long)])
+async def test_a_restore_undoes_a_mistaken_delete_and_keeps_all_earlier_orders(
+    target, tmp_path
+):
+    outcome = await measure(target, "mistaken-write", tmp_path, has_backup=True)
+    assert outcome.events["operator"]["steps"].startswith("restored")
+    assert not outcome.earlier & set(outcome.verdict.lost)
 
 
 @system
