@@ -7,6 +7,7 @@ signatures or read state; the caller passes in decoded transactions, nonces and
 balances. The rules for selection, replacement and eviction are in `queues.py`.
 """
 
+from collections import Counter, deque
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import islice
@@ -44,6 +45,8 @@ from chandlery.node.txpool.queues import (
 _ALREADY_KNOWN_RESULT = AdmissionResult(RefusalReason.ALREADY_KNOWN)
 _EMPTY_ACCOUNT_STATE = (0, 0)
 
+RECENT_SENDER_COUNT = 64
+"""The number of clients' transactions among which one sender can be dominant."""
 MAX_TX_AGE_FOR_RESEND_MS = 60_000
 """Maximum age of a transaction that is resent to a peer to refill that peer's pool.
 
@@ -98,6 +101,7 @@ class TxPool:
         self.recent_drops = RecentDrops()
         """The reasons why recent transactions left this pool without being included."""
         self._backlog_limit = BacklogLimit()
+        self._recent_local_senders: deque[Address] = deque(maxlen=RECENT_SENDER_COUNT)
         self._stuck_sender_count = 0
         """The senders that had no executable transaction after the last block."""
         self._contended_since_ms: int | None = None
@@ -152,6 +156,8 @@ class TxPool:
         """
         batch = _TxAdmissionContext(base_fee, at_ms, is_local, self.limits)
         batch.dropped_transactions += self._drop_expired(at_ms)
+        if is_local:
+            self._recent_local_senders.extend(info.sender for info, _ in entries)
         admissions = []
         for info, raw in entries:
             tx_hash = info.hash
@@ -252,6 +258,13 @@ class TxPool:
         """Return whether the pool would refuse even a new sender for overload."""
         ahead = min(self._waiting_sender_count, self.pending_and_queued_counts[0])
         return self._is_backlog_exceeded(ahead, at_ms)
+
+    def has_dominant_sender(self) -> bool:
+        """Return whether one sender has submitted most of the latest transactions of
+        this node's clients, whether they were accepted or not.
+        """
+        counts = Counter(self._recent_local_senders).values()
+        return 2 * max(counts, default=0) > RECENT_SENDER_COUNT
 
     def outbids_backlog(self, priority_fee: int) -> bool:
         """Return whether a transaction would overtake most of the waiting ones."""

@@ -32,6 +32,10 @@ def poll(raw: bytes) -> dict[str, Any]:
     return call(POLL, keccak256(raw))
 
 
+async def refuse(*_: object) -> bool:
+    return False
+
+
 class Port:
     """The JSON-RPC service of a cluster's first node, without a socket."""
 
@@ -161,9 +165,6 @@ async def test_backlog_refuses_on_arrival_only_what_is_new_and_offers_no_higher_
 async def test_resent_transactions_are_answered_when_the_request_queue_overflows(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def refuse(*_: object) -> bool:
-        return False
-
     async with serving(Cluster(tmp_path, 1)) as port:
         final, queued, new = transfer(0, 0), transfer(0, 5), transfer(1, 0)
         await port.node.include([final])
@@ -178,3 +179,15 @@ async def test_resent_transactions_are_answered_when_the_request_queue_overflows
             assert response["error"]["message"].startswith(message)
             assert bool(port.retry_after_s) == is_refused
         assert (await port.ask(call(SEND)))["error"]["code"] == -32005
+
+
+@pytest.mark.parametrize(("flooders", "is_refused"), [(1, False), (3, True)])
+async def test_request_queue_that_one_sender_fills_refuses_nobody(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flooders: int, is_refused: bool
+) -> None:
+    flood = [call(SEND, transfer(n % flooders, n // flooders)) for n in range(60)]
+    async with serving(Cluster(tmp_path, 1)) as port:
+        await port.ask(flood)
+        monkeypatch.setattr(scheduler.RequestScheduler, "admit", refuse)
+        other = call(SEND, transfer(3, 0))
+        assert ("error" in await port.ask(other)) == is_refused
