@@ -341,9 +341,7 @@ class IncomingTransactionQueue:
                 and not submission.result_future.done()
             ):
                 submission.result_future.set_result(
-                    _refuse_transactions(
-                        submission.raw_transactions, "the node is stopping"
-                    )
+                    self._refuse(submission.raw_transactions, "the node is stopping")
                 )
 
     def _enqueue(self, submission: _QueuedSubmission) -> None:
@@ -505,12 +503,6 @@ def build_submit_results(
         else:
             results.append(info.hash)
     return results
-
-
-def _refuse_transactions(raw_txs: Sequence[bytes], message: str) -> list[SubmitResult]:
-    return [
-        TxError(keccak256(raw), RefusalReason.POOL_FULL, message) for raw in raw_txs
-    ]
 
 
 def _read_sender_accounts(

@@ -221,6 +221,27 @@ async def test_pending_submissions_are_rejected_when_node_stops(tmp_path: Path) 
         assert answers == [TxError(keccak256(raw), *stopping) for raw in raws]
 
 
+async def test_stopping_node_does_not_refuse_what_it_has_admitted(tmp_path):
+    async with Cluster(tmp_path, 2) as cluster:
+        node, is_writing_journal = cluster.nodes[0], asyncio.Event()
+        await cluster.nodes[1].kill()
+
+        async def stuck_once(_: object) -> None:
+            if not is_writing_journal.is_set():
+                is_writing_journal.set()
+                await asyncio.Event().wait()
+
+        ports = node.driver._context.ports
+        ports.pool_journal.has_unwritten_changes = True
+        object.__setattr__(ports.workers, "run_on_tx_admission_thread", stuck_once)
+        waiting = asyncio.create_task(node.driver.submit_transactions([transfer(0, 0)]))
+        async with asyncio.timeout(DEADLINE_S):
+            await is_writing_journal.wait()
+            node.driver.stop()
+            await node.running
+            assert list(map(kind_of, await waiting)) == [RefusalReason.ALREADY_KNOWN]
+
+
 async def test_small_transaction_batch_is_validated_without_a_worker_thread(
     tmp_path: Path,
 ) -> None:
