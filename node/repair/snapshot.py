@@ -36,6 +36,7 @@ from chandlery.node.execution.chunks import (
 from chandlery.node.execution.select import open_snapshot_importer
 from chandlery.node.primitives.types import Hash32
 from chandlery.node.repair.chain_verifier import ChainVerifier, export_verified_blocks
+from chandlery.node.repair.lost_blocks import is_refilling
 from chandlery.node.repair.state import executor_settings, open_executor_state
 from chandlery.node.rpc.errors import LIMIT_EXCEEDED
 from chandlery.node.storage.block_export import BlockExportReader, open_block_export
@@ -179,6 +180,8 @@ def _start_export_from_stopped_node(
     """Open a stopped node's state for export. First execute any stored blocks that the
     state does not include yet, as the node would at startup.
     """
+    if is_refilling(directory.path):
+        raise DataDamaged("the node has lost blocks, and has not fetched them again")
     store = CheckedBlockStore(directory.path / "blocks", genesis)
     stack.callback(store.close)
     settings = executor_settings(config)

@@ -9,6 +9,7 @@ from chandlery.common.jsonrpc import RpcResponseError, call
 from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.config import load_config
 from chandlery.node.repair.lost_blocks import (
+    begin_refilling,
     is_refilling,
     replace_lost_store,
 )
@@ -16,7 +17,7 @@ from chandlery.node.storage.block_store import newest_stored_height
 from chandlery.node.storage.keystore import read_node_key_address
 from tests.commands import called
 from tests.node.app.history import write_history
-from tests.node.network.operated import Network, Node, must, until
+from tests.node.network.operated import Network, Node, must, run, until
 
 START_ANEW = ("--above", "0", "--discard", "--i-understand")
 ALL_DATA = ("blocks", "state", "safety.log", "VERSION", "LOCK", "pool.journal")
@@ -105,6 +106,15 @@ def test_validator_with_an_old_copy_of_its_blocks_refuses_until_it_gives_up(tmp_
         must("recover", node.directory, "--above", height, *START_ANEW[2:])
         node.start()
         node.reach(height + 1)
+
+
+def test_refilling_node_does_not_overwrite_its_backup(tmp_path):
+    node, backup = write_history(tmp_path / "node", 3).directory, tmp_path / "backup"
+    must("snapshot", node, backup)
+    written = backup.stat()
+    begin_refilling(node)
+    assert run("snapshot", node, backup) == 4
+    assert backup.stat().st_ino == written.st_ino
 
 
 def test_restore_ends_the_wait_for_peers(tmp_path):
