@@ -88,8 +88,8 @@ def _wake(waiter: "asyncio.Future[None]") -> None:
 def is_transaction_refused(chain: Chain, params: Any, is_queue_full: bool) -> bool:
     """Return whether to refuse a call that sends a transaction, without the cost of
     recovering its sender. `is_queue_full` means that its request queue is overloaded.
-    A transaction that is pending or final is never refused. Nor does a queue that one
-    sender has filled refuse any, because it cannot tell that sender from the others.
+    A transaction that is pending or final is never refused. A queue that one sender has
+    filled refuses nobody, because it cannot tell that sender from the others.
     """
     is_queue_full = is_queue_full and not chain.pool.has_dominant_sender()
     if not is_queue_full and not chain.is_backlogged():
