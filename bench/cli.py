@@ -117,6 +117,12 @@ def configure_arena(parser: argparse.ArgumentParser) -> None:
         metavar="N",
         help="stop after N minutes (default: 30)",
     )
+    parser.add_argument(
+        "--port",
+        type=int,
+        default=0,
+        help="port of the arena's page (default: any free port)",
+    )
     _add_sites_argument(parser)
     parser.add_argument(
         "--out",

@@ -31,7 +31,7 @@ VIEWPORT_SETTINGS = {
     "mobile": False,
 }
 SCREENSHOT_CLIP = {"x": 0, "y": 0, "width": 1920, "height": 1080, "scale": 2 / 3}
-LOCAL_URL_PATTERN = re.compile(r"http://127\.0\.0\.1:\d+/")
+LOCAL_URL_PATTERN = re.compile(r"http://127\.0\.0\.1:\d+/\S+/")
 PAGE_WAIT_TIMEOUT_S = 180.0
 PAUSE_BETWEEN_ACTIONS_S = 4.0
 """Seconds to keep recording before and after each of the presenter's actions."""
@@ -44,6 +44,7 @@ class StoryAutoplayer:
     def __init__(self, url: str) -> None:
         self._url = url
         self._event_stream = urlopen(f"{url}events", timeout=PAGE_WAIT_TIMEOUT_S)
+        self._view = self._read_next_page_state()["view"]
         self.story_script = json.load(urlopen(f"{url}book.json"))
 
     def play(self) -> None:
@@ -53,6 +54,7 @@ class StoryAutoplayer:
         for number, chapter in enumerate(self.story_script["chapter"]):
             print(f"recording {chapter['name']}", flush=True)
             self._send_presenter_action({"chapter": number})
+            self._view += 1
             self._wait_for_page_state(
                 lambda state, n=number: (
                     state["at"] == n and _are_all_shops_selling(state)
@@ -113,7 +115,9 @@ class StoryAutoplayer:
         resulting event, if any.
         """
         with urlopen(
-            Request(f"{self._url}act", json.dumps(action).encode())
+            Request(
+                f"{self._url}act", json.dumps({"view": self._view, **action}).encode()
+            )
         ) as response:
             event: int | None = json.load(response).get("event")
         return event

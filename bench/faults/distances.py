@@ -25,7 +25,7 @@ import mmap
 import os
 import re
 import socket
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from ctypes import Structure, c_char, c_uint16, c_uint32, c_uint64, sizeof
 from dataclasses import replace
@@ -39,7 +39,11 @@ from chandlery.bench.faults.devices import (
     compile_preload_library,
     why_no_preload_library,
 )
-from chandlery.bench.faults.equipment import LinkRelays, SiteFaultTools
+from chandlery.bench.faults.equipment import (
+    ROUTING_TABLE_FILE,
+    LinkRelays,
+    SiteFaultTools,
+)
 from chandlery.bench.faults.etcd_links import PeerEntrance
 from chandlery.bench.results.descriptor import Endpoint, TargetDescriptor
 from chandlery.bench.workload.sites import SITES_MAX, Site, sites_by_distance
@@ -62,7 +66,9 @@ class _SocketAddressEntry(Structure):
 
 
 class _RoutingTable(Structure):
-    """The shared-memory table, with the same layout as in `distances.c`."""
+    """The shared-memory table, with the same layout as in `distances.c`. Only Python
+    knows `relayed`, which holds the destination port of each relayed connection.
+    """
 
     _fields_ = (
         ("components", _ComponentSiteEntry * 128),
@@ -70,7 +76,18 @@ class _RoutingTable(Structure):
         ("listening", c_uint32),
         ("listeners", _SocketAddressEntry * 1024),
         ("wanted", _SocketAddressEntry * 65536),
+        ("relayed", c_uint16 * 65536),
     )
+
+
+def relayed_destination_lookup(folder: Path) -> Callable[[int, int], int]:
+    """Return a function that maps a connection's source and destination port to the
+    port that it reaches in the end. `folder` is that of a running `SiteNetwork`.
+    """
+    with (folder / ROUTING_TABLE_FILE).open("r+b") as file:
+        table = _RoutingTable.from_buffer(mmap.mmap(file.fileno(), 0))
+    relays = {port for row in table.relays for port in row}
+    return lambda source, port: table.relayed[source] if port in relays else port
 
 
 class SiteNetwork:
@@ -122,7 +139,7 @@ class SiteNetwork:
         return network
 
     async def _set_up_routing_and_relays(self, folder: Path) -> None:
-        path = folder / "distances"
+        path = folder / ROUTING_TABLE_FILE
         path.write_bytes(bytes(sizeof(_RoutingTable)))
         # Some servers run as another user and must be able to write to this table.
         path.chmod(0o666)
@@ -200,11 +217,12 @@ class SiteNetwork:
         table. The table entry is then cleared.
         """
         destination = self._routing_table.wanted[port]
-        if not destination.port:
-            return self.load_balancer_address
-        host = socket.inet_ntoa(int(destination.host).to_bytes(4, "little"))
-        address = host, socket.ntohs(destination.port)
+        address = self.load_balancer_address
+        if destination.port:
+            host = socket.inet_ntoa(int(destination.host).to_bytes(4, "little"))
+            address = host, socket.ntohs(destination.port)
         destination.port = 0
+        self._routing_table.relayed[port] = address[1] if address else 0
         return address
 
     async def descriptor_for_site(

@@ -32,6 +32,8 @@ from chandlery.common.relay import (
 if TYPE_CHECKING:
     from chandlery.common.emulated_network import EmulatedNetwork
 
+ROUTING_TABLE_FILE = "distances"
+"""The file beside a target's directory that routes connections between its sites."""
 PARTITIONED_LINK_CONDITIONS = LinkConditions(is_partitioned=True)
 LinkFaultFunction = Callable[[str, str], tuple[LinkConditions, LinkConditions] | None]
 """A function that returns a link's conditions in each direction under a fault, or None

@@ -17,7 +17,7 @@ import time
 from collections import Counter, defaultdict
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import takewhile
+from itertools import product, takewhile
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -29,7 +29,6 @@ from chandlery.bench.analysis.failures.downtime import (
     downtime_periods,
     find_stalls,
     stall_threshold_s,
-    total_s,
 )
 from chandlery.bench.analysis.failures.outage import (
     OutageFigures,
@@ -290,7 +289,7 @@ class LiveCustomerStats:
         if self._waiting_session_count:
             return "Somebody is waiting."
         if broken_s is None:
-            return "Everybody is being served."
+            return "Everybody is being served." if outcomes else "Nobody came lately."
         slowest_s = max((op.latency_s for op in outcomes), default=0.0)
         if slowest_s < NOTICEABLE_LATENCY_S:
             is_known = self.has_completed_order_since(broken_s)
@@ -336,7 +335,13 @@ class LiveCustomerStats:
         if ongoing_s < max(OUTAGE_THRESHOLD_S, self._stall_threshold_s):
             ongoing_s = 0.0
         past = downtime_periods(stalls, fault_s, self.now_s - ongoing_s)
-        return total_s(past) + ongoing_s
+        # Only an order ends a stall, but the arena's shoppers may stay away. With a
+        # limit of zero, these are the periods in which any buyer was in the shop.
+        attended = measure_outage(waits, fault_s, 0.0).periods_outside_slo_s
+        return ongoing_s + math.fsum(
+            max(0.0, min(end_s, to_s) - max(start_s, since_s))
+            for (start_s, end_s), (since_s, to_s) in product(past, attended)
+        )
 
     def failing_operations_since(self, fault_s: float) -> list[str]:
         """Return the labels of the operations that have not recovered from a fault."""

@@ -32,7 +32,7 @@ from chandlery.bench.clients.control import (
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.cgroups import Cgroups
 from chandlery.bench.faults.effects import FaultInjection
-from chandlery.bench.faults.equipment import FaultTools
+from chandlery.bench.faults.equipment import ROUTING_TABLE_FILE, FaultTools
 from chandlery.bench.live.background_errors import BackgroundErrors
 from chandlery.bench.live.traffic import SocketAddress, TrafficMeter
 from chandlery.bench.results.descriptor import (
@@ -126,9 +126,8 @@ class DeploymentObserver:
         self._supervisor_client = SupervisorClient(
             descriptor["control"], SUPERVISOR_REQUEST_TIMEOUT_S
         )
-        self._locate_role = make_primary_db_lookup(
-            data_directory_of_socket(self._supervisor_client.socket_path), self._is_down
-        )
+        target_folder = data_directory_of_socket(self._supervisor_client.socket_path)
+        self._locate_role = make_primary_db_lookup(target_folder, self._is_down)
         self._cgroups = None if cgroups is None else Cgroups(cgroups)
         self._fault_tools = FaultTools(cgroups=self._cgroups)
         self._process_faults: dict[str, FaultInjection] = {}
@@ -137,13 +136,17 @@ class DeploymentObserver:
         self._isolated_components: set[str] = set()
         self._component_by_address = component_names_by_address(descriptor)
         self._traffic_meter = TrafficMeter(
-            self._component_by_address, CUSTOMERS_ID_IN_DIAGRAM
+            self._component_by_address,
+            CUSTOMERS_ID_IN_DIAGRAM,
+            component_names_by_address({**descriptor, "links": ()}),
+            _final_port_lookup(target_folder.parent),
         )
         self._cpu_samples: dict[str, tuple[float, float, float]] = {}
         self._http: aiohttp.ClientSession | None = None
         self._leader_status = LeaderStatus()
         self._leader_checked_at_s = float("-inf")
-        self._action_tasks: set[asyncio.Task[None]] = set()
+        # The component and the action of each task that has not finished yet.
+        self._action_tasks: dict[asyncio.Task[None], tuple[str, str]] = {}
         self.machines_failed_by_scenario: Collection[str] = ()
         """The machines that a scenario has taken away, and will bring back itself."""
         self.components: list[ComponentState] = []
@@ -216,8 +219,8 @@ class DeploymentObserver:
             await self._set_partitioned(part, action == "cut")
             return
         task = asyncio.create_task(self._apply_process_action(part, action))
-        self._action_tasks.add(task)
-        task.add_done_callback(self._action_tasks.discard)
+        self._action_tasks[task] = part, action
+        task.add_done_callback(self._action_tasks.pop)
         finished, _ = await asyncio.wait({task}, timeout=ACTION_COMPLETION_WAIT_S)
         if finished:
             task.result()
@@ -325,7 +328,7 @@ class DeploymentObserver:
             "state": state,
             "leads": state == "up" and name == self._leader_status.leader,
             "busy": self._recent_cpu_cores_used(component),
-            "can": actions,
+            "can": [a for a in actions if (name, a) not in self._action_tasks.values()],
         }
 
     def _recent_cpu_cores_used(self, component: ComponentState) -> float:
@@ -416,6 +419,33 @@ class DeploymentObserver:
             if rates is not None and link["to"] in metered:
                 link["per_s"] = round(rates.get(ends, 0.0), 1)
         return links
+
+
+def _final_port_lookup(folder: Path) -> Callable[[int, int], int]:
+    """Return how connections are followed through the relays between sites, if any."""
+    if not (folder / ROUTING_TABLE_FILE).is_file():
+        return lambda _source, port: port
+    from chandlery.bench.faults.distances import relayed_destination_lookup
+
+    return relayed_destination_lookup(folder)
+
+
+def validate_action_is_offered(
+    diagram: Mapping[str, Any], part: str, action: str
+) -> None:
+    """Raise BenchError unless the present diagram offers this action.
+
+    A repeated click, or a click on an outdated page, names an action that belongs to an
+    earlier state of its component.
+    """
+    entry = next((one for one in diagram["parts"] if one["id"] == part), None)
+    if entry is None:
+        raise BenchError(f"There is no {part} in this shop.")
+    if action not in entry.get("can", ()):
+        raise BenchError(
+            f"{entry['label']} is not ready for that, so nothing was done. The picture "
+            "shows its present state."
+        )
 
 
 def component_names_by_address(

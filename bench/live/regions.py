@@ -123,8 +123,13 @@ def check_region_action(trial: Path, place: str, action: str) -> None:
         )
     if (trial / TRIAL_FILE).exists():
         raise BenchError(f"{place} has no load at the moment")
-    if action == "join" and place not in _manually_disconnected_parts(trial):
-        raise BenchError(f"the scenario has broken {place}, and will repair it")
+    is_cut = place in _manually_disconnected_parts(trial)
+    if action == "cut" and is_cut:
+        raise BenchError(f"{place} is already cut off")
+    if action == "join" and not is_cut:
+        raise BenchError(
+            f"{place} is connected, or the scenario has broken it and will repair it"
+        )
 
 
 def _manually_disconnected_parts(trial: Path) -> set[str]:

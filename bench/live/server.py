@@ -1,4 +1,4 @@
-"""Serves a benchmark run's live page: `python -m chandlery.bench.live.server FOLDER`.
+"""Serves a run's live page: `python -m chandlery.bench.live.server DIR PORT`.
 
 The server prints its URL, and exits when its standard input closes. It therefore never
 outlives the benchmark process that started it (see `serve_live_page`).
@@ -33,9 +33,9 @@ from chandlery.bench.live.background_errors import (
 )
 from chandlery.bench.live.customer_stats import LiveCustomerStats
 from chandlery.bench.live.observer import (
-    COMPONENT_ACTIONS,
     FAILED_COMPONENT_STATES,
     DeploymentObserver,
+    validate_action_is_offered,
 )
 from chandlery.bench.progress import Terminal
 from chandlery.bench.results.descriptor import describe_target, topology_diagram
@@ -74,7 +74,7 @@ SECURITY_HEADERS = {
     "X-Content-Type-Options": "nosniff",
 }
 PAGE_FILES = {"": "index.html"} | {
-    name: name for name in ("live.js", "live.css", "map.js", "picture.js")
+    name: name for name in ("live.js", "live.css", "input.js", "map.js", "picture.js")
 }
 CONTENT_TYPES = {".html": "text/html", ".js": "text/javascript", ".css": "text/css"}
 
@@ -316,22 +316,16 @@ class WatchedTarget:
 
     async def apply_action(self, part: str, action: str) -> None:
         """Record an action from the page and then apply it. Raises BenchError."""
+        diagram = (await self.live_page_state())["picture"]
         if self._deployment_observer is None:
-            await self.live_page_state()
+            raise BenchError(f"{self.name} is not running")
         is_region = part in {region["name"] for region in self._region_states}
-        is_known = is_region or part in {c["name"] for c in self._component_states()}
-        if (
-            self._deployment_observer is None
-            or action not in COMPONENT_ACTIONS
-            or not is_known
-        ):
-            raise BenchError(
-                f"{self.name} has no {part} that could be told to {action}"
-            )
         if is_region and self._trial_folder is not None:
             from chandlery.bench.live.regions import check_region_action
 
             check_region_action(self._trial_folder, part, action)
+        else:
+            validate_action_is_offered(diagram, part, action)
         if self._trial_folder is not None:
             line = {"at": time.time(), "part": part, "action": action}
             with (self._trial_folder / MANUAL_ACTIONS_FILE).open("ab") as file:
@@ -350,6 +344,7 @@ class WatchedRun:
     def __init__(self, folder: Path) -> None:
         self._run_folder = RunFolder(folder)
         self._targets: dict[str, WatchedTarget] = {}
+        self._action_lock = asyncio.Lock()
 
     async def live_page_state(self) -> dict[str, Any]:
         """Return the state of all benchmarked deployments as one JSON document."""
@@ -388,7 +383,8 @@ class WatchedRun:
         self._find_targets()
         if target not in self._targets:
             raise BenchError(f"this run has no target {target}")
-        await self._targets[target].apply_action(part, action)
+        async with self._action_lock:
+            await self._targets[target].apply_action(part, action)
 
     async def close(self) -> None:
         """Disconnect from all deployments, and heal the network partitions made through
@@ -513,9 +509,9 @@ def json_response(document: dict[str, Any], status: int = 200) -> web.Response:
     )
 
 
-async def serve_until_stdin_closes(folder: Path) -> None:
+async def serve_until_stdin_closes(folder: Path, port: int) -> None:
     """Serve until standard input ends."""
-    async with serve_at_secret_url(make_app(folder), 0) as url:
+    async with serve_at_secret_url(make_app(folder), port) as url:
         print(url, flush=True)
         await asyncio.get_running_loop().run_in_executor(None, sys.stdin.buffer.read)
 
@@ -525,11 +521,13 @@ def main() -> None:
     measurement.
     """
     os.nice(SERVER_PROCESS_NICENESS)
-    asyncio.run(serve_until_stdin_closes(Path(sys.argv[1])))
+    asyncio.run(serve_until_stdin_closes(Path(sys.argv[1]), int(sys.argv[2])))
 
 
 @asynccontextmanager
-async def serve_live_page(folder: Path, terminal: Terminal) -> AsyncIterator[None]:
+async def serve_live_page(
+    folder: Path, terminal: Terminal, port: int = 0
+) -> AsyncIterator[None]:
     """Serve the live page from a separate process, and print its URL. If the server
     does not start, the benchmark continues without the live page.
     """
@@ -537,6 +535,7 @@ async def serve_live_page(folder: Path, terminal: Terminal) -> AsyncIterator[Non
         *PYTHON_MODULE_COMMAND,
         "chandlery.bench.live.server",
         str(folder),
+        str(port),
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
         start_new_session=True,

@@ -9,7 +9,7 @@ up to 64 KB is one segment. On other systems the result is None.
 
 import time
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 
 from chandlery.common.tcp_counters import TcpConnection, read_connections, socket_owners
 
@@ -30,13 +30,20 @@ class TrafficMeter:
         self,
         component_by_address: Mapping[SocketAddress, str],
         fallback_component_name: str = "",
+        entrances: Collection[SocketAddress] = (),
+        final_port: Callable[[int, int], int] = lambda _source, port: port,
     ) -> None:
         """Create a traffic monitor.
 
         `component_by_address` maps each listening address to a component's name. Some
         processes belong to no component. The argument `fallback_component_name` is the
-        name under which their traffic is reported.
+        name under which their traffic to the `entrances` is reported. Their other
+        traffic is that of relays, and is counted where it enters the relay:
+        `final_port` maps a connection's source and destination port to the port that
+        it reaches in the end.
         """
+        self._entrances = entrances
+        self._final_port = final_port
         self._component_by_address = component_by_address
         self._fallback_component_name = fallback_component_name
         self._component_by_socket_inode: dict[int, str] = {}
@@ -59,7 +66,7 @@ class TrafficMeter:
                 self._connections = [
                     conn
                     for conn in read_connections()
-                    if conn.destination_host_and_port in self._component_by_address
+                    if self._destination(conn) in self._component_by_address
                 ]
                 self._connections_scanned_at_s = now_s
                 self._update_socket_owners(pids)
@@ -74,7 +81,11 @@ class TrafficMeter:
             client = self._component_by_socket_inode.get(
                 conn.inode, self._fallback_component_name
             )
-            server = self._component_by_address[conn.destination_host_and_port]
+            address = self._destination(conn)
+            is_outsider = client == self._fallback_component_name
+            server = self._component_by_address.get(address)
+            if server is None or (is_outsider and address not in self._entrances):
+                continue
             last = before.get(conn.inode, conn)
             sent[client, server] += conn.segments_out - last.segments_out
             sent[server, client] += conn.segments_in - last.segments_in
@@ -82,6 +93,11 @@ class TrafficMeter:
         self._counters_read_at_s = now_s
         self._message_rates = {link: count / elapsed_s for link, count in sent.items()}
         return self._message_rates
+
+    def _destination(self, connection: TcpConnection) -> SocketAddress:
+        host, port = connection.destination_host_and_port
+        # The kernel's id of a socket begins with its source port.
+        return host, self._final_port(int.from_bytes(connection.socket_id[:2]), port)
 
     def _update_socket_owners(self, pids: Mapping[str, Iterable[int]]) -> None:
         inodes = {conn.inode for conn in self._connections}

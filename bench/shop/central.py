@@ -608,7 +608,7 @@ class CentralAdapter(ServiceWorkloadAdapter):
         return await add_addresses_to_audit(snapshot, self._read_addresses())
 
     async def read_stored_orders(self) -> tuple[StoredOrder, ...]:
-        """Read the new orders through the first app server that reaches the primary.
+        """Read all orders through the first app server that reaches the primary.
         Unlike `audit`, this does not compare the replicas, and so waits for no server
         that is down. It also works while customers keep ordering.
         """
@@ -624,7 +624,10 @@ class CentralAdapter(ServiceWorkloadAdapter):
         url = await first_success(map(reach_primary, urls))
         urls.remove(url)
         urls.insert(0, url)
-        return await self._read_orders()
+        pages = self._fetch_pages_of_orders(0)
+        return tuple(
+            [self._parse_stored_order(o) async for page in pages for o in page]
+        )
 
     async def _read_orders(self) -> tuple[StoredOrder, ...]:
         if last_id := self._last_preexisting_order_id:

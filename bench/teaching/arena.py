@@ -15,7 +15,7 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 
 from chandlery.bench.cli import DEFAULT_ARENA_TARGETS
-from chandlery.bench.errors import BenchError
+from chandlery.bench.errors import BenchError, check_range
 from chandlery.bench.live.background_errors import BackgroundErrors
 from chandlery.bench.live.server import ArrivalRate, serve_live_page
 from chandlery.bench.progress import Terminal
@@ -32,7 +32,14 @@ from chandlery.bench.running.session import (
 )
 from chandlery.bench.targets.programs import check_platform
 from chandlery.bench.targets.spec import describe_site_placements, parse_targets
+from chandlery.bench.teaching.story.cli import PORT_MAX
 from chandlery.common.commands import ExitCode
+from chandlery.common.ports import (
+    LOOPBACK_HOST,
+    bind_error_advice,
+    describe_bind_error,
+    find_bind_error,
+)
 
 ARENA_DURATION_MINUTES_MAX = 600
 LIVE_PAGE_SYNC_INTERVAL_S = 0.5
@@ -55,6 +62,11 @@ def run(arguments: argparse.Namespace) -> int:
         raise BenchError(
             f"--minutes must be between 1 and {ARENA_DURATION_MINUTES_MAX}"
         )
+    check_range("--port", arguments.port, 0, PORT_MAX)
+    if (error := find_bind_error(LOOPBACK_HOST, arguments.port)) is not None:
+        advice = bind_error_advice(error, "choose another --port")
+        reason = describe_bind_error(error)
+        raise BenchError(f"cannot listen on port {arguments.port}: {reason}; {advice}")
     terminal = Terminal()
     if arguments.sites:
         from chandlery.bench.workload.sites import parse_sites_option
@@ -68,7 +80,14 @@ def run(arguments: argparse.Namespace) -> int:
     )
     ArrivalRate(arguments.visits).write(folder.path)
     run_event_loop(
-        run_arena(targets, folder, arguments.minutes, terminal, sites=arguments.sites)
+        run_arena(
+            targets,
+            folder,
+            arguments.minutes,
+            terminal,
+            arguments.sites,
+            arguments.port,
+        )
     )
     return ExitCode.OK
 
@@ -92,6 +111,7 @@ async def run_arena(
     minutes: int,
     terminal: Terminal,
     sites: str = "",
+    port: int = 0,
 ) -> None:
     """Start all targets, and keep them under load for `minutes` minutes. The load
     follows the arrival rate that the user sets on the live web page.
@@ -103,7 +123,9 @@ async def run_arena(
     start_signal = asyncio.Event()
     async with AsyncExitStack() as stack:
         page_stack = await stack.enter_async_context(AsyncExitStack())
-        await page_stack.enter_async_context(serve_live_page(folder.path, terminal))
+        await page_stack.enter_async_context(
+            serve_live_page(folder.path, terminal, port)
+        )
         sessions: list[SteadyLoadSession] = []
         for name, admission in zip(targets, admission_filters, strict=True):
             terminal.activity_prefix = f"{name}: "

@@ -1,6 +1,7 @@
 // Polls the run's state twice per second, and shows each target: its picture, and its sales in
 // every second of the last minute, all on one scale.
 
+import { ignoreRepeatedInput, untilReleased } from "./input.js";
 import { drawPicture, drawTools } from "./picture.js";
 
 const PERIOD_MS = 500;
@@ -129,6 +130,7 @@ async function refresh() {
   const response = await fetch("state.json").catch(() => null);
   if (!response) return null;
   const state = await response.json();
+  await untilReleased();
   if (mine < displayed) return state;
   displayed = mine;
   write(failure, state.error ?? state.targets.map((target) => target.failure).join(" ").trim());
@@ -164,4 +166,5 @@ async function follow() {
 for (const type of ["error", "unhandledrejection"])
   addEventListener(type, () => write(said, "Something went wrong on this page. Reload it to continue."));
 
+ignoreRepeatedInput();
 follow();

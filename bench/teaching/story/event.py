@@ -35,12 +35,13 @@ class PresenterAction:
 
     The field `description` is the first sentence of the page's headline. The field
     `short_name` is a short name for the event, such as "the crash". `began_at_s` is the
-    event's time, in seconds since the load started.
+    event's time, in seconds since the load started. `component` is the one it hit.
     """
 
     description: str
     short_name: str
     began_at_s: float
+    component: str
     order_audit_sentence: str = ""
     lost_order_count: int | None = None
     """The number of confirmed orders that are missing, or None until the stored orders
@@ -68,6 +69,12 @@ class PresenterAction:
         it.
         """
         self._final_outcome = outcome, sentence
+
+    def record_failure(self, error: Exception) -> None:
+        """Withdraw the announcement of an experiment that broke off."""
+        self.description = "The experiment broke off."
+        self.order_audit_sentence = f"The reason: {error}"
+        self.freeze_outcome("other", "")
 
     def record_lost_orders(
         self, lost: int, sentence: str, shoppers: LiveCustomerStats

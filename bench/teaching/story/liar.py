@@ -1,6 +1,7 @@
 """The tour's chapter about a liar, which measures a `compromise` on a real shop.
 
-lie = await let_operator_lie(session, "node1")
+injector = await begin_lie(session, "node1")
+lie = await finish_lie(session, injector, "node1")
 outcome, headline, counts = judge_lie(lie, records, verdict)
 """
 
@@ -10,6 +11,7 @@ from dataclasses import dataclass
 
 from chandlery.bench.analysis.audit.answers import false_answers
 from chandlery.bench.analysis.audit.orders import OrderVerdict
+from chandlery.bench.faults.injector import FaultInjector
 from chandlery.bench.results.descriptor import TargetDescriptor
 from chandlery.bench.results.document import format_count
 from chandlery.bench.results.samples import OperationRecord
@@ -30,14 +32,21 @@ class Lie:
     is_proven: bool
 
 
-async def let_operator_lie(session: SteadyLoadSession, component: str) -> Lie:
-    """Compromise a component for LIE_DURATION_S. Raises BenchError or ShopError."""
+async def begin_lie(session: SteadyLoadSession, component: str) -> FaultInjector:
+    """Compromise a component. Raises BenchError if that cannot be tried."""
     control = session.open_supervisor_client()
     assert control is not None, "the story has started this shop"
     injector = session.make_fault_injector(control, "")
     seed = session.scenario.seed
     _, account = session.prepare_compromise([component], LIE_DURATION_S, seed)
     await injector.begin(COMPROMISE_FAULT, component, censored_account=account)
+    return injector
+
+
+async def finish_lie(
+    session: SteadyLoadSession, injector: FaultInjector, component: str
+) -> Lie:
+    """End a compromise after LIE_DURATION_S. Raises BenchError or ShopError."""
     try:
         await session.wait(LIE_DURATION_S)
     finally:

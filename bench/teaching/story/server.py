@@ -38,8 +38,8 @@ IDLE_SHUTDOWN_DELAY_S = 180.0
 def page_files() -> dict[str, Traversable]:
     """Return the page's files by URL path."""
     page = files("chandlery.bench.teaching.story") / "page"
-    diagram_script = files("chandlery.bench.live") / "static" / "picture.js"
-    static = [*(page / "static").iterdir(), diagram_script]
+    live = files("chandlery.bench.live") / "static"
+    static = [*(page / "static").iterdir(), live / "input.js", live / "picture.js"]
     return {"": page / "index.html", **{f"static/{f.name}": f for f in static}}
 
 
@@ -111,12 +111,12 @@ class StoryPageServer:
     async def _handle_action(self, request: web.Request) -> web.Response:
         try:
             body: Any = orjson.loads(await request.read())
+            view = int(body["view"])
             if "chapter" in body:
-                await self._story.go_to_chapter(int(body["chapter"]))
+                await self._story.go_to_chapter(int(body["chapter"]), view)
                 return json_response({})
-            shop = int(body["shop"])
-            component = str(body["part"])
-            event = await self._story.apply_action(shop, component, str(body["action"]))
+            wish = int(body["shop"]), str(body["part"]), str(body["action"])
+            event = await self._story.apply_action(*wish, view)
         except (ValueError, LookupError, TypeError):
             return json_response({"error": "that is not an action"}, 400)
         except BenchError as error:

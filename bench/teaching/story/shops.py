@@ -22,25 +22,23 @@ from contextlib import asynccontextmanager, suppress
 from importlib import import_module
 from itertools import islice
 from pathlib import Path
-from typing import Any, Protocol, runtime_checkable
+from typing import Any
+from urllib.parse import urljoin, urlsplit
 
-from chandlery.bench.analysis.audit.orders import OrderVerdict, check_orders
 from chandlery.bench.clients.interface import ProgressCallback
 from chandlery.bench.errors import BenchError
+from chandlery.bench.faults.injector import FaultInjector
 from chandlery.bench.live.background_errors import BackgroundErrors
 from chandlery.bench.live.customer_stats import LiveCustomerStats
 from chandlery.bench.live.observer import (
-    COMPONENT_ACTIONS,
     FAILED_COMPONENT_STATES,
     DeploymentObserver,
+    validate_action_is_offered,
 )
 from chandlery.bench.results.descriptor import PRIMARY, component_label
 from chandlery.bench.results.document import format_count
-from chandlery.bench.results.samples import NS_PER_S, OperationRecord, StoredOrder
+from chandlery.bench.results.samples import NS_PER_S, OperationRecord
 from chandlery.bench.running.session import (
-    AUDIT_ATTEMPTS,
-    AUDIT_RETRY_PAUSE_S,
-    AUDITS_TO_CONFIRM_LOSS,
     SteadyLoadPlan,
     SteadyLoadSession,
     open_steady_load_session,
@@ -55,7 +53,17 @@ from chandlery.bench.targets.launch import (
 from chandlery.bench.targets.spec import parse_target
 from chandlery.bench.teaching.story.chapters import Chapter
 from chandlery.bench.teaching.story.event import PresenterAction
-from chandlery.bench.teaching.story.liar import LIE_ACTION, judge_lie, let_operator_lie
+from chandlery.bench.teaching.story.liar import (
+    LIE_ACTION,
+    begin_lie,
+    finish_lie,
+    judge_lie,
+)
+from chandlery.bench.teaching.story.order_book import (
+    OrderBook,
+    OrderReader,
+    describe_order_audit,
+)
 from chandlery.bench.teaching.story.order_trace import (
     STORAGE_ROLES,
     OrderTrace,
@@ -83,6 +91,10 @@ FAULT_PHRASES = {
     "cut": ("was cut off", "the cut"),
 }
 DOUBLE_SPEND_ACTION = "double"  # the action that attempts a double spend at a node
+EXPERIMENTS_BY_KIND = {
+    "validator": (DOUBLE_SPEND_ACTION, LIE_ACTION),
+    "database": (LIE_ACTION,),
+}
 # Number of the latest requests to search for acknowledged orders.
 RECENT_OPERATIONS_TO_SEARCH = 200
 # Number of customer sessions whose transactions are signed in advance, before a shop
@@ -93,39 +105,6 @@ NEW_SHOP_MESSAGE = "This shop is new, so it started without orders."
 DOUBLE_SPEND_PREVENTED_OUTCOME = ("one-order", "Only one counts.")
 
 
-@runtime_checkable
-class OrderReader(Protocol):
-    """A shop's client. The story does not use its `audit`, which waits for every
-    replica to catch up, including those that the presenter has just killed.
-    """
-
-    async def read_stored_orders(self) -> tuple[StoredOrder, ...]:
-        """Read the orders from a server that is up. Raises BenchError or OSError."""
-
-
-async def check_stored_orders(
-    shop: OrderReader, records: Sequence[OperationRecord]
-) -> OrderVerdict:
-    """Compare the customers' records with the orders that a shop stores.
-
-    Failed reads are retried, because the shop may still be recovering. Missing orders
-    are looked for again, because a former primary serves old data until it steps down.
-    """
-    failures = losses = 0
-    while True:
-        try:
-            verdict = check_orders(records, await shop.read_stored_orders())
-        except (BenchError, OSError):
-            failures += 1
-            if failures == AUDIT_ATTEMPTS:
-                raise
-        else:
-            losses += bool(verdict.lost)
-            if not verdict.lost or losses == AUDITS_TO_CONFIRM_LOSS:
-                return verdict
-        await asyncio.sleep(AUDIT_RETRY_PAUSE_S)
-
-
 class RunningShop:
     """One running architecture with its simulated customers."""
 
@@ -134,6 +113,7 @@ class RunningShop:
         session: SteadyLoadSession,
         observer: DeploymentObserver,
         storefront: StorefrontAccess,
+        order_book: OrderBook,
         failures: BackgroundErrors | None = None,
     ) -> None:
         self.descriptor = session.descriptor
@@ -142,6 +122,7 @@ class RunningShop:
         self._deployment_observer = observer
         self._customer_stats = LiveCustomerStats(session.folder)
         self._storefront = storefront
+        self._order_book = order_book
         self._order_trace: OrderTrace | None = None
         self._last_order_traced_at_s = -TRACE_INTERVAL_S
         self._last_action: PresenterAction | None = None
@@ -150,10 +131,8 @@ class RunningShop:
         # if no check for lost orders is pending.
         self._audit_pending_since_s: float | None = None
         self._audit_task: asyncio.Task[None] | None = None
-        self._liar = ""  # the component whose operator is dishonest at the moment
-        # The orders that an earlier lie has changed or removed. No later action is
-        # blamed for them.
-        self._forged_references: set[str] = set()
+        # The experiment in progress and its component. No other action may disturb it.
+        self._experiment: tuple[str, str] | None = None
 
     async def migrate_orders(self, target: RunningTarget) -> int:
         """Stop this shop's load, and copy its orders and customers into the new shop
@@ -195,8 +174,9 @@ class RunningShop:
         """Return the shop's current state for the guided tour's page.
 
         The keys `said`, `outcome` and `counted` describe the presenter's latest
-        action. The key `event` holds that action's sequence number. The key `said_now`
-        describes what customers experienced in the last few seconds.
+        action. The keys `event` and `hit` hold that action's sequence number and its
+        component. The key `said_now` describes what customers experienced in the last
+        few seconds. `orders` is the number of orders that the shop holds.
         """
         session = self._session
         stats = self._customer_stats
@@ -206,10 +186,7 @@ class RunningShop:
             )
         session.update_live_page_files()
         stats.read_new_operation_records()
-        diagram = await self._deployment_observer.read_diagram_state()
-        for part in diagram["parts"]:
-            if part["id"] == self._liar:
-                part |= {"state": "lies", "can": ()}
+        diagram = await self._read_diagram()
         leaders = [c["id"] for c in diagram["parts"] if c.get("leads")]
         if (order := next(self._recent_orders(), None)) is not None:
             with self._background_errors.catch_and_record_errors("Tracing an order"):
@@ -220,19 +197,41 @@ class RunningShop:
         diagram["shoppers"] = stats.customer_counts_for_diagram(
             action.began_at_s if action else None
         )
+        diagram["shoppers"]["bought"] += len(self._order_book.carried_ids)
         return {
             "picture": diagram,
             "sold": stats.order_count,
+            "orders": self._order_book.count(session.records),
             "wait_ms": latency_s and latency_s * 1000,
             "said_now": stats.describe_impact(),
             "event": self._action_count,
+            "hit": action.component if action else "",
             "said": action.headline(stats) if action else stats.describe_impact(),
             "outcome": action.outcome(stats) if action else "",
             "counted": action.order_audit_sentence if action else "",
             "fate": self._availability_since_last_action(),
             "way": self._order_trace and self._order_trace.as_json(),
-            "page": self._storefront.url + self._storefront.sign_in_url_fragment,
+            "page": self._storefront_url(diagram),
         }
+
+    async def _read_diagram(self) -> dict[str, Any]:
+        """Return the diagram, with the experiments among the components' actions."""
+        diagram = await self._deployment_observer.read_diagram_state()
+        for part in diagram["parts"]:
+            if self._experiment is not None:
+                part["can"] = ()
+                if self._experiment == (LIE_ACTION, part["id"]):
+                    part["state"] = "lies"
+            elif "pause" in part.get("can", ()):
+                part["can"] = [*part["can"], *EXPERIMENTS_BY_KIND.get(part["kind"], ())]
+        return diagram
+
+    def _storefront_url(self, diagram: Mapping[str, Any]) -> str:
+        """Return the storefront's address at an endpoint that works, if any does."""
+        working = {part["id"] for part in diagram["parts"] if part["state"] == "up"}
+        endpoint = max(self.descriptor.endpoints, key=lambda e: e.component in working)
+        path = urlsplit(self._storefront.url).path
+        return urljoin(endpoint.url, path) + self._storefront.sign_in_url_fragment
 
     def _availability_since_last_action(self) -> str:
         """Return "shut" if the shop is down after the presenter's latest action, "open"
@@ -305,70 +304,53 @@ class RunningShop:
     async def _audit_orders(self, action: PresenterAction) -> None:
         """Check that the shop still has all orders confirmed before `action`."""
         before_ns = action.began_at_s * NS_PER_S
-        earlier_records = [r for r in self._session.records if r.final_ns <= before_ns]
-        verdict = await self._check_orders(earlier_records)
+        verdict = await self._order_book.check(self._session.records, before_ns)
         sentence = describe_order_audit(
             verdict.acknowledged_count, len(verdict.lost), action.short_name
         )
         action.record_lost_orders(len(verdict.lost), sentence, self._customer_stats)
 
-    async def _check_orders(self, records: Sequence[OperationRecord]) -> OrderVerdict:
-        client = self._session.adapter
-        assert isinstance(client, OrderReader), "the story runs only the built-in shop"
-        intact = [r for r in records if r.reference not in self._forged_references]
-        return await check_stored_orders(client, intact)
-
-    async def _measure_lie(self, part: str, action: PresenterAction) -> None:
-        """Let a component's operator lie, and record what that did to the shop."""
-        first_record = max(0, len(self._session.records) - RECENT_OPERATIONS_TO_SEARCH)
+    async def _run_experiment(
+        self, action: PresenterAction, measurement: Coroutine[Any, Any, None]
+    ) -> None:
         try:
-            await self._validate_all_nodes_work()
-            lie = await let_operator_lie(self._session, part)
-        except (BenchError, ShopError) as error:
-            action.order_audit_sentence = f"That could not be tried: {error}"
-            action.freeze_outcome("other", "")
-            return
+            await measurement
+        except (BenchError, ShopError, TimeoutError) as error:
+            action.record_failure(error)
         finally:
-            self._liar = ""
-        records = self._session.records[first_record:]
-        verdict = await self._check_orders(records)
-        self._forged_references |= {*verdict.lost, *verdict.altered}
+            self._experiment = None
+
+    async def _measure_lie(
+        self, injector: FaultInjector, action: PresenterAction
+    ) -> None:
+        """Record what a component's lying operator did to the shop."""
+        lie = await finish_lie(self._session, injector, action.component)
+        verdict = await self._order_book.check(self._session.records)
+        self._order_book.written_off |= {*verdict.lost, *verdict.altered}
         # Earlier reads are left out, but not the orders that later reads refer to.
         began_ns = action.began_at_s * NS_PER_S
-        records = [r for r in records if r.order or r.final_ns >= began_ns]
+        records = [
+            r for r in self._session.records if r.order or r.final_ns >= began_ns
+        ]
         outcome, headline, action.order_audit_sentence = judge_lie(
             lie, records, verdict
         )
         action.freeze_outcome(outcome, headline)
 
-    async def _attempt_double_spend(self, node: str, action: PresenterAction) -> None:
+    async def _attempt_double_spend(self, action: PresenterAction) -> None:
         """Attempt a double spend, and record which order became final."""
         # Imported here because the signing libraries load slowly.
         from chandlery.bench.teaching.story.double_spend import attempt_double_spend
 
-        try:
-            await self._validate_all_nodes_work()
-            node_counts = await asyncio.to_thread(
-                attempt_double_spend, self._session.running_target, node
-            )
-        except (BenchError, ShopError, TimeoutError) as error:
-            action.order_audit_sentence = f"That could not be tried: {error}"
-            action.freeze_outcome("other", "")
-            return
+        node_counts = await asyncio.to_thread(
+            attempt_double_spend, self._session.running_target, action.component
+        )
         node_count = len(self.descriptor.components)
         action.order_audit_sentence = describe_double_spend(node_counts, node_count)
         has_one_winner = sorted(node_counts.values()) == [0, node_count]
         action.freeze_outcome(
             *(DOUBLE_SPEND_PREVENTED_OUTCOME if has_one_winner else ("other", ""))
         )
-
-    async def _validate_all_nodes_work(self) -> None:
-        """Raise BenchError if a node is down or cut off. A double spend or a lie would
-        wait for that node's verdict.
-        """
-        for part in (await self._deployment_observer.read_diagram_state())["parts"]:
-            if part.get("state") in FAILED_COMPONENT_STATES:
-                raise BenchError(f"{part['label']} has to be repaired first.")
 
     async def apply_action(self, part: str, action: str) -> int:
         """Apply the presenter's action to a component: break it, repair it, make it
@@ -377,49 +359,61 @@ class RunningShop:
         Return the sequence number of the shop's latest action. Raises BenchError if
         the action is not possible.
         """
-        names = [c.name for c in self.descriptor.components]
-        is_chain = self.descriptor.world == "chain"
-        is_known = action in (*COMPONENT_ACTIONS, LIE_ACTION) or (
-            action == DOUBLE_SPEND_ACTION and is_chain
-        )
-        if not is_known or part not in names:
-            raise BenchError(f"there is no {part} that could be told to {action}")
-        if self._liar:
-            raise BenchError(f"wait until {component_label(self._liar)} stops lying")
-        if action in COMPONENT_ACTIONS:
+        diagram = await self._read_diagram()
+        validate_action_is_offered(diagram, part, action)
+        if action in (DOUBLE_SPEND_ACTION, LIE_ACTION):
+            _validate_all_components_work(diagram)
+            await self._begin_experiment(part, action)
+        else:
             await self._deployment_observer.apply_action(part, action)
+            if action in FAULT_PHRASES:
+                verb, noun = FAULT_PHRASES[action]
+                label = _component_label_with_article(part)
+                self._record_action(f"{label} {verb}.", noun, part)
+            elif self._last_action is not None:
+                self._last_action.record_repair(self._customer_stats)
+            self._audit_pending_since_s = self._session.now_s
         self._session.record_event(action, part, by="hand")
-        self._audit_pending_since_s = self._session.now_s
-        if action == DOUBLE_SPEND_ACTION:
-            event = self._record_action("Two orders use the same money.", "")
-            event.freeze_outcome("", "Which will count?")
-            self._audit_pending_since_s = None
-            self._start_audit(self._attempt_double_spend(part, event))
-        elif action == LIE_ACTION:
-            label = _component_label_with_article(part)
-            event = self._record_action(f"{label} turned dishonest.", "")
-            event.freeze_outcome("", "Will it fool anybody?")
-            self._audit_pending_since_s = None
-            self._liar = part
-            self._start_audit(self._measure_lie(part, event))
-        elif action in FAULT_PHRASES:
-            verb, noun = FAULT_PHRASES[action]
-            self._record_action(f"{_component_label_with_article(part)} {verb}.", noun)
-        elif self._last_action is not None:
-            self._last_action.record_repair(self._customer_stats)
         return self._action_count
 
-    def _record_action(self, description: str, short_name: str) -> PresenterAction:
+    async def _begin_experiment(self, part: str, action: str) -> None:
+        """Announce an experiment once it has begun, and measure it in the background.
+        Raises BenchError if it cannot be tried.
+        """
+        if action == DOUBLE_SPEND_ACTION:
+            event = self._record_action("Two orders use the same money.", "", part)
+            event.freeze_outcome("", "Which will count?")
+            measurement = self._attempt_double_spend(event)
+        else:
+            injector = await begin_lie(self._session, part)
+            label = _component_label_with_article(part)
+            event = self._record_action(f"{label} turned dishonest.", "", part)
+            event.freeze_outcome("", "Will it fool anybody?")
+            measurement = self._measure_lie(injector, event)
+        self._experiment = action, part
+        self._audit_pending_since_s = None
+        self._start_audit(self._run_experiment(event, measurement))
+
+    def _record_action(
+        self, description: str, short_name: str, part: str
+    ) -> PresenterAction:
         """Record a new action by the presenter, and cancel any running check for lost
         orders.
         """
         if self._audit_task is not None:
             self._audit_task.cancel()
         self._last_action = PresenterAction(
-            description, short_name, self._session.now_s
+            description, short_name, self._session.now_s, part
         )
         self._action_count += 1
         return self._last_action
+
+
+def _validate_all_components_work(diagram: Mapping[str, Any]) -> None:
+    """Raise BenchError if a component is broken. An experiment would wait for it."""
+    for part in diagram["parts"]:
+        if part["state"] in (*FAILED_COMPONENT_STATES, "starting"):
+            raise BenchError(f"{part['label']} has to be repaired first.")
 
 
 def _component_label_with_article(component: str) -> str:
@@ -432,12 +426,14 @@ def _component_label_with_article(component: str) -> str:
 async def open_shop(
     load: SteadyLoadPlan,
     progress: ProgressCallback,
-    failures: BackgroundErrors | None = None,
+    failures: BackgroundErrors,
+    carried_count: Callable[[], int],
 ) -> AsyncIterator[RunningShop]:
     """Start a shop, yield it, and stop it afterwards.
 
     Simulated customers arrive only after the caller sets the asyncio event
-    `load.load_start_event`.
+    `load.load_start_event`. `carried_count` returns the number of orders that were
+    copied into the shop while it started.
     """
     async with (
         open_steady_load_session(load, progress) as session,
@@ -452,7 +448,11 @@ async def open_shop(
         storefront = await asyncio.to_thread(prepare_storefront, session.running_target)
         if session.descriptor.world == "chain":
             await asyncio.to_thread(_fund_demo_faucet, session.running_target)
-        shop = RunningShop(session, observer, storefront, failures)
+        client = session.adapter
+        assert isinstance(client, OrderReader), "the story runs only the built-in shop"
+        stored = await client.read_stored_orders() if carried_count() else ()
+        order_book = OrderBook(client, stored[: carried_count()])
+        shop = RunningShop(session, observer, storefront, order_book, failures)
         try:
             yield shop
         finally:
@@ -617,7 +617,10 @@ class RunningChapter:
             on_component_state_change=self._on_component_state_change,
         )
         async with open_shop(
-            load, self._report_progress, self.background_errors
+            load,
+            self._report_progress,
+            self.background_errors,
+            lambda: self._migrated_order_count,
         ) as shop:
             self._shops[target] = shop
             if len(self._shops) == len(self.chapter.targets):
@@ -625,16 +628,6 @@ class RunningChapter:
                 await self._open_requested_event.wait()
                 self._shops_opened_event.set()
             await asyncio.Event().wait()  # run until cancelled
-
-
-def describe_order_audit(confirmed: int, lost: int, event: str) -> str:
-    """Return a sentence that says whether the orders from before `event` survived."""
-    orders = f"{format_count(confirmed, 'order')} from before {event}"
-    if lost:
-        return f"{lost:,} of {orders} {'is' if lost == 1 else 'are'} missing."
-    if confirmed == 1:
-        return f"The {orders} is still there."
-    return f"All {orders} are still there." if confirmed else f"There were {orders}."
 
 
 def describe_double_spend(found: Mapping[str, int], nodes: int) -> str:

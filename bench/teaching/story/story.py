@@ -4,12 +4,17 @@
         await story.go_to_chapter(3)
         story.state  # updated every second, and when a component fails or recovers
 
-An optional chapter starts no shop. It reuses the shop of the chapter before it.
+An optional chapter starts no shop. It reuses the shop of the chapter before it. A shop
+that was left is never shown again: going back starts a new one, in a new folder.
+
+Each visit to a chapter is a numbered view. A page's request names the view that the
+page showed, and is refused if the story has moved on.
 """
 
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -38,14 +43,15 @@ class Story:
     ) -> None:
         self.tour_content = tour_content
         self.chapter_index = 0
+        self._view = 0
+        self._start_numbers = count(1)
         self.page_state: dict[str, Any] = {}
         self.background_errors = BackgroundErrors()
         self._folder = folder
         self._report_progress = progress
         self._running_chapters: dict[int, RunningChapter] = {}
-        # The index of the chapter that currently holds the shop's orders. These orders
-        # are copied when the next chapter opens.
-        self._index_of_chapter_with_orders: int | None = None
+        # The index and the shop of an earlier chapter, until its orders are copied.
+        self._order_source: tuple[int, RunningChapter] | None = None
         self._chapter_switch_task: asyncio.Task[None] | None = None
         self._closing_tasks: set[asyncio.Task[None]] = set()
         self._presenter_actions: list[str] = []
@@ -56,49 +62,70 @@ class Story:
         # it shows. Otherwise the replay of a recorded tour would get stuck.
         self._action_lock = asyncio.Lock()
 
-    async def go_to_chapter(self, number: int) -> None:
-        """Switch to a chapter, or raise BenchError if it does not exist."""
+    async def go_to_chapter(self, number: int, view: int | None = None) -> None:
+        """Switch to a chapter. Raises BenchError if it does not exist, or if `view` is
+        outdated.
+        """
         if not 0 <= number < len(self.tour_content.chapter):
             raise BenchError(
                 f"there are chapters 0 to {len(self.tour_content.chapter) - 1}"
             )
-        self.chapter_index = number
-        self._presenter_actions.clear()
+        async with self._action_lock:
+            self._validate_view(view)
+            left_index = self._main_index
+            self.chapter_index = number
+            self._view += 1
+            self._presenter_actions.clear()
+            if left_index != self._main_index or not self._running_chapters:
+                self._replace_shops(left_index)
+            await self._publish_page_state()
+
+    @property
+    def _main_index(self) -> int:
+        return self.tour_content.find_main_chapter_index(self.chapter_index)
+
+    def _validate_view(self, view: int | None) -> None:
+        if view not in (None, self._view):
+            raise BenchError("The story has moved on meanwhile, so nothing was done.")
+
+    def _replace_shops(self, left_index: int) -> None:
+        """Open the current chapter's shops. Stop all others, except one that waits to
+        be opened next and one whose orders are still to be copied.
+        """
         if self._chapter_switch_task is not None:
             self._chapter_switch_task.cancel()
-        main_index = self.tour_content.find_main_chapter_index(number)
-        self._start_chapter(main_index)
-        if not self._running_chapters[main_index].can_migrate_orders or main_index < (
-            self._index_of_chapter_with_orders or 0
-        ):
-            self._index_of_chapter_with_orders = None
-        self._close_chapters_except(
-            main_index,
-            self.tour_content.next_main_chapter_index(main_index),
-            self._index_of_chapter_with_orders,
-        )
-        self._chapter_switch_task = asyncio.create_task(
-            self._switch_chapter(main_index)
-        )
+        index = self._main_index
+        if (left := self._running_chapters.pop(left_index, None)) is not None:
+            if left.can_migrate_orders and left.visible_shops:
+                self._close_order_source()
+                self._order_source = left_index, left
+            else:
+                self._close_chapter(left)
+        wanted = {index, self.tour_content.next_main_chapter_index(index)}
+        for other in self._running_chapters.keys() - wanted:
+            self._close_chapter(self._running_chapters.pop(other))
+        self._start_chapter(index)
+        is_later = self._order_source is not None and self._order_source[0] < index
+        if not (is_later and self._running_chapters[index].can_migrate_orders):
+            self._close_order_source()
+        self._chapter_switch_task = asyncio.create_task(self._switch_chapter(index))
         self.background_errors.watch_task(
             self._chapter_switch_task, "Opening the chapter"
         )
-        self._refresh_requested_event.set()
 
-    async def apply_action(self, shop: int, part: str, action: str) -> int:
+    async def apply_action(
+        self, shop: int, part: str, action: str, view: int | None = None
+    ) -> int:
         """Apply the presenter's action to a component of one of the displayed shops.
         Return the sequence number of that shop's latest action. Raises BenchError.
         """
         async with self._action_lock:
-            index = self.chapter_index
-            shops = self._running_chapters[
-                self.tour_content.find_main_chapter_index(self.chapter_index)
-            ].visible_shops
+            self._validate_view(view)
+            shops = self._running_chapters[self._main_index].visible_shops
             if not 0 <= shop < len(shops):
                 raise BenchError("this shop is not open yet")
             action_number = await shops[shop].apply_action(part, action)
-            if index == self.chapter_index:
-                self._presenter_actions.append(f"{action} {shop} {part}")
+            self._presenter_actions.append(f"{action} {shop} {part}")
             await self._publish_page_state()
         return action_number
 
@@ -106,9 +133,7 @@ class Story:
         """Return the endpoint URLs of the displayed shops, keyed by backend ("central"
         or "chain").
         """
-        chapter = self._running_chapters.get(
-            self.tour_content.find_main_chapter_index(self.chapter_index)
-        )
+        chapter = self._running_chapters.get(self._main_index)
         shops = chapter.shops if chapter is not None and chapter.visible_shops else ()
         descriptors = [shop.descriptor for shop in shops]
         return {d.world: [e.url for e in d.endpoints] for d in descriptors}
@@ -137,21 +162,16 @@ class Story:
         """Collect a new state for the page, and notify the listeners. If collecting
         fails, send the previous state again, with the error message added.
         """
-        state = (
-            self.page_state
-            if self.page_state.get("at") == self.chapter_index
-            else {"at": self.chapter_index}
-        )
+        place = {"at": self.chapter_index, "view": self._view}
+        state = self.page_state if self.page_state.get("view") == self._view else {}
         with self.background_errors.catch_and_record_errors("Updating the page"):
             state = await self._collect_page_state()
-        chapter = self._running_chapters.get(
-            self.tour_content.find_main_chapter_index(self.chapter_index)
-        )
+        chapter = self._running_chapters.get(self._main_index)
         failure = (
             f"{self.background_errors.messages} "
             f"{chapter.background_errors.messages if chapter else ''}"
         )
-        self.page_state = {**state, "failure": failure.strip()}
+        self.page_state = {**state, **place, "failure": failure.strip()}
         self._state_published_event.set()
         self._state_published_event = asyncio.Event()
 
@@ -159,28 +179,21 @@ class Story:
         """Stop every process of every chapter."""
         if self._chapter_switch_task is not None:
             self._chapter_switch_task.cancel()
-        for index in list(self._running_chapters):
-            self._close_chapter(index)
+        self._close_order_source()
+        while self._running_chapters:
+            self._close_chapter(self._running_chapters.popitem()[1])
         if self._closing_tasks:
             await asyncio.wait(self._closing_tasks)
 
     async def _switch_chapter(self, index: int) -> None:
         """Open a chapter's shops, and then start those of the next chapter."""
-        chapter = self._running_chapters[index]
-        previous = (
-            None
-            if self._index_of_chapter_with_orders is None
-            else self._running_chapters[self._index_of_chapter_with_orders]
+        await self._running_chapters[index].open(
+            self._order_source[1] if self._order_source else None
         )
-        await chapter.open(previous)
-        self._index_of_chapter_with_orders = (
-            index if chapter.can_migrate_orders and not chapter.error else None
-        )
-        next_chapter = self.tour_content.next_main_chapter_index(index)
-        self._close_chapters_except(index, next_chapter)
+        self._close_order_source()
         self._refresh_requested_event.set()
         await asyncio.sleep(PREPARE_NEXT_CHAPTER_AFTER_S)
-        self._start_chapter(next_chapter)
+        self._start_chapter(self.tour_content.next_main_chapter_index(index))
 
     def _start_chapter(self, index: int) -> None:
         if (
@@ -188,7 +201,7 @@ class Story:
             and index not in self._running_chapters
         ):
             chapter = self.tour_content.chapter[index]
-            folder = self._folder / f"{index + 1}-{chapter.name}"
+            folder = self._folder / f"{next(self._start_numbers)}-{chapter.name}"
             chapters = self.tour_content.chapter[
                 index : self.tour_content.next_main_chapter_index(index)
             ]
@@ -203,24 +216,23 @@ class Story:
                 self._refresh_requested_event.set,
             )
 
-    def _close_chapters_except(self, *indices: int | None) -> None:
-        for other in [n for n in self._running_chapters if n not in indices]:
-            self._close_chapter(other)
+    def _close_order_source(self) -> None:
+        if self._order_source is not None:
+            self._close_chapter(self._order_source[1])
+        self._order_source = None
 
-    def _close_chapter(self, index: int) -> None:
-        task = asyncio.create_task(self._running_chapters.pop(index).close())
+    def _close_chapter(self, chapter: RunningChapter) -> None:
+        task = asyncio.create_task(chapter.close())
         self.background_errors.watch_task(task, "Stopping a shop")
         self._closing_tasks.add(task)
         task.add_done_callback(self._closing_tasks.discard)
 
     async def _collect_page_state(self) -> dict[str, Any]:
-        main_index = self.tour_content.find_main_chapter_index(self.chapter_index)
-        current = self._running_chapters.get(main_index)
+        current = self._running_chapters.get(self._main_index)
         next_chapter = self._running_chapters.get(
-            self.tour_content.next_main_chapter_index(main_index)
+            self.tour_content.next_main_chapter_index(self._main_index)
         )
         return {
-            "at": self.chapter_index,
             "is_next_ready": next_chapter is not None and next_chapter.is_ready,
             "acts": [*self._presenter_actions],
             **(await current.state() if current is not None else {}),

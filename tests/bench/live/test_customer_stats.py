@@ -73,6 +73,18 @@ def test_minute_without_customers_is_not_an_outage(tmp_path: Path) -> None:
     assert mentions(shoppers.describe_impact(0.5), "nobody", "noticed")
 
 
+@pytest.mark.parametrize("later", [[], [bought(80, 80.1)]], ids=["away", "back"])
+def test_downtime_does_not_grow_while_no_buyer_is_in_the_shop(
+    tmp_path: Path, later: list[OperationRecord]
+) -> None:
+    early = [bought(at, at + 0.1) for at in range(10)]
+    lost = [bought(10 + at, 16 + at, "unknown") for at in range(5)]
+    write_json(tmp_path / LIVE_STATE_FILE, {"began_at": time.time() - 100})
+    shoppers = written(tmp_path, *early, *lost, *later)
+    assert shoppers.downtime_since(9.5) == pytest.approx(10, abs=0.2)
+    assert not mentions(shoppers.describe_impact(), "everybody")
+
+
 def test_fault_impact_is_unknown_until_a_customer_arrives(
     tmp_path: Path,
 ) -> None:

@@ -9,6 +9,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -188,23 +189,31 @@ def test_message_rates_are_counted_by_sender(
     assert flows["app", "shop"] == pytest.approx(10 * flows["shop", "app"])
 
 
-@pytest.fixture
-def arena(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[str]:
-    """Yield the URL of an arena with one server. The parameter adds CLI arguments."""
-    more = getattr(request, "param", ())
-    words = ("arena", "--target", "synthetic", "--out", str(tmp_path), *more)
+@contextmanager
+def running_arena(folder: Path, *more: str) -> Iterator[str]:
+    """Yield the URL of an arena with one server. `more` holds further arguments."""
+    words = ("arena", "--target", "synthetic", "--out", str(folder), *more)
     process = subprocess.Popen(
         (sys.executable, "-m", "chandlery", *words), stderr=subprocess.PIPE, text=True
     )
     assert process.stderr is not None
-    address = ""
-    for line in iter(process.stderr.readline, ""):
-        address = line.partition("watch it: ")[2].strip() or address
-        if STARTS in line:
-            break
-    yield address
-    process.terminate()
-    process.communicate(timeout=60)
+    try:
+        address = ""
+        for line in iter(process.stderr.readline, ""):
+            address = line.partition("watch it: ")[2].strip() or address
+            if STARTS in line:
+                break
+        yield address
+    finally:
+        process.terminate()
+        process.communicate(timeout=60)
+
+
+@pytest.fixture
+def arena(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[str]:
+    """Yield the URL of a running arena. The parameter adds CLI arguments."""
+    with running_arena(tmp_path, *getattr(request, "param", ())) as address:
+        yield address
 
 
 @pytest.mark.needs("chromium")

@@ -3,6 +3,7 @@ click.
 """
 
 import asyncio
+import os
 import time
 from pathlib import Path
 from typing import Any, cast
@@ -11,6 +12,7 @@ import pytest
 
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.devices import why_no_preload_library
+from chandlery.bench.faults.distances import SiteNetwork, relayed_destination_lookup
 from chandlery.bench.faults.equipment import FaultTools, LinkRelays, SiteFaultTools
 from chandlery.bench.faults.injector import FaultInjector
 from chandlery.bench.live.customer_stats import LiveCustomerStats
@@ -19,6 +21,7 @@ from chandlery.bench.live.regions import (
     handle_partition_requests,
     region_states,
 )
+from chandlery.bench.live.traffic import TrafficMeter
 from chandlery.bench.results.descriptor import site_diagram_entries
 from chandlery.bench.results.folder import (
     HISTORY_FILE,
@@ -29,6 +32,7 @@ from chandlery.bench.results.folder import (
 )
 from chandlery.bench.results.samples import LineWriter
 from chandlery.bench.workload.sites import parse_sites_option
+from chandlery.common.relay import StreamPair, TcpServer
 from tests.bench.live.test_observer import arena  # noqa: F401 - a fixture
 from tests.bench.made_run import attempted, descriptor
 from tests.browser import PHONE, Chromium, Guest, set_size
@@ -121,10 +125,52 @@ async def test_regions_partitioned_from_the_dashboard_reconnect_when_the_trial_e
 def test_dashboard_cannot_reconnect_a_region_during_a_scheduled_fault(
     trial: Path,
 ) -> None:
-    with pytest.raises(BenchError, match="scenario has broken tokyo"):
+    with pytest.raises(BenchError, match="scenario has broken it"):
         click(trial, "tokyo", "join")
     with pytest.raises(BenchError, match="cut or join"):
         click(trial, "tokyo", "kill")
+    click(trial, "tokyo", "cut")
+    with pytest.raises(BenchError, match="already"):
+        click(trial, "tokyo", "cut")
+
+
+@pytest.mark.skipif(
+    why_no_preload_library() is not None, reason=str(why_no_preload_library())
+)
+async def test_traffic_through_the_relay_between_two_sites_counts_for_its_link(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("chandlery.bench.live.traffic.COUNTER_READ_INTERVAL_S_MIN", 0.0)
+
+    async def greet(client: StreamPair) -> None:
+        await client[0].read(1)
+        client[1].write(b"!")
+        await client[0].read()
+
+    sites = parse_sites_option(CITIES)
+    network = await SiteNetwork.open(tmp_path, sites, {"near": 0, "far": 1})
+    server = TcpServer(greet)
+    await server.start()
+    try:
+        reader, writer = await network._dial(1, "near", server.port)
+        writer.write(b"?")
+        await reader.read(1)
+        final_port = relayed_destination_lookup(tmp_path)
+        meter = TrafficMeter({("127.0.0.1", server.port): "far"}, "", (), final_port)
+        # This process also holds the relay, so only the client's socket has an owner.
+        inode = os.fstat(writer.get_extra_info("socket").fileno()).st_ino
+        owners = "chandlery.bench.live.traffic.socket_owners"
+        monkeypatch.setattr(owners, lambda _: {inode: "near"})
+        meter.measure_message_rates({})
+        writer.write(b"?")
+        rates = meter.measure_message_rates({})
+        assert rates is not None
+        assert rates.keys() == {("near", "far"), ("far", "near")}
+        assert rates["near", "far"] > 0
+        writer.close()
+    finally:
+        await server.stop()
+        await network.stop()
 
 
 @pytest.mark.skipif(

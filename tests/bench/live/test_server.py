@@ -1,6 +1,7 @@
 """Tests of what the live page shows during a run, and of its click actions."""
 
 import signal
+import socket
 import subprocess
 import sys
 from collections.abc import AsyncIterator
@@ -133,8 +134,10 @@ async def break_by_hand(
     trial = analyse_run(run).targets[0].trials[0]
     assert not trial.is_valid
     assert any(gate.name == "parts touched by hand" for gate in trial.validity_checks)
-    for wrong in ({**click, "part": "x"}, {**click, "action": "erase"}):
-        assert (await client.post("/act", json=wrong)).status == 409
+    # A click on an outdated page asks to restart a server that is running.
+    for wrong in ({"part": "x"}, {"action": "erase"}, {"action": "restart"}):
+        assert (await client.post("/act", json=click | wrong)).status == 409
+    assert (await state_of(client, "single"))["by_hand"] == ["kill server1"]
 
 
 async def test_dashboard_reports_errors_from_background_tasks_and_corrupt_samples(
@@ -210,6 +213,19 @@ def test_ctrl_c_exits_the_arena_command_with_130_and_leaves_no_child_process(
     assert "Traceback" not in errors
     assert len(family) >= 3, "supervisor, server, and the page's own process"
     assert psutil.wait_procs(family, timeout=10)[1] == []
+
+
+def test_arena_refuses_a_port_that_is_taken_before_it_starts_a_shop(
+    tmp_path: Path,
+) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        words = ("arena", "--port", str(taken.getsockname()[1]), "--out", tmp_path)
+        ended = subprocess.run(
+            (sys.executable, "-m", "chandlery", *words), capture_output=True, text=True
+        )
+    assert ended.returncode == 2
+    assert "another --port" in ended.stderr
+    assert not any(tmp_path.iterdir())
 
 
 def test_background_error_is_removed_from_the_file_when_its_task_succeeds(

@@ -32,8 +32,12 @@ CHAPTERS = recorded_chapters()
 
 pytestmark = pytest.mark.needs("chromium")
 
-# The test plays the frames itself, instead of waiting a second for each.
+# The test plays the frames itself, instead of waiting a second for each. Its clicks are
+# a second apart on that clock, and each load starts from the beginning.
 MANUAL_CLOCK = """
+let now = 0;
+Object.defineProperty(Event.prototype, "timeStamp", { get: () => (now += 1000) });
+if (location.protocol === "file:") sessionStorage.clear();
 window.setInterval = (work, wait) => (wait === 1000 && (window.nextFrame = work), 1);
 """
 HELPERS = """

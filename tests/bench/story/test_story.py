@@ -12,7 +12,7 @@ from dataclasses import replace
 from itertools import chain, repeat
 from pathlib import Path
 from typing import Any
-from urllib.parse import urljoin
+from urllib.parse import urljoin, urlsplit
 
 import aiohttp
 import pytest
@@ -29,13 +29,12 @@ from chandlery.bench.teaching.story.chapters import (
 )
 from chandlery.bench.teaching.story.classroom import run_classroom_proxy
 from chandlery.bench.teaching.story.liar import Lie, judge_lie
+from chandlery.bench.teaching.story.order_book import OrderBook, describe_order_audit
 from chandlery.bench.teaching.story.recording import record_story
 from chandlery.bench.teaching.story.server import page_files, serve_story_page
 from chandlery.bench.teaching.story.shops import (
     NEW_SHOP_MESSAGE,
-    check_stored_orders,
     describe_double_spend,
-    describe_order_audit,
 )
 from chandlery.bench.teaching.story.story import Story, running_story
 from tests.bench.made_run import record
@@ -69,6 +68,18 @@ async def until(story: Story, wanted: Any) -> dict[str, Any]:
 
 def sells(state: dict[str, Any]) -> bool:
     return bool(state.get("shops")) and state["shops"][0]["sold"] > 0
+
+
+async def act(story: Story, part: str, action: str, shop: int = 0) -> None:
+    """Apply an action as soon as the page offers it."""
+
+    def is_offered(state: dict[str, Any]) -> bool:
+        parts = state["shops"][shop]["picture"]["parts"]
+        return any(one["id"] == part and action in one.get("can", ()) for one in parts)
+
+    if not is_offered(story.page_state):
+        await until(story, is_offered)
+    await story.apply_action(shop, part, action)
 
 
 async def test_tutorial_starts_the_shop_for_the_next_chapter_in_the_background(
@@ -106,14 +117,14 @@ async def test_killed_server_stays_down_until_the_user_restarts_it(
         assert part(told) == "down"
         assert mentions(told["shops"][0]["said"], "can buy")
         sold = told["shops"][0]["sold"]
-        await story.apply_action(0, "server", "restart")
+        await act(story, "server", "restart")
         # The server may sell before the supervisor sees that it is ready.
         told = await until(
             story, lambda s: s["shops"][0]["counted"] and part(s) == "up"
         )
         assert told["shops"][0]["counted"] == describe_order_audit(sold, 0, "the crash")
         assert told["shops"][0]["outcome"] == "repaired"
-        await story.apply_action(0, "server", "kill")
+        await act(story, "server", "kill")
         shop = story.page_state["shops"][0]
         assert (shop["event"], shop["outcome"], shop["counted"]) == (2, "", "")
 
@@ -196,13 +207,18 @@ async def test_tutorial_server_rejects_invalid_requests_with_an_error_message(
         serve_story_page(story, 0) as (_, address),
         aiohttp.ClientSession() as page,
     ):
-        await until(story, sells)
+        view = (await until(story, sells))["view"]
+        kill = {"view": view, "shop": 0, "part": "server", "action": "kill"}
         wishes: list[tuple[object, int]] = [
             ([], 400),
-            ({"chapter": 7}, 409),
-            ({"shop": 3, "part": "server", "action": "kill"}, 409),
-            ({"shop": 0, "part": "nobody", "action": "kill"}, 409),
-            ({"shop": 0, "part": "server", "action": "shutdown"}, 409),
+            ({"chapter": 1}, 400),
+            ({"view": view, "chapter": 7}, 409),
+            ({"view": view - 1, "chapter": 1}, 409),
+            ({**kill, "view": view - 1}, 409),
+            ({**kill, "shop": 3}, 409),
+            ({**kill, "part": "nobody"}, 409),
+            ({**kill, "action": "shutdown"}, 409),
+            ({**kill, "action": "restart"}, 409),
         ]
         for wish, status in wishes:
             answer = await page.post(f"{address}act", json=wish)
@@ -212,6 +228,11 @@ async def test_tutorial_server_rejects_invalid_requests_with_an_error_message(
             )
         answer = await page.post(urljoin(address, "/act"), json={"chapter": 1})
         assert answer.status == 403
+        twice = await asyncio.gather(
+            *(page.post(f"{address}act", json=kill) for _ in range(2))
+        )
+        assert sorted(answer.status for answer in twice) == [200, 409]
+        assert story.page_state["acts"] == ["kill 0 server"]
 
 
 async def test_tutorial_copies_orders_to_the_next_chapter_even_from_a_killed_server(
@@ -226,9 +247,14 @@ async def test_tutorial_copies_orders_to_the_next_chapter_even_from_a_killed_ser
         sold = (await story.wait_for_next_state())["shops"][0]["sold"]
         await story.go_to_chapter(1)
         second = await until(story, lambda state: state["at"] == 1 and sells(state))
-    assert second["kept"].endswith("Copied.")
-    [came] = figures_in(second["kept"])
-    assert came >= sold
+        assert second["kept"].endswith("Copied.")
+        [came] = figures_in(second["kept"])
+        [shop] = second["shops"]
+        assert came >= sold
+        assert shop["picture"]["shoppers"]["bought"] == came + shop["sold"]
+        await act(story, "app1", "pause")
+        [audited] = figures_in(await audit_sentence_after(story, "app1", "resume"))
+        assert audited >= came + shop["sold"]
 
 
 @pytest.fixture
@@ -246,7 +272,7 @@ def endless_waits_for_replicas(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def audit_sentence_after(story: Story, part: str, action: str) -> str:
-    await story.apply_action(0, part, action)
+    await act(story, part, action)
     state = await until(story, lambda state: state["shops"][0]["counted"])
     return str(state["shops"][0]["counted"])
 
@@ -258,8 +284,14 @@ async def test_story_does_not_wait_for_a_validator_that_is_down(tmp_path: Path) 
         await until(story, sells)
         for fault in ("pause", "kill"):
             assert "still there" in await audit_sentence_after(story, "node1", fault)
-        refusal = await audit_sentence_after(story, "node2", "double")
-        assert mentions(refusal, "Node 1", "repaired")
+        for experiment in ("double", "lie"):
+            with pytest.raises(BenchError, match="Node 1 has to be repaired"):
+                await act(story, "node2", experiment)
+        [shop] = (await story.wait_for_next_state())["shops"]
+        assert shop["said"].startswith("Node 1 died"), "no experiment is announced"
+        async with aiohttp.ClientSession() as http:
+            assert urlsplit(shop["page"]).path == "/shop/"
+            assert (await http.get(shop["page"])).status == 200
 
 
 @pytest.mark.usefixtures("endless_waits_for_replicas")
@@ -297,17 +329,28 @@ class ShopWithScriptedReads:
 async def test_order_counts_as_lost_only_if_repeated_reads_miss_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("chandlery.bench.teaching.story.shops.AUDIT_RETRY_PAUSE_S", 0)
+    monkeypatch.setattr(
+        "chandlery.bench.teaching.story.order_book.AUDIT_RETRY_PAUSE_S", 0
+    )
     order = record(1, 30.0, "ok")
     assert order.order
     assert order.reference
     stored = StoredOrder(order.order, order.reference, order.customer, "paid", 1, 1)
     error = BenchError("no primary")
     recovering = ShopWithScriptedReads(error, (), (stored,))
-    assert not (await check_stored_orders(recovering, [order])).lost
-    assert (await check_stored_orders(ShopWithScriptedReads(()), [order])).lost
+    assert not (await OrderBook(recovering).check([order])).lost
+    assert (await OrderBook(ShopWithScriptedReads(())).check([order])).lost
     with pytest.raises(BenchError, match="no primary"):
-        await check_stored_orders(ShopWithScriptedReads(error), [order])
+        await OrderBook(ShopWithScriptedReads(error)).check([order])
+
+    # An earlier chapter's order has the same reference, and hides no loss either way.
+    carried = replace(stored, order_id="older")
+    for kept in (carried, stored):
+        book = OrderBook(ShopWithScriptedReads((kept,)), [carried])
+        assert book.count([order]) == 2
+        verdict = await book.check([order])
+        assert (verdict.acknowledged_count, len(verdict.lost)) == (2, 1)
+        assert book.count([order]) == 1
 
 
 async def test_optional_chapter_reuses_the_previous_chapters_shop(
@@ -350,7 +393,7 @@ async def test_optional_chapter_reuses_the_previous_chapters_shop(
         assert mentions(counted["counted"], "all", "orders")
         assert "missing" not in counted["counted"]
 
-        await story.apply_action(0, "node1", "double")
+        await act(story, "node1", "double")
         told = await until(story, lambda s: s["shops"][0]["outcome"] == "one-order")
         assert told["shops"][0]["counted"] in {
             describe_double_spend({"node1": 4, "node3": 0}, 4),
@@ -388,7 +431,7 @@ async def test_tutorial_shows_a_background_task_error_and_keeps_running(
             patch.setattr(name, fail_later if is_task else fail)
             if is_task:
                 await story.apply_action(0, "server", "pause")
-                await story.apply_action(0, "server", "resume")
+                await act(story, "server", "resume")
             failed = await until(story, lambda state: "half a line" in state["failure"])
         sold = failed["shops"][0]["sold"]
         await until(story, lambda state: state["shops"][0]["sold"] > sold)
@@ -414,7 +457,7 @@ async def test_a_liar_fools_the_databases_but_is_caught_on_the_chain(
             parts = state["shops"][trial.shop]["picture"]["parts"]
             leader = next(part["id"] for part in parts if part.get("leads"))
             liar = leader if trial.part == "primary" else trial.part
-            await story.apply_action(trial.shop, liar, trial.action)
+            await act(story, liar, trial.action, trial.shop)
             parts = story.page_state["shops"][trial.shop]["picture"]["parts"]
             assert [part["id"] for part in parts if part["state"] == "lies"] == [liar]
             state = await until(story, lambda s, n=trial.shop: s["shops"][n]["outcome"])

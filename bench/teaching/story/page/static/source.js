@@ -5,8 +5,9 @@
  * @property {any} book The chapters, as in chapters.toml.
  * @property {boolean} isLive
  * @property {(show: (state: any) => void, lost: () => void) => void} follow
- * @property {(chapter: number) => Promise<{error?: string}>} go
- * @property {(shop: number, part: string, action: string) => Promise<{error?: string, event?: number}>} act
+ * @property {(view: number, chapter: number) => Promise<{error?: string}>} go
+ *   `view` names the visit to a chapter that is on screen. The request is refused if it has ended.
+ * @property {(view: number, shop: number, part: string, action: string) => Promise<{error?: string, event?: number}>} act
  *   Resolves to the number of the shop's event once the action is done.
  * @property {(state: any, shop: number) => string | undefined} primary The database to kill.
  */
@@ -14,6 +15,10 @@
 const FRAME_MS = 1_000;
 const REPAIRS = ["restart", "resume", "join"];
 const NO_ANSWER = "The story's server did not answer. Look at the terminal where it runs.";
+
+// What a tab keeps over a reload. Each run of the story has its own path.
+export const recall = (name) => JSON.parse(sessionStorage.getItem(`${location.pathname} ${name}`));
+export const remember = (name, value) => sessionStorage.setItem(`${location.pathname} ${name}`, JSON.stringify(value));
 
 const leaderIn = (state, shop) => state.shops?.[shop]?.picture.parts.find(({ leads }) => leads)?.id;
 
@@ -36,8 +41,8 @@ async function live() {
       events.addEventListener("message", ({ data }) => show(JSON.parse(data)));
       events.addEventListener("error", lost);
     },
-    go: (chapter) => send({ chapter }),
-    act: (shop, part, action) => send({ shop, part, action }),
+    go: (view, chapter) => send({ view, chapter }),
+    act: (view, shop, part, action) => send({ view, shop, part, action }),
     primary: leaderIn,
   };
 }
@@ -48,10 +53,14 @@ async function live() {
  * @returns {Source}
  */
 function recorded({ book, frames }) {
-  let position = 0;
+  let position = Math.min(recall("position") ?? 0, frames.length - 1);
   let show = (_) => {};
   const isSameSegment = (one, other) => one.at === other?.at && one.acts.length === other.acts.length;
-  const tell = () => show(frames[position]);
+
+  function tell() {
+    remember("position", position);
+    show(frames[position]);
+  }
 
   function seek(wanted) {
     const found = frames.findIndex(wanted);
@@ -71,10 +80,10 @@ function recorded({ book, frames }) {
       }, FRAME_MS);
       tell();
     },
-    async go(chapter) {
+    async go(_, chapter) {
       return seek(({ at }) => at === chapter) ? {} : { error: "This chapter was not recorded." };
     },
-    async act(shop, part, action) {
+    async act(_, shop, part, action) {
       const now = frames[position];
       const isAfter = ({ at, acts }) => at === now.at && acts.at(-1) === `${action} ${shop} ${part}`;
       // A repair continues from here. Anything else starts at its first occurrence, which is

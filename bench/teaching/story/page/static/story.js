@@ -1,9 +1,12 @@
 // The story's page. A chapter is a sequence of scenes: what the shop is, its trials (predict,
 // act, explain), and why the shop grows. Keys: right arrow, page down or N go forward; left
 // arrow, page up or B go back; K performs the trial's action, and undoes it.
+//
+// The chapter belongs to the server, so all tabs show the same one. The scene belongs to the tab.
 
+import { ignoreRepeatedInput, untilReleased } from "./input.js";
 import { drawPicture } from "./picture.js";
-import { openSource } from "./source.js";
+import { openSource, recall, remember } from "./source.js";
 
 const REMEDIES = { down: "restart", frozen: "resume", cut: "join" };
 const STATES_AFTER = { kill: "down", cut: "cut" };
@@ -32,6 +35,7 @@ const pictures = [];
 let state = {};
 let chapter = 0;
 let scene = 0;
+let entersAtEnd = -1; // The chapter that "Back" has asked for.
 let guessed = null; // The index of the chosen guess.
 let killed = ""; // The component that this scene's action was applied to.
 let event = 0; // The number of the event that the action caused.
@@ -42,6 +46,7 @@ let earlierEvents = []; // By shop: an event from before this scene, which is no
 let problem = ""; // Why the action failed.
 let asked = null; // A click on the picture that awaits confirmation: { number, part, action }.
 let drawn = "";
+const result = Object.assign(make("p", "result"), { ariaHidden: "true" });
 
 /**
  * @template {keyof HTMLElementTagNameMap} Tag
@@ -90,6 +95,7 @@ function onTheWay(step) {
 function explain() {
   isExplained = true;
   drawWords();
+  at("words").lastElementChild.scrollIntoView({ block: "nearest" });
 }
 
 // Performs the trial's action, or repairs the component that is in its way.
@@ -100,25 +106,26 @@ async function kill() {
   const remedy = REMEDIES[partState(shop, broken)];
   isActing = true;
   try {
-    if (remedy) problem = (await source.act(shop, broken, remedy)).error ?? "";
-    else if (!broken) await perform(trial());
+    if (remedy) problem = (await source.act(state.view, shop, broken, remedy)).error ?? "";
+    else if (!broken) await perform(trial(), state.view);
   } finally {
     isActing = false;
   }
   drawWords();
+  show(state);
 }
 
-async function perform(current) {
+async function perform(current, view) {
   const { part, shop, also, action } = current;
   const name = part === "primary" ? source.primary(state, shop) : part;
   problem = name ? "" : "No database is in charge at the moment. Try again in a few seconds.";
   let done = {};
   for (const one of [...also.filter((each) => partState(shop, each) !== STATES_AFTER[action]), name]) {
     if (problem) return;
-    done = await source.act(shop, one, action);
+    done = await source.act(view, shop, one, action);
     problem = done.error ?? "";
   }
-  if (!problem && current === trial()) [killed, event, earlierEvents[shop]] = [name, done.event, null];
+  if (!problem && current === trial() && view === state.view) [killed, event, earlierEvents[shop]] = [name, done.event, -1];
 }
 
 const partsOf = (shop) => state.shops?.[shop]?.picture.parts ?? [];
@@ -153,16 +160,29 @@ function followVerdict() {
   if (verdict() !== judged) drawWords();
 }
 
+// Asks for another chapter. The page changes when the server reports it.
 async function go(number, last = false) {
-  if (number < 0 || number >= chapters.length) return;
-  const isOther = number !== chapter;
-  if (homeOf(number) !== homeOf(chapter)) state = {};
-  chapter = number;
-  turn(last ? trials().length + 1 : 0);
-  if (isOther) {
-    const { error } = await source.go(number);
-    if (error) show({ error, is_open: true });
-  }
+  if (number < 0 || number >= chapters.length || isActing) return;
+  if (number === chapter) return turn(0);
+  entersAtEnd = last ? number : -1;
+  isActing = true;
+  const { error } = await source.go(state.view, number);
+  isActing = false;
+  if (error) write(at("failure"), error);
+}
+
+// Begins a visit to a chapter, or continues it after a reload.
+function enter(news) {
+  const saved = recall("scene");
+  const isReload = state.view === undefined && saved?.view === news.view;
+  state = news;
+  chapter = news.at;
+  pictures.length = 0;
+  turn(chapter === entersAtEnd ? trials().length + 1 : 0);
+  entersAtEnd = -1;
+  if (!isReload) return;
+  ({ scene, guessed, killed, event, isExplained, earlierEvents } = saved);
+  drawWords();
 }
 
 function turn(number) {
@@ -172,6 +192,7 @@ function turn(number) {
   isExplained = false;
   problem = "";
   asked = null;
+  write(result, "");
   earlierEvents = (state.shops ?? []).map((shop) => shop.event);
   drawWords();
   show(state);
@@ -200,6 +221,7 @@ function drawWords() {
   const body = trial() ? tryIt(trial()) : isLastScene() ? growOn() : meet(told);
   const hadFocus = at("words").contains(document.activeElement);
   at("words").replaceChildren(make("p", "place", place), make("h1", "", told.title), ...body);
+  Object.assign(at("words").dataset, { chapter, scene });
   drawn = "";
   drawWay();
   [...at("chapters").querySelectorAll("button")].forEach((one, number) => {
@@ -241,7 +263,8 @@ function tryIt({ do: order, guesses, right, why }) {
   act.id = "kill";
   const row = make("p", "acts", act);
   if (killed && !isExplained) row.append(button("Why?", "", explain));
-  parts.push(row);
+  // On a phone the picture is below the question, so its result is repeated here.
+  parts.push(row, result);
   if (problem) parts.push(make("p", "problem", problem));
   if (isExplained) {
     const praise = guessed === null ? "" : guessed === right ? "You were right. " : "Surprised? ";
@@ -318,22 +341,23 @@ function drawShop(shop, number) {
     drawn = "";
   }
   const { picture, link } = pictures[number];
-  // An event stays on screen during its own scene, and for as long as something is broken.
-  const isBroken = partsOf(number).some(({ state: now }) => now in REMEDIES || now === "lies");
-  const showsEvent = isBroken || shop.event !== earlierEvents[number];
-  const said = (showsEvent ? shop.said : (shop.said_now ?? shop.said)).replace(/(\d) (?=\S)/g, "$1\u00a0");
+  // An event stays on screen during its own scene, and for as long as its component is broken.
+  const now = partState(number, shop.hit);
+  const showsEvent = now in REMEDIES || now === "lies" || shop.event !== (earlierEvents[number] ?? 0);
+  const said = (showsEvent ? shop.said : shop.said_now).replace(/(\d) (?=\S)/g, "$1\u00a0");
   const { shoppers } = shop.picture;
   const earlier = showsEvent ? shoppers?.earlier : shoppers?.left;
   const title = chapters[chapter].shops[number] ?? "";
+  if (number === trial()?.shop) write(result, killed && showsEvent ? `${said} ${shop.counted}` : "");
   drawHands(number);
   link.hidden = !shop.page || !source.isLive;
-  if (shop.sold !== undefined) drawFigures(pictures[number], shop, showsEvent);
+  drawFigures(pictures[number], shop, showsEvent);
   // The picture comes last, because it fills the space that the rest leaves.
   picture.show({ ...shop.picture, title, said, shoppers: shoppers && { ...shoppers, earlier } });
 }
 
 function drawFigures({ numbers, counted, link, classroom }, shop, showsEvent) {
-  const sold = `${shop.sold.toLocaleString("en")} new order${shop.sold === 1 ? "" : "s"}`;
+  const sold = `${shop.orders.toLocaleString("en")} order${shop.orders === 1 ? "" : "s"}`;
   const isShut = shop.wait_ms === null || shop.fate === "shut";
   write(numbers, isShut ? sold : `${sold}; a shopper waits ${duration(shop.wait_ms)}`);
   write(counted, showsEvent ? shop.counted : "");
@@ -345,6 +369,9 @@ function drawFigures({ numbers, counted, link, classroom }, shop, showsEvent) {
 // The buttons below the picture confirm a click on a component, and repair broken ones.
 function drawHands(number) {
   const { hands } = pictures[number];
+  // A question lapses when its component no longer offers the action.
+  const isOffered = ({ id, can }) => id === asked.part && can.includes(asked.action);
+  if (asked?.number === number && asked.action && !partsOf(number).some(isOffered)) asked = null;
   const { part, action, error = "" } = asked?.number === number ? asked : {};
   const isBroken = ({ id, state: now }) => now in REMEDIES && !(id === killed && number === trial()?.shop);
   const offers = partsOf(number)
@@ -367,13 +394,14 @@ function ask(number, part, action) {
 }
 
 async function order(number, part, action) {
-  const { error } = action ? await source.act(number, part, action) : { error: "" };
+  const { error } = action ? await source.act(state.view, number, part, action) : { error: "" };
   asked = error ? { number, error } : null;
   if (pictures[number]) drawHands(number);
 }
 
 function drawLive() {
   followVerdict();
+  remember("scene", { view: state.view, scene, guessed, killed, event, isExplained, earlierEvents });
   drawWay();
   if (at("kept")) write(at("kept"), state.kept ?? "");
   const act = buttonAt("kill");
@@ -417,18 +445,26 @@ function lost() {
   pictures.length = 0;
 }
 
-const KEYS = { ArrowRight: next, PageDown: next, n: next, ArrowLeft: back, PageUp: back, b: back, k: kill };
+function cancelQuestion() {
+  if (asked) order(asked.number, "", "");
+}
+
+const KEYS = {
+  ...{ ArrowRight: next, PageDown: next, n: next, ArrowLeft: back, PageUp: back, b: back },
+  ...{ k: kill, Escape: cancelQuestion },
+};
 
 // Shows a programming error on the page; the console has its details.
 function showFailure() {
   write(at("failure"), "Something went wrong on this page. Reload it to continue.");
 }
 
+ignoreRepeatedInput();
 addEventListener("error", showFailure);
 addEventListener("unhandledrejection", showFailure);
 addEventListener("keydown", (press) => {
   const target = /** @type {Element} */ (press.target);
-  const isTaken = press.ctrlKey || press.metaKey || press.altKey || target.closest(".part");
+  const isTaken = press.ctrlKey || press.metaKey || press.altKey || (press.key.length === 1 && target.closest(".part"));
   const isChoice = target.matches("input") && press.key.startsWith("Arrow");
   const act = KEYS[press.key] ?? KEYS[press.key.toLowerCase()];
   if (!act || isTaken || isChoice) return;
@@ -448,16 +484,9 @@ openSource().then((opened) => {
     return make("li", beside ? "beside" : "", choose);
   });
   at("chapters").append(...buttons);
-  drawWords();
-  let isNew = true; // A reloaded page continues in the current chapter.
-  source.follow((news) => {
-    if (isNew && news.at !== undefined && news.at !== chapter) {
-      chapter = news.at;
-      drawWords();
-    }
-    isNew = false;
-    if (news.at !== chapter) return;
-    if (news.at !== state.at) earlierEvents = (news.shops ?? []).map((shop) => shop.event);
+  source.follow(async (news) => {
+    if (source.isLive) await untilReleased();
+    if (news.view !== state.view) enter(news);
     show(news);
   }, lost);
 });

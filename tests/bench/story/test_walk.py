@@ -1,0 +1,94 @@
+"""A seeded random walk through the story always shows the audited number of orders."""
+
+from pathlib import Path
+from random import Random
+
+import pytest
+from selenium.webdriver import Keys
+
+from chandlery.bench.teaching.story.chapters import Chapter, TourContent
+from chandlery.bench.teaching.story.order_book import OrderReader
+from tests.bench.story.presenter import Presenter, presenting
+from tests.common.wording import figures_in
+
+pytestmark = pytest.mark.needs("chromium")
+
+MOVES = ("next", "back", "reload", "fault", "repair")
+
+
+def walk(page: Presenter, seed: int, rounds: int) -> None:
+    """Make each possible move once per round, in a random order."""
+    random, last = Random(seed), len(page.story.tour_content.chapter) - 1
+    page.load()
+    assert_audited_number_is_shown(page, is_intact=True)
+    faulty_views = set()
+    for move in (move for _ in range(rounds) for move in random.sample(MOVES, 5)):
+        chapter, scene = page.place()
+        if move == "next" and chapter < last:
+            page.press(Keys.ARROW_RIGHT * (2 - scene))
+            page.until(lambda c=chapter: page.place()[0] == c + 1, move)  # type: ignore[misc]
+        elif move == "back" and chapter:
+            page.press(Keys.ARROW_LEFT * (1 + scene))
+            page.until(lambda c=chapter: page.place()[0] == c - 1, move)  # type: ignore[misc]
+        elif move == "reload":
+            page.load()
+            assert page.place() == (chapter, scene)
+        elif move == "fault" and not page.find(".part.down"):
+            page.click("button.part.up")
+            page.click(".hands button")
+            page.wait_for(".part.down")
+            faulty_views.add(page.story.page_state["view"])
+        elif move == "repair" and page.find(".part.down"):
+            page.click(".hands button")
+            page.until(lambda: page.story.page_state["shops"][0]["counted"], "an audit")
+        page.wait_for("button.part")
+        print(f"{move}: chapter {page.place()[0]}, {page.text('.numbers')}")
+        if not page.find(".part.down"):
+            is_intact = page.story.page_state["view"] not in faulty_views
+            assert_audited_number_is_shown(page, is_intact)
+    page.assert_clean()
+
+
+def assert_audited_number_is_shown(page: Presenter, is_intact: bool) -> None:
+    """Hold the shoppers back, and compare the page with the orders that are stored."""
+    [shop] = page.story._running_chapters[page.story.chapter_index].shops
+    session = shop._session
+    reader = session.adapter
+    assert isinstance(reader, OrderReader)
+    page.until(lambda: any(record.order for record in session.records), "an order")
+
+    def agrees() -> bool:
+        stored = len(page.call(reader.read_stored_orders()))
+        # After a crash, the shop may hold an order that its buyer never saw confirmed.
+        bought = figures_in(page.text(".people"))[0]
+        return figures_in(page.text(".numbers"))[0] == stored and (
+            bought == stored if is_intact else bought <= stored
+        )
+
+    session._is_paused = True
+    page.until(agrees, "the number of stored orders")
+    session._is_paused = False
+    assert not page.text("#failure")
+
+
+def book_of(*targets: str) -> TourContent:
+    chapters = (
+        Chapter(f"c{n}", t, (), (t,), next="On.") for n, t in enumerate(targets)
+    )
+    return TourContent(tuple(chapters), "", ())
+
+
+def test_short_walk_always_shows_the_audited_number_of_orders(tmp_path: Path) -> None:
+    with presenting(book_of("synthetic", "synthetic"), tmp_path) as page:
+        walk(page, seed=0, rounds=2)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1_800)
+@pytest.mark.parametrize("seed", [1, 2, 3])
+def test_long_walk_over_real_shops_always_shows_the_audited_number_of_orders(
+    tmp_path: Path, seed: int
+) -> None:
+    book = book_of("single", "database", "vertical", "validators-1")
+    with presenting(book, tmp_path) as page:
+        walk(page, seed, rounds=6)
