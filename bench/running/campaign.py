@@ -7,24 +7,31 @@ Such a trial runs under the sweep's CPU allowance.
 
 An INVALID trial is repeated as often as the scenario and the time budget allow, and its
 samples are kept. Targets run one at a time, so that they do not compete for the
-machine.
+machine. The exception is described in `side_by_side`.
 
 Once every target has a trial, an early report is written before the next measurement.
 """
 
 import asyncio
 import time
+from collections.abc import Sequence
 from contextlib import (
     AsyncExitStack,
     suppress,
 )
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from chandlery.bench.analysis.judging.validity import SIDE_BY_SIDE_KEY
 from chandlery.bench.analysis.trial import TrialResult, analyse_trial
 from chandlery.bench.errors import BenchError, StorageError
 from chandlery.bench.harness.mistakes import format_error_summary
 from chandlery.bench.load.actors import WorkerLost
+from chandlery.bench.load.generator import (
+    keep_gc_pauses_short,
+    use_low_latency_scheduling,
+)
 from chandlery.bench.progress import Terminal
 from chandlery.bench.report.early import write_early_report
 from chandlery.bench.results.allowance import (
@@ -56,6 +63,7 @@ from chandlery.bench.running.resuming import (
     save_target_progress,
 )
 from chandlery.bench.running.rounds import SweepRounds
+from chandlery.bench.running.side_by_side import Rendezvous, group_trials
 from chandlery.bench.running.target_runner import (
     StartedTarget,
     TargetRunner,
@@ -177,8 +185,8 @@ class Campaign:
         if self._run.scenario.has_relative_load:
             self._report_missing_allowance()
             await self._rounds.run_all()
-        for number, trial in enumerate(self._planned_trials, 1):
-            await self._repeat_trial_until_valid(trial, number)
+        for trials in self._trial_groups():
+            await self._repeat_trials_until_valid(trials)
             self._run.save_manifest()
         if self._rounds.has_pending_rounds:
             await self._write_early_report_if_due()
@@ -219,27 +227,66 @@ class Campaign:
         state = self._run.targets[trial.target]
         return state.attempt_count_by_trial.get(trial.key, 0)
 
-    async def _repeat_trial_until_valid(self, trial: PlannedTrial, number: int) -> None:
-        """Run one trial, and repeat it while it is invalid and time allows."""
+    def _trial_groups(self) -> list[list[PlannedTrial]]:
+        if self.cluster is not None:
+            return [[trial] for trial in self._planned_trials]
+        specs = [state.spec for state in self._run.targets.values()]
+        return group_trials(self._run.scenario, specs, self._planned_trials)
+
+    def _is_due(self, trial: PlannedTrial) -> bool:
         state = self._run.targets[trial.target]
-        while (
+        return (
             trial.key not in state.valid_trial_keys
             and self._attempt_count(trial) <= self._run.scenario.validity.reruns_max
             and not state.is_abandoned
             and self._has_rate_for_trial(trial)
             and self._has_time_for_trial(trial)
-        ):
+        )
+
+    async def _repeat_trials_until_valid(self, trials: Sequence[PlannedTrial]) -> None:
+        """Run a group of trials, and repeat the invalid ones while time allows."""
+        while trials := [*filter(self._is_due, trials)]:
             await self._write_early_report_if_due()
-            label = f"{number}/{len(self._planned_trials)} {trial.target}"
-            if len(self._planned_trials) > len(self._run.targets):
-                label += f" {trial.load_level.name} {trial.repetition}"
-            is_retry = self._attempt_count(trial) > 0
-            retry_s = self._expected_trial_duration_s(trial) if is_retry else 0.0
-            self._show_activity(label, retry_s)
+            retries = filter(self._attempt_count, trials)
+            retry_s = max(map(self._expected_trial_duration_s, retries), default=0.0)
+            self._show_trials(trials, retry_s)
+            for trial in trials:
+                spec = self._run.targets[trial.target].spec
+                await self._runner.wait_for_package_install(spec)
+            await self._run_together(trials)
+
+    async def _run_together(self, trials: Sequence[PlannedTrial]) -> None:
+        start, end = (Rendezvous(trial.target for trial in trials) for _ in range(2))
+
+        async def run(trial: PlannedTrial) -> None:
             try:
-                await self._run_trial(trial, state)
+                await self._run_trial(trial, start, end, is_shared=len(trials) > 1)
             except (BenchError, OSError) as error:
+                self._show_trials([trial])
+                state = self._run.targets[trial.target]
                 await self._runner.handle_failure(state, error)
+            finally:
+                start.leave(trial.target)
+                end.leave(trial.target)
+
+        if len(trials) == 1:
+            return await run(trials[0])
+        # Each load restores the settings that it found, and they may end in any order.
+        with keep_gc_pauses_short(), use_low_latency_scheduling():
+            try:
+                async with asyncio.TaskGroup() as group:
+                    for trial in trials:
+                        group.create_task(run(trial))
+            except BaseExceptionGroup as errors:
+                raise errors.exceptions[0] from None
+
+    def _show_trials(self, trials: Sequence[PlannedTrial], extra_s: float = 0) -> None:
+        first, planned = trials[0], self._planned_trials
+        targets = f"{len(trials)} targets:" if trials[1:] else first.target
+        label = f"{planned.index(first) + 1}/{len(planned)} {targets}"
+        if len(planned) > len(self._run.targets):
+            label += f" {first.load_level.name} {first.repetition}"
+        self._show_activity(label, extra_s)
 
     def _peak_sessions_per_s(self, trial: PlannedTrial) -> float | None:
         """Return the peak that the target's sweep found for the trial's sessions."""
@@ -258,12 +305,14 @@ class Campaign:
             return False
         return True
 
-    async def _run_trial(self, trial: PlannedTrial, state: TargetProgress) -> None:
+    async def _run_trial(
+        self, trial: PlannedTrial, start: Rendezvous, end: Rendezvous, is_shared: bool
+    ) -> None:
+        state = self._run.targets[trial.target]
         load = trial.load_level
         knee = state.metadata.get("knee_sessions_per_s")
         rate = session_rate_for_load(load, knee, self._peak_sessions_per_s(trial))
         scenario = trial.scenario(self._run.scenario, rate)
-        await self._runner.wait_for_package_install(state.spec)
         began_s = time.monotonic()
         async with AsyncExitStack() as stack:
             target = await stack.enter_async_context(
@@ -278,13 +327,19 @@ class Campaign:
             metadata = self._trial_metadata(trial, target, rate)
             with self._runner.measuring(target, is_limited=load.is_relative) as plan:
                 plan = replace(plan, scenario=scenario, seed=trial.seed, folder=folder)
+                plan = replace(plan, before_load=partial(start.wait, trial.target))
+                if is_shared:  # A pool of generators runs only one load at a time.
+                    plan = replace(plan, worker_pool=None)
+                    metadata[SIDE_BY_SIDE_KEY] = True
                 await self._runner.run_load(replace(plan, metadata=metadata))
+                await end.wait(trial.target)
             self._runner.time_estimator.record_trial(
                 trial.target,
                 scenario.phases.load_duration_s,
                 time.monotonic() - began_s,
             )
             raw = read_trial(folder)
+            self._show_trials([trial])
             result = self._record_trial(state, raw, scenario)
             is_separate = load.name in self._run.scenario.fault_trial_names
             is_sound = result.is_valid and result.passes_all_checks
@@ -382,10 +437,14 @@ class Campaign:
     def _estimate_remaining_run_s(self) -> float:
         """Estimate the seconds needed for the remaining trials and sweeps."""
         return self._rounds.estimate_remaining_s() + sum(
-            self._expected_trial_duration_s(trial)
-            for trial in self._planned_trials
-            if not self._attempt_count(trial)
-            and not self._run.targets[trial.target].is_abandoned
+            max(
+                0.0
+                if self._attempt_count(trial)
+                or self._run.targets[trial.target].is_abandoned
+                else self._expected_trial_duration_s(trial)
+                for trial in trials
+            )
+            for trials in self._trial_groups()
         )
 
     def _expected_trial_duration_s(self, trial: PlannedTrial) -> float:

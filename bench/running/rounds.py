@@ -239,7 +239,7 @@ class SweepRounds:
     def _awaits_round(self, spec: TargetSpec) -> bool:
         """Return whether a target has a further round that may reuse its processes."""
         settings = self._run.scenario.knee
-        if settings is None or not (settings.after_trial and settings.keep_running):
+        if settings is None or not settings.keep_running:
             return False
         if spec.is_remote or self._runner.has_cluster or self._run.scenario.sites:
             return False

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from statistics import mean
 
 from chandlery.bench.running.planning import plan_fault_trials, plan_trials
+from chandlery.bench.running.side_by_side import group_trials
 from chandlery.bench.running.sweep import expected_round_duration_s
 from chandlery.bench.targets.spec import (
     parse_target,
@@ -55,7 +56,7 @@ class RunTimeEstimator:
         startup_s = self.startup_durations_s.get(target, EXPECTED_TRIAL_OVERHEAD_S / 2)
         follows_trial = sweep.after_trial and not scenario.has_relative_load
         starts = sum(number > 1 or not follows_trial for number in rounds)
-        if sweep.after_trial and sweep.keep_running and target not in self.restarted:
+        if sweep.keep_running and target not in self.restarted:
             starts = 0 if follows_trial else min(starts, 1)
         loads_s = sum(expected_round_duration_s(scenario, number) for number in rounds)
         return starts * startup_s + loads_s
@@ -71,9 +72,12 @@ def expected_run_minutes(scenario: Scenario, targets: Sequence[str]) -> int:
         for target in targets
     )
     seconds = sweeps_s + sum(
-        estimator.expected_trial_duration_s(
-            trial.target, trial.scenario(scenario).phases.load_duration_s
+        max(
+            estimator.expected_trial_duration_s(
+                trial.target, trial.scenario(scenario).phases.load_duration_s
+            )
+            for trial in group
         )
-        for trial in trials
+        for group in group_trials(scenario, specs, trials)
     )
     return max(1, round(seconds / 60))

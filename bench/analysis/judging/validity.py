@@ -55,6 +55,8 @@ from chandlery.bench.workload.schedule import shard_of_customer
 
 UNRESPONSIVE_HOST_LIMIT_S = 5.0
 """Maximum time for which a host of a cluster may leave a ping unanswered."""
+SIDE_BY_SIDE_KEY = "side_by_side"
+"""Marks a trial that shared the machine and the load generator with other targets."""
 UNSENT_LOAD_SHARE_MAX = 0.01
 """Maximum fraction of the load that may go unsent, whatever the scenario allows."""
 LAG_AFTER_FAULT_CHECK_NAME = "generator lag p99 after the fault"
@@ -415,6 +417,8 @@ def measure_machine_load(
         if phases.fault_at_s <= line["second"] < phases.load_duration_s
         if line["generator_cpu_ms"] > 1000 * DEFAULT_VALIDITY_LIMITS.generator_cpu_share
     }
+    if raw.metadata.get(SIDE_BY_SIDE_KEY):  # It gives no latency, and no use of cores.
+        return MachineLoad(None, None, None, (), None, len(busy_seconds))
     samples = baseline_start_and_end_samples(raw)
     if samples is None or any("machine" not in sample for sample in samples):
         return MachineLoad(None, None, None, load_checks, None, len(busy_seconds))
