@@ -2,52 +2,60 @@
 
     copy = stored_copy(storage, "db1")
     await copy.choose_orders(random)
-    ...  # stop the server
-    flips = copy.flip_bits(random)
-    ...  # start the server
+    async with copy.only_on_disk():  # A node must be stopped meanwhile.
+        flips = copy.flip_bits(random)
     evidence = await copy.observe_damage()
 
-An order is found in the files by its reference, which is 32 random bytes, so this
-module knows no file format. The server must shut down cleanly first. Otherwise the
-replay of its write-ahead log could overwrite the damaged page with an intact one.
+An order is found in the files by its reference, which is 32 random bytes, and in a
+chain's state by its buyer's address, so this module knows no file format. The damage
+must not stay hidden behind a cache. A database keeps running and keeps its role, but
+its pages are evicted. A node holds its state in memory until it stops.
 """
 
 import asyncio
 import mmap
 import shutil
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Mapping
+from contextlib import (
+    AbstractAsyncContextManager,
+    asynccontextmanager,
+    nullcontext,
+    suppress,
+)
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
 from typing import Any
 
-from chandlery.bench.clients.http import RequestFailed
 from chandlery.bench.clients.nodes import NodeClient, RpcRefusal
 from chandlery.bench.clients.state import read_logs
-from chandlery.bench.clients.superuser import (
-    DatabaseFailed,
-    database_addresses,
-    superuser_session,
-)
 from chandlery.bench.errors import BenchError
-from chandlery.bench.faults.storage import DATABASE_ROLES, ServerStorage
-from chandlery.bench.results.descriptor import load_descriptor
+from chandlery.bench.faults.connections import (
+    MAINTENANCE_DATABASE,
+    RESPONSE_TIMEOUT_S,
+    ServerUnavailable,
+    database_session,
+    node_client,
+)
+from chandlery.bench.faults.storage import ServerStorage
 from chandlery.common.documents import read_json
 
 DAMAGED_ORDERS_MAX = 5
 CANDIDATE_ORDERS_MAX = 10_000
 SEARCHED_BLOCKS_MAX = 10_000
-RESPONSE_TIMEOUT_S = 60.0
-"""Seconds for a server to respond, including the time that it needs to start."""
 RETRY_DELAY_S = 0.2
 ORDER_SQL = "SELECT id, reference, quantity, unit_price FROM orders"
 SALVAGE_STATEMENTS = ("SET ignore_checksum_failure = on", "VACUUM FULL orders")
-
-
-class ServerUnavailable(BenchError):
-    """A server gives no answer, or none that concerns its data."""
+ORDER_FILES_SQL = """
+SELECT pg_relation_filenode(oid), pg_relation_filepath(oid), pg_current_wal_flush_lsn()
+FROM pg_class WHERE oid = 'orders'::regclass
+  OR oid IN (SELECT indexrelid FROM pg_index WHERE indrelid = 'orders'::regclass)
+"""
+EVICT_SQL = """
+SELECT count(pg_buffercache_evict(bufferid)) FROM pg_buffercache
+WHERE relfilenode = ANY($1)
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,8 +64,9 @@ class ChosenOrder:
 
     number: int
     reference: bytes
-    key: int
+    key: Any
     content: object
+    buyer: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,9 +111,17 @@ class StoredCopy(ABC):
     async def has_found_damage(self) -> bool:
         """Return whether the server reports damage, which it may have repaired."""
 
+    def only_on_disk(self) -> AbstractAsyncContextManager[None]:
+        """Keep the orders out of the server's memory while the block runs."""
+        return nullcontext()
+
     @abstractmethod
     def _files(self) -> list[Path]:
         """Return the files that hold the orders."""
+
+    def _field_in(self, path: Path, order: ChosenOrder) -> tuple[str, bytes]:
+        """Return the name and the value of the order's field to damage in a file."""
+        return "reference", order.reference
 
     @abstractmethod
     async def _read(self, order: ChosenOrder) -> object:
@@ -122,11 +139,12 @@ class StoredCopy(ABC):
         return random.sample(older, min(DAMAGED_ORDERS_MAX, len(older)))
 
     def flip_bits(self, random: Random) -> str:
-        """Flip one bit of each chosen order in the stopped server's files, wherever the
-        order occurs. Return a description of the flips. The intact files are kept.
+        """Flip one bit of each chosen order in the server's files, wherever the order
+        occurs. Return a description of the flips. The intact files are kept.
         """
         bits = [random.randrange(8 * len(order.reference)) for order in self._orders]
-        flips: dict[int, str] = {}
+        flips: set[int] = set()
+        places: dict[str, None] = {}
         paths = [path for path in self._files() if path.stat().st_size]
         for path in paths:  # A tablespace, for example, is a link.
             if not path.resolve().is_relative_to(self._folder.resolve()):
@@ -136,15 +154,20 @@ class StoredCopy(ABC):
             shutil.copy(path, originals)
             with path.open("r+b") as file, mmap.mmap(file.fileno(), 0) as content:
                 for order, bit in zip(self._orders, bits, strict=True):
-                    while (start := content.find(order.reference, 0)) >= 0:
-                        content[start + bit // 8] ^= 1 << bit % 8
-                        flips[order.number] = f"bit {bit} of order {order.number}"
+                    field, value = self._field_in(path, order)
+                    while (start := content.find(value, 0)) >= 0:
+                        content[start + bit // 8 % len(value)] ^= 1 << bit % 8
+                        flips.add(order.number)
+                        places[f"the {field} in {path.relative_to(self._folder)}"] = (
+                            None
+                        )
                 content.flush()
         self._orders = [order for order in self._orders if order.number in flips]
         if not flips:
             raise BenchError(f"the chosen orders are not in the files of {self.name}")
-        flipped = ", ".join(flips[number] for number in sorted(flips))
-        return f"in the references that {self.name} stores, flipped {flipped}"
+        return (
+            f"on {self.name}, flipped a bit of {len(flips)} orders: {', '.join(places)}"
+        )
 
     async def observe_damage(self) -> str:
         """Read the damaged orders, and describe the answers. Raises BenchError if
@@ -181,66 +204,69 @@ def stored_copy(storage: ServerStorage, name: str) -> StoredCopy:
 
 
 class NodeCopy(StoredCopy):
-    """The transactions in a node's block store."""
+    """The orders in a node's state, and their transactions in its block store."""
 
     async def choose_orders(self, random: Random) -> None:
         # Only chains need the contract's ABI, which loads slowly.
-        from chandlery.bench.shop.contract import ORDER_PLACED_TOPIC
+        from chandlery.bench.shop.contract import ORDER_PLACED_TOPIC, ShopContract
 
         try:
-            async with self._client() as node:
+            async with node_client(self._storage, self.name) as node:
                 height = int(await node.call(0, "eth_blockNumber"), 16)
                 first = max(0, height - SEARCHED_BLOCKS_MAX)
                 orders = {"topics": [ORDER_PLACED_TOPIC]}
                 logs = await read_logs(node, orders, first, height)
                 for log in self._sample(logs, random):
-                    _, number, _, reference = log["topics"]
-                    key = int(log["blockNumber"], 16)
-                    block = await node.call(0, "eth_getBlockByNumber", hex(key), True)
+                    _, word, buyer, reference = (
+                        bytes.fromhex(topic[2:]) for topic in log["topics"]
+                    )
+                    number = int.from_bytes(word)
+                    key = (
+                        ("eth_getBlockByNumber", (log["blockNumber"], True)),
+                        ShopContract(log["address"]).build_view_call("order", number),
+                    )
+                    content = await self._ask(node, key)
                     self._orders.append(
-                        ChosenOrder(
-                            int(number, 16), bytes.fromhex(reference[2:]), key, block
-                        )
+                        ChosenOrder(number, reference, key, content, buyer[-20:])
                     )
         except RpcRefusal as error:
             raise BenchError(f"{self.name} does not list its orders: {error}") from None
 
     async def has_found_damage(self) -> bool:
-        async with self._client() as node:
+        async with node_client(self._storage, self.name) as node:
             return bool((await node.call(0, "qbft_status"))["damage"]["found"])
 
     def _files(self) -> list[Path]:
-        return sorted(self._folder.glob("blocks/blocks.db*"))
+        state = filter(Path.is_file, self._folder.glob("state/*/*"))
+        return sorted([*self._folder.glob("blocks/blocks.db*"), *state])
+
+    def _field_in(self, path: Path, order: ChosenOrder) -> tuple[str, bytes]:
+        if path.is_relative_to(self._folder / "state"):
+            return "buyer", order.buyer
+        return super()._field_in(path, order)
 
     async def _read(self, order: ChosenOrder) -> object:
-        async with self._client() as node:
+        async with node_client(self._storage, self.name) as node:
             with suppress(RpcRefusal):
-                return await node.call(0, "eth_getBlockByNumber", hex(order.key), True)
+                return await self._ask(node, order.key)
         return None
 
-    @asynccontextmanager
-    async def _client(self) -> AsyncIterator[NodeClient]:
-        endpoints = load_descriptor(self._storage.root / "descriptor.json").endpoints
-        urls = [e.url for e in endpoints if e.component == self.name]
-        node = NodeClient(urls).with_retry_on_limits()
-        await node.open()
-        try:
-            yield node
-        except RequestFailed as error:
-            raise ServerUnavailable(f"{self.name} does not answer: {error}") from None
-        finally:
-            await node.close()
+    @staticmethod
+    async def _ask(node: NodeClient, requests: Any) -> list[object]:
+        return [await node.call(0, method, *params) for method, params in requests]
 
 
 class DatabaseCopy(StoredCopy):
-    """The heap pages of a PostgreSQL server's table of orders."""
+    """The pages of a PostgreSQL server's table of orders, and of the index by which
+    every new order is checked for a duplicate.
+    """
 
-    _table_file = ""
+    _file_by_node: Mapping[int, str] = {}
 
     async def choose_orders(self, random: Random) -> None:
         if read_json(self._storage.root / "admin.json").get("service"):
             raise BenchError("only the shop's orders can be corrupted")
-        async with self._connect(to_primary=True) as primary:
+        async with database_session(self._storage, None) as primary:
             query = f"{ORDER_SQL} ORDER BY id LIMIT {CANDIDATE_ORDERS_MAX}"
             self._orders = [
                 ChosenOrder(row["id"], row["reference"], row["id"], [tuple(row)])
@@ -250,54 +276,48 @@ class DatabaseCopy(StoredCopy):
             # on a primary would set hint bits, and send every standby a fresh page.
             await primary.execute("VACUUM (FREEZE) orders")
             await primary.execute("CHECKPOINT")
-            self._table_file, position = await primary.fetchrow(
-                "SELECT pg_relation_filepath('orders'), pg_current_wal_flush_lsn()"
-            )
-        # A standby starts again from the last checkpoint that it has replayed.
+
+    @asynccontextmanager
+    async def only_on_disk(self) -> AsyncIterator[None]:
+        async with database_session(self._storage, None, MAINTENANCE_DATABASE) as admin:
+            await admin.execute("CREATE EXTENSION IF NOT EXISTS pg_buffercache")
         is_behind = "SELECT pg_is_in_recovery() AND pg_last_wal_replay_lsn() < $1"
-        async with self._connect() as server, asyncio.timeout(RESPONSE_TIMEOUT_S):
-            while await server.fetchval(is_behind, position):  # noqa: ASYNC110
-                await asyncio.sleep(RETRY_DELAY_S)
+        async with (
+            database_session(self._storage, None) as primary,
+            database_session(self._storage, self.name, MAINTENANCE_DATABASE) as server,
+            primary.transaction(),
+        ):
+            # Without the lock, an order could load a page again before it is damaged.
+            await primary.execute("LOCK TABLE orders")
+            files = await primary.fetch(ORDER_FILES_SQL)
+            self._file_by_node = {node: path for node, path, _ in files}
+            async with asyncio.timeout(RESPONSE_TIMEOUT_S):
+                while await server.fetchval(is_behind, files[0][2]):  # noqa: ASYNC110
+                    await asyncio.sleep(RETRY_DELAY_S)
+            await server.execute(EVICT_SQL, list(self._file_by_node))
+            yield
 
     async def has_found_damage(self) -> bool:
-        async with self._connect() as server:
+        if (self._folder / "damaged-data").exists():
+            return True  # The node has been cloned again, which resets its count.
+        async with database_session(self._storage, self.name) as server:
             query = "SELECT sum(checksum_failures) FROM pg_stat_database"
             return bool(await server.fetchval(query))
 
     async def salvage(self) -> None:
         """Rewrite the table on the primary from its damaged pages."""
-        async with self._connect(to_primary=True) as primary:
+        async with database_session(self._storage, None) as primary:
             for statement in SALVAGE_STATEMENTS:
                 await primary.execute(statement)
 
     def _files(self) -> list[Path]:
-        return [self._folder / "data" / self._table_file]
+        return [self._folder / "data" / path for path in self._file_by_node.values()]
 
     async def _read(self, order: ChosenOrder) -> object:
         import asyncpg
 
-        async with self._connect() as server:
+        async with database_session(self._storage, self.name) as server:
             with suppress(asyncpg.DataCorruptedError):
                 rows = await server.fetch(f"{ORDER_SQL} WHERE id = $1", order.key)
                 return [tuple(row) for row in rows]
         return None
-
-    @asynccontextmanager
-    async def _connect(self, to_primary: bool = False) -> AsyncIterator[Any]:
-        """Connect to this server, or to the primary, as the superuser."""
-        root = self._storage.root
-        addresses = database_addresses(root)
-        if not to_primary:  # The servers are listed in the order of their agents.
-            agents = read_json(root / "admin.json").get("agents")
-            names = agents or self._storage.with_role(DATABASE_ROLES)
-            addresses = [dict(zip(names, addresses, strict=True))[self.name]]
-        try:
-            async with superuser_session(
-                root,
-                addresses,
-                to_primary=to_primary,
-                statement_timeout_s=RESPONSE_TIMEOUT_S,
-            ) as connection:
-                yield connection
-        except DatabaseFailed as error:
-            raise ServerUnavailable(str(error)) from None

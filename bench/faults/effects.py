@@ -16,8 +16,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from random import Random
 
-import psutil
-
 from chandlery.bench.clients.control import SupervisorClient
 from chandlery.bench.errors import BenchError, file_errors_as_bench_errors
 from chandlery.bench.faults.cgroups import Cgroups, PacketDirection
@@ -34,7 +32,12 @@ from chandlery.bench.faults.processes import (
 )
 from chandlery.bench.faults.recovery import Operator
 from chandlery.bench.faults.storage import ServerStorage
-from chandlery.bench.results.descriptor import ComponentLink
+from chandlery.bench.faults.worst_moment import (
+    hold_replication_back,
+    provoke_burst,
+    suspend,
+)
+from chandlery.bench.results.descriptor import BACKUP, ComponentLink
 from chandlery.bench.workload.fault_kinds import (
     COMPROMISE_FAULT,
     CORRUPTION_FAULT,
@@ -372,10 +375,19 @@ async def _lose_disks(fault: FaultInjection) -> None:
             fault.affected_components.clear()  # They could not start.
             raise
 
-    await require_state(fault.supervisor_client, fault.components, ("running", "dead"))
+    control = fault.supervisor_client
+    states = await require_state(control, fault.components, ("running", "dead"))
+    running = [s.name for s in states if s.name in servers and s.state == "running"]
     fault.cleanup_stack.push_async_callback(operator.restart_app_servers_if_needed)
-    await _stop_processes(ProcessFaultKind.KILL, fault)
+    async with AsyncExitStack() as held:
+        lag = await hold_replication_back(storage, control, running, held)
+        await _stop_processes(ProcessFaultKind.KILL, fault)
     fault.cleanup_stack.push_async_callback(replace_disks)
+    fault.report.evidence += lag
+    if BACKUP in fault.components and storage.backup_folder is not None:
+        with file_errors_as_bench_errors():
+            storage.remove(BACKUP, [storage.backup_folder])
+        fault.report.evidence.append("the backup was lost")
     for name in servers:
         with file_errors_as_bench_errors():
             lost_folder, evidence = await asyncio.to_thread(storage.erase, name)
@@ -391,13 +403,15 @@ async def _cut_power(fault: FaultInjection) -> None:
     servers = storage.servers_with_data(fault.components)
     if not storage.loop_disks.keys() >= set(servers):
         raise BenchError(storage.no_loop_disk_reason)
-    states = await require_state(fault.supervisor_client, fault.components, ["running"])
+    control = fault.supervisor_client
+    states = await require_state(control, fault.components, ["running"])
     with file_errors_as_bench_errors():
         async with AsyncExitStack() as outage:
-            for pid in (pid for state in states for pid in state.pids):
-                with suppress(psutil.NoSuchProcess):
-                    (process := psutil.Process(pid)).suspend()
-                    outage.callback(_resume_if_alive, process)
+            await provoke_burst(storage, control, servers, outage)
+            suspend((pid for state in states for pid in state.pids), outage)
+            # The burst may have made the servers start more processes.
+            states = await require_state(control, fault.components, ["running"])
+            suspend((pid for state in states for pid in state.pids), outage)
             for name in servers:
                 storage.cut_power(name)
             await _stop_processes(ProcessFaultKind.KILL, fault)
@@ -412,11 +426,6 @@ async def _restore_power(fault: FaultInjection, name: str) -> None:
     fault.report.evidence.append(evidence)
 
 
-def _resume_if_alive(process: psutil.Process) -> None:
-    with suppress(psutil.NoSuchProcess):
-        process.resume()
-
-
 async def _corrupt_orders(fault: FaultInjection) -> None:
     storage, control = _storage_of(fault), fault.supervisor_client
     servers = storage.servers_with_data(fault.components)
@@ -424,9 +433,11 @@ async def _corrupt_orders(fault: FaultInjection) -> None:
     flips: dict[StoredCopy, str] = {}
 
     async def flip_bits() -> None:
-        async with fault.fault_tools.process_fault_tracker.stopped(control, servers):
+        nodes = [name for name in servers if storage.is_node(name)]
+        async with fault.fault_tools.process_fault_tracker.stopped(control, nodes):
             for copy in copies:
-                flips[copy] = await asyncio.to_thread(copy.flip_bits, fault.random)
+                async with copy.only_on_disk():
+                    flips[copy] = await asyncio.to_thread(copy.flip_bits, fault.random)
 
     await require_state(control, servers, ["running"])
     with file_errors_as_bench_errors():

@@ -14,6 +14,7 @@ from chandlery.bench.faults.cgroups import why_no_cgroups
 from chandlery.bench.faults.injector import FaultInjector, FaultUnavailable
 from chandlery.bench.faults.processes import RESTART_TIMEOUT_S
 from chandlery.bench.results.descriptor import (
+    BACKUP,
     PRIMARY,
     ROLE_FOR_EVERY_SERVER,
     ROLE_FOR_WHOLE_SITE,
@@ -29,6 +30,7 @@ from chandlery.bench.running.database_watch import database_proxy_dsns, watch_da
 from chandlery.bench.running.session import LoadSession
 from chandlery.bench.workload.fault_kinds import (
     COMPROMISE_FAULT,
+    DISK_LOSS_FAULT,
     KIND_BY_NAME,
     MACHINE_LOSS_FAULT,
     NO_EVIDENCE_REASON,
@@ -315,12 +317,18 @@ class FaultSchedule:
             roles = f" with role {', '.join(fault.roles)}" if fault.roles else ""
             raise FaultUnavailable(f"the target has no component{roles}{still_running}")
         count = len(names) if fault.count == ALL_COMPONENTS else int(fault.count)
+        descriptor = self._session.descriptor
+        has_backup_disk = descriptor.has_backup and descriptor.world == "central"
+        if count > len(names) and fault.kind == DISK_LOSS_FAULT and has_backup_disk:
+            names.append(BACKUP)
         if count > len(names):
             raise FaultUnavailable(
                 f"the fault needs {count} running components with role {role}, and "
                 f"the target has {len(names)}"
             )
-        return (names[:count] if rng is None else rng.sample(names, count)), role
+        return (
+            rng.sample(names, count) if rng and role != PRIMARY else names[:count]
+        ), role
 
     async def _find_live_components(self, fault: Fault) -> tuple[list[str], str]:
         """Return the live components with the first matching role, and that role.
@@ -337,9 +345,11 @@ class FaultSchedule:
             return [component.name for component in alive], ROLE_FOR_EVERY_SERVER
         for role in fault.roles:
             if (name := await self._session.component_with_role(role)) is not None:
-                for component in alive:
-                    if component.name == name:
-                        return [name], role
+                databases = (c.name for c in alive if c.role == "database")
+                names = sorted(databases, key=lambda other: other != name)
+                if name in names:
+                    has_count = fault.count not in (1, ALL_COMPONENTS)
+                    return (names if has_count else [name]), role
             candidates = [
                 component.name for component in alive if component.role == role
             ]

@@ -175,7 +175,7 @@ _ALL_FAULT_KINDS = (
     FaultKind(
         DISK_LOSS_FAULT,
         "disk loss",
-        "the processes are killed, and later start on an empty disk",
+        "replication lags, the processes are killed, and they start on an empty disk",
         FaultScope.COMPONENT,
         (InjectionTool.DATA_FILES,),
         takes_component_down=True,
@@ -184,7 +184,7 @@ _ALL_FAULT_KINDS = (
     FaultKind(
         POWER_LOSS_FAULT,
         "power loss",
-        "the processes are killed, and every write that was not flushed is lost",
+        "after a burst of orders, the processes and all unflushed writes are lost",
         FaultScope.COMPONENT,
         (InjectionTool.LOOP_DISK,),
         takes_component_down=True,
@@ -193,7 +193,7 @@ _ALL_FAULT_KINDS = (
     FaultKind(
         CORRUPTION_FAULT,
         "data corruption",
-        "bits flip in stored orders, which the restarted server then reads",
+        "bits flip in stored orders, which the server then reads",
         FaultScope.COMPONENT,
         (InjectionTool.DATA_FILES,),
         is_disaster=True,

@@ -379,8 +379,9 @@ class Fault:
     """The load of the extra trial that `trial` names, as for a `[[load]]`."""
     count: Annotated[int | str, FAULT_COUNT_CHECK] = 1
     """Number of running components that the fault hits at the same instant, or `"all"`.
-    They all have the role that `roles` selects. Without `roles`, `"all"` hits every
-    server of the target.
+    They all have the role that `roles` selects, but standbys follow the `primary`.
+    Without `roles`, `"all"` hits every server of the target. If a `disk-loss` needs one
+    more disk than the databases have, it takes that of their backup.
     """
 
     @property

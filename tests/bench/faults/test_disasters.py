@@ -1,17 +1,16 @@
 """Disk loss, power loss and corruption under load, on real servers of both backends."""
 
 import asyncio
+import re
 import time
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 
-import asyncpg
-import psutil
 import pytest
 
 from chandlery.bench.analysis.audit.orders import OrderVerdict, run_correctness_checks
 from chandlery.bench.analysis.costs.resources import baseline_resource_usage
-from chandlery.bench.clients.control import SupervisorClient, make_primary_db_lookup
+from chandlery.bench.clients.superuser import database_addresses, superuser_session
 from chandlery.bench.faults import effects
 from chandlery.bench.faults.devices import compile_preload_library
 from chandlery.bench.faults.loop_disk import why_no_loop_disk
@@ -20,8 +19,6 @@ from chandlery.bench.running.trial import TrialPlan, run_trial
 from chandlery.bench.targets.launch import Launcher
 from chandlery.bench.targets.spec import parse_target
 from chandlery.bench.workload.reading import parse_scenario
-from chandlery.central_baseline.servers.patroni import send_config_change_to_node
-from chandlery.common.documents import read_json
 
 pytestmark = pytest.mark.system
 long = pytest.mark.long
@@ -80,13 +77,16 @@ async def measure(
 ):
     load = {"before_s": 2, "after_s": 1, "rate": 10} | load
     text = SCENARIO.format(kind=kind, settings=settings, **load)
-    launcher = Launcher(
-        replace(parse_target(target), has_backup=backup), folder, faults={kind}
-    )
+    return await run(target, parse_scenario(text, "x.toml"), folder, backup, 1, plant)
+
+
+async def run(target, scenario, folder, backup, seed, plant=plant_nothing):
+    spec = replace(parse_target(target), has_backup=backup)
+    launcher = Launcher(spec, folder, faults={scenario.faults[0].kind})
     try:
         running = await launcher.start()
         async with plant(running):
-            plan = TrialPlan(parse_scenario(text, "x.toml"), 1, running, folder, print)
+            plan = TrialPlan(scenario, seed, running, folder, print)
             await run_trial(plan)
     finally:
         await launcher.stop()
@@ -104,17 +104,18 @@ async def measure(
     return outcome
 
 
-@asynccontextmanager
-async def superuser(running):
-    connection = await asyncpg.connect(
-        read_json(running.folder / "admin.json")["dsn"],
-        user="chandlery",
-        password=read_json(running.folder / "secrets.json")["superuser"],
-    )
-    try:
-        yield connection
-    finally:
-        await connection.close()
+def with_setting(setting):
+    """Return a plant that changes a setting on every database server."""
+
+    @asynccontextmanager
+    async def plant(running):
+        for address in database_addresses(running.folder):
+            async with superuser_session(running.folder, [address]) as database:
+                await database.execute(f"ALTER SYSTEM SET {setting}")
+                await database.execute("SELECT pg_reload_conf()")
+        yield
+
+    return plant
 
 
 # Power loss
@@ -140,18 +141,16 @@ async def test_power_loss_of_all_servers_loses_no_acknowledged_order(target, tmp
         assert (tmp_path / "node1.log").read_text()
 
 
-@asynccontextmanager
-async def turn_fsync_off(running):
-    async with superuser(running) as database:
-        await database.execute("ALTER SYSTEM SET fsync = off")
-        await database.execute("SELECT pg_reload_conf()")
-    yield
-
-
 @needs_loop_disk
-async def test_postgresql_without_fsync_loses_orders_in_a_power_loss(tmp_path):
-    outcome = await measure("single", "power-loss", tmp_path, plant=turn_fsync_off)
-    assert outcome.earlier_orders & set(outcome.verdict.lost)
+@pytest.mark.parametrize(
+    "setting", ["synchronous_commit", pytest.param("fsync", marks=long)]
+)
+async def test_postgresql_that_flushes_late_loses_orders_in_a_power_loss(
+    setting, tmp_path
+):
+    plant = with_setting(f"{setting} = off")
+    outcome = await measure("single", "power-loss", tmp_path, plant=plant, backup=True)
+    assert outcome.verdict.lost
 
 
 SKIP_FLUSH_SOURCE = """
@@ -240,58 +239,25 @@ async def test_replicas_refill_a_lost_disk(target, count, step, tmp_path):
     assert bool(step) == bool(outcome.steps)
 
 
+async def test_database_that_acknowledges_alone_loses_orders_with_its_disk(tmp_path):
+    plant = with_setting("synchronous_commit = local")
+    outcome = await measure("replicated-detect-5s", "disk-loss", tmp_path, plant=plant)
+    assert outcome.verdict.lost
+    assert "was held back" in outcome.events["done"]["evidence"]
+
+
 @long
-async def test_last_database_with_a_disk_refills_the_other_two(tmp_path):
-    settings = "roles = ['database'], count = 2"
-    outcome = await measure("replicated-detect-5s", "disk-loss", tmp_path, settings)
+async def test_primary_and_a_standby_lose_the_orders_that_only_they_have(tmp_path):
+    outcome = await measure("replicated-detect-5s", "disk-loss", tmp_path, "count = 2")
     assert "may-lead" in outcome.steps
-    assert outcome.earlier_orders - set(outcome.verdict.lost)
+    assert set(outcome.verdict.lost) - outcome.earlier_orders
 
 
-@asynccontextmanager
-async def replicate_asynchronously_with_lag(running):
-    """Let the primary acknowledge alone, and keep its WAL senders from sending."""
-    admin = read_json(running.folder / "admin.json")
-    primary = await make_primary_db_lookup(running.folder)("primary")
-    host, port = admin["agents"][primary].removeprefix("http://").split(":")
-    settings = {"synchronous_mode": "off", "synchronous_mode_strict": False}
-    send_config_change_to_node(host, int(port), admin["token"], settings)
-    async with superuser(running) as database, asyncio.timeout(60):
-        while await database.fetchval("SHOW synchronous_standby_names"):  # noqa: ASYNC110
-            await asyncio.sleep(0.2)
-    control = SupervisorClient(running.descriptor.control)
-    (server,) = (one for one in await control.components() if one.name == primary)
-    await control.close()
-    (postmaster,) = (
-        process
-        for process in map(psutil.Process, filter(psutil.pid_exists, server.pids))
-        if process.name() == "postgres" and process.parent().name() != "postgres"
-    )
-
-    async def hold_back():
-        with suppress(psutil.NoSuchProcess):
-            while True:
-                for child in postmaster.children():
-                    with suppress(psutil.NoSuchProcess):
-                        if "walsender" in " ".join(child.cmdline()):
-                            child.suspend()
-                await asyncio.sleep(0.05)
-
-    task = asyncio.create_task(hold_back())
-    try:
-        yield
-    finally:
-        task.cancel()
-
-
-async def test_lagging_asynchronous_replication_loses_orders_with_its_disk(tmp_path):
-    outcome = await measure(
-        "replicated-detect-5s",
-        "disk-loss",
-        tmp_path,
-        plant=replicate_asynchronously_with_lag,
-    )
-    assert outcome.earlier_orders & set(outcome.verdict.lost)
+@long
+async def test_second_lost_disk_of_a_single_server_is_that_of_its_backup(tmp_path):
+    outcome = await measure("single", "disk-loss", tmp_path, "count = 2", backup=True)
+    assert outcome.earlier_orders <= set(outcome.verdict.lost)
+    assert "empty database" in outcome.steps
 
 
 # Backups
@@ -349,7 +315,7 @@ MANY_ORDERS = {"before_s": 5, "rate": 40}
 
 async def test_single_server_refuses_damaged_orders_and_then_lacks_them(tmp_path):
     outcome = await measure("single", "corruption", tmp_path, before_s=3)
-    flips = outcome.events["done"]["evidence"].count(" of order ")
+    flips = int(re.search(r"(\d+) orders", outcome.events["done"]["evidence"])[1])
     assert f"{flips} with an error" in outcome.events["done"]["evidence"]
     assert len(outcome.verdict.lost) == flips > 0
     assert set(outcome.verdict.lost) <= outcome.earlier_orders
@@ -364,6 +330,8 @@ async def test_damaged_database_node_is_cloned_again(role, tmp_path):
         "replicated", "corruption", tmp_path, settings, **MANY_ORDERS
     )
     assert "0 altered" in outcome.events["done"]["evidence"]
+    log = (tmp_path / f"{outcome.events['done']['component']}.log").read_text()
+    assert ("switching over" in log) == (role == "primary")
     assert not outcome.steps
     assert not outcome.failed_checks
 
@@ -371,6 +339,7 @@ async def test_damaged_database_node_is_cloned_again(role, tmp_path):
 @long
 async def test_validator_with_damaged_orders_serves_none_of_them_altered(tmp_path):
     outcome = await measure("validators-4", "corruption", tmp_path)
+    assert "the buyer in state/" in outcome.events["done"]["evidence"]
     assert outcome.events["done"]["altered_reads"] == 0
     assert not outcome.failed_checks
     assert not outcome.steps, "the node repairs itself"

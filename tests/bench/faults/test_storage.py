@@ -141,7 +141,7 @@ def test_corruption_follows_no_link_below_the_data_folder(tmp_path):
     links.mkdir(parents=True)
     (links / "7").symlink_to(table.parent)
     copy = DatabaseCopy(ServerStorage(tmp_path / "shop", {"db1": "database"}), "db1")
-    copy._table_file = "pg_tblspc/7/1"
+    copy._file_by_node = {1: "pg_tblspc/7/1"}
     copy._orders = [ChosenOrder(1, reference, 1, None)]
     with pytest.raises(BenchError, match="leads out of the folder"):
         copy.flip_bits(Random(0))
@@ -287,7 +287,8 @@ def test_fault_command_empties_a_nodes_folder_and_keeps_its_files(network):
     assert "there is no component" in fault("disk-loss", "../node2").stderr
     assert "stores no order" in fault("corruption", "node2").stderr
     key = (network / "node2/key.json").read_bytes()
-    (evidence,) = json.loads(fault("disk-loss", "node2", "--json").stdout)["evidence"]
+    lag, evidence = json.loads(fault("disk-loss", "node2", "--json").stdout)["evidence"]
+    assert "was held back" in lag
     assert "node2 lost all" in evidence
     assert not any((network / "node2").iterdir())
     assert (network / REMOVED_FOLDER / "node2.1/key.json").read_bytes() == key
