@@ -386,7 +386,7 @@ async def _lose_disks(fault: FaultInjection) -> None:
     fault.report.evidence += lag
     if BACKUP in fault.components and storage.backup_folder is not None:
         with file_errors_as_bench_errors():
-            storage.remove(BACKUP, [storage.backup_folder])
+            storage.remove(BACKUP, storage.backup_folder.iterdir())
         fault.report.evidence.append("the backup was lost")
     for name in servers:
         with file_errors_as_bench_errors():

@@ -54,7 +54,7 @@ class Operator:
     def has_backup(self) -> bool:
         """Whether there is a backup to restore."""
         folder = self.storage.backup_folder
-        return folder is not None and folder.exists()
+        return folder is not None and any(folder.glob("*"))
 
     @property
     def _backup(self) -> Path:
