@@ -16,15 +16,12 @@ from chandlery.bench.analysis.failures.disasters import (
     analyse_disasters,
 )
 from chandlery.bench.analysis.failures.findings import FailureFindings, analyse_failures
+from chandlery.bench.analysis.judging.choice import ChoiceFindings, analyse_choice
 from chandlery.bench.analysis.judging.conditions import (
     RunConditions,
     analyse_conditions,
 )
 from chandlery.bench.analysis.judging.findings import VerdictFindings, analyse_verdict
-from chandlery.bench.analysis.judging.recommendation import (
-    Recommendation,
-    analyse_recommendation,
-)
 from chandlery.bench.analysis.latency.findings import Latency, analyse_latency
 from chandlery.bench.analysis.latency.region_latency import Regions, analyse_regions
 from chandlery.bench.analysis.measurements import Measurements, list_measurements
@@ -47,7 +44,7 @@ class RunFindings:
     verdict: VerdictFindings
     latency: Latency
     regions: Regions
-    recommendation: Recommendation
+    choice: ChoiceFindings
     method: Method
     conditions: RunConditions
     measurements: Measurements
@@ -56,17 +53,19 @@ class RunFindings:
 def findings_of(result: RunResult) -> RunFindings:
     """Compute a run's findings."""
     run = run_setup(result)
+    disasters = analyse_disasters(result)
+    throughput = analyse_throughput(result, run)
     return RunFindings(
         run=run,
-        disasters=analyse_disasters(result),
+        disasters=disasters,
         failures=analyse_failures(result, run),
-        throughput=analyse_throughput(result, run),
+        throughput=throughput,
         cost=analyse_cost(result, run),
         audit=analyse_audit(result, run),
         verdict=analyse_verdict(result),
         latency=analyse_latency(result, run),
         regions=analyse_regions(result, run),
-        recommendation=analyse_recommendation(result, run),
+        choice=analyse_choice(result, throughput, disasters),
         method=analyse_method(result, run),
         conditions=analyse_conditions(result, run),
         measurements=list_measurements(result),

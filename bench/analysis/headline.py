@@ -173,11 +173,6 @@ def throughput_ranking_obstacle(result: RunResult) -> str:
     return "the servers had no equal CPU allowance"
 
 
-def has_equal_servers(result: RunResult) -> bool:
-    """Return whether the throughputs of a run's targets can be ranked."""
-    return not throughput_ranking_obstacle(result)
-
-
 def figure_of_peak(peak: Peak, conditions: dict[str, object] | None = None) -> Figure:
     """Return the rate of the counted operations in a peak's rounds."""
     return Figure(
@@ -269,15 +264,6 @@ def error_rate_figure(
 
 def _operation_count(trials: Sequence[TrialResult]) -> int:
     return sum(one.count for trial in trials for one in trial.operations.values())
-
-
-def main_fault_figure(
-    result: RunResult, target: TargetResult, experiment: FaultExperiment
-) -> Figure | None:
-    """Return the figure by which targets are ranked after a fault."""
-    if experiment.is_under_load:
-        return unserved_figure(result, target, experiment)
-    return downtime_figure(result, target, experiment)
 
 
 def downtime_figure(

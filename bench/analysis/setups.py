@@ -14,7 +14,6 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from chandlery.bench.analysis.judging.advice import is_chain_target
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.terms import workload_wording
 from chandlery.bench.results.allowance import CpuAllowance
@@ -102,7 +101,7 @@ def run_setup(result: RunResult) -> RunSetup:
             name=target.name,
             descriptor=target.descriptor,
             is_external=target.name in manifest.external_targets,
-            is_chain=is_chain_target(result, target),
+            is_chain=_is_chain_target(result, target),
             has_trials=bool(target.trials),
             staleness_s=_staleness_s(manifest, target),
             audit_failure=_audit_failure(target),
@@ -111,6 +110,16 @@ def run_setup(result: RunResult) -> RunSetup:
         for target in result.targets
     ]
     return RunSetup(result.scenario, manifest, deployments)
+
+
+def _is_chain_target(result: RunResult, target: TargetResult) -> bool:
+    """Return whether a target is a blockchain. For a target that never started, the
+    answer is derived from its name.
+    """
+    if target.descriptor is not None:
+        return target.descriptor.world == "chain"
+    text = result.typed_manifest.target_as_requested(target.name)
+    return text.startswith("validators-") or "chain=" in text.partition("://")[0]
 
 
 def _staleness_s(manifest: Manifest, target: TargetResult) -> float | None:

@@ -1,14 +1,7 @@
-"""Words what disasters did to each setup: one table for the top of a report, and a
-section with the evidence.
-"""
+"""Words what a fault did to a setup, and builds the section on disasters."""
 
-from chandlery.bench.analysis.failures.disasters import (
-    DisasterEffect,
-    DisasterFindings,
-    SetupPrice,
-)
+from chandlery.bench.analysis.failures.disasters import DisasterEffect, DisasterFindings
 from chandlery.bench.analysis.setups import RunSetup
-from chandlery.bench.report.setups import describe_setups
 from chandlery.bench.results.document import (
     NOT_AVAILABLE,
     NOT_MEASURED,
@@ -20,108 +13,91 @@ from chandlery.bench.results.document import (
     ReportTable,
     Section,
     format_count,
-    format_milliseconds,
-    format_percent,
+    format_seconds,
 )
 from chandlery.bench.workload.wording import WorkloadWording, capitalized
 
-TITLE = "What each setup survives"
-BEYOND_PROMISE_MARK = "†"
-BEYOND_PROMISE_NOTE = (
-    f"{BEYOND_PROMISE_MARK} The setup does not promise to survive this fault, so the "
-    "harm does not fail the run."
+DISASTERS_NOTE = (
+    "Harm fails the run only if the setup promises to survive the fault. A target has "
+    "noticed a fault when its own status shows it. The time until it is healthy "
+    "includes the fault's duration, after which the benchmark takes the steps that the "
+    "manual gives an operator."
 )
-TIMES_LABEL = "noticed / full redundancy after"
 BASELINE_NOTE = (
     "PostgreSQL ran with checksums and, where replicated, with synchronous "
-    "replication; off-site backups and tamper-evident tables (SQL Server Ledger) "
-    "exist, but were not measured."
+    "replication. Tamper-evident tables (SQL Server Ledger) were not measured."
 )
 
 
-def disaster_overview(run: RunSetup, findings: DisasterFindings) -> Section:
-    """Return the table of faults by setups, which is empty if there is no disaster."""
-    if not findings.disasters:
-        return Section(TITLE, [])
-    setups = findings.setups
-    titles = {setup.name: setup.title for setup in describe_setups(run)}
-    noun = run.wording.singular_noun
-    rows: list[ReportRow] = [
-        GroupHeading("Price, without faults"),
-        ["Servers", *(str(setup.server_count or NOT_AVAILABLE) for setup in setups)],
-        [
-            f"Median {noun} latency",
-            *(format_milliseconds(s.latency_ms) for s in setups),
-        ],
-        [f"CPU per {noun}", *(format_milliseconds(s.cpu_ms_per_order) for s in setups)],
-        GroupHeading("Harm"),
-    ]
-    harm_cells = []
-    for disaster in findings.disasters:
-        effects = [disaster.effect_by_target.get(setup.name) for setup in setups]
-        cells = [_harm_cell(effect, run.wording) for effect in effects]
-        harm_cells += cells
-        rows.append([capitalized(disaster.name), *cells])
-        rows.append([TIMES_LABEL, *map(_times_text, effects, setups)])
-    header = ("", *(titles[setup.name] for setup in setups))
-    notes = []
-    if any(cell.text.endswith(BEYOND_PROMISE_MARK) for cell in harm_cells):
-        notes.append(BEYOND_PROMISE_NOTE)
-    if any(not run.deployment(setup.name).is_chain for setup in setups):
-        notes.append(BASELINE_NOTE)
-    table = ReportTable(header, rows, is_sortable=False, has_numeric_columns=True)
-    return Section(TITLE, [table, Paragraph(" ".join(notes), "soft")])
-
-
-def _harm_cell(effect: DisasterEffect | None, wording: WorkloadWording) -> ReportCell:
+def effect_cell(effect: DisasterEffect | None, wording: WorkloadWording) -> ReportCell:
+    """Say what happened. The cell is green only if the clients noticed nothing."""
     if effect is None:
         return ReportCell(NOT_AVAILABLE)
-    if effect.not_measured_reason:
-        return ReportCell(NOT_MEASURED, None, "note")
+    text = ", ".join(effect_phrases(effect, wording))
+    if effect.is_unnoticed:
+        return ReportCell(text, None, "good")
     if effect.is_survived:
-        return ReportCell("no harm", None, "good")
-    text = ", ".join(_harm_phrases(effect, wording))
-    if effect.is_within_promise:
-        return ReportCell(text, None, "note" if effect.passes_all_checks else "bad")
-    return ReportCell(f"{text} {BEYOND_PROMISE_MARK}", None, "note")
+        return ReportCell(f"survives: {text}", None, "note")
+    has_harm = not effect.not_measured_reason and (
+        _data_phrases(effect, wording)
+        or effect.has_stopped
+        or effect.has_waited_for_repair
+    )
+    return ReportCell(text, None, "bad" if has_harm else "")
 
 
-def _harm_phrases(effect: DisasterEffect, wording: WorkloadWording) -> list[str]:
-    phrases = []
-    if effect.lost_count:
-        phrases.append(f"{wording.count(effect.lost_count)} lost")
-    if effect.changed_count:
-        phrases.append(f"{wording.count(effect.changed_count)} changed")
-    if effect.false_answer_count:
-        phrases.append(format_count(effect.false_answer_count, "false answer"))
-    if not effect.is_audited:
-        phrases.append(wording.not_audited_text)
-    elif not phrases and not effect.passes_all_checks:
-        phrases.append("failed the audit")
+def effect_phrases(
+    effect: DisasterEffect | None, wording: WorkloadWording
+) -> list[str]:
+    """Return what a fault did. The first phrase decides whether the setup survived."""
+    if effect is None:
+        return ["not tested"]
+    if effect.not_measured_reason:
+        return [NOT_MEASURED]
+    phrases = _data_phrases(effect, wording)
+    downtime = effect.downtime_s and format_seconds(round(effect.downtime_s, 1))
     if effect.has_stopped:
         phrases.append("did not recover")
-    elif effect.censored_arrived_count < effect.censored_order_count:
-        phrases.append("one client censored")
+    elif effect.has_waited_for_repair:
+        phrases.append(f"down{f' {downtime}' if downtime else ''} until repaired")
+    if not effect.is_audited:
+        phrases.append(wording.not_audited_text)
+    if effect.is_unnoticed:
+        phrases += ["unnoticed", f"{downtime} pause"] if downtime else ["unnoticed"]
+    elif effect.doubt:
+        phrases.append(effect.doubt)
+    elif downtime and not (effect.has_stopped or effect.has_waited_for_repair):
+        phrases.append(f"down {downtime}")
+    if count := effect.turned_away_count:
+        phrases.append(f"{_buyers_text(count, wording)} turned away")
+    elif count := effect.delayed_count:
+        phrases.append(f"{_buyers_text(count, wording)} delayed")
+    if effect.not_judged_reason:
+        phrases.append(effect.not_judged_reason)
+    if effect.operator_steps:
+        phrases.append("operator needed")
     return phrases
 
 
-def _times_text(effect: DisasterEffect | None, setup: SetupPrice) -> str:
-    if effect is None or effect.not_measured_reason:
-        return ""
-    if effect.noticed_after_s is None:
-        return "not noticed"
-    if not setup.promise.spoiled_copies:
-        redundancy = NOT_AVAILABLE
-    elif effect.redundant_after_s is None:
-        redundancy = f"> {effect.observed_s:.0f} s" if effect.observed_s else "not back"
-    else:
-        redundancy = _format_time(effect.redundant_after_s)
-    return f"{_format_time(effect.noticed_after_s)} / {redundancy}"
+def _data_phrases(effect: DisasterEffect, wording: WorkloadWording) -> list[str]:
+    phrases = []
+    total = wording.count(effect.acknowledged_count)
+    if effect.lost_count:
+        phrases.append(f"{effect.lost_count:,} of {total} lost")
+    if count := effect.changed_count:
+        phrases.append(f"{count:,}{'' if phrases else f' of {total}'} altered")
+    if effect.false_answer_count:
+        phrases.append(format_count(effect.false_answer_count, "false answer"))
+    if not phrases and not effect.passes_all_checks:
+        phrases.append("failed a check")
+    if effect.censored_arrived_count < effect.censored_order_count:
+        phrases += [] if effect.has_stopped else ["one client censored"]
+    return phrases
 
 
-def _format_time(seconds: float) -> str:
-    """Round to whole seconds, because the target's health is only polled."""
-    return "< 1 s" if seconds < 1 else f"{seconds:.0f} s"
+def _buyers_text(count: int, wording: WorkloadWording) -> str:
+    noun = wording.affected_noun if count == 1 else wording.affected_plural
+    return f"{count:,} {noun}"
 
 
 def disaster_section(run: RunSetup, findings: DisasterFindings) -> Section:
@@ -130,35 +106,35 @@ def disaster_section(run: RunSetup, findings: DisasterFindings) -> Section:
     for disaster in findings.disasters:
         rows.append(GroupHeading(capitalized(disaster.name)))
         rows += [
-            _evidence_row(name, effect, run.wording)
+            [name, *_evidence_cells(effect)]
             for name, effect in disaster.effect_by_target.items()
         ]
-    header = ("target", "evidence", "first alarm", "operator's steps", "outcome")
-    note = (
-        "A target has noticed a fault when its own status shows it. The time until "
-        "full redundancy includes the fault's duration, after which the benchmark "
-        "takes the steps that the manual gives an operator."
+    header = (
+        *("target", "promised", "evidence", "noticed after", "first alarm"),
+        *("operator's steps", "healthy after"),
     )
+    has_database = any(not target.is_chain for target in run.measured)
     blocks: list[ReportBlock] = [
         ReportTable(header, rows, is_sortable=False),
-        Paragraph(note, "soft"),
+        Paragraph(f"{DISASTERS_NOTE} {BASELINE_NOTE * has_database}".strip(), "soft"),
     ]
     return Section("Disasters", blocks if rows else [], appears_in_markdown=True)
 
 
-def _evidence_row(
-    target: str, effect: DisasterEffect, wording: WorkloadWording
-) -> ReportRow:
+def _evidence_cells(effect: DisasterEffect) -> list[str]:
     if effect.not_measured_reason:
-        return [target, f"{NOT_MEASURED}: {effect.not_measured_reason}", "", "", ""]
-    outcomes = []
-    if effect.is_audited:
-        acknowledged = wording.count(effect.acknowledged_count, "acknowledged")
-        outcomes.append(f"{effect.lost_count:,} of {acknowledged} lost")
-    if effect.served_share is not None:
-        outcomes.append(f"{format_percent(effect.served_share)} served afterwards")
-    if effect.censored_order_count:
-        censored = wording.count(effect.censored_order_count, "censored")
-        outcomes.append(f"{effect.censored_arrived_count:,} of {censored} arrived")
+        return ["", f"{NOT_MEASURED}: {effect.not_measured_reason}", "", "", "", ""]
+    noticed, healthy = "not noticed", ""
+    if effect.noticed_after_s is not None:
+        noticed = _format_time(effect.noticed_after_s)
+        healthy = f"> {effect.observed_s or 0:.0f} s"
+    if effect.redundant_after_s is not None:
+        healthy = _format_time(effect.redundant_after_s)
+    promised = "yes" if effect.is_within_promise else "no"
     steps = effect.operator_steps or "none"
-    return [target, effect.evidence, effect.alarm, steps, "; ".join(outcomes)]
+    return [promised, effect.evidence, noticed, effect.alarm, steps, healthy]
+
+
+def _format_time(seconds: float) -> str:
+    """Round to whole seconds, because the target's health is only polled."""
+    return "< 1 s" if seconds < 1 else f"{seconds:.0f} s"

@@ -22,10 +22,12 @@ from chandlery.bench.analysis.metrics import (
 from chandlery.bench.analysis.setups import Deployment
 from chandlery.bench.analysis.throughput.findings import latency_limits_ms
 from chandlery.bench.analysis.throughput.sweep import MaxSustainedThroughput
+from chandlery.bench.report.audit import audit_summary
+from chandlery.bench.report.findings import finding_statements
+from chandlery.bench.report.first_screen import choice_lines
 from chandlery.bench.report.peak import machine_speed_as_json, peak_as_json
 from chandlery.bench.report.projection import capacity_projection_as_json
 from chandlery.bench.report.scaling import scaling_steps_as_json
-from chandlery.bench.report.summary import opening_summary
 from chandlery.bench.workload.scenario import Scenario
 
 CLUSTER_MANIFEST_KEYS = ("cluster", "lost_workers")
@@ -56,19 +58,27 @@ def run_as_json(findings: RunFindings) -> dict[str, Any]:
         "scaling": scaling_steps_as_json(findings.throughput),
         "projection": capacity_projection_as_json(findings.throughput),
         **_disasters_json(findings.disasters),
-        "answer": _recommendation_json(findings),
+        "answer": _answer_json(findings),
         "ratios": [_target_comparison_json(pair) for pair in findings.latency.ratios],
         **{key: manifest[key] for key in CLUSTER_MANIFEST_KEYS if key in manifest},
     }
 
 
 def _disasters_json(findings: DisasterFindings) -> dict[str, Any]:
-    entries = [
-        {"trial": disaster.name, "target": target, **asdict(effect)}
-        for disaster in findings.disasters
-        for target, effect in disaster.effect_by_target.items()
-    ]
-    return {"disasters": entries} if entries else {}
+    entries: dict[str, list[dict[str, Any]]] = {}
+    for fault in findings.faults:
+        key = "disasters" if fault.is_disaster else "other_faults"
+        entries.setdefault(key, []).extend(
+            {
+                "trial": fault.name,
+                "target": target,
+                "is_survived": effect.is_survived,
+                "is_unnoticed": effect.is_unnoticed,
+                **asdict(effect),
+            }
+            for target, effect in fault.effect_by_target.items()
+        )
+    return entries
 
 
 def _workload_json(verdict: VerdictFindings) -> dict[str, Any]:
@@ -101,12 +111,22 @@ def medians_as_json(findings: RunFindings) -> dict[str, Any]:
     return figures
 
 
-def _recommendation_json(findings: RunFindings) -> dict[str, str] | None:
-    """Return the report's recommendation, or None if nothing was measured."""
+def _answer_json(findings: RunFindings) -> dict[str, Any] | None:
     if not findings.run.measured:
         return None
-    headline, reason = opening_summary(findings)
-    return {"headline": headline, "reason": reason}
+    sentences = [finding.sentence for finding in finding_statements(findings)]
+    return {
+        "headline": " ".join(choice_lines(findings)),
+        "reason": " ".join([*sentences, audit_summary(findings.audit)]).strip(),
+        "choices": [
+            {
+                "need": next(iter(choice.needs), None),
+                "chosen": [option.name for option in choice.chosen],
+                "next_cheaper": choice.next_cheaper and choice.next_cheaper.name,
+            }
+            for choice in findings.choice.choices
+        ],
+    }
 
 
 def _target_json(findings: RunFindings, conditions: TargetConditions) -> dict[str, Any]:

@@ -1,19 +1,13 @@
-"""Collects what opens a report in every format: what was compared, at what price, and
-with which findings.
+"""Collects what accompanies a report's first screen in every format: the title, the
+verdict, the setups and the findings.
 """
 
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from chandlery.bench.analysis.audit.promises import (
-    byzantine_faults_tolerated,
-    has_unknown_validators,
-    validator_count,
-)
 from chandlery.bench.analysis.findings import RunFindings
-from chandlery.bench.analysis.latency.findings import Latency
-from chandlery.bench.analysis.setups import Deployment
+from chandlery.bench.analysis.latency.objective import judged_load_names
 from chandlery.bench.report.audit import audit_summary
 from chandlery.bench.report.caveats import (
     warnings_on_setups,
@@ -21,46 +15,16 @@ from chandlery.bench.report.caveats import (
 from chandlery.bench.report.findings import finding_statements
 from chandlery.bench.report.setups import Setup, describe_setups
 from chandlery.bench.report.standings import Finding
-from chandlery.bench.report.summary import (
-    conclusion_sentence,
-    with_target_name,
-)
-from chandlery.bench.report.trust import ASKED_NODE_TEXT, price_of_verifying
 from chandlery.bench.report.verdict import Badge, describe_run_problems, status_badges
 from chandlery.bench.results.document import (
     format_count,
     format_milliseconds,
-    format_number,
+    format_percent,
+    join_with_and,
 )
 from chandlery.bench.workload.wording import capitalized
 
 SMOKE_RUN_LABEL = "Smoke run: one trial per target"
-TRUST_LABEL = "You must trust"
-
-
-@dataclass(frozen=True, slots=True)
-class PricedSetup:
-    """A setup, with the resources and the trust that it needs, as far as known."""
-
-    setup: Setup
-    prices: dict[str, str]
-
-    @property
-    def text(self) -> str:
-        """The setup in words, for the formats that have no diagram."""
-        parts = [
-            f"{with_target_name(self.setup.title, self.setup)}.",
-            self.setup.description,
-        ]
-        parts += [f"{label}: {value}." for label, value in self.prices.items()]
-        return " ".join(filter(None, parts))
-
-    @property
-    def brief_text(self) -> str:
-        """The setup's name and whom its users must trust, for a terminal."""
-        name = with_target_name(self.setup.title, self.setup)
-        trusted = self.prices.get(TRUST_LABEL)
-        return f"{name}: you must trust {trusted}." if trusted else f"{name}."
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +35,7 @@ class Overview:
     size: str
     badges: list[Badge]
     problems: list[str]
-    setups: list[PricedSetup]
+    setups: list[Setup]
     findings: list[Finding]
     conclusion: str
     audit: str
@@ -86,12 +50,9 @@ def build_overview(findings: RunFindings, is_running: bool = False) -> Overview:
         size=_size_label(findings),
         badges=status_badges(findings.verdict, is_running),
         problems=describe_run_problems(findings.verdict),
-        setups=[
-            PricedSetup(setup, _prices(findings, findings.run.deployment(setup.name)))
-            for setup in describe_setups(findings.run)
-        ],
+        setups=describe_setups(findings.run),
         findings=_without_repeated_notes(finding_statements(findings)),
-        conclusion=conclusion_sentence(findings),
+        conclusion=_slo_sentence(findings),
         audit=audit_summary(findings.audit) if findings.run.measured else "",
         warnings=warnings_on_setups(findings),
     )
@@ -159,36 +120,39 @@ def _size_label(findings: RunFindings) -> str:
     return f"{fewest}{max(counts)} trials per target"
 
 
-def _prices(findings: RunFindings, target: Deployment) -> dict[str, str]:
-    prices = {}
-    descriptor = target.descriptor
-    if descriptor is not None and descriptor.components:
-        prices["Servers"] = str(len(descriptor.components))
-        if descriptor.has_external_database:
-            prices["Servers"] += " and an external database"
-    cpu_ms, orders_per_s = findings.cost.cpu_ms_per_order.get(target.name, (None, None))
-    if cpu_ms is not None and not findings.run.is_scaling_run:
-        noun = findings.run.wording.singular_noun
-        cpu = format_milliseconds(cpu_ms)
-        rate = format_number(orders_per_s, 2)
-        prices[f"CPU per {noun}"] = f"{cpu} at {rate}/s"
-        peak_ms = findings.throughput.targets[target.name].peak_cpu_ms_per_order
-        if peak_ms is not None:
-            prices[f"CPU per {noun}"] += f", {format_milliseconds(peak_ms)} at peak"
-    if descriptor is not None:
-        prices[TRUST_LABEL] = _trust_text(findings.latency, target)
-    return prices
+def _slo_sentence(findings: RunFindings) -> str:
+    """Say which targets met the SLO and passed every check."""
+    run = findings.run
+    if not run.measured:
+        return "Nothing was measured: no trial was completed."
+    if not judged_load_names(run.scenario):
+        return "No load stayed below the peak, so the SLO was not judged."
+    objective = run.scenario.objective
+    slo = (
+        f"the SLO ({format_percent(objective.success_share)} of "
+        f"{run.wording.plural_noun} must succeed, "
+        f"{format_percent(objective.order_quantile)} within "
+        f"{format_milliseconds(objective.order_latency_ms)})"
+    )
+    names = sorted(o.name for o in findings.choice.options if not o.disqualification)
+    if names:
+        is_all = len(names) == len(run.deployments) > 1
+        subject = "every target" if is_all else join_with_and(names)
+        return f"{_slo_scope(findings)}, {subject} met {slo}."
+    if findings.verdict.passes_all_checks:
+        return f"{_slo_scope(findings)}, no target met {slo} in a valid trial."
+    checks = "every check" if findings.verdict.has_wrong_answers else "the audit"
+    return f"In this run, no target both met the SLO and passed {checks}."
 
 
-def _trust_text(latency: Latency, target: Deployment) -> str:
-    descriptor = target.descriptor
-    assert descriptor is not None, "checked by the caller"
-    if has_unknown_validators(descriptor):
-        return "unknown operators"
-    count = validator_count(descriptor)
-    if tolerated := byzantine_faults_tolerated(descriptor):
-        if not target.has_verifying_clients:
-            return ASKED_NODE_TEXT
-        price = price_of_verifying(latency, target.name)
-        return f"any {count - tolerated} of {count} operators, {price}"
-    return f"all {count} operators" if count > 1 else "the operator"
+def _slo_scope(findings: RunFindings) -> str:
+    """Name the part of the run in which the SLO was judged."""
+    scenario = findings.run.scenario
+    judged = (findings.latency.loads[name] for name in judged_load_names(scenario))
+    if scenario.has_relative_load and not any(one.level.is_relative for one in judged):
+        return "Without faults or CPU limits"
+    if findings.disasters.faults:
+        return "Before any fault"
+    if findings.throughput.has_sweep:
+        return "Outside the throughput measurement"
+    return "In this run"

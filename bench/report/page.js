@@ -1,4 +1,40 @@
-// Makes tables sortable, and unfolds the details for printing.
+// Applies the reader's needs, makes tables sortable, and unfolds details for printing.
+
+/** Grey out the setups that fall short, and mark the cheapest of the others. */
+function showChoice(table) {
+  const ticks = table.querySelectorAll("input:checked");
+  const needs = [...ticks].map((tick) => tick.closest("tr"));
+  const load = table.tFoot.querySelector("input").valueAsNumber;
+  const cells = [...table.tFoot.querySelectorAll("td")];
+  const shortfalls = cells.map(({ cellIndex, dataset }) =>
+    [
+      dataset.shortfall,
+      ...needs.map((row) => row.cells[cellIndex].dataset.shortfall),
+      load > Number(dataset.loadMax) && dataset.loadShortfall,
+    ].find(Boolean),
+  );
+  const ranks = cells.map((cell) => Number(cell.dataset.rank));
+  const best = Math.min(...ranks.filter((_, index) => !shortfalls[index]));
+  cells.forEach((cell, index) => {
+    const shortfall = shortfalls[index];
+    const isChosen = !shortfall && ranks[index] === best;
+    cell.textContent = shortfall ?? (isChosen ? "Your choice" : "Fits, but costs more");
+    for (const row of table.rows) {
+      row.cells[cell.cellIndex]?.classList.toggle("out", Boolean(shortfall));
+      row.cells[cell.cellIndex]?.classList.toggle("chosen", isChosen);
+    }
+  });
+  table.querySelector("output").value = best < Infinity ? "" : "No setup fits.";
+}
+
+const comparison = document.querySelector("#comparison:has(tfoot)");
+if (comparison) {
+  const form = comparison.closest("form");
+  form.addEventListener("input", () => showChoice(comparison));
+  form.addEventListener("submit", (event) => event.preventDefault());
+  addEventListener("pageshow", () => showChoice(comparison));
+  showChoice(comparison);
+}
 
 /** Compare two cells. Those without a figure come last in either direction. */
 function compareCells(left, right, direction) {

@@ -4,7 +4,7 @@
     write_published_page(findings, Path("results"))
     print("\\n".join(summary_lines(findings)))
 
-All three formats open with the same overview, table and caveats. The HTML page loads
+All three formats open with the same table and choice. The HTML page loads
 no external resources. The Markdown page is generated only from the results, scenario
 and manifest files published with it. Raw samples are not published, because they are
 too large for a repository.
@@ -12,14 +12,11 @@ too large for a repository.
 
 import time
 from collections.abc import Collection, Mapping
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from chandlery.bench.analysis.costs.demand import COST_FILE
 from chandlery.bench.analysis.findings import RunFindings
-from chandlery.bench.analysis.judging.advice import Advice
-from chandlery.bench.analysis.setups import SIDE_BY_SIDE_TARGETS_MAX
 from chandlery.bench.analysis.throughput.findings import Throughput
 from chandlery.bench.report.bars import bar_drawing
 from chandlery.bench.report.caveats import main_caveats
@@ -29,8 +26,13 @@ from chandlery.bench.report.charts import (
     latency_chart,
     load_sweep_chart,
 )
-from chandlery.bench.report.disasters import disaster_overview
 from chandlery.bench.report.failures.charts import main_fault_chart
+from chandlery.bench.report.first_screen import (
+    choice_blocks,
+    choice_columns,
+    comparison_table,
+    first_screen,
+)
 from chandlery.bench.report.headline import headline_table
 from chandlery.bench.report.hosts import hardware_summary
 from chandlery.bench.report.logs import log_lines
@@ -47,16 +49,11 @@ from chandlery.bench.report.scaling import (
     scaling_table_note,
 )
 from chandlery.bench.report.sections import detail_chapters, detail_sections
-from chandlery.bench.report.setups import describe_main_setups
 from chandlery.bench.report.step_costs import step_costs_lines
-from chandlery.bench.report.summary import (
-    latency_and_cpu_ratio_sentence,
-)
 from chandlery.bench.results.document import (
     BulletList,
     Chart,
     CollapsedDetails,
-    GroupHeading,
     Paragraph,
     ReportBlock,
     ReportTable,
@@ -86,11 +83,6 @@ SHARED_CAVEATS_NOTE = (
 )
 TERMINAL_CAVEATS_MAX = 3
 UNFOLDED_PROBLEMS_MAX = 3
-DETAIL_ROW_LABELS = (
-    *("Per server", "Idle CPU", "Disk writes", "Machine's CPU"),
-    *("Component", "Client timeout", "Observed for"),
-)
-"""The beginnings of the rows of the key figures that a terminal leaves out."""
 
 
 def headline_charts(findings: RunFindings) -> list[Chart]:
@@ -160,18 +152,12 @@ def _status_text(overview: Overview) -> str:
     return " · ".join([overview.size, *(badge.text for badge in overview.badges)])
 
 
-def _findings_lead(overview: Overview) -> bool:
-    """Return whether so many setups would push the findings off the first screen."""
-    return len(overview.setups) > SIDE_BY_SIDE_TARGETS_MAX
-
-
 def _key_figures_section(findings: RunFindings) -> Section:
     table = summary_table(findings)
     has_intervals = any("[" in str(cell) for row in table.rows for cell in row[1:])
     blocks: list[ReportBlock] = [
         table,
         Paragraph(_key_figures_note(findings.throughput), "soft"),
-        Paragraph(latency_and_cpu_ratio_sentence(findings)),
         Paragraph(CONFIDENCE_INTERVAL_NOTE if has_intervals else "", "soft"),
     ]
     return Section("Key figures", blocks)
@@ -196,20 +182,21 @@ def html_report(findings: RunFindings, progress_notice: str = "") -> str:
     overview = build_overview(findings, is_running=bool(progress_notice))
     key_figures = _key_figures_section(findings)
     chapters = [Chapter(key_figures.title, key_figures), *detail_chapters(findings)]
-    advice = None if progress_notice else findings.recommendation.firm_advice
+    has_choice = not (progress_notice or findings.run.is_scaling_run)
     more_problems = overview.problems[UNFOLDED_PROBLEMS_MAX:]
     return render_template(
         "report/templates/page.html",
         overview=overview,
         progress_notice=progress_notice,
-        recommendation=_recommendation_attributes(advice),
         conditions=_run_conditions_text(findings),
         problem_blocks=[
             BulletList(overview.problems[:UNFOLDED_PROBLEMS_MAX]),
             CollapsedDetails(f"{len(more_problems)} more", [BulletList(more_problems)]),
         ],
-        disasters=disaster_overview(findings.run, findings.disasters),
-        findings_lead=_findings_lead(overview),
+        table=None if findings.run.is_scaling_run else comparison_table(findings),
+        columns=choice_columns(findings) if has_choice else [],
+        choice=choice_blocks(findings) if has_choice else [],
+        rate_unit=findings.run.wording.rate_unit,
         scaling_chart=_leading_scaling_chart(findings.throughput),
         bar_drawing=bar_drawing,
         chapters=[chapter for chapter in chapters if chapter.blocks],
@@ -222,19 +209,6 @@ def write_html_report(findings: RunFindings, path: Path) -> Path:
     """Write the report for a browser and return its path."""
     write_durably(path, html_report(findings))
     return path
-
-
-def _recommendation_attributes(advice: Advice | None) -> dict[str, str]:
-    """Return the recommendation as HTML `data-` attributes, so that programs can read
-    it without parsing the report's text.
-    """
-    if advice is None:
-        return {}
-    return {
-        "data-case": advice.kind.name.lower(),
-        "data-trusting": " ".join(advice.best_if_operator_trusted.winner_names),
-        "data-shared": " ".join(advice.best_if_operator_untrusted.winner_names),
-    }
 
 
 def write_published_page(findings: RunFindings, folder: Path) -> Path:
@@ -258,10 +232,8 @@ def markdown_report(findings: RunFindings, shared: Collection[str] = ()) -> str:
     if findings.cost.prices is not None:
         names.append(COST_FILE)
     status = Paragraph(f"{_status_text(overview)} · {_run_conditions_text(findings)}")
-    setups = Section("Setups", [BulletList([one.text for one in overview.setups])])
-    opening = [_escaped(setups), _markdown_findings(findings, overview)]
-    if _findings_lead(overview):
-        opening.reverse()
+    setups = [f"{one.full_title}. {one.description}".strip() for one in overview.setups]
+    opening = [] if findings.run.is_scaling_run else first_screen(findings)
     limits = [escape_markdown(x) for x in main_caveats(findings) if x not in shared]
     if shared:
         limits.append(SHARED_CAVEATS_NOTE)
@@ -272,9 +244,9 @@ def markdown_report(findings: RunFindings, shared: Collection[str] = ()) -> str:
     )
     details = detail_sections(findings, shared)
     sections = [
-        _escaped(Section("", [status, BulletList(overview.problems)])),
-        _escaped(disaster_overview(findings.run, findings.disasters)),
-        *opening,
+        _escaped(Section("", [status, BulletList(overview.problems), *opening])),
+        _markdown_findings(findings, overview),
+        _escaped(Section("Setups", [BulletList(setups)])),
         _escaped(_key_figures_section(findings)),
         Section("Limits", [BulletList(limits)]),
         *(_escaped(section) for section in details if section.appears_in_markdown),
@@ -306,54 +278,22 @@ def summary_lines(findings: RunFindings) -> list[str]:
     """Return the lines that a terminal shows at the end of a run."""
     overview = build_overview(findings)
     lines = [f"{one.title}: {one.sentence} {one.caveat}" for one in overview.findings]
-    opening = [
-        _wrapped([f"- {setup.brief_text}" for setup in overview.setups]),
-        _wrapped([*lines, overview.conclusion, overview.audit, *overview.warnings]),
-    ]
-    if _findings_lead(overview):
-        opening.reverse()
-    disasters = disaster_overview(findings.run, findings.disasters).blocks
+    is_scaling_run = findings.run.is_scaling_run
+    table = summary_table(findings) if is_scaling_run else comparison_table(findings)
+    choice = [] if is_scaling_run else choice_blocks(findings)
     paragraphs = [
         _wrapped([overview.title, _status_text(overview)]),
         _wrapped(overview.problems),
-        as_terminal_lines(disasters[:1]),
-        _wrapped(as_terminal_lines(disasters[1:])),
-        *opening,
-        as_terminal_lines([_without_details(_main_summary_table(findings))]),
+        as_terminal_lines([table]),
         _wrapped([scaling_table_note(findings.run)]),
+        _wrapped(as_markdown([Section("", choice)]).splitlines()),
+        _wrapped([*lines, overview.conclusion, overview.audit, *overview.warnings]),
         step_costs_lines(findings.throughput),
         _wrapped(region_lines(findings.regions)),
         _wrapped(log_lines(findings.conditions)),
         _wrapped([f"- {x}" for x in main_caveats(findings)[:TERMINAL_CAVEATS_MAX]]),
     ]
     return [line for lines in paragraphs if lines for line in ("", *lines)][1:]
-
-
-def _main_summary_table(findings: RunFindings) -> ReportTable:
-    """Return the key figures. If the terminal has no room for all targets, leave out
-    those that get only the first load.
-    """
-    table = summary_table(findings)
-    names = {target.name for target in findings.run.deployments}
-    if len(names) <= SIDE_BY_SIDE_TARGETS_MAX:
-        return table
-    extras = names - {setup.name for setup in describe_main_setups(findings.run)}
-    columns = [i for i, name in enumerate(table.header) if name not in extras]
-    rows = [
-        row if isinstance(row, GroupHeading) else [row[i] for i in columns]
-        for row in table.rows
-    ]
-    return replace(table, header=[table.header[i] for i in columns], rows=rows)
-
-
-def _without_details(table: ReportTable) -> ReportTable:
-    rows = [
-        row
-        for row in table.rows
-        if isinstance(row, GroupHeading)
-        or not str(row[0]).startswith(DETAIL_ROW_LABELS)
-    ]
-    return replace(table, rows=rows)
 
 
 def _wrapped(texts: list[str]) -> list[str]:

@@ -11,13 +11,8 @@ from chandlery.bench.results.document import (
     ReportRow,
     ReportTable,
     format_number,
-    join_with_and,
 )
 
-PHRASE_TEMPLATE_BY_METRIC = {
-    "order_latency_ms_p50": "the median {} latency",
-    "cpu_ms_per_order": "the CPU per {}",
-}
 COMPARISON_OUTCOME_LABELS = {
     outcome: outcome.value for outcome in ComparisonOutcome
 } | {
@@ -51,30 +46,3 @@ def target_comparison_table(latency: Latency) -> ReportTable:
     ]
     header = ("load", "metric", "of", "to", "ratio", "confidence interval", "finding")
     return ReportTable(header, rows)
-
-
-def ratio_sentence(latency: Latency, sides: tuple[str, str]) -> str:
-    """Compare the latency and CPU use of two targets, as far as they differ. A ratio
-    is quoted only with its confidence interval.
-    """
-    load = latency.common_load
-    wording = latency.run.wording
-    parts = []
-    for name, phrase in PHRASE_TEMPLATE_BY_METRIC.items():
-        metric = latency.metrics[name]
-        verdict = latency.compare(load, metric, sides).verdict
-        if verdict.is_significant and verdict.interval and load.can_compare(metric):
-            parts.append(
-                f"{format_number(verdict.ratio)} times "
-                f"{phrase.format(wording.singular_noun)} "
-                f"{format_confidence_interval(verdict.interval)}"
-            )
-    if not parts:
-        return ""
-    text = (
-        f"At {format_number(load.offered_orders_per_s)} {wording.rate_unit}, "
-        f"{sides[0]} has {join_with_and(parts)} of {sides[1]}."
-    )
-    if not all(load.targets[name].is_metered for name in sides):
-        text += " Their CPU ratio was not measured."
-    return text

@@ -80,6 +80,13 @@ class Setup:
     diagram: Drawing | None
     audit_failure: str = ""
 
+    @property
+    def full_title(self) -> str:
+        """The title, with the name that other tables and commands use."""
+        if self.title == self.name or self.title.endswith(f"({self.name})"):
+            return self.title
+        return f"{self.title} ({self.name})"
+
 
 def describe_setups(run: RunSetup) -> list[Setup]:
     """Describe each target of a run. One without a descriptor has only its name."""
@@ -181,6 +188,8 @@ def _title(target: Deployment) -> str:
             title += f" with {format_count(counts['web'], 'web server')}"
         suffix = TITLE_SUFFIX_BY_TOPOLOGY.get(descriptor.rung, "")
         title += suffix.replace(" with ", " and ") if " with " in title else suffix
+    if descriptor.has_backup and descriptor.world != "chain":
+        title += " and backup" if " with " in title else " with backup"
     for pattern, suffix in TITLE_SUFFIX_BY_NAME_PATTERN.items():
         if match := re.search(pattern, options):
             title += match.expand(suffix)

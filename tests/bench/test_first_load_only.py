@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from chandlery.bench.analysis.findings import findings_of
-from chandlery.bench.analysis.judging.advice import (
+from chandlery.bench.analysis.judging.slo import (
     Disqualification,
     disqualification_of,
 )

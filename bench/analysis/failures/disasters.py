@@ -1,28 +1,40 @@
-"""Collects the outcomes of a run's disasters: one for each fault on each setup.
+"""Collects what each kind of fault trial did to each setup. The first screen, the
+choice and `figures.json` all take their figures on faults from here.
 
-    for disaster in analyse_disasters(result).disasters:
-        disaster.name, disaster.effect_by_target["single"].lost_count
+    for fault in analyse_disasters(result).faults:
+        fault.name, fault.effect_by_target["single"].lost_count
 
-Harm is summed over all trials of a fault, also the invalid ones, and each time is the
-longest. A fault without evidence that it took effect has no figures.
+Harm to data is summed over all trials of a fault, also the invalid ones. The downtime
+and the numbers of buyers are those of the worst valid trial. A fault without evidence
+that it took effect has no figures.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from statistics import median
 
-from chandlery.bench.analysis.audit.promises import Promise, promise_of
-from chandlery.bench.analysis.failures.failover import outages_in_trial
-from chandlery.bench.analysis.metrics import Metric, metric_values
+from chandlery.bench.analysis.audit.promises import validator_count
+from chandlery.bench.analysis.failures.downtime import total_s
+from chandlery.bench.analysis.failures.failover import Outage, outages_in_trial
+from chandlery.bench.analysis.failures.faults import CustomerImpact, FaultTimeline
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.trial import TrialResult
-from chandlery.bench.workload.fault_kinds import KIND_BY_NAME, NO_EVIDENCE_REASON
+from chandlery.bench.results.descriptor import ROLE_FOR_WHOLE_SITE, TargetDescriptor
+from chandlery.bench.results.folder import COMMAND_FAULT_LABEL
+from chandlery.bench.workload.fault_kinds import (
+    KIND_BY_NAME,
+    NO_EVIDENCE_REASON,
+    POWER_LOSS_FAULT,
+)
+
+FAULTS_THAT_END_WITHOUT_REPAIR = ("crash", POWER_LOSS_FAULT)
+INVALID_TRIAL = "no valid trial"
+TOO_FEW_CLIENTS = "too little load to tell"
 
 
 @dataclass(frozen=True, slots=True)
 class DisasterEffect:
-    """What one disaster did to one setup. If `not_measured_reason` is set, the other
-    fields say nothing.
+    """What one kind of fault trial did to one setup. If `not_measured_reason` is set,
+    the other fields say nothing.
     """
 
     not_measured_reason: str = ""
@@ -45,103 +57,141 @@ class DisasterEffect:
     evidence: str = ""
     alarm: str = ""
     operator_steps: str = ""
+    downtime_s: float | None = None
+    turned_away_count: int = 0
+    """Number of buyers who got no order."""
+    delayed_count: int = 0
+    """Number of buyers who got their order, but not within the SLO."""
+    has_waited_for_repair: bool = False
+    """Whether orders stalled for lack of a spare, until the fault was undone."""
+    doubt: str = ""
+    """Why no trial shows whether the setup keeps serving, or ""."""
+    not_judged_reason: str = ""
+    """What other than the fault may explain the downtime, or ""."""
 
     @property
-    def is_survived(self) -> bool:
-        """Whether the audit found no harm, and the setup kept serving everybody."""
+    def keeps_data(self) -> bool:
+        """Whether the audit found no harm, and no client was deceived or censored."""
         return (
             self.is_audited
             and self.passes_all_checks
-            and not self.false_answer_count
-            and not self.has_stopped
+            and not (self.lost_count or self.changed_count or self.false_answer_count)
             and self.censored_arrived_count == self.censored_order_count
         )
 
+    @property
+    def is_survived(self) -> bool:
+        """Whether the setup kept its data, and served again without a repair."""
+        is_down = self.has_stopped or self.has_waited_for_repair
+        return self.keeps_data and not (is_down or self.doubt)
+
+    @property
+    def is_unnoticed(self) -> bool:
+        """Whether the setup survived, and served every buyer within the SLO."""
+        return self.is_survived and not (self.turned_away_count or self.delayed_count)
+
 
 @dataclass(frozen=True, slots=True)
-class Disaster:
-    """One kind of trial with a disaster. Targets without such a trial have no entry."""
+class FaultTrial:
+    """One kind of trial with faults. Targets without such a trial have no entry."""
 
     name: str
     effect_by_target: Mapping[str, DisasterEffect]
-
-
-@dataclass(frozen=True, slots=True)
-class SetupPrice:
-    """What a setup costs without faults, and what it promises in return."""
-
-    name: str
-    promise: Promise
-    server_count: int
-    latency_ms: float | None
-    cpu_ms_per_order: float | None
+    is_disaster: bool = False
+    """Whether one of the faults attacks stored data."""
 
 
 @dataclass(frozen=True, slots=True)
 class DisasterFindings:
-    """A run's disasters, in the order of its scenario, and the setups that met them."""
+    """A run's kinds of fault trials, in the order of its scenario."""
 
-    setups: Sequence[SetupPrice] = ()
-    disasters: Sequence[Disaster] = ()
+    faults: Sequence[FaultTrial] = ()
+
+    @property
+    def disasters(self) -> list[FaultTrial]:
+        """The trials that attack stored data."""
+        return [fault for fault in self.faults if fault.is_disaster]
 
 
 def analyse_disasters(result: RunResult) -> DisasterFindings:
-    """Return the findings on disasters, which are empty if the run had none."""
-    effects: dict[str, dict[str, DisasterEffect]] = {}
-    for target in result.targets:
-        trials = [trial for trial in target.trials if trial.has_disaster]
-        for name in dict.fromkeys(trial.load_name for trial in trials):
-            repeats = [trial for trial in trials if trial.load_name == name]
-            effects.setdefault(name, {})[target.name] = _effect(target, repeats)
-    if not effects:
-        return DisasterFindings()
-    names = [*result.load_level_names, *result.scenario.fault_trial_names]
-    return DisasterFindings(
-        [_price(result, target) for target in result.measured_targets],
-        [Disaster(_title(result, n), effects[n]) for n in names if n in effects],
-    )
+    """Return the effect of each kind of fault trial on each target."""
+    faults = []
+    for name in [*result.load_level_names, *result.scenario.fault_trial_names]:
+        effects = {}
+        planned: list[FaultTimeline] = []
+        for target in result.targets:
+            if trials := [t for t in target.fault_trials if t.load_name == name]:
+                effects[target.name] = _effect(result, target, trials)
+                planned += [fault for trial in trials for fault in trial.faults]
+        if effects:
+            is_disaster = any(fault.is_disaster for fault in planned)
+            faults.append(
+                FaultTrial(_title(result, name, planned), effects, is_disaster)
+            )
+    return DisasterFindings(faults)
 
 
-def _title(result: RunResult, load_name: str) -> str:
+def _title(result: RunResult, load_name: str, faults: Sequence[FaultTimeline]) -> str:
     """Return the name of an extra trial, or else that of the faults at a load."""
     if load_name in result.scenario.fault_trial_names:
         return load_name
-    kinds = (KIND_BY_NAME[f.kind] for f in result.scenario.faults if not f.trial)
-    title = ", ".join(dict.fromkeys(kind.label for kind in kinds if kind.is_disaster))
+    main_faults = [fault for fault in faults if fault.is_disaster] or faults
+    labels = (
+        "region outage"
+        if fault.role == ROLE_FOR_WHOLE_SITE
+        else KIND_BY_NAME[fault.kind].label
+        for fault in main_faults
+    )
+    title = ", ".join(dict.fromkeys(labels))
     return title if len(result.load_level_names) == 1 else f"{title} ({load_name})"
 
 
-def _effect(target: TargetResult, all_trials: Sequence[TrialResult]) -> DisasterEffect:
-    trials = [t for t in all_trials if any(fault.disaster for fault in t.faults)]
-    effect = _observed_effect(target, trials) if trials else None
-    # Harm always counts, but survival only if one trial had all of its disasters.
-    is_complete = any(
-        all(fault.disaster for fault in trial.faults if fault.is_disaster)
-        for trial in trials
-    )
+def _took_effect(fault: FaultTimeline) -> bool:
+    return (fault.disaster if fault.is_disaster else fault.impact) is not None
+
+
+def _effect(
+    result: RunResult, target: TargetResult, all_trials: Sequence[TrialResult]
+) -> DisasterEffect:
+    trials = [trial for trial in all_trials if any(map(_took_effect, trial.faults))]
+    effect = _observed_effect(result, target, trials) if trials else None
+    # Harm always counts, but survival only if one valid trial had all of its faults.
+    is_complete = any(t.is_valid and all(map(_took_effect, t.faults)) for t in trials)
     if effect is not None and (is_complete or not effect.is_survived):
         return effect
-    faults = [f for t in all_trials for f in t.faults if f.is_disaster]
-    reasons = filter(None, (fault.not_injected_reason for fault in faults))
-    return DisasterEffect(next(reasons, NO_EVIDENCE_REASON))
+    reasons = (fault.not_injected_reason for t in all_trials for fault in t.faults)
+    return DisasterEffect(next(filter(None, reasons), NO_EVIDENCE_REASON))
 
 
 def _observed_effect(
-    target: TargetResult, trials: Sequence[TrialResult]
+    result: RunResult, target: TargetResult, trials: Sequence[TrialResult]
 ) -> DisasterEffect:
     outcomes = [f.disaster for trial in trials for f in trial.faults if f.disaster]
     verdicts = [trial.order_verdict for trial in trials if trial.order_verdict]
-    outages = [outages_in_trial(target, trial) for trial in trials]
-    shares = [outage.served_share for group in outages for outage in group]
+    finished = [trial for trial in trials if trial.interrupted_at_s is None]
+    groups = [outages_in_trial(target, trial) for trial in finished]
+    outages = [outage for group in groups for outage in group]
+    valid = [group for group in groups if group[0].is_trial_valid]
+    judged = [group for group in valid if all(one.is_judged for one in group)]
+    # Faults that begin together share one impact.
+    impacts = [{outage.impact for outage in group} for group in judged or valid]
+    shares = [one.served_share for one in outages if one.served_share is not None]
     false_answer_count = sum(one.false_answer_count for one in outcomes)
-    served_share = min((s for s in shares if s is not None), default=None)
+    served_share = min(shares, default=None)
     # False answers count as failed requests, but the service has not stopped for that.
     only_lies = false_answer_count > 0 and served_share == 1
-    has_recovered = all(group[-1].has_recovered for group in outages if group)
-    durations_s = [one.observation_duration_s for group in outages for one in group]
+    has_recovered = all(group[-1].has_recovered for group in groups)
+    has_buyers = any(all(one.impact.buyer_count for one in group) for group in valid)
+    reasons = (outage.not_judged_reason for group in valid for outage in group)
+    downtimes_s = (
+        total_s(period for one in group for period in one.downtime_periods_s or ())
+        for group in impacts
+        if all(one.downtime_periods_s is not None for one in group)
+    )
     return DisasterEffect(
         is_within_promise=all(map(target.is_within_promise, trials)),
-        is_audited=len(verdicts) == len(trials),
+        is_audited=not result.workload.write_operation_names
+        or (bool(verdicts) and all(trial.order_verdict for trial in finished)),
         passes_all_checks=all(trial.passes_all_checks for trial in trials),
         acknowledged_count=sum(verdict.acknowledged_count for verdict in verdicts),
         lost_count=sum(len(verdict.lost) for verdict in verdicts),
@@ -150,35 +200,70 @@ def _observed_effect(
         censored_order_count=sum(one.censored_order_count for one in outcomes),
         censored_arrived_count=sum(one.censored_arrived_count for one in outcomes),
         has_stopped=not (has_recovered or only_lies),
-        observed_s=min(durations_s, default=None),
+        observed_s=min((one.observation_duration_s for one in outages), default=None),
         served_share=served_share,
         noticed_after_s=_longest(one.noticed_after_s for one in outcomes),
         redundant_after_s=_longest(one.redundant_after_s for one in outcomes),
-        evidence=outcomes[0].evidence,
-        alarm=outcomes[0].alarm,
-        operator_steps=outcomes[0].operator_steps,
+        evidence=next((one.evidence for one in outcomes), ""),
+        alarm=next((one.alarm for one in outcomes), ""),
+        operator_steps=max((one.operator_steps for one in outcomes), default=""),
+        downtime_s=max(downtimes_s, default=None),
+        turned_away_count=max(
+            (sum(one.unserved_buyer_count for one in group) for group in impacts),
+            default=0,
+        ),
+        delayed_count=max(
+            (sum(map(_delayed_count, group)) for group in impacts), default=0
+        ),
+        has_waited_for_repair=any(_waited_for_repair(result, one) for one in outages),
+        doubt="" if has_buyers else TOO_FEW_CLIENTS if valid else INVALID_TRIAL,
+        not_judged_reason="" if judged else max(reasons, default=""),
     )
+
+
+def _delayed_count(impact: CustomerImpact) -> int:
+    return impact.failed_or_late_buyer_count - impact.unserved_buyer_count
 
 
 def _longest(times_s: Iterable[float | None]) -> float | None:
     """Return the longest time, or None if one of the events never happened."""
     all_s = list(times_s)
     known_s = [time_s for time_s in all_s if time_s is not None]
-    return max(known_s) if len(known_s) == len(all_s) else None
+    return max(known_s, default=None) if len(known_s) == len(all_s) else None
 
 
-def _price(result: RunResult, target: TargetResult) -> SetupPrice:
-    assert target.descriptor is not None, "the target has trials"
-    trials = target.valid_trials_at(result.load_level_names[0])
-
-    def median_of(metric: Metric | None) -> float | None:
-        values = metric_values(trials, metric) if metric else []
-        return median(values) if values else None
-
-    return SetupPrice(
-        target.name,
-        promise_of(target.descriptor, target.has_verifying_clients),
-        len(target.descriptor.components),
-        median_of(result.metrics.get("order_latency_ms_p50")),
-        median_of(result.metrics["cpu_ms_per_order"]),
+def _waited_for_repair(result: RunResult, outage: Outage) -> bool:
+    """Return whether orders stalled in the middle of a fault that left no spare. The
+    setup then recovered only because the benchmark undid the fault.
+    """
+    fault = outage.fault
+    descriptor = outage.target.descriptor
+    if fault.running_again_at_s is None or descriptor is None:
+        return False
+    middle_s = (outage.impact.fault_injected_at_s + fault.running_again_at_s) / 2
+    periods_s = outage.impact.downtime_periods_s or outage.impact.periods_outside_slo_s
+    return (
+        fault.kind not in FAULTS_THAT_END_WITHOUT_REPAIR
+        and any(start_s <= middle_s < end_s for start_s, end_s in periods_s)
+        and _leaves_no_spare(result, descriptor, fault)
     )
+
+
+def _leaves_no_spare(
+    result: RunResult, descriptor: TargetDescriptor, fault: FaultTimeline
+) -> bool:
+    """Return whether a fault hit all components of a role, such as all databases."""
+    roles = {component.name: component.role for component in descriptor.components}
+    if fault.component.startswith(COMMAND_FAULT_LABEL):
+        if fault.role and roles:
+            return [*roles.values()].count(fault.role) == 1
+        counts = len(roles), len(descriptor.endpoints), validator_count(descriptor)
+        return max(counts) == 1
+    if fault.role == ROLE_FOR_WHOLE_SITE:
+        from chandlery.bench.workload.sites import find_roles_confined_to_site
+
+        sites = result.scenario.sites
+        return bool(find_roles_confined_to_site(sites, roles, fault.component))
+    hit = fault.component.split("+")
+    spared_roles = {role for name, role in roles.items() if name not in hit}
+    return spared_roles != {*roles.values()}

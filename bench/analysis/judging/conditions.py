@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from chandlery.bench.analysis.audit.orders import CheckResult
 from chandlery.bench.analysis.failures.faults import FaultTimeline
 from chandlery.bench.analysis.headline import error_rate_percent
-from chandlery.bench.analysis.judging.advice import judged_trials
+from chandlery.bench.analysis.judging.slo import judged_trials
 from chandlery.bench.analysis.judging.validity import MachineLoad
 from chandlery.bench.analysis.logs import LoggedError, count_errors, read_logs
 from chandlery.bench.analysis.observations import BlockStatistics, LimitHitCount

@@ -13,13 +13,13 @@ from chandlery.bench.analysis.failures.failover import (
     worst_trial_downtime_s,
 )
 from chandlery.bench.analysis.headline import error_rate_percent
-from chandlery.bench.analysis.judging.advice import (
-    Disqualification,
-    disqualification_of,
-)
 from chandlery.bench.analysis.judging.second_server import (
     SecondServerFailure,
     second_server_failure,
+)
+from chandlery.bench.analysis.judging.slo import (
+    Disqualification,
+    disqualification_of,
 )
 from chandlery.bench.analysis.judging.verdict import (
     RunVerdict,
@@ -76,7 +76,7 @@ class TargetEvidence:
     sweep_problem: str
     """Why there is no valid load sweep, as in "was aborted", or ""."""
     has_missed_slo: bool
-    """Whether the SLO is what rules out recommending the target."""
+    """Whether the SLO is what rules the target out."""
     trials: Sequence[TrialEvidence]
     failed_checks: Sequence[CheckResult]
     """The failed checks of all loads."""

@@ -22,11 +22,11 @@ from chandlery.bench.analysis.failures.failover import (
     trial_downtimes_s,
     worst_trial_downtime_s,
 )
-from chandlery.bench.analysis.judging.advice import (
+from chandlery.bench.analysis.judging.second_server import second_server_failure
+from chandlery.bench.analysis.judging.slo import (
     judged_trials,
     slo_outcomes,
 )
-from chandlery.bench.analysis.judging.second_server import second_server_failure
 from chandlery.bench.analysis.latency.objective import (
     count_needed_in_time,
     judged_load_names,

@@ -31,7 +31,6 @@ from chandlery.bench.report.scaling import (
     utilization_section,
 )
 from chandlery.bench.report.setups import setup_names
-from chandlery.bench.report.summary import opening_summary
 from chandlery.bench.report.verdict import describe_run_problems
 from chandlery.bench.results.allowance import (
     CPU_ALLOWANCE_KEY,
@@ -303,13 +302,14 @@ def test_report_marks_projected_throughput_as_such_and_gives_prediction_errors(
 
 def test_targets_are_ranked_by_throughput_only_under_equal_cpu_limits(result):
     result = changed(result, "replicated-web-4", speed=0.8)
-    assert "grew 2.5-fold" in opening_summary(findings_of(result))[1]
+    assert "grew 2.5-fold" in run_as_json(findings_of(result))["answer"]["reason"]
     manifest = result.manifest | {
         CPU_ALLOWANCE_KEY: asdict(CpuAllowance(reason="no root"))
     }
     shared = dataclasses.replace(result, manifest=manifest)
     assert not re.search(
-        "highest (peak )?throughput|grew", opening_summary(findings_of(shared))[1]
+        "highest (peak )?throughput|grew",
+        run_as_json(findings_of(shared))["answer"]["reason"],
     )
     assert "not ranked" in " ".join(summary_lines(findings_of(shared)))
 

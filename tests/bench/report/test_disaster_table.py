@@ -1,60 +1,90 @@
-"""Tests of the table of faults by setups, with which a report on disasters opens."""
+"""Tests of the table of faults by setups, with which a report opens."""
+
+from dataclasses import replace
 
 import pytest
 
+from chandlery.bench.analysis.failures.disasters import DisasterEffect
 from chandlery.bench.analysis.findings import findings_of
+from chandlery.bench.report.disasters import effect_cell
 from chandlery.bench.report.figures import run_as_json
 from chandlery.bench.report.page import html_report, markdown_report, summary_lines
+from chandlery.bench.workload.shop import SHOP_WORDING
 from tests.bench.analysis.test_disasters import disaster_run, fault_events
+from tests.bench.released_runs import released_run
 
 HEALTH = [(-5, False), (2, True), (9, False)]
-
-
-def row_of(result, label):
-    return next(
-        line
-        for line in markdown_report(findings_of(result)).splitlines()
-        if label in line
-    )
+WHOLE = DisasterEffect(is_audited=True, passes_all_checks=True, acknowledged_count=90)
 
 
 @pytest.mark.parametrize(
-    ("target", "component", "lost", "harm", "times"),
+    ("changes", "text", "tone"),
     [
-        ("redundant", "database1", (), "| no harm |", "2 s / 9 s"),
-        ("redundant", "database1", {3, 4}, "2 orders lost", "2 s / 9 s"),
-        ("single", "server1", {3, 4}, "2 orders lost †", "2 s / n/a"),
+        ({}, "unnoticed", "good"),
+        ({"operator_steps": "rebuild"}, "unnoticed, operator needed", "good"),
+        ({"delayed_count": 1}, "survives: 1 buyer delayed", "note"),
+        (
+            {"downtime_s": 10.31, "turned_away_count": 7},
+            "survives: down 10.3 s, 7 buyers turned away",
+            "note",
+        ),
+        (
+            {"lost_count": 6, "changed_count": 1},
+            "6 of 90 orders lost, 1 altered",
+            "bad",
+        ),
+        ({"changed_count": 80}, "80 of 90 orders altered", "bad"),
+        (
+            {"has_waited_for_repair": True, "downtime_s": 6},
+            "down 6 s until repaired",
+            "bad",
+        ),
+        ({"has_stopped": True, "downtime_s": 20}, "did not recover", "bad"),
+        ({"is_audited": False}, "not audited", ""),
     ],
 )
-def test_table_shows_the_harm_and_marks_what_exceeds_the_promise(
-    tmp_path, target, component, lost, harm, times
-):
+def test_cell_says_what_happened_and_is_green_only_if_unnoticed(changes, text, tone):
+    cell = effect_cell(replace(WHOLE, **changes), SHOP_WORDING)
+    assert (cell.text, cell.highlight_style) == (text, tone)
+
+
+@pytest.mark.parametrize(
+    ("target", "component", "promised"),
+    [("redundant", "database1", "yes"), ("single", "server1", "no")],
+)
+def test_every_format_shows_the_same_loss(tmp_path, target, component, promised):
     events = fault_events("disk-loss", component)
-    result = disaster_run(tmp_path, target, events, lost, HEALTH)
-    report = markdown_report(findings_of(result))
-    assert harm in report
-    assert ("†" in report) is (target == "single")
-    assert times in row_of(result, "full redundancy after")
-    (entry,) = run_as_json(findings_of(result))["disasters"]
-    assert (entry["target"], entry["lost_count"]) == (target, len(lost))
-
-
-def test_every_format_leads_with_the_table_and_is_fair_to_the_baseline(tmp_path):
-    events = fault_events("disk-loss", "database1")
-    result = disaster_run(tmp_path, "redundant", events, health=HEALTH[:2])
-    terminal = " ".join(" ".join(summary_lines(findings_of(result))).split())
-    for text in (
-        html_report(findings_of(result)),
-        markdown_report(findings_of(result)),
-        terminal,
-    ):
-        assert text.index("Price, without faults") < text.index("was lost")
-        assert text.count("SQL Server Ledger") == 1
-    assert "2 s / > " in terminal
+    findings = findings_of(disaster_run(tmp_path, target, events, {3, 4}, HEALTH))
+    report = markdown_report(findings)
+    for text in (html_report(findings), report, "".join(summary_lines(findings))):
+        assert "2 of 760 orders lost" in text
+    assert f"| {target} | {promised} | it took effect | 2 s |  | none | 9 s |" in report
+    (entry,) = run_as_json(findings)["disasters"]
+    assert (entry["target"], entry["lost_count"]) == (target, 2)
 
 
 def test_fault_without_evidence_is_not_shown_as_survived(tmp_path):
     events = fault_events("power-loss", "server1")[:1]
     report = markdown_report(findings_of(disaster_run(tmp_path, "single", events)))
-    assert "no harm" not in report
-    assert "not measured" in report
+    assert "| Power loss | not measured |" in report
+    assert "Power loss: no setup" in report
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("scenario", ["standard", "recovery", "world"])
+def test_cells_agree_with_the_section_on_failures(scenario):
+    findings = findings_of(released_run(scenario))
+    assert len(findings.disasters.faults) == len(findings.failures.faults) > 0
+    cells = {
+        (name, effect.turned_away_count, effect.delayed_count, effect.downtime_s)
+        for fault in findings.disasters.faults
+        for name, effect in fault.effect_by_target.items()
+    }
+    outcomes = [one for fault in findings.failures.faults for one in fault.outcomes]
+    recovered = [o for o in outcomes if o.worst and o.worst.outage.has_recovered]
+    assert recovered
+    for one in recovered:
+        counts = (one.worst.failed_buyer_count, one.worst.slow_buyer_count)
+        downtime_s = one.worst.outage.downtime_s
+        downtime_s = None if downtime_s is None else pytest.approx(downtime_s)
+        assert (one.target, *counts, downtime_s) in [*cells]

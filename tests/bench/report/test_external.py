@@ -7,8 +7,6 @@ from typing import Any
 import pytest
 
 from chandlery.bench.analysis.findings import findings_of
-from chandlery.bench.analysis.judging.advice import AdviceKind
-from chandlery.bench.analysis.judging.recommendation import recommend_targets
 from chandlery.bench.analysis.published import read_run
 from chandlery.bench.analysis.run import RunResult, analyse_run
 from chandlery.bench.commands.runs import publish_report
@@ -18,7 +16,6 @@ from chandlery.bench.report.page import (
     summary_lines,
     write_html_report,
 )
-from chandlery.bench.report.summary import opening_summary
 from chandlery.bench.results.folder import (
     MANIFEST_FILE,
     RunFolder,
@@ -56,28 +53,20 @@ def target_of(result: RunResult, name: str) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(
-    ("consensus", "case", "tolerated"),
+    ("consensus", "tolerated"),
     [
-        ({"validators": 4}, AdviceKind.NO_CHAIN, "0 (1 of 4 if clients verify)"),
-        ({"validators": 3}, AdviceKind.NO_CHAIN, "0"),
-        ({"validators": 7, "protocol": "clique"}, AdviceKind.NO_CHAIN, "0"),
-        (None, AdviceKind.TRUST_UNKNOWN, "unknown"),
+        ({"validators": 4}, "0 (1 of 4 if clients verify)"),
+        ({"validators": 3}, "0"),
+        ({"validators": 7, "protocol": "clique"}, "0"),
+        (None, "unknown"),
     ],
 )
 def test_external_chain_counts_as_bft_only_with_four_or_more_bft_validators(
-    tmp_path, consensus, case, tolerated
+    tmp_path, consensus, tolerated
 ) -> None:
-    # The latencies are equal, so only the unmeasured CPU could favour the chain.
     run = external(tmp_path, CHAIN, BY_URL | {"consensus": consensus}, chain_ms=10.0)
     result = analyse_run(run)
-    advice = recommend_targets(result)
-    assert advice.kind is case
-    assert (
-        case is AdviceKind.NO_CHAIN
-        or advice.best_if_operator_trusted.winner_names == ("single",)
-    )
     assert cell(result, "Byzantine", CHAIN) == tolerated
-    assert ("unknown" in opening_summary(findings_of(result))[0]) == (consensus is None)
 
 
 @pytest.mark.parametrize(

@@ -35,14 +35,14 @@ from chandlery.bench.results.records import parse_detection_timeouts
 from chandlery.bench.workload.scenario import LoadLevel, SessionMix, SweepSettings
 from tests.bench.made_run import make_run, make_series
 from tests.bench.released_runs import released_run
-from tests.bench.report.test_page import first_screen_of
-from tests.bench.report.test_recommendation import (
+from tests.bench.report.test_choice import (
     FOR_GOOD_S,
     Shop,
     loses_an_order,
     make,
     refuses,
 )
+from tests.bench.report.test_page import first_screen_of
 from tests.common.wording import mentions
 
 SERVER = "Single PostgreSQL server"
@@ -95,7 +95,7 @@ def test_all_formats_open_with_the_same_sentences_in_the_same_order(result):
     result = with_peaks(result, 100, 200)
     overview = build_overview(findings_of(result))
     assert mentions(overview.title, "PostgreSQL", "blockchain", "candle shop")
-    parts = [overview.title, "One trial", "the node that you ask"]
+    parts = [overview.title, "One trial", "Servers", "No fault:"]
     parts += [finding.sentence for finding in overview.findings]
     parts += [overview.conclusion, overview.audit]
     terminal = summary_lines(findings_of(result))
@@ -104,11 +104,6 @@ def test_all_formats_open_with_the_same_sentences_in_the_same_order(result):
     for text in (html, markdown_report(findings_of(result)), " ".join(terminal)):
         positions = [" ".join(text.split()).index(part) for part in parts]
         assert positions == sorted(positions)
-
-
-def test_price_states_the_cpu_at_the_fixed_load_and_at_the_peak(result):
-    [setup] = build_overview(findings_of(with_peaks(result, 100))).setups
-    assert mentions(setup.prices["CPU per order"], "10 ms at 10/s", "2 ms at peak")
 
 
 @pytest.mark.parametrize("is_tie", [True, False])

@@ -19,11 +19,10 @@ from chandlery.bench.report.audit import audit_summary
 from chandlery.bench.report.caveats import all_caveats, main_caveats
 from chandlery.bench.report.failures.cells import FAULT_LABEL_BY_KIND
 from chandlery.bench.report.figures import run_as_json
-from chandlery.bench.report.headline import headline_table
 from chandlery.bench.report.page import summary_lines, write_html_report
 from chandlery.bench.report.sections import detail_sections
 from chandlery.bench.report.verdict import describe_run_problems
-from chandlery.bench.results.document import Chart, as_terminal_lines
+from chandlery.bench.results.document import Chart
 from chandlery.bench.results.folder import (
     REMOTE_WORKERS_LABEL,
     RunFolder,
@@ -60,12 +59,6 @@ def words_of(page: str) -> str:
 def first_screen_of(page: str) -> str:
     """Return the text above the navigation bar."""
     return unescape(words_of(page.partition("<nav")[0]))
-
-
-def advice_on(page: str) -> dict[str, str]:
-    """Return the `data-` attributes of the headline."""
-    [attributes] = re.findall(r"<h1([^>]*)>", page)
-    return dict(re.findall(r'data-(\w+)="([^"]*)"', attributes))
 
 
 def badges_on(page: str) -> set[str]:
@@ -257,7 +250,7 @@ def test_a_run_in_which_nothing_could_start_still_has_a_report(run: RunFolder) -
     manifest["targets"] = ["cdn"]
     write_json(run.path / "manifest.json", manifest)
     page = page_of(run)
-    assert advice_on(page) == {}
+    assert "No fault:" not in page
     assert mentions(first_screen_of(page), "nothing was measured")
 
 
@@ -289,24 +282,23 @@ def test_navigation_links_to_each_section_that_applies(run) -> None:
     assert 3 <= len(limits) <= 5
 
 
-def test_terminal_summary_ends_with_the_results_table_and_three_caveats(
+def test_terminal_summary_ends_with_three_caveats(
     run: RunFolder,
 ) -> None:
     result = analyse_run(run)
     limits = [f"- {line}" for line in main_caveats(findings_of(result))[:3]]
-    end = [*as_terminal_lines([headline_table(findings_of(result))])[-2:], "", *limits]
-    words = " ".join(end).split()
+    words = " ".join(limits).split()
     assert " ".join(summary_lines(findings_of(result))).split()[-len(words) :] == words
 
 
 @pytest.mark.slow
-def test_a_target_that_lost_an_order_is_not_recommended(tmp_path: Path) -> None:
+def test_a_target_that_lost_an_order_is_not_chosen(tmp_path: Path) -> None:
     run = make_series(tmp_path, {"single": [10.0] * 2, "validators-4": [80.0] * 2})
-    assert advice_on(page_of(run))["trusting"] == "single"
+    assert "No fault: Single PostgreSQL server" in page_of(run)
     audit = read_json(path := run.path / "targets/single/trial-1/audit.json")
     write_json(path, {**audit, "orders": audit["orders"][1:]})
     page = page_of(run)
-    assert advice_on(page)["trusting"] == "validators-4"
+    assert "No fault: 4-validator blockchain" in page
     assert mentions(first_screen_of(page), "single, trial 1 FAILED", "order lost")
 
 

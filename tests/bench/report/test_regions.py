@@ -7,10 +7,6 @@ from pathlib import Path
 import pytest
 
 from chandlery.bench.analysis.findings import findings_of
-from chandlery.bench.analysis.judging.advice import (
-    FailureSeverity,
-    worst_failure_severity,
-)
 from chandlery.bench.analysis.latency.regions import site_results
 from chandlery.bench.analysis.run import RunResult, analyse_run
 from chandlery.bench.report.regions import (
@@ -19,7 +15,6 @@ from chandlery.bench.report.regions import (
     regions_section,
     regions_table,
 )
-from chandlery.bench.report.summary import opening_summary
 from chandlery.bench.results.document import Chart
 from chandlery.bench.results.folder import (
     LINKS_DELAYED_BY_RELAY,
@@ -28,9 +23,8 @@ from chandlery.bench.results.folder import (
 from chandlery.bench.workload.reading import load_scenario
 from chandlery.bench.workload.sites import parse_sites_option, site_toml_for_cities
 from tests.bench.made_run import QUICK, attempted, make_run
-from tests.bench.report.test_recommendation import Shop, make
+from tests.bench.report.test_choice import Shop, make
 from tests.bench.reporting import as_html
-from tests.common.wording import mentions
 
 
 @pytest.fixture
@@ -97,12 +91,9 @@ def test_single_site_run_has_no_regions_section(tmp_path: Path) -> None:
     assert region_lines(findings_of(result).regions) == []
 
 
-@pytest.mark.parametrize(
-    ("dark", "death"),
-    [("london", FailureSeverity.STAYS_DOWN), ("tokyo", FailureSeverity.LOSES_BUYERS)],
-)
+@pytest.mark.parametrize(("dark", "survives"), [("london", False), ("tokyo", True)])
 def test_shop_is_down_during_the_outage_of_its_only_region(
-    tmp_path: Path, dark: str, death: FailureSeverity
+    tmp_path: Path, dark: str, survives: bool
 ) -> None:
     """Recovering only when the scenario restores the site does not count
     as surviving.
@@ -121,5 +112,6 @@ def test_shop_is_down_during_the_outage_of_its_only_region(
         )
     ]
     result = replace(result, scenario=replace(result.scenario, sites=sites))
-    assert worst_failure_severity(result, target) is death
-    assert mentions(opening_summary(findings_of(result))[0], "region outage")
+    [outage] = findings_of(result).disasters.faults
+    assert outage.name == "region outage"
+    assert outage.effect_by_target["single"].is_survived is survives

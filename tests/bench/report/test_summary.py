@@ -1,7 +1,6 @@
 """Tests of the report's first sentence, its ratios and the trust assumptions."""
 
 import json
-import re
 from dataclasses import replace
 from pathlib import Path
 
@@ -27,7 +26,6 @@ from chandlery.bench.report.page import (
     summary_lines,
     write_html_report,
 )
-from chandlery.bench.report.summary import opening_summary
 from chandlery.bench.report.trust import (
     count_colluders_to_halt_and_fork,
     describe_operator_risk,
@@ -67,20 +65,11 @@ def test_median_comes_with_a_rank_based_confidence_interval(result: RunResult) -
     assert found.confidence == pytest.approx(0.969, abs=0.001)
 
 
-def test_the_summary_gives_significant_ratios_with_their_intervals(result) -> None:
-    headline, reason = opening_summary(findings_of(result))
-    assert mentions(headline, "(single)", "no chain with verifying clients")
-    assert mentions(reason, "10 orders/s", "9.1 times", "[8.55, 9.89]", "4 times")
-
-
-def test_summary_of_a_single_trial_run_recommends_no_target(tmp_path: Path) -> None:
+def test_summary_names_a_run_with_a_single_trial(tmp_path: Path) -> None:
     result = analyse_run(make_run(tmp_path))
     assert summary_lines(findings_of(result))[1].startswith("One trial per target")
     smoke = replace(result, scenario=replace(result.scenario, name="smoke"))
     assert summary_lines(findings_of(smoke))[1].startswith("Smoke run")
-    headline, reason = opening_summary(findings_of(result))
-    assert mentions(headline, "blockchain had the lowest downtime")
-    assert not re.search(r"\buse\b|times", headline + reason)
 
 
 @pytest.mark.parametrize(
@@ -93,7 +82,7 @@ def test_summary_of_a_single_trial_run_recommends_no_target(tmp_path: Path) -> N
     ],
 )
 @pytest.mark.slow
-def test_a_ratio_without_significance_or_interval_stays_out_of_the_summary(
+def test_a_ratio_needs_enough_trials_and_a_clear_difference(
     chain: list[float], finding: ComparisonOutcome, tmp_path: Path
 ) -> None:
     result = result_of(tmp_path, CENTRAL, chain)
@@ -102,7 +91,6 @@ def test_a_ratio_without_significance_or_interval_stays_out_of_the_summary(
     assert (
         latency.compare(latency.loads["low"], metric, sides).verdict.outcome is finding
     )
-    assert "latency" not in opening_summary(findings_of(result))[1]
 
 
 def test_targets_measured_at_different_loads_are_not_compared_by_ratio(
@@ -114,7 +102,6 @@ def test_targets_measured_at_different_loads_are_not_compared_by_ratio(
     )
     unequal = replace(result, scenario=own)
     assert run_as_json(findings_of(unequal))["ratios"] == []
-    assert "times" not in opening_summary(findings_of(unequal))[1]
 
 
 @pytest.mark.slow
@@ -133,7 +120,6 @@ def test_invalid_trial_is_listed_with_its_reason_but_excluded_from_results(
         write_html_report(findings_of(result), run.path / "r.html").read_text()
     )
     assert mentions(page, "INVALID: generator lag", "p99 30 ms")
-    assert "times" not in opening_summary(findings_of(result))[1]
     assert "| Valid trials | 5 | 6 |" in markdown_report(findings_of(result))
     assert "| single | 2 | low | generator lag" in markdown_report(findings_of(result))
 
@@ -143,16 +129,16 @@ def test_latency_ratio_in_the_summary_is_recomputed_when_raw_samples_change(
     tmp_path: Path,
 ) -> None:
     run = make_series(tmp_path, {"single": CENTRAL, "validators-4": CHAIN})
-    before = opening_summary(findings_of(analyse_run(run)))[1]
+    before = markdown_report(findings_of(analyse_run(run)))
     for number in range(1, 7):
         path = run.path / f"targets/validators-4/trial-{number}/history.jsonl"
         data = [json.loads(line) for line in path.read_text().splitlines()]
         for item in data:
             item["final_ns"] += 100_000_000
         path.write_text("".join(json.dumps(item) + "\n" for item in data))
-    after = opening_summary(findings_of(analyse_run(run)))[1]
-    assert "9.1" in before
-    assert mentions(after, "19.1 times")
+    after = markdown_report(findings_of(analyse_run(run)))
+    assert "| 9.1 |" in before
+    assert "| 19.1 |" in after
 
 
 def test_reported_latency_percentiles_match_a_recomputation_from_raw_samples(
