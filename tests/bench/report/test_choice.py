@@ -350,7 +350,7 @@ def test_worse_evidence_never_gives_a_better_choice(tmp_path):
     ("worsen", "cell"),
     [
         (invalid, "no valid trial"),
-        (lambda trial: replace(trial, order_verdict=None), "not audited"),
+        (lambda trial: replace(trial, order_verdict=None), "not read back"),
         (
             lambda t: with_faults(t, impact=None, not_injected_reason="no"),
             "not measured",

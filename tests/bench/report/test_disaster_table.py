@@ -40,7 +40,7 @@ WHOLE = DisasterEffect(is_audited=True, passes_all_checks=True, acknowledged_cou
             "bad",
         ),
         ({"has_stopped": True, "downtime_s": 20}, "did not recover", "bad"),
-        ({"is_audited": False}, "not audited", ""),
+        ({"is_audited": False}, "not read back", ""),
     ],
 )
 def test_cell_says_what_happened_and_is_green_only_if_unnoticed(changes, text, tone):
