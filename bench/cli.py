@@ -178,7 +178,10 @@ def configure(parser: argparse.ArgumentParser) -> None:
         "folder",
         nargs="?",
         default="runs/latest",
-        help="the run's directory (default: runs/latest)",
+        help="the directory of a run or of published results (default: runs/latest)",
+    )
+    report.add_argument(
+        "--open", action="store_true", help="show the report in a browser"
     )
     report.add_argument("--json", action="store_true", help="print the results as JSON")
     report.set_defaults(run=_lazy_command("commands.runs", "report"))

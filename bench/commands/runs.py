@@ -42,30 +42,33 @@ from chandlery.common.commands import ExitCode
 
 
 def report(arguments: argparse.Namespace) -> int:
-    """Regenerate a run's report."""
+    """Regenerate the report of a run, from its samples or its published results."""
     path = Path(arguments.folder)
     if (path / CHECKLIST_FILE).is_file():
         from chandlery.bench.commands.check import redraw  # It loads slowly.
 
-        return redraw(path, arguments.json)
-    if is_published(path):
-        raise BenchError(
-            f"{path} is a published page without the run's samples; to regenerate the "
-            f"page, run: chandlery bench publish {path} --to {path}"
-        )
-    return write_report(path, arguments.json)
+        code = redraw(path, arguments.json)
+    else:
+        code = write_report(path, arguments.json)
+    if arguments.open and code != ExitCode.STORAGE_ERROR:
+        import webbrowser
+
+        if not webbrowser.open((path / "report.html").resolve().as_uri()):
+            print("no browser was found; open the report yourself", file=sys.stderr)
+    return code
 
 
 def write_report(path: Path, as_json: bool) -> int:
     """Write a run's report, print its summary, and return the exit code."""
-    result = analyse_run(RunFolder.open(path))
+    result = read_run_result(path)
     findings = findings_of(result)
     figures = run_as_json(findings)
     page = path / "report.html"
     code = findings.verdict.verdict.exit_code
     report_line = f"report: {page.resolve()}"
     try:
-        write_json(path / "figures.json", figures)
+        if not is_published(path):  # `publish` wrote a shorter form of the figures.
+            write_json(path / "figures.json", figures)
         write_html_report(findings, page)
     except OSError as error:
         report_line, code = (
@@ -252,6 +255,8 @@ def publish_report(result: RunResult, folder: Path) -> Path:
     published = findings_of(read_run_result(folder))
     for name in PUBLISHED_SVGS if had_page else ():
         (folder / name).unlink(missing_ok=True)
+    if had_page and (folder / "report.html").exists():
+        write_html_report(published, folder / "report.html")
     return write_published_page(published, folder)
 
 

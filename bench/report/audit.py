@@ -12,6 +12,7 @@ from chandlery.bench.analysis.terms import unaudited_write_names, why_not_audite
 from chandlery.bench.report.cells import error_count_cell
 from chandlery.bench.results.document import (
     CollapsedDetails,
+    Heading,
     Paragraph,
     ReportBlock,
     ReportCell,
@@ -31,6 +32,8 @@ UNDECLARED_DELETION_NOTE = (
     "deleted. If an operation deletes it, call user.will_delete() before that request."
 )
 
+CHECKS_WITH_RAW_DETAILS = ("money conserved", "all copies agree")
+"""Their details are digests and sums in wei, which help only to diagnose a failure."""
 ANOMALIES_LISTED_MAX = 200
 ANOMALY_PHRASES = {
     "duplicated": "applied more than once",
@@ -47,9 +50,12 @@ def audit_summary(audit: AuditFindings) -> str:
     workload, verdicts = audit.run.workload, audit.verdicts
     sentences = [_data_loss_sentence(audit)] if verdicts else []
     if count := audit.unpromised_trial_count:
+        harms = [harm for one in audit.targets for harm in one.unpromised.values()]
+        lost = audit.run.wording.count(sum(harm.lost_count for harm in harms))
+        altered = sum(harm.altered_count for harm in harms)
         sentences.append(
-            f"The audit's verdict leaves out {format_count(count, 'trial')} whose "
-            "faults exceeded the setup's promise."
+            f"Faults beyond a promise, in {format_count(count, 'trial')}, left {lost} "
+            f"lost and {altered:,} altered, which does not fail the run."
         )
     if count := audit.invalid_trial_count:
         sentences.append(
@@ -134,13 +140,14 @@ def audit_section(audit: AuditFindings) -> Section:
     """Return the audit's section, which is empty if the workload has no writes."""
     if not audit.run.workload.write_operation_names or not audit.targets:
         return Section("Audit", [])
-    blocks: list[ReportBlock] = []
+    blocks = _unpromised_blocks(audit)
     if any(any(target.verdicts) for target in audit.targets):
         note = (
             "A lost write was acknowledged but not stored. If the client got no "
             "response, the write counts as recovered if it was stored, and as unknown "
             "if it was not."
         )
+        blocks += [Heading("All other trials")] if blocks else []
         blocks += [_audit_table(audit), Paragraph(note, "soft")]
     blocks += map(Paragraph, warnings_before_load(audit, are_urgent=False))
     blocks += _anomaly_lists(audit)
@@ -176,6 +183,22 @@ def _audit_table(audit: AuditFindings) -> ReportTable:
         rows.append([target.name, *cells])
     header = ("target", "acknowledged", "stored", *kinds, "recovered", "unknown")
     return ReportTable(header, rows)
+
+
+def _unpromised_blocks(audit: AuditFindings) -> list[ReportBlock]:
+    """Return the harm in the trials that the audit's verdict leaves out."""
+    rows: list[ReportRow] = [
+        [
+            target.name,
+            trial,
+            error_count_cell(harm.lost_count),
+            error_count_cell(harm.altered_count),
+        ]
+        for target in audit.targets
+        for trial, harm in target.unpromised.items()
+    ]
+    table = ReportTable(("target", "trial", "lost", "altered"), rows)
+    return [Heading("Faults beyond a setup's promise"), table] if rows else []
 
 
 def warnings_before_load(audit: AuditFindings, are_urgent: bool) -> list[str]:
@@ -234,7 +257,7 @@ def _correctness_check_table(audit: AuditFindings) -> ReportTable:
             elif passed:
                 count_text = f" in {passed} of {len(checks)}" if len(checks) > 1 else ""
                 verdict_cell = ReportCell(f"pass{count_text}", None, "good")
-            rows.append(
-                [target.name, name, verdict_cell, (failed or checks)[-1].detail]
-            )
+            is_noise = passed and not failed and name in CHECKS_WITH_RAW_DETAILS
+            detail = "" if is_noise else (failed or checks)[-1].detail
+            rows.append([target.name, name, verdict_cell, detail])
     return ReportTable(("target", "check", "result", "figures"), rows)

@@ -13,6 +13,7 @@ from chandlery.bench.results.document import (
     ReportTable,
     Section,
     format_count,
+    format_number,
     format_seconds,
 )
 from chandlery.bench.workload.wording import WorkloadWording, capitalized
@@ -39,7 +40,7 @@ def effect_cell(effect: DisasterEffect | None, wording: WorkloadWording) -> Repo
     if effect.is_survived:
         return ReportCell(f"survives: {text}", None, "note")
     has_harm = not effect.not_measured_reason and (
-        _data_phrases(effect, wording)
+        data_phrases(effect, wording)
         or effect.has_stopped
         or effect.has_waited_for_repair
     )
@@ -54,7 +55,7 @@ def effect_phrases(
         return ["not tested"]
     if effect.not_measured_reason:
         return [NOT_MEASURED]
-    phrases = _data_phrases(effect, wording)
+    phrases = data_phrases(effect, wording)
     downtime = effect.downtime_s and format_seconds(round(effect.downtime_s, 1))
     if effect.has_stopped:
         phrases.append("did not recover")
@@ -75,17 +76,26 @@ def effect_phrases(
     if effect.not_judged_reason:
         phrases.append(effect.not_judged_reason)
     if effect.operator_steps:
-        phrases.append("operator needed")
+        phrases.append(
+            "operator repairs later" if effect.is_survived else "operator needed"
+        )
     return phrases
 
 
-def _data_phrases(effect: DisasterEffect, wording: WorkloadWording) -> list[str]:
+def data_phrases(effect: DisasterEffect, wording: WorkloadWording) -> list[str]:
+    """Return the harm that a fault did to data and to what clients were told."""
     phrases = []
     total = wording.count(effect.acknowledged_count)
     if effect.lost_count:
         phrases.append(f"{effect.lost_count:,} of {total} lost")
     if count := effect.changed_count:
         phrases.append(f"{count:,}{'' if phrases else f' of {total}'} altered")
+    if share := effect.money_lost_share:
+        phrases.append(f"{format_number(100 * share, 2)} % of money lost")
+    if effect.is_shop_taken_over:
+        phrases.append("shop taken over")
+    if count := effect.conflicting_block_count:
+        phrases.append(format_count(count, "conflicting block"))
     if effect.false_answer_count:
         phrases.append(format_count(effect.false_answer_count, "false answer"))
     if not phrases and not effect.passes_all_checks:
@@ -131,7 +141,7 @@ def _evidence_cells(effect: DisasterEffect) -> list[str]:
     if effect.redundant_after_s is not None:
         healthy = _format_time(effect.redundant_after_s)
     promised = "yes" if effect.is_within_promise else "no"
-    steps = effect.operator_steps or "none"
+    steps = effect.operator_steps.replace("`", "'") or "none"
     return [promised, effect.evidence, noticed, effect.alarm, steps, healthy]
 
 

@@ -32,7 +32,7 @@ from chandlery.bench.results.document import (
 from chandlery.bench.workload.wording import capitalized
 
 CHOICE_INTRO = "Each choice has the fewest servers that suffice."
-SURVIVAL_INTRO = "Survivors keep all data and resume without repair."
+SURVIVAL_INTRO = "Survivors keep all data and resume unaided."
 
 
 def first_screen(findings: RunFindings) -> list[ReportBlock]:
@@ -178,8 +178,7 @@ def _choice_line(findings: RunFindings, choices: Sequence[Choice]) -> str:
     subject = capitalized("; ".join(needs)) or "No fault"
     choice = choices[0]
     if not choice.chosen:
-        verb = "survive" if needs else "meet the SLO and pass every check"
-        return f"{subject}: no setup was seen to {verb}."
+        return f"{subject}: no setup qualifies."
     titles = setup_names(findings.run)
     first = choice.chosen[0]
     line = f"{subject}: {' or '.join(titles[option.name] for option in choice.chosen)}"

@@ -12,6 +12,7 @@ too large for a repository.
 
 import time
 from collections.abc import Collection, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -278,9 +279,12 @@ def summary_lines(findings: RunFindings) -> list[str]:
     """Return the lines that a terminal shows at the end of a run."""
     overview = build_overview(findings)
     lines = [f"{one.title}: {one.sentence} {one.caveat}" for one in overview.findings]
-    is_scaling_run = findings.run.is_scaling_run
-    table = summary_table(findings) if is_scaling_run else comparison_table(findings)
-    choice = [] if is_scaling_run else choice_blocks(findings)
+    table, choice = summary_table(findings), []
+    if not findings.run.is_scaling_run:
+        # Problems and commands call the targets by their names.
+        header = ["", *(setup.full_title for setup in overview.setups)]
+        table = replace(comparison_table(findings), header=header)
+        choice = choice_blocks(findings)
     paragraphs = [
         _wrapped([overview.title, _status_text(overview)]),
         _wrapped(overview.problems),

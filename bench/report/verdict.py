@@ -103,7 +103,8 @@ def _audit_badge(judged: VerdictFindings) -> Badge:
     if not verdict.holds(Criterion.CHECKS):
         return Badge("failed", "audit FAILED", "bad")
     if verdict.holds(Criterion.AUDITED) and judged.is_audited:
-        return Badge("passed", "audit passed", "good")
+        text = "promises kept" if judged.has_trials_beyond_promise else "audit passed"
+        return Badge("passed", text, "good")
     if judged.has_any_audit:
         return Badge("unaudited", "in part not audited", "note")
     return Badge("unaudited", "not audited", "note")

@@ -236,6 +236,7 @@ def _template_environment() -> "Environment":
     environment.tests["kind"] = lambda value, name: type(value).__name__ == name
     environment.filters["as_cell"] = _as_cell
     environment.filters["split_at_figures"] = UNBREAKABLE_PATTERN.split
+    environment.filters["split_at_code"] = re.compile("`([^`]+)`").split
     return environment
 
 

@@ -12,6 +12,7 @@ that it took effect has no figures.
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
+from chandlery.bench.analysis.audit.orders import Harm
 from chandlery.bench.analysis.audit.promises import validator_count
 from chandlery.bench.analysis.failures.downtime import total_s
 from chandlery.bench.analysis.failures.failover import Outage, outages_in_trial
@@ -44,6 +45,10 @@ class DisasterEffect:
     acknowledged_count: int = 0
     lost_count: int = 0
     changed_count: int = 0
+    money_lost_share: float = 0.0
+    """The share of all payments that was stolen, or whose orders are gone."""
+    is_shop_taken_over: bool = False
+    conflicting_block_count: int = 0
     false_answer_count: int = 0
     censored_order_count: int = 0
     censored_arrived_count: int = 0
@@ -75,7 +80,7 @@ class DisasterEffect:
         return (
             self.is_audited
             and self.passes_all_checks
-            and not (self.lost_count or self.changed_count or self.false_answer_count)
+            and not (self.false_answer_count or self.is_shop_taken_over)
             and self.censored_arrived_count == self.censored_order_count
         )
 
@@ -168,6 +173,7 @@ def _observed_effect(
 ) -> DisasterEffect:
     outcomes = [f.disaster for trial in trials for f in trial.faults if f.disaster]
     verdicts = [trial.order_verdict for trial in trials if trial.order_verdict]
+    harm = Harm.of(verdicts)
     finished = [trial for trial in trials if trial.interrupted_at_s is None]
     groups = [outages_in_trial(target, trial) for trial in finished]
     outages = [outage for group in groups for outage in group]
@@ -194,8 +200,11 @@ def _observed_effect(
         or (bool(verdicts) and all(trial.order_verdict for trial in finished)),
         passes_all_checks=all(trial.passes_all_checks for trial in trials),
         acknowledged_count=sum(verdict.acknowledged_count for verdict in verdicts),
-        lost_count=sum(len(verdict.lost) for verdict in verdicts),
-        changed_count=sum(len(verdict.altered) for verdict in verdicts),
+        lost_count=harm.lost_count,
+        changed_count=harm.altered_count,
+        money_lost_share=min(1.0, harm.money_lost / max(1.0, harm.money_paid)),
+        is_shop_taken_over=harm.is_shop_taken_over,
+        conflicting_block_count=harm.conflicting_block_count,
         false_answer_count=false_answer_count,
         censored_order_count=sum(one.censored_order_count for one in outcomes),
         censored_arrived_count=sum(one.censored_arrived_count for one in outcomes),

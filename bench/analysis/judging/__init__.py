@@ -1,1 +1,1 @@
-"""Decides which trials are valid, the run's verdict, and what to recommend."""
+"""Decides which trials are valid, the run's verdict, and which setup to choose."""

@@ -106,6 +106,7 @@ class VerdictFindings:
     has_any_audit: bool
     has_wrong_answers: bool
     passes_all_checks: bool
+    has_trials_beyond_promise: bool
 
 
 def analyse_verdict(
@@ -126,6 +127,11 @@ def analyse_verdict(
         has_any_audit=any(load.order_verdict for load in loads),
         has_wrong_answers=any(target.has_wrong_answers for target in result.targets),
         passes_all_checks=result.passes_all_checks,
+        has_trials_beyond_promise=not all(
+            target.is_within_promise(trial)
+            for target in result.targets
+            for trial in target.trials
+        ),
     )
 
 

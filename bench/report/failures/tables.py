@@ -469,7 +469,7 @@ def _block_statistics_table(failures: FailureFindings) -> ReportTable:
     rows: list[ReportRow] = [
         [
             name,
-            number_cell(len(blocks.block_arrival_times_s)),
+            number_cell(len(blocks.block_arrival_times_s) or None),
             format_seconds(blocks.median_interval_s),
             format_seconds(blocks.longest_gap_s),
             f"at {format_seconds(blocks.longest_gap_start_s)}",

@@ -53,7 +53,7 @@ def details_of(result):
 
 
 def redraw(folder, as_json=False):
-    return report(Namespace(folder=str(folder), json=as_json))
+    return report(Namespace(folder=str(folder), json=as_json, open=False))
 
 
 @pytest.mark.parametrize(

@@ -1,5 +1,6 @@
 """Tests of the table of faults by setups, with which a report opens."""
 
+import re
 from dataclasses import replace
 
 import pytest
@@ -14,6 +15,7 @@ from tests.bench.analysis.test_disasters import disaster_run, fault_events
 from tests.bench.released_runs import released_run
 
 HEALTH = [(-5, False), (2, True), (9, False)]
+FAILED = {"passes_all_checks": False}
 WHOLE = DisasterEffect(is_audited=True, passes_all_checks=True, acknowledged_count=90)
 
 
@@ -21,7 +23,7 @@ WHOLE = DisasterEffect(is_audited=True, passes_all_checks=True, acknowledged_cou
     ("changes", "text", "tone"),
     [
         ({}, "unnoticed", "good"),
-        ({"operator_steps": "rebuild"}, "unnoticed, operator needed", "good"),
+        ({"operator_steps": "rebuild"}, "unnoticed, operator repairs later", "good"),
         ({"delayed_count": 1}, "survives: 1 buyer delayed", "note"),
         (
             {"downtime_s": 10.31, "turned_away_count": 7},
@@ -29,11 +31,17 @@ WHOLE = DisasterEffect(is_audited=True, passes_all_checks=True, acknowledged_cou
             "note",
         ),
         (
-            {"lost_count": 6, "changed_count": 1},
+            {**FAILED, "lost_count": 6, "changed_count": 1},
             "6 of 90 orders lost, 1 altered",
             "bad",
         ),
-        ({"changed_count": 80}, "80 of 90 orders altered", "bad"),
+        (
+            {**FAILED, "changed_count": 80, "money_lost_share": 0.884},
+            "80 of 90 orders altered, 88 % of money lost",
+            "bad",
+        ),
+        ({"is_shop_taken_over": True}, "shop taken over", "bad"),
+        ({**FAILED, "conflicting_block_count": 1}, "1 conflicting block", "bad"),
         (
             {"has_waited_for_repair": True, "downtime_s": 6},
             "down 6 s until repaired",
@@ -59,8 +67,11 @@ def test_every_format_shows_the_same_loss(tmp_path, target, component, promised)
     for text in (html_report(findings), report, "".join(summary_lines(findings))):
         assert "2 of 760 orders lost" in text
     assert f"| {target} | {promised} | it took effect | 2 s |  | none | 9 s |" in report
+    audit = html_report(findings).partition('<section id="audit">')[2]
+    assert re.findall('class="number bad"[^>]*>(.*?)<', audit) == ["2"]
     (entry,) = run_as_json(findings)["disasters"]
     assert (entry["target"], entry["lost_count"]) == (target, 2)
+    assert entry["money_lost_share"] == pytest.approx(2 / 760)
 
 
 def test_fault_without_evidence_is_not_shown_as_survived(tmp_path):

@@ -11,6 +11,7 @@ import pytest
 from chandlery.bench.analysis.findings import findings_of
 from chandlery.bench.analysis.published import read_run
 from chandlery.bench.analysis.run import analyse_run
+from chandlery.bench.cli import main
 from chandlery.bench.commands.runs import publish_report
 from chandlery.bench.report.caveats import all_caveats
 from chandlery.bench.report.charts import daily_load_chart
@@ -232,15 +233,17 @@ def test_brief_trials_of_a_scaling_run_report_no_disk_writes(runs):
 
 
 @pytest.mark.slow
-def test_report_command_rejects_a_published_results_folder(
-    tmp_path: Path,
+def test_report_command_opens_published_results_without_changing_them(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run = make_series(tmp_path / "runs", {"single": [10.0] * 6})
     page = publish_report(analyse_run(run), tmp_path / "page").parent
     before = (page / FIGURES_FILE).read_text()
-    ran = bench("report", str(page))
-    assert ran.returncode == 2
-    assert f"bench publish {page} --to {page}" in ran.stderr
+    opened: list[str] = []
+    monkeypatch.setattr("webbrowser.open", opened.append)
+    assert main(["report", str(page), "--open"]) == 0
+    assert opened == [(page / "report.html").as_uri()]
+    assert "No fault: Single PostgreSQL server" in (page / "report.html").read_text()
     assert (page / FIGURES_FILE).read_text() == before
     assert bench("gate", str(run.path), "--against", str(page)).returncode == 0
 
