@@ -11,7 +11,6 @@ import pytest
 from chandlery.bench.analysis.findings import findings_of
 from chandlery.bench.analysis.published import read_run
 from chandlery.bench.analysis.run import analyse_run
-from chandlery.bench.cli import main
 from chandlery.bench.commands.runs import publish_report
 from chandlery.bench.report.caveats import all_caveats
 from chandlery.bench.report.charts import daily_load_chart
@@ -26,6 +25,7 @@ from chandlery.bench.results.folder import (
 )
 from tests.bench.made_run import ORDERS_PER_S, make_run, make_series
 from tests.bench.released_runs import released_run
+from tests.bench.report.test_workloads import main
 from tests.bench.test_cli import bench
 from tools import republish
 
