@@ -15,6 +15,7 @@ from chandlery.bench.results.document import (
     format_count,
     format_number,
     format_seconds,
+    join_with_and,
 )
 from chandlery.bench.workload.wording import WorkloadWording, capitalized
 
@@ -58,7 +59,10 @@ def effect_phrases(
     phrases = data_phrases(effect, wording)
     downtime = effect.downtime_s and format_seconds(round(effect.downtime_s, 1))
     if effect.has_stopped:
-        phrases.append("did not recover")
+        failing = [
+            wording.operation_labels.get(n, n) for n in effect.failing_operations
+        ]
+        phrases.append(f"{join_with_and(failing)} did not recover".lstrip())
     elif effect.has_waited_for_repair:
         phrases.append(f"down{f' {downtime}' if downtime else ''} until repaired")
     if not effect.is_audited:

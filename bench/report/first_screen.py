@@ -75,11 +75,13 @@ def _price_rows(findings: RunFindings) -> list[ReportRow]:
     counts = (option.server_count for option in findings.choice.options)
     rows = figure_row("Servers", (str(n) if n else None for n in counts))
     if findings.latency.main is not None:
-        load_name, metric = findings.latency.main
+        load_name, main = findings.latency.main
         load = findings.latency.loads[load_name]
-        subject = capitalized(median_latency_label(run.wording, metric))
-        label = f"{subject} {_load_text(load)}"
-        rows += figure_row(label, (_median_latency(findings, name) for name in names))
+        metrics = findings.latency.metrics.values() if run.workload.file else ()
+        for metric in [main, *(m for m in metrics if m.operation_name and m != main)]:
+            subject = capitalized(median_latency_label(run.wording, metric))
+            cells = (_latency(load, name, metric.name) for name in names)
+            rows += figure_row(f"{subject} {_load_text(load)}", cells)
     rows += _tail_latency_rows(findings)
     throughput = findings.throughput
     label = f"{'Peak' if throughput.has_peaks else 'Sustained'} {unit}"

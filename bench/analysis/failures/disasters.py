@@ -54,6 +54,8 @@ class DisasterEffect:
     censored_arrived_count: int = 0
     has_stopped: bool = False
     """Whether the setup had not recovered at the end of a trial."""
+    failing_operations: tuple[str, ...] = ()
+    """The operations that did not recover, unless the counted ones failed too."""
     observed_s: float | None = None
     """The shortest time for which the setup was observed after the fault."""
     served_share: float | None = None
@@ -187,6 +189,8 @@ def _observed_effect(
     # False answers count as failed requests, but the service has not stopped for that.
     only_lies = false_answer_count > 0 and served_share == 1
     has_recovered = all(group[-1].has_recovered for group in groups)
+    failing = {name for one in groups for name in one[-1].impact.failing_operations}
+    is_partial = failing.isdisjoint(result.workload.counted)
     has_buyers = any(all(one.impact.buyer_count for one in group) for group in valid)
     reasons = (outage.not_judged_reason for group in valid for outage in group)
     downtimes_s = (
@@ -209,6 +213,7 @@ def _observed_effect(
         censored_order_count=sum(one.censored_order_count for one in outcomes),
         censored_arrived_count=sum(one.censored_arrived_count for one in outcomes),
         has_stopped=not (has_recovered or only_lies),
+        failing_operations=tuple(sorted(failing)) if is_partial else (),
         observed_s=min((one.observation_duration_s for one in outages), default=None),
         served_share=served_share,
         noticed_after_s=_longest(one.noticed_after_s for one in outcomes),

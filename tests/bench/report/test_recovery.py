@@ -190,7 +190,7 @@ def test_collapsed_target_is_never_normal_although_orders_complete(simulate):
     finding = failure_finding(findings_of(result).failures)
     assert mentions(finding.sentence, "70 %", "did not recover")
     assert mentions(
-        " ".join(summary_lines(findings_of(result))), "Still failing", "place order"
+        " ".join(summary_lines(findings_of(result))), "did not recover", "turned away"
     )
     assert gate(result, max_downtime_s=1000) == 1
 
@@ -213,7 +213,7 @@ def test_operation_that_keeps_failing_is_named_everywhere(
     assert summary(result)["Still failing"] == "track"
     assert "did not recover" in failure_finding(findings_of(result).failures).sentence
     assert re.search(
-        "Still failing +track", "\n".join(summary_lines(findings_of(result)))
+        "track did not recover", "\n".join(summary_lines(findings_of(result)))
     )
     (outage,) = run_as_json(findings_of(result))["targets"][0]["outages"]
     assert (outage["recovered"], outage["failing_operations"]) == (False, ["track"])
