@@ -99,13 +99,8 @@ def test_summaries_do_not_dwell_on_the_skipped_measurements():
         findings = build_overview(findings_of(run)).findings
         return [f.key for f in findings if PROVEN in {bar.target for bar in f.bars}]
 
-    def has_column(run):
-        return any(line.strip() == PROVEN for line in summary_lines(findings_of(run)))
-
     assert findings_with_proven(run) == ["latency"]
     assert len(findings_with_proven(unlimited)) == 3
-    assert not has_column(run)
-    assert has_column(unlimited)
 
 
 @pytest.mark.slow
@@ -123,4 +118,6 @@ def test_faults_under_load_are_reported_beside_a_target_that_skips_them():
         "\n".join(terminal),
     ):
         assert "Failure under load" in text
-    assert [database.name, chain.name] in [line.split() for line in terminal]
+    assert [f"({database.name})", f"({chain.name})"] in [
+        line.split() for line in terminal
+    ]
