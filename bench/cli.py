@@ -319,7 +319,8 @@ def _add_workload_arguments(parser: argparse.ArgumentParser, help_text: str) -> 
         action="append",
         metavar="NAME=VALUE",
         help="a version of the service to measure on each topology: VALUE is the "
-        "folder in which it runs, or the command that starts it (give two or more)",
+        "folder in which it runs, or the command that starts it (give two or more; the "
+        "check takes the old version and then the new one)",
     )
 
 

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from chandlery.central_baseline.composition.programs import provide_programs
+from chandlery.central_baseline.composition.releases import ReleaseSupervisor
 from chandlery.central_baseline.config import (
     ETCD_HOSTS_ENV_VAR,
     DeploymentSettings,
@@ -26,7 +27,7 @@ from chandlery.central_baseline.config import (
 )
 from chandlery.central_baseline.errors import CentralError, UnsafeOperationError
 from chandlery.central_baseline.servers.environment import using_own_database
-from chandlery.central_baseline.supervisor import DeploymentPlan, Supervisor
+from chandlery.central_baseline.supervisor import DeploymentPlan
 from chandlery.common.documents import parse_json, write_json
 from chandlery.common.install_info import PYTHON_MODULE_COMMAND
 from chandlery.common.processes.children import ProcessManager, ProcessStartError
@@ -231,7 +232,7 @@ async def run_deployment_until_shutdown(
             write_json(layout.admin_config_file, dict(plan.admin_config))
             on_ready(plan)
 
-        supervisor = Supervisor(
+        supervisor = ReleaseSupervisor(
             plan, ProcessManager(meter.on_process_exit), meter, start_timeout_s
         )
         stopped = await supervisor.supervise(layout.control_socket, publish)

@@ -33,6 +33,10 @@ LOST_UPDATE_ADVICE = (
     "a time.",
     "Usual remedy: update in one statement (SET n = n + 1), or SELECT ... FOR UPDATE.",
 )
+BLOCKED_ADVICE = (
+    "Usual remedy: build an index CONCURRENTLY, add a constraint as NOT VALID and "
+    "validate it later, and fill a column in small transactions."
+)
 FAULT_STEPS = (Step.WEB_SERVER_LOSS, Step.FAILOVER)
 
 
@@ -41,6 +45,10 @@ def advice_for(line: ChecklistLine, problem: Problem) -> tuple[str, ...]:
     result, kind = line.result, problem.kind
     if kind is ProblemKind.DEPLOYMENT:
         return ()
+    if kind is ProblemKind.BLOCKED:
+        return (BLOCKED_ADVICE,)
+    if result.step in (Step.BACKGROUND_WORK, Step.UPGRADE):
+        return (result.step.remedy,)
     if problem.is_warning and result.step is Step.REPEATED_WRITE:
         if kind in (ProblemKind.ERROR, ProblemKind.WRONG_ANSWER):
             return ("The operation failed after one of its requests was sent again.",)

@@ -47,7 +47,9 @@ SELECT coalesce(sum(seq_scan + coalesce(idx_scan, 0)), 0) FROM pg_stat_user_tabl
 """
 
 
-def _session(folder: Path, address: str = "") -> AbstractAsyncContextManager[Any]:
+def database_session(
+    folder: Path, address: str = ""
+) -> AbstractAsyncContextManager[Any]:
     """Connect to the application's database at `address`, or else on the primary."""
     return superuser_session(
         folder,
@@ -96,7 +98,7 @@ async def locked_tables(
     import asyncpg  # Only the centralized targets need this package.
 
     mode = "ACCESS EXCLUSIVE" if blocks_reads else "EXCLUSIVE"
-    async with _session(folder) as connection:
+    async with database_session(folder) as connection:
         for _ in range(LOCK_ATTEMPTS):
             statements = ["BEGIN", f"SET LOCAL lock_timeout = '{LOCK_TIMEOUT}'"]
             if tables := [row[0] for row in await connection.fetch(TABLES_QUERY)]:
@@ -113,7 +115,7 @@ async def locked_tables(
 
 async def count_rows(folder: Path) -> dict[str, int]:
     """Return the number of rows in each of the application's tables."""
-    async with _session(folder) as connection:
+    async with database_session(folder) as connection:
         return {
             table: await connection.fetchval(f"SELECT count(*) FROM {table}")
             for (table,) in await connection.fetch(TABLES_QUERY)
@@ -122,7 +124,7 @@ async def count_rows(folder: Path) -> dict[str, int]:
 
 async def count_listeners(folder: Path) -> int:
     """Return the number of connections whose latest statement was LISTEN."""
-    async with _session(folder) as connection:
+    async with database_session(folder) as connection:
         return int(await connection.fetchval(LISTENERS_QUERY))
 
 
@@ -162,7 +164,9 @@ async def watched_standbys(folder: Path) -> AsyncIterator[StandbyWatch]:
     async with AsyncExitStack() as stack:
         standbys = []
         for address in database_addresses(folder):
-            connection = await stack.enter_async_context(_session(folder, address))
+            connection = await stack.enter_async_context(
+                database_session(folder, address)
+            )
             if await connection.fetchval("SELECT pg_is_in_recovery()"):
                 standbys.append(connection)
         yield StandbyWatch(standbys)

@@ -77,6 +77,7 @@ class ProblemKind(StrEnum):
     DIFFERENCE = "difference"
     INTERRUPTED = "interrupted"
     START = "start"
+    BLOCKED = "blocked"
 
 
 @dataclass(frozen=True, slots=True)

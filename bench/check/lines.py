@@ -78,3 +78,17 @@ class Step(StrEnum):
         "migrate and seed once, before the servers start (`prepare`), or under "
         "pg_advisory_lock",
     )
+    BACKGROUND_WORK = (
+        "background_work",
+        "Background work",
+        "jobs run once, and continue after a failover",
+        "claim each job or period in the database, with a lease, and mark it as done "
+        "afterwards. After a reconnect, take locks and run LISTEN again",
+    )
+    UPGRADE = (
+        "upgrade",
+        "Upgrade under load",
+        "the migration, the rollout and the rollback disturb no request",
+        "only add to the schema, in ways that the old version can ignore, and remove "
+        "the old parts in a later release",
+    )

@@ -6,6 +6,7 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
 from pathlib import Path
 from time import monotonic
+from typing import Any
 
 from chandlery.bench.check.database import (
     TableLocks,
@@ -49,14 +50,17 @@ GROWTH_WATCH_S = 7.0
 START_ERROR_LINES = 4
 
 
-async def tell_supervisor(session: CheckSession, action: str, server: str) -> None:
-    """Stop or restart a web server, and wait for that. Raises BenchError."""
+async def tell_supervisor(
+    session: CheckSession, action: str, server: str, **fields: Any
+) -> dict[str, Any]:
+    """Request an action on a web server, and wait for it. Raises BenchError."""
     socket = session.load_session.descriptor.control
     assert socket is not None, "the check starts its own targets"
-    control = SupervisorClient(socket, SUPERVISOR_TIMEOUT_S)
+    timeout_s = SUPERVISOR_TIMEOUT_S + fields.get("timeout_s", 0)
+    control = SupervisorClient(socket, timeout_s)
     session.load_session.record_event("asked", server, fault=action)
     try:
-        await control.request(action, component=server)
+        return await control.request(action, component=server, **fields)
     finally:
         await control.close()
 

@@ -54,6 +54,8 @@ STEPS_THAT_NEED_BOTH_SERVERS = (
     *WRITE_STEPS,
     Step.ROLLING_RESTART,
     Step.WEB_SERVER_LOSS,
+    Step.BACKGROUND_WORK,
+    Step.UPGRADE,
 )
 STANDBYS_WITH_ONE_WEB_SERVER = "replicated-web-1-detect-20s"
 """The target for the database's faults if a second web server cannot run at all."""
@@ -165,14 +167,17 @@ class ApplicationCheck:
         self._terminal.activity_prefix = f"{spec.name}: "
         self._reported_warnings.clear()
         subject = self._subject
+        application = subject.application
+        if Step.UPGRADE in stage.steps:
+            application = subject.previous_version or application
         async with AsyncExitStack() as stack:
             companions = [
                 await stack.enter_async_context(start(subject, folder))
                 for start in COMPANIONS
             ]
             added = {k: v for one in companions for k, v in one.variables.items()}
-            env = {**added, **subject.application.env}
-            spec = replace(spec, application=replace(subject.application, env=env))
+            env = {**added, **application.env}
+            spec = replace(spec, application=replace(application, env=env))
             launcher = Launcher(spec, folder, has_own_disks=True)
             stack.push_async_callback(launcher.stop)
             stack.callback(self._terminal, "stopping")
@@ -272,6 +277,11 @@ class ApplicationCheck:
         for step in list(stage.steps)[1:]:
             blank = replace(setup, step=step, outcome=Outcome())
             self._results.append(await self._run_step(stage, session, blank))
+        for step, function in stage.continued.items():
+            blank = replace(setup, step=step, outcome=Outcome())
+            part = replace(stage, steps={step: function})
+            index = position + list(stage.steps).index(step)
+            self._record(index, await self._run_step(part, session, blank))
         return True
 
     async def _run_step(

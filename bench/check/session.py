@@ -75,7 +75,7 @@ class Subject:
 
     workload: WorkloadFile
     application: UserApplication
-    next_version: UserApplication | None = None
+    previous_version: UserApplication | None = None
 
 
 class Companion(Protocol):

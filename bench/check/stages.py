@@ -10,14 +10,15 @@ It may raise BenchError if it cannot create its situation.
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
-from chandlery.bench.check import faults, restarts, steps
+from chandlery.bench.check import faults, jobs, restarts, steps, upgrade
 from chandlery.bench.check.judging import ErrorKind, Outcome, StepResult
 from chandlery.bench.check.lines import Step
 from chandlery.bench.check.session import CheckSession, Companion, Subject
 from chandlery.bench.check.steps import EXCUSED_WITHOUT_FAULT
+from chandlery.bench.targets.sinks import open_sinks
 
 StepFunction = Callable[[CheckSession, Sequence[StepResult]], Awaitable[Outcome]]
 CompanionStarter = Callable[[Subject, Path], AbstractAsyncContextManager[Companion]]
@@ -35,6 +36,8 @@ class Stage:
     """The part of the first step that comes before the workload's setup."""
     why_inapplicable: Callable[[Subject, Sequence[StepResult]], str] = lambda *_: ""
     """If this returns a reason, the target is not started."""
+    continued: Mapping[Step, StepFunction] = field(default_factory=dict)
+    """The second parts of some steps, which run after all the others."""
 
 
 WRITE_STEPS: Mapping[Step, StepFunction] = {
@@ -56,8 +59,13 @@ STAGES = (
     Stage(
         "replicated-detect-20s",
         2,
-        {Step.LAGGING_STANDBY: faults.lag_standbys, Step.FAILOVER: faults.fail_over},
+        {
+            Step.LAGGING_STANDBY: faults.lag_standbys,
+            Step.BACKGROUND_WORK: jobs.compare_one_with_two,
+            Step.FAILOVER: faults.fail_over,
+        },
         faults.EXCUSED_WITH_STANDBYS,
+        continued={Step.BACKGROUND_WORK: jobs.compare_after_failover},
     ),
     Stage(
         "horizontal-detect-20s",
@@ -65,6 +73,14 @@ STAGES = (
         {Step.SIMULTANEOUS_START: restarts.run_after_starting_together},
         before_setup=restarts.start_together,
     ),
+    Stage(
+        "horizontal-detect-20s",
+        2,
+        {Step.UPGRADE: upgrade.upgrade_under_load},
+        why_inapplicable=upgrade.why_inapplicable,
+    ),
 )
-COMPANIONS: tuple[CompanionStarter, ...] = ()
+COMPANIONS: tuple[CompanionStarter, ...] = (
+    lambda subject, _: open_sinks(subject.application.env.values()),
+)
 """What runs during the life of each target. Each gets the folder of its logs."""

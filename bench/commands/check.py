@@ -3,6 +3,7 @@
 import argparse
 import json
 import signal
+from dataclasses import replace
 from pathlib import Path
 
 from chandlery.bench.check.checklist import (
@@ -37,7 +38,7 @@ from chandlery.common.durable_files import write_durably
 
 PAGE_FILE = "report.html"
 UNSUPPORTED_OPTIONS = (
-    *("target", "variant", "cluster", "sites", "resume"),
+    *("target", "cluster", "sites", "resume"),
     *("accounts", "generators", "workers", "max_rate", "server_cores"),
 )
 
@@ -56,11 +57,13 @@ def run(arguments: argparse.Namespace) -> int:
             "the check starts your application; give --workload a file with a "
             "ServiceWorkload that has a `command`"
         )
+    if len(versions := list(workload.variants.values())) > 2:
+        raise BenchError("give --variant twice: first the old version, then the new")
     specs = [parse_target(stage.target) for stage in STAGES]
-    check_platform(apply_workload_to_targets(specs, workload))
+    check_platform(apply_workload_to_targets(specs, replace(workload, variants={})))
     folder = RunFolder.create(Path(arguments.out), CHECK_SCENARIO)
     terminal = Terminal()
-    subject = Subject(workload.loaded_file, workload.application)
+    subject = Subject(workload.loaded_file, *versions[::-1] or [workload.application])
     check = ApplicationCheck(subject, folder, terminal, arguments.seed)
     stop_code = 0
     try:

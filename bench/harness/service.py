@@ -487,6 +487,14 @@ class ServiceWorkload(Workload[Service, ServiceUser]):
     """Seconds that `prepare` may take."""
     worker = ""
     """The command of a background worker. One copy runs on each web server."""
+    migrate: str | None = None
+    """The command with which the check upgrades a database that has data to a new
+    version. The default is `prepare`, if that version has its own folder.
+    """
+    job_timeout_s: float = 30.0
+    """Seconds that the check waits for a background job, also after a fault."""
+    per_server_tables: ClassVar[Sequence[str]] = ()
+    """Tables that each server writes on purpose, such as a log of heartbeats."""
     shared_folders: ClassVar[Sequence[str | PathLike[str]] | None] = None
     """The folders that all web servers share, as on a network file system. With this
     list, even an empty one, each has its own disk in every scenario, as in the check.

@@ -6,7 +6,9 @@ may have the name of a setting.
 
 import math
 import os
+import shlex
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from decimal import Decimal
 from typing import Any
@@ -30,6 +32,12 @@ def _are_paths(value: Any) -> bool:
     )
 
 
+def _is_command(value: Any) -> bool:
+    with suppress(ValueError):
+        return isinstance(value, str) and shlex.split(value) is not None
+    return False
+
+
 CHECK_BY_SERVICE_SETTING: dict[str, tuple[str, Callable[[Any], bool]]] = {
     "name": ("a string", lambda value: isinstance(value, str)),
     "env": ("a dict of variables", lambda value: isinstance(value, Mapping)),
@@ -39,6 +47,9 @@ CHECK_BY_SERVICE_SETTING: dict[str, tuple[str, Callable[[Any], bool]]] = {
         lambda value: is_duration(value) and value > 0,
     ),
     "worker": ("a string", lambda value: isinstance(value, str)),
+    "migrate": ("a command", _is_command),
+    "job_timeout_s": ("a number of seconds", is_duration),
+    "per_server_tables": ('a list of tables, such as ["heartbeats"]', _are_paths),
     "shared_folders": ('a list of paths, such as ["uploads"]', _are_paths),
     "write_delay_s": ("a number of seconds", is_duration),
     "invariants": (EXPECTED_INVARIANTS_FORMAT, are_valid_invariants),

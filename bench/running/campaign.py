@@ -70,6 +70,7 @@ from chandlery.bench.running.target_runner import (
 )
 from chandlery.bench.running.trial_progress import trial_progress_line
 from chandlery.bench.running.workload_setup import WorkloadSetup
+from chandlery.bench.targets.sinks import open_sinks
 from chandlery.bench.targets.spec import (
     TargetSpec,
 )
@@ -148,6 +149,7 @@ class Campaign:
                 stack.push_async_callback(self._rounds.stop_waiting_targets)
                 if actors is not None:
                     await stack.enter_async_context(actors.cancel_on_worker_loss())
+                await stack.enter_async_context(open_sinks(self._declared_env_values()))
                 await self._set_up_workload()
                 await self._run_measurements()
                 self._run.manifest["is_finished"] = True
@@ -167,6 +169,10 @@ class Campaign:
             # saved after the last trial.
             with suppress(StorageError):
                 self._run.save_manifest()
+
+    def _declared_env_values(self) -> list[str]:
+        applications = (state.spec.application for state in self._run.targets.values())
+        return [value for one in applications if one for value in one.env.values()]
 
     async def _set_up_workload(self) -> None:
         setup = WorkloadSetup(

@@ -126,6 +126,21 @@ class ServiceDisks:
         if self._folder not in self._shared:
             self._original_watch = FolderWatch(self._folder, unwatched)
 
+    def copy_version(self, version: UserApplication) -> dict[str, ServerDisk]:
+        """Return each server's disk with a copy of another version's folder."""
+        disks = {}
+        for server, namespace in zip(self._servers, self._namespaces, strict=True):
+            root = self._root / f"{server}-next"
+            copy = make_working_copy(version.folder, root, self._own_folders)
+            if copy is None:
+                raise WorkloadError(f"{version.folder} is too large to copy")
+            for name in _relative_names(self._shared, self._folder):
+                self._share_with_first_copy(copy, name)
+            variables = self.disk_by_server[server].variables
+            prefix = namespace.command_prefix(copy)
+            disks[server] = ServerDisk(str(copy), variables, prefix)
+        return disks
+
     def _share_with_first_copy(self, copy: Path, name: Path) -> None:
         path = copy / name
         if path.resolve() != path:

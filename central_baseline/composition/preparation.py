@@ -58,7 +58,7 @@ class Preparation:
         if await self._query(COMMENT_QUERY) == PREPARED_COMMENT:
             return
         log = LogTail(self.command.log_path)
-        if problem := await self._run(processes):
+        if problem := await self.run(processes):
             raise ProcessStartError(
                 f"preparing the database {problem}; log {log.path}:\n"
                 + log.text()[-LOG_TAIL_CHARS:].strip()
@@ -67,7 +67,7 @@ class Preparation:
             f"COMMENT ON DATABASE {CUSTOM_APP_DATABASE_NAME} IS '{PREPARED_COMMENT}'"
         )
 
-    async def _run(self, processes: ProcessManager) -> str:
+    async def run(self, processes: ProcessManager) -> str:
         """Run the command, and return how it failed, or ""."""
         child = processes.start_child(self.command)
         try:
