@@ -9,6 +9,7 @@ from chandlery.bench.targets.spec import (
     spec_with_detection_timeout,
     target_roles_by_component,
 )
+from chandlery.bench.workload.fault_kinds import MISTAKEN_WRITE_FAULT
 from chandlery.bench.workload.scenario import (
     Fault,
     LoadLevel,
@@ -109,6 +110,12 @@ def plan_fault_trials(
         for spec in specs:
             faults = faults_for_target(scenario, spec.name, name)
             if has_own_targets and all(spec.name in f.skip_targets for f in faults):
+                continue
+            # Only the shop's contract has a known mistake for its owner to make.
+            is_own_contract = (
+                spec.backend == "chain" and not scenario.workload.is_builtin
+            )
+            if is_own_contract and any(f.kind == MISTAKEN_WRITE_FAULT for f in faults):
                 continue
             roles = set(distinct_component_roles([target_roles_by_component(spec)]))
             is_affected = any(

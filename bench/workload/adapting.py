@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from dataclasses import asdict
 
 from chandlery.bench.errors import BenchError
+from chandlery.bench.workload.fault_kinds import KIND_BY_NAME
 from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.settings import TomlTables, fill_in_scenario_defaults
 from chandlery.bench.workload.shop import SHOP_WORKLOAD
@@ -43,8 +44,25 @@ def adapt_scenario_to_workload(
     if "load" in tables and "load" not in user_tables:
         loads = [_adapt_load_to_workload(load, workload) for load in tables["load"]]
         tables["load"] = [load for load in loads if load.get("steps") != []]
+    if isinstance(faults := tables.get("fault"), list):
+        if "fault" in user_tables and (
+            unfit := next(filter(_needs_shop, faults), None)
+        ):
+            raise BenchError(
+                f"{where}.fault: {unfit['kind']} needs the built-in shop; remove that "
+                "fault, or leave out --workload"
+            )
+        tables["fault"] = [fault for fault in faults if not _needs_shop(fault)]
     # The round trip through JSON converts tuples to lists, which TOML needs.
     return tables | {"workload": json.loads(json.dumps(asdict(workload)))}
+
+
+def _needs_shop(fault: object) -> bool:
+    """Return whether a table of `[[fault]]`, which may be invalid, needs the shop."""
+    if not isinstance(fault, dict) or "inject" in fault:
+        return False
+    kind = KIND_BY_NAME.get(str(fault.get("kind")))
+    return kind is not None and kind.needs_shop
 
 
 def _adapt_sessions_to_workload(

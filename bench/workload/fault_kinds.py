@@ -197,6 +197,7 @@ _ALL_FAULT_KINDS = (
         FaultScope.COMPONENT,
         (InjectionTool.DATA_FILES,),
         is_disaster=True,
+        needs_shop=True,
     ),
     FaultKind(
         COMPROMISE_FAULT,

@@ -18,6 +18,8 @@ from chandlery.bench.harness.loading import (
     load_workload_from_source,
     workload_files_changed_since_run,
 )
+from chandlery.bench.running.planning import plan_fault_trials
+from chandlery.bench.targets.spec import parse_target
 from chandlery.bench.workload.reading import (
     find_scenario,
     load_scenario,
@@ -168,6 +170,29 @@ def test_workload_without_optional_methods_is_restored_from_a_saved_scenario(
     for path in SHIPPED_SCENARIOS_DIR.glob("*.toml"):
         scenario = load_scenario(path, workload=profile)
         assert parse_scenario(scenario.source, "stored").workload == profile
+
+
+def test_workload_gets_only_the_disasters_that_it_can_measure(tmp_path: Path) -> None:
+    profile = load_workload(saved(tmp_path)).workload_profile
+    mistake = '[[fault]]\ntrial = "a"\nkind = "mistaken-write"\nduration_s = 5'
+    specs = [parse_target("single"), parse_target("validators-4")]
+
+    def planned(path: Path) -> set[tuple[str, str]]:
+        scenario = load_scenario(path, workload=profile)
+        return {
+            (trial.target, fault.kind)
+            for trial in plan_fault_trials(scenario, specs, seed=1)
+            for fault in trial.scenario(scenario).faults
+        }
+
+    kinds = {kind for _, kind in planned(find_scenario("disasters"))}
+    assert {"disk-loss", "power-loss"} <= kinds
+    assert kinds.isdisjoint({"corruption", "compromise", "stolen-credentials"})
+    assert planned(saved(tmp_path, mistake, "s.toml")) == {("single", "mistaken-write")}
+    with pytest.raises(BenchError, match="corruption needs the built-in shop"):
+        planned(
+            saved(tmp_path, mistake.replace("mistaken-write", "corruption"), "s.toml")
+        )
 
 
 def test_custom_scenario_can_combine_workload_operations_in_one_session(
