@@ -272,6 +272,8 @@ async def compare_one_with_two(
         if job and session.subject.application.worker:
             count = max(1, minimum[job] // RUNS_PER_WRITE)
             outcome += await _kill_worker(observer, job, count)
+        elif session.subject.application.worker:
+            outcome += Outcome(notes=["No write starts a job, so none was killed."])
     highest = Counter({kind: max(n, idle[kind]) for kind, n in two.idle.items()})
     return outcome + Outcome(data=_Activity(window_s, highest, minimum))
 

@@ -5,6 +5,7 @@ Both variables are then in this process's environment, so `setup` can read them 
 """
 
 import asyncio
+import logging
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -23,7 +24,7 @@ async def accept_message(kind: str) -> bool:
     return True
 
 
-@dataclass(slots=True)
+@dataclass
 class Sinks:
     """The sinks. `on_message` gets MAIL or WEBHOOK, and returns whether to accept."""
 
@@ -49,6 +50,8 @@ async def open_sinks(env_values: Iterable[str]) -> AsyncIterator[Sinks]:
         yield sinks
         return
     from aiosmtpd.smtp import SMTP, AuthResult
+
+    logging.getLogger("mail.log").setLevel(logging.ERROR)  # It warns of every login.
 
     def smtp() -> SMTP:
         return SMTP(
