@@ -21,6 +21,7 @@ from chandlery.bench.check.judging import (
     StepResult,
     error_of,
     failure,
+    http_status_of,
 )
 from chandlery.bench.check.lines import Step
 from chandlery.bench.check.restarts import start_server, tell_supervisor
@@ -138,8 +139,13 @@ class _Observer:
         for name in self.session.writes:
             start_s = time()
             for user in range(runs):
-                if error_of(await self.session.perform(name, user)):
-                    raise BenchError(f"{name} failed, so its effects are unknown")
+                while error := error_of(await self.session.perform(name, user)):
+                    if (
+                        http_status_of(error) != 429
+                        or time() > start_s + self.timeout_s
+                    ):
+                        raise BenchError(f"{name} failed, so its effects are unknown")
+                    await asyncio.sleep(PAUSE_S)
             periods.append((start_s, time()))
             await asyncio.sleep(PAUSE_S)
         return periods

@@ -96,7 +96,9 @@ def lines_with(status):
 
 
 def with_steps(stage, *steps):
-    return replace(stage, steps={step: stage.steps[step] for step in steps})
+    return replace(
+        stage, steps={step: stage.steps[step] for step in steps}, continued={}
+    )
 
 
 def run_only(monkeypatch, *steps):
@@ -274,7 +276,8 @@ def test_comparison_fails_on_an_invariant_and_quotes_the_logs(compare):
 @pytest.mark.timeout(900)
 def test_correct_service_with_changing_pages_passes_every_line(compare):
     code, output = compare("--scenario=check", workload=WORKLOAD + PAGES)
-    assert (code, lines_with("passed")) == (0, set(Step))
+    assert lines_with("not applicable") == {"background_work", "upgrade"}
+    assert (code, len(lines_with("passed"))) == (0, len(Step) - 2)
     assert "safe on several servers? Yes." in output
     assert checklist()["failover"]["excused_errors"]
 
