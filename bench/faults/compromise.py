@@ -10,10 +10,10 @@ backends: to double the total of the newest acknowledged order, to report double
 for other orders, and to confirm one customer's orders without keeping them.
 
 A validator does this in `contract_testing.testing.dishonest`, and also signs
-conflicting messages. A database's operator uses SQL: one UPDATE, and a trigger that
-doubles or deletes each new order as it commits. When the fault ends, the trigger's
-doubled totals are put back, so that they count as false answers rather than as changed
-orders.
+conflicting messages. Several validators cooperate to fork the chain. A database's
+operator uses SQL: one UPDATE, and a trigger that doubles or deletes each new order as
+it commits. When the fault ends, the trigger's doubled totals are put back, so that they
+count as false answers rather than as changed orders.
 """
 
 import asyncio
@@ -37,7 +37,11 @@ from chandlery.bench.faults.processes import (
     RESTART_TIMEOUT_S,
 )
 from chandlery.bench.faults.storage import DATABASE_ROLES
-from chandlery.bench.results.descriptor import TargetDescriptor, load_descriptor
+from chandlery.bench.results.descriptor import (
+    Component,
+    TargetDescriptor,
+    load_descriptor,
+)
 from chandlery.bench.results.document import format_count
 from chandlery.bench.results.folder import read_json
 from chandlery.bench.shop.factory import shop_address
@@ -63,11 +67,13 @@ class Deeds:
     """A validator's false responses, or the orders that a database misreported."""
     dropped_orders: int = 0
     conflicting_messages: int = 0
+    conflicting_blocks: int = 0
+    """Heights at which two verifying clients accepted different blocks."""
     by_validators: bool = False
 
     @property
     def counts(self) -> dict[str, int]:
-        """The four counts by name."""
+        """The counts by name."""
         return {k: n for k, n in asdict(self).items() if k != "by_validators"}
 
     def add(self, counts: dict[str, int]) -> None:
@@ -75,6 +81,7 @@ class Deeds:
         self.change_attempts += counts.get("change_attempts", 0)
         self.false_answers_sent += counts.get("false_answers_sent", 0)
         self.conflicting_messages += counts.get("conflicting_messages", 0)
+        self.conflicting_blocks += counts.get("conflicting_blocks", 0)
         # Several operators drop the same orders.
         self.dropped_orders = max(self.dropped_orders, counts.get("dropped_orders", 0))
 
@@ -89,9 +96,15 @@ class Deeds:
                 f"misreported {format_count(self.false_answers_sent, 'order')} and "
                 f"deleted {dropped}"
             )
+        blocks = (
+            "made two verifying clients accept different blocks at one height"
+            if self.conflicting_blocks
+            else f"proposed {format_count(self.change_attempts, 'block')} with a "
+            "changed order"
+        )
         return (
-            f"proposed {format_count(self.change_attempts, 'block')} with a changed "
-            f"order, sent {format_count(self.false_answers_sent, 'false response')}, "
+            f"{blocks}, "
+            f"sent {format_count(self.false_answers_sent, 'false response')}, "
             f"refused {dropped} and signed "
             f"{format_count(self.conflicting_messages, 'conflicting message')}"
         )
@@ -148,11 +161,13 @@ async def compromised(
     components: Sequence[str],
     account: str,
     deeds: Deeds,
+    victims: Sequence[Component] = (),
 ) -> AsyncIterator[None]:
     """Make the operators of some components dishonest while the block runs.
 
     `folder` is the directory of a local deployment. `account` is the shop's name for
     the customer whose orders are dropped; "" selects the buyer of the newest order.
+    With `victims`, validators cooperate to fork the chain, which the caller repairs.
     Raises BenchError if the deployment or a component is not suitable.
     """
     descriptor = own_deployment(folder, needs_shop=True)
@@ -167,6 +182,13 @@ async def compromised(
     async with AsyncExitStack() as stack:
         if is_chain:
             plan = await _plan_for_validators(folder, descriptor, account)
+            if victims:
+                urls = {one.component: one.url for one in descriptor.endpoints}
+                plan |= {
+                    "coalition": components,
+                    "victims": [victim.address for victim in victims],
+                    "honest_urls": [urls[n] for n in urls if n not in components],
+                }
             await _corrupt_validators(folder, control, components, plan, deeds, stack)
         else:
             for name in components:
@@ -176,6 +198,18 @@ async def compromised(
 
 
 # Validators
+
+
+def victims_of_fork(folder: Path, dishonest: Sequence[str]) -> list[Component]:
+    """Return the half of the honest validators that the dishonest ones can lead to a
+    conflicting block. There are none unless that half and they together are a quorum.
+    """
+    components = load_descriptor(folder / "descriptor.json").components
+    validators = [one for one in components if one.role == "validator"]
+    honest = [one for one in validators if one.name not in dishonest]
+    victims = honest[: len(honest) // 2]
+    has_quorum = 3 * (len(dishonest) + len(victims)) >= 2 * len(validators)
+    return victims if has_quorum and len(dishonest) > 1 else []
 
 
 async def install_dishonest_node(
@@ -232,7 +266,7 @@ async def _corrupt_validators(
 
     for name in names:
         await install_dishonest_node(folder, control, name)
-    for name in names:
+    for name in reversed(names):  # The first leads a fork once the others are ready.
         await _ask_operator(folder, name, "begin", plan=plan)
         stack.push_async_callback(end, name)
 

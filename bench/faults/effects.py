@@ -19,7 +19,11 @@ from random import Random
 from chandlery.bench.clients.control import SupervisorClient
 from chandlery.bench.errors import BenchError, file_errors_as_bench_errors
 from chandlery.bench.faults.cgroups import Cgroups, PacketDirection
-from chandlery.bench.faults.compromise import Deeds, compromised
+from chandlery.bench.faults.compromise import (
+    Deeds,
+    compromised,
+    victims_of_fork,
+)
 from chandlery.bench.faults.corruption import StoredCopy, stored_copy
 from chandlery.bench.faults.devices import FsyncErrorInjector, process_tree_pids
 from chandlery.bench.faults.equipment import FaultReport, FaultTools, LinkRelays
@@ -454,16 +458,21 @@ async def _compromise(fault: FaultInjection) -> None:
     folder = fault.fault_tools.folder
     assert folder is not None
     deeds = Deeds()
+    # Only the benchmark repairs a fork, so `chandlery fault` causes none.
+    can_repair = _storage_of(fault).run_command is not None
+    victims = victims_of_fork(folder, fault.components) if can_repair else []
 
-    def report() -> None:
+    async def report_and_repair() -> None:
         fault.report.counts |= deeds.counts
         if evidence := deeds.describe():
             fault.report.evidence.append(evidence)
+        if victims and deeds.conflicting_messages:
+            await _operator_of(fault).refill_from_peers([one.name for one in victims])
 
-    fault.cleanup_stack.callback(report)
+    fault.cleanup_stack.push_async_callback(report_and_repair)
     control, account = fault.supervisor_client, fault.censored_account
     await fault.cleanup_stack.enter_async_context(
-        compromised(folder, control, fault.components, account, deeds)
+        compromised(folder, control, fault.components, account, deeds, victims)
     )
 
 

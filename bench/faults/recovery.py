@@ -236,7 +236,7 @@ class Operator:
             return
         if len(broken) < len(servers):
             with file_errors_as_bench_errors():
-                await self._refill_from_peers([copy.name for copy in broken])
+                await self.refill_from_peers([copy.name for copy in broken])
         elif self.has_backup:
             await self.restore()
         elif isinstance(broken[0], DatabaseCopy):
@@ -247,12 +247,13 @@ class Operator:
         else:
             raise BenchError("no node has an intact copy of the damaged blocks")
 
-    async def _refill_from_peers(self, names: list[str]) -> None:
+    async def refill_from_peers(self, names: list[str]) -> None:
         """Discard the damaged data of running servers, which then copy a peer's."""
         async with self.processes.stopped(self.control, names):
             for name in names:
                 folder = self.storage.folder_of(name)
                 if self.storage.is_node(name):
+                    self.storage.remove(name, folder.glob("HALTED"))
                     await self._run("recover", folder, "--blocks")
                     self.steps.append(f"ran `chandlery recover --blocks` for {name}")
                 else:

@@ -12,13 +12,13 @@ which returns the counts of what was done, the operator then works against the s
   answers them with invented receipts.
 - It signs conflicting messages, as the `equivocator` does.
 
-Several such validators act alike, but do not coordinate. They make no attempt to have
-honest validators finalize different blocks. Use this only on test networks.
+Validators that are enough to fork the chain do that instead of the first and the last
+of these, which would get them banned; see `collusion`. Use this only on test networks.
 """
 
 import asyncio
 import sys
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import ExitStack, asynccontextmanager
 from dataclasses import dataclass, replace
 from functools import partial
@@ -30,6 +30,7 @@ import orjson
 from chandlery.common.ethereum import rlp
 from chandlery.common.processes.children import ControlRequestError
 from chandlery.common.processes.control import ControlServer
+from chandlery.contract_testing.testing.collusion import Coalition, VerifyingClients
 from chandlery.contract_testing.testing.equivocator import Equivocator
 from chandlery.node.app import main
 from chandlery.node.chain.transaction import Transaction, TxSummary, decode_transaction
@@ -50,6 +51,7 @@ from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.trie import EMPTY_TRIE_ROOT
 from chandlery.node.primitives.types import Address, Hash32, hex_data
 from chandlery.node.rpc.dispatch import RpcMethodHandler
+from chandlery.node.storage.keystore import load_node_key
 
 MAX_MISREPORTED_ORDERS = 20_000
 """Number of orders, around the newest one, whose storage slots are falsified."""
@@ -79,6 +81,11 @@ class Plan:
     order_selector: str
     place_selector: str
     order_placed_topic: str
+    coalition: Sequence[str] = ()
+    """The names of the validators that cooperate, whose folders are side by side."""
+    victims: Sequence[str] = ()
+    """The addresses of the validators that get the conflicting block."""
+    honest_urls: Sequence[str] = ()
 
     def slot_of_total(self, order_id: int) -> int:
         """Return the storage slot with an order's total."""
@@ -157,6 +164,7 @@ class DishonestVoter(Equivocator):
         key: PrivateKey,
         plan: Plan,
         censor: Censor,
+        coalition: Coalition | None,
         undo: ExitStack,
     ) -> None:
         mesh = node.peer_mesh
@@ -166,21 +174,30 @@ class DishonestVoter(Equivocator):
         self._driver = node.consensus_driver
         self._plan = plan
         self._censor = censor
+        self._coalition = coalition
         self.forged_block_count = 0
         self.conflict_count = 0
         self._original_send = mesh.send
         _patch(undo, mesh, "send", self._send)
 
     def broadcast(self, message: WireMessage) -> None:
-        if self._censor.withholds(message):
+        if self._withholds(message):
+            return
+        if self._coalition is not None:
+            self._original_broadcast(message)
             return
         if isinstance(message, ProposalMessage) and not self.forged_block_count:
             self._propose_changed_order(message)
         super().broadcast(message)
 
     def _send(self, peer: Address, message: WireMessage) -> None:
-        if not self._censor.withholds(message):
+        if not self._withholds(message):
             self._original_send(peer, message)
+
+    def _withholds(self, message: WireMessage) -> bool:
+        if self._coalition is not None and self._coalition.intercepts(message):
+            return True
+        return self._censor.withholds(message)
 
     def _conflicting_message(self, message: WireMessage) -> WireMessage | None:
         conflict = super()._conflicting_message(message)
@@ -380,7 +397,9 @@ class DishonestRpc:
 class Operator:
     """Handles the requests `begin`, `end` and `status` of the control socket."""
 
-    def __init__(self, node: main.Node, key: PrivateKey) -> None:
+    def __init__(self, node: main.Node, key: PrivateKey, directory: Path) -> None:
+        self._directory = directory
+        self._fork: tuple[Coalition, VerifyingClients] | None = None
         self._node = node
         self._key = key
         self._undo = ExitStack()
@@ -395,22 +414,38 @@ class Operator:
         counts = self._counts()
         if op == "end":
             self._undo.close()
-            self._parts = None
+            fork, self._fork, self._parts = self._fork, None, None
+            if fork is not None:
+                coalition, clients = fork
+                accepted = await clients.stop(coalition.forked_height)
+                counts["conflicting_messages"] = coalition.conflict_count
+                counts["conflicting_blocks"] = int(len(accepted) > 1)
         return {"counts": counts}
 
     async def _begin(self, plan: Plan) -> None:
         first = max(1, plan.order_id - MAX_MISREPORTED_ORDERS // 2)
         ids = range(first, first + MAX_MISREPORTED_ORDERS)
         slots = await asyncio.to_thread(lambda: frozenset(map(plan.slot_of_total, ids)))
+        folders = [self._directory.with_name(name) for name in plan.coalition]
+        keys = await asyncio.to_thread(lambda: list(map(load_node_key, folders)))
         if self._parts is not None:
             raise ControlRequestError(
                 "this validator is already compromised; a restart makes it honest"
             )
         self._ignore_own_forgeries()
+        coalition = None
+        if keys:
+            dispatcher = self._node.consensus_driver.peer_dispatcher
+            urls = plan.honest_urls if keys[0].address == self._key.address else ()
+            clients = VerifyingClients(dispatcher.context.genesis, urls)
+            await clients.start()
+            coalition = Coalition(self._node, keys, set(map(_from_hex, plan.victims)))
+            _patch(self._undo, dispatcher, "on_message", coalition.on_message)
+            self._fork = coalition, clients
         censor = Censor(self._node, plan, self._undo)
         self._parts = (
             censor,
-            DishonestVoter(self._node, self._key, plan, censor, self._undo),
+            DishonestVoter(self._node, self._key, plan, censor, coalition, self._undo),
             DishonestRpc(self._node, plan, censor, slots, self._undo),
         )
 
@@ -453,7 +488,9 @@ def run_dishonest_node(directory: Path) -> int:
     ) -> AsyncIterator[main.Node]:
         async with open_honest_node(config, genesis, key, *more) as node:
             socket = directory.with_name(f"{directory.name}.sock")
-            server = ControlServer(socket, Operator(node, key).handle_request)
+            server = ControlServer(
+                socket, Operator(node, key, directory).handle_request
+            )
             await server.open()
             try:
                 yield node

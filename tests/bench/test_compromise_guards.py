@@ -10,6 +10,7 @@ from chandlery.bench.faults.compromise import (
     Deeds,
     choose_censored_customer,
     compromised,
+    victims_of_fork,
 )
 from chandlery.bench.faults.equipment import FaultTools
 from chandlery.bench.faults.injector import FaultInjector, FaultUnavailable
@@ -83,6 +84,19 @@ async def test_credentials_are_not_used_on_a_foreign_database_or_application(
     tools = FaultTools(folder=tmp_path, storage=ServerStorage(tmp_path, roles))
     with pytest.raises(FaultUnavailable, match=reason):
         await FaultInjector(None, None, tools).begin(kind, next(iter(roles)))
+
+
+@pytest.mark.parametrize(
+    ("size", "dishonest", "victims"), [(4, 1, 0), (4, 2, 1), (7, 2, 0), (7, 3, 2)]
+)
+def test_validators_try_a_fork_only_if_both_halves_can_reach_a_quorum(
+    tmp_path, size, dishonest, victims
+):
+    names = [f"node{n}" for n in range(size)]
+    components = [{"name": name, "role": "validator"} for name in names]
+    descriptor = descriptor_of(CHAIN) | {"components": components}
+    (tmp_path / "descriptor.json").write_text(json.dumps(descriptor))
+    assert len(victims_of_fork(tmp_path, names[:dishonest])) == victims
 
 
 def test_an_operator_who_did_nothing_leaves_no_evidence():

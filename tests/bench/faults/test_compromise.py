@@ -10,12 +10,14 @@ import pytest
 
 from chandlery.bench.analysis.audit.answers import false_answers
 from chandlery.bench.analysis.audit.orders import OrderVerdict, check_orders
+from chandlery.bench.analysis.trial import audit_trial
 from chandlery.bench.results.history import RawTrial, read_trial
 from chandlery.bench.running.session import SteadyLoadPlan, open_steady_load_session
 from chandlery.bench.running.trial import TrialPlan, run_trial
 from chandlery.bench.targets.launch import Launcher, RunningTarget
 from chandlery.bench.targets.processes import find_chandlery_executable
 from chandlery.bench.workload.reading import parse_scenario
+from chandlery.bench.workload.shop import SHOP_WORKLOAD
 
 pytestmark = pytest.mark.system
 
@@ -103,6 +105,7 @@ async def test_verifying_clients_are_neither_fooled_nor_censored(tmp_path):
     for deed in ("false_answers_sent", "dropped_orders", "conflicting_messages"):
         assert outcome.evidence[deed] > 0, outcome.evidence
     assert outcome.evidence["change_attempts"] == 1
+    assert outcome.evidence["conflicting_blocks"] == 0
     assert any(r.operation == "track" and r.amount for r in outcome.trial.records)
     assert not false_answers(outcome.trial.records)
     assert outcome.verdict.passes
@@ -137,10 +140,16 @@ async def test_clients_that_trust_one_node_are_fooled_but_no_order_changes(tmp_p
 
 
 @pytest.mark.long
-async def test_two_dishonest_validators_of_four_keep_the_customer_out(tmp_path):
+async def test_two_dishonest_validators_of_four_fork_the_chain(tmp_path):
     outcome = await measure(
         "validators-4-proven", tmp_path, count=2, duration_s=20, patience_ms=4_000
     )
+    verdict, checks = audit_trial(outcome.trial, SHOP_WORKLOAD)
+    assert verdict.conflicting_block_count == 1
+    passed = {check.name: check.passed for check in checks}
+    assert passed["no conflicting blocks"] is False
+    assert any("recover --blocks" in e.get("steps", "") for e in outcome.trial.events)
+    assert passed["all copies agree"], "the operator has repaired the victim"
     assert outcome.evidence["dropped_orders"] > 0
     assert outcome.censored_orders
     assert all(record.outcome != "ok" for record in outcome.censored_orders)
