@@ -126,7 +126,7 @@ class ServiceOwner:
     async def new_paid_orders(self) -> list[int]:
         """Return the ids of the paid orders that no earlier call has returned."""
         ids: list[int] = []
-        after = self._last_seen_id
+        after: int | None = self._last_seen_id
         while after is not None:
             page = await self._request("GET", f"/api/board?status=paid&after={after}")
             ids += [int(order["id"]) for order in page["orders"]]
