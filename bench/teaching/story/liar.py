@@ -52,7 +52,7 @@ async def finish_lie(
     finally:
         await injector.undo()
     is_proven = await asyncio.to_thread(_has_proof, session.descriptor, component)
-    return Lie(injector.report.counts, is_proven)
+    return Lie({k: int(n) for k, n in injector.report.counts.items()}, is_proven)
 
 
 def _has_proof(descriptor: TargetDescriptor, liar: str) -> bool:
