@@ -112,9 +112,7 @@ def plan_fault_trials(
             if has_own_targets and all(spec.name in f.skip_targets for f in faults):
                 continue
             # Only the shop's contract has a known mistake for its owner to make.
-            is_own_contract = (
-                spec.backend == "chain" and not scenario.workload.is_builtin
-            )
+            is_own_contract = spec.backend == "chain" and spec.application is not None
             if is_own_contract and any(f.kind == MISTAKEN_WRITE_FAULT for f in faults):
                 continue
             roles = set(distinct_component_roles([target_roles_by_component(spec)]))

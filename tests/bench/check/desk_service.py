@@ -104,7 +104,7 @@ async def create_app():
 
 async def notify(ticket):
     if port := os.environ.get("SMTP_PORT"):
-        with smtplib.SMTP("127.0.0.1", int(port)) as smtp:  # noqa: ASYNC
+        with smtplib.SMTP("127.0.0.1", int(port), "desk") as smtp:
             smtp.sendmail("desk@example.com", "user@example.com", f"Ticket {ticket}")
     if url := os.environ.get("HOOK"):
         async with aiohttp.request("POST", url, json=ticket, raise_for_status=True):
@@ -120,7 +120,7 @@ async def work():
         with suppress(*ERRORS):
             if listener is None or listener.is_closed():
                 if listener is not None and "dead-listen" in DEFECTS:
-                    await has_news.wait()
+                    await asyncio.Event().wait()  # It hears nothing any more.
                 listener = await asyncpg.connect(DSN)
                 await listener.add_listener("jobs", lambda *_: has_news.set())
             while ticket := await pool.fetchval(claim):

@@ -20,6 +20,7 @@ from chandlery.bench.harness.loading import (
 )
 from chandlery.bench.running.planning import plan_fault_trials
 from chandlery.bench.targets.spec import parse_target
+from chandlery.bench.workload.profile import UserApplication
 from chandlery.bench.workload.reading import (
     find_scenario,
     load_scenario,
@@ -175,7 +176,10 @@ def test_workload_without_optional_methods_is_restored_from_a_saved_scenario(
 def test_workload_gets_only_the_disasters_that_it_can_measure(tmp_path: Path) -> None:
     profile = load_workload(saved(tmp_path)).workload_profile
     mistake = '[[fault]]\ntrial = "a"\nkind = "mistaken-write"\nduration_s = 5'
-    specs = [parse_target("single"), parse_target("validators-4")]
+    specs = [
+        replace(parse_target(name), application=UserApplication(tmp_path))
+        for name in ("single", "validators-4")
+    ]
 
     def planned(path: Path) -> set[tuple[str, str]]:
         scenario = load_scenario(path, workload=profile)
