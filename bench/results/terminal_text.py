@@ -9,6 +9,7 @@ TERMINAL_WIDTH = 100
 COLUMN_GAP = "  "
 COLUMN_WIDTH_MAX = 46
 WRAPPED_COLUMN_WIDTH_MIN = 12
+WRAPPED_LABEL_WIDTH_MIN = 22
 
 
 def wrap_line(text: str, indent: str = "") -> list[str]:
@@ -35,7 +36,7 @@ def numeric_table_lines(rows: Sequence[Sequence[str]]) -> list[str]:
         min(width, max([WRAPPED_COLUMN_WIDTH_MIN, *map(len, " ".join(column).split())]))
         for width, column in zip(widths, columns, strict=True)
     ]
-    narrowest[:1] = widths[:1]
+    narrowest[0] = min(widths[0], max(narrowest[0], WRAPPED_LABEL_WIDTH_MIN))
     count = len(columns)
     while _line_width(narrowest[:count]) > TERMINAL_WIDTH:
         count -= 1
