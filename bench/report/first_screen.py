@@ -215,11 +215,15 @@ def _price_difference(findings: RunFindings, chosen: Option, cheaper: Option) ->
     if ours and theirs and ours != theirs:
         parts.append(f"{format_count(ours, 'server')} against {theirs}")
     latencies = [_median_latency(findings, one.name) for one in (chosen, cheaper)]
-    if all(latencies):
+    if all(latencies) and chosen.latency:
         parts.append("{} against {}".format(*latencies))
-    peaks = [_peak(findings.throughput, one.name) for one in (chosen, cheaper)]
-    if all(peaks) and not findings.throughput.ranking_obstacle:
-        parts.append(f"{peaks[0]} {findings.run.wording.rate_unit} against {peaks[1]}")
+    throughput, unit = findings.throughput, findings.run.wording.rate_unit
+    peaks = [_peak(throughput, one.name) for one in (chosen, cheaper)]
+    if throughput.ranking_obstacle:
+        peaks = [_peak_per_core(throughput.targets[o.name]) for o in (chosen, cheaper)]
+        unit += " per core"
+    if all(peaks):
+        parts.append(f"{peaks[0]} {unit} against {peaks[1]}")
     return f". Price: {', '.join(parts)}" if parts else ""
 
 

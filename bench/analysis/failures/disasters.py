@@ -190,7 +190,9 @@ def _observed_effect(
     only_lies = false_answer_count > 0 and served_share == 1
     has_recovered = all(group[-1].has_recovered for group in groups)
     failing = {name for one in groups for name in one[-1].impact.failing_operations}
-    is_partial = failing.isdisjoint(result.workload.counted)
+    is_partial = failing.isdisjoint(result.workload.counted) and not any(
+        map(_ends_in_downtime, groups)
+    )
     has_buyers = any(all(one.impact.buyer_count for one in group) for group in valid)
     reasons = (outage.not_judged_reason for group in valid for outage in group)
     downtimes_s = (
@@ -233,6 +235,11 @@ def _observed_effect(
         doubt="" if has_buyers else TOO_FEW_CLIENTS if valid else INVALID_TRIAL,
         not_judged_reason="" if judged else max(reasons, default=""),
     )
+
+
+def _ends_in_downtime(outages: Sequence[Outage]) -> bool:
+    end_s = outages[-1].trial.load_duration_s
+    return any(to_s >= end_s for _, to_s in outages[-1].impact.downtime_periods_s or ())
 
 
 def _delayed_count(impact: CustomerImpact) -> int:

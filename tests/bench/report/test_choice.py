@@ -319,6 +319,8 @@ def test_worse_evidence_never_gives_a_better_choice(tmp_path):
         "v": Shop(twice, outage_s=0.0, validators=7),
     }
     stored = make(tmp_path, shops)
+    # One trial recovered, which must not hide the other when that becomes invalid.
+    stored.targets[1].trials[1] = stored.targets[2].trials[1]
     generator = random.Random(1)
     outcomes = set()
 
