@@ -4,15 +4,16 @@ import json
 import random
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from itertools import permutations
+from itertools import permutations, product
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from chandlery.bench.analysis.audit.orders import CheckResult
+from chandlery.bench.analysis.failures.disasters import analyse_disasters
 from chandlery.bench.analysis.findings import findings_of
-from chandlery.bench.analysis.judging.choice import choose
+from chandlery.bench.analysis.judging.choice import analyse_choice, choose
 from chandlery.bench.analysis.run import RunResult, analyse_run
 from chandlery.bench.report.figures import run_as_json
 from chandlery.bench.report.first_screen import choice_lines
@@ -322,10 +323,11 @@ def test_worse_evidence_never_gives_a_better_choice(tmp_path):
     # One trial recovered, which must not hide the other when that becomes invalid.
     stored.targets[1].trials[1] = stored.targets[2].trials[1]
     generator = random.Random(1)
+    throughput = findings_of(stored).throughput
     outcomes = set()
 
     def fit(result):
-        choice = findings_of(result).choice
+        choice = analyse_choice(result, throughput, analyse_disasters(result))
         return {
             (option.name, needs)
             for option in choice.options
@@ -333,14 +335,14 @@ def test_worse_evidence_never_gives_a_better_choice(tmp_path):
             if choose([option], needs).chosen
         }
 
-    for _ in range(20):
+    steps = [*product(range(len(shops)), range(len(twice)), WORSENINGS)]
+    for first in steps:
         targets = [replace(t, trials=[*t.trials]) for t in stored.targets]
         result = replace(stored, targets=targets)
         before = fit(result)
-        for _ in range(8):
-            trials = generator.choice(targets).trials
-            index = generator.randrange(len(trials))
-            trials[index] = generator.choice(WORSENINGS)(trials[index])
+        for target, index, worsen in [first, *generator.sample(steps, 3)]:
+            trials = targets[target].trials
+            trials[index] = worsen(trials[index])
             after = fit(result)
             assert after <= before
             before = after
