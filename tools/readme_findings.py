@@ -20,6 +20,10 @@ from chandlery.bench.analysis.headline import headline_figures
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.throughput.findings import cpu_limited_servers
 from chandlery.bench.analysis.throughput.peak import Peak
+from chandlery.bench.analysis.throughput.scaling import (
+    scaling_steps,
+    steps_with_equal_cores,
+)
 from chandlery.bench.capacity.quota import CPU_QUOTA_PERIOD_US
 from chandlery.bench.errors import BenchError
 from chandlery.bench.report.throughput import format_core_count
@@ -32,9 +36,7 @@ from chandlery.bench.results.document import (
     ReportRow,
     ReportTable,
     format_count,
-    format_milliseconds,
     format_number,
-    format_percent,
     format_seconds,
     join_with_and,
 )
@@ -50,7 +52,6 @@ FAILOVER_TARGETS = ("redundant", "validators-4")
 REPLICATED_DATABASE_TARGETS = ("redundant", "replicated-web-6")
 FAILOVER_TRIAL_PREFIX = "node failure"
 ORDERING_MIX = "orders only"
-BROWSING_MIX = "mostly browsing"
 RunsByScenario = Mapping[str, RunResult]
 
 
@@ -62,7 +63,6 @@ def findings_blocks(runs: RunsByScenario) -> list[ReportBlock]:
         "verify the responses. Standbys copy a forged order.",
         _scaling_finding(runs["scaling"]),
         _downtime_finding(runs["standard"]),
-        _busy_shop_finding(runs["recovery"]),
     ]
     return [
         _overview_table(runs),
@@ -122,7 +122,8 @@ def _limits_text(run: RunResult) -> str:
     return (
         f"For the table's peaks, each server gets {format_core_count(cores)}, or "
         f"{cores * period_ms:g} ms in every {period_ms:g} ms: short requests run at "
-        "full speed, and longer ones wait. The chain's latency "
+        "full speed, and longer ones wait, so the latencies above do not hold at the "
+        "peak. The chain's latency "
         "[grows](docs/methodology.md#limits-of-the-method) when its validators share "
         "fewer cores."
     )
@@ -134,8 +135,8 @@ def _overview_table(runs: RunsByScenario) -> ReportTable:
     targets = [target_named(run, name) for name in NAME_BY_TARGET]
     latencies = (_latency_text(run, target) for target in targets)
     rows: list[ReportRow] = [
-        ["Median order latency, light load", *latencies],
-        ["Peak orders/s, mixed load", *map(_peak_text, targets)],
+        ["Median order latency, light load, no CPU limit", *latencies],
+        ["Peak orders/s, mixed load, limited CPU", *map(_peak_text, targets)],
     ]
     for disaster in analyse_disasters(runs["disasters"]).disasters:
         effects = [disaster.effect_by_target.get(name) for name in NAME_BY_TARGET]
@@ -187,60 +188,16 @@ def _performance_finding(run: RunResult) -> str:
     )
 
 
-def _gain_text(run: RunResult, before: str, after: str) -> str:
-    """Return the factor by which a step of growth changed the browsing throughput."""
-    base, peak = (peak_of(run, name, BROWSING_MIX) for name in (before, after))
-    text = f"{rounded(peak.sessions_per_s / base.sessions_per_s)} times"
-    return f"at least {text}" if peak.lower_bound_reason else text
-
-
 def _scaling_finding(run: RunResult) -> str:
-    cdn = _gain_text(run, "cached-web-4", "cdn-web-4")
-    chain = _gain_text(run, "validators-4", "validators-7")
+    steps = steps_with_equal_cores(scaling_steps(run))
+    if [step.is_chain for step in steps] != [False, True]:
+        raise _outdated("`scaling` has no step of each backend with equal cores")
+    database, chain = (rounded(peak_of(run, s.name).orders_per_s) for s in steps)
     return (
-        "**With a CDN, PostgreSQL scales further for browsing.** The CDN raised its "
-        f"throughput {cdn}; seven validators instead of four raised the chain's "
-        f"{chain}."
-    )
-
-
-def machine_losses_under_load(run: RunResult) -> list[FaultExperiment]:
-    """Return the machine losses at a share of the peak, the lowest load first."""
-    losses = [e for e in group_fault_experiments(run) if e.kind == "machine-loss"]
-    return sorted(losses, key=lambda experiment: experiment.share_of_peak or 0.0)
-
-
-def outages_with_buyers(experiment: FaultExperiment) -> list[Outage]:
-    """Return the worst outage of PostgreSQL and of the chain. Raises BenchError if one
-    has no valid trial with buyers.
-    """
-    outages = filter(None, map(experiment.worst_outage, FAILOVER_TARGETS))
-    found = [outage for outage in outages if outage.impact.buyer_count]
-    if len(found) < len(FAILOVER_TARGETS):
-        raise _outdated(f"a target has no valid trial of `{experiment.load_name}`")
-    return found
-
-
-def _whole_percent(share: float) -> str:
-    return f"{100 * share:.0f} %"
-
-
-def _busy_shop_finding(run: RunResult) -> str:
-    def delayed_texts(loss: FaultExperiment) -> list[str]:
-        return [_whole_percent(o.delayed_share or 0) for o in outages_with_buyers(loss)]
-
-    moderate, high = machine_losses_under_load(run)
-    database, chain = delayed_texts(high)
-    worst = outages_with_buyers(high)[0]
-    failed = _whole_percent(worst.failed_buyer_count / worst.impact.buyer_count)
-    limit = format_milliseconds(run.scenario.objective.order_latency_ms)
-    return (
-        "**After a machine loss at high load, PostgreSQL delays fewer buyers, but only "
-        f"the chain serves all.** At {format_percent(high.share_of_peak)} of each peak "
-        f"in `recovery`, with equal timeouts, PostgreSQL failed {failed} and delayed "
-        f"{database} by over {limit}; the chain delayed {chain}. At "
-        f"{format_percent(moderate.share_of_peak)}, they delayed "
-        f"{join_with_and(delayed_texts(moderate))} (one trial each)."
+        "**With equal CPU, the chain has the higher peak in a checkout rush**: "
+        f"{chain} against {database} orders/s on "
+        f"{format_core_count(steps[0].total_cores)} in total. The shop's Python web "
+        "servers limit replicated PostgreSQL."
     )
 
 

@@ -183,6 +183,8 @@ def latency_rows(latency: Latency) -> list[ReportRow]:
         rows += figure_row("Valid trials", counts)
     else:
         title += f", median of {fewest} trials" if fewest > 1 else ", 1 trial"
+    if run.allowance.method and not load.is_under_allowance:
+        title += ", no CPU limit"
     if not load.all_kept_up:
         rows += row("goodput_orders_per_s")
     rows += row("order_latency_ms_p50", is_required=True)
@@ -298,7 +300,12 @@ def operations_section(latency: Latency) -> Section:
         "accepted p50",
     )
     has_writes = bool(run.workload.write_operation_names)
+    trials = (
+        f"{name} trial {number}" + (f" ({load})" if run.scenario.loads else "")
+        for name, (number, load) in latency.trial_of_operations.items()
+    )
     note = (
+        f"The tables show {join_with_and([*trials])}, before any fault. "
         "Latency runs from the intended start to the acknowledgement; on a chain, to "
         "the final block. n/a means too few samples. Service time runs from the first "
         "request, and 'accepted' until a node admitted the "

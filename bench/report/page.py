@@ -74,9 +74,7 @@ from chandlery.bench.results.records import MachineInfo
 from chandlery.bench.results.terminal_text import wrap_line
 from chandlery.common.durable_files import write_durably
 
-CONFIDENCE_INTERVAL_NOTE = (
-    "Brackets are confidence intervals: at least 95 % for medians, 90 % for ratios."
-)
+CONFIDENCE_INTERVAL_NOTE = "Brackets are confidence intervals of at least 95 %."
 REPRODUCE_COMMAND = f"chandlery bench reproduce {MANIFEST_FILE}"
 SHARED_CAVEATS_NOTE = (
     "The [shared limits](../README.md#shared-limits) and "

@@ -12,6 +12,7 @@ from chandlery.bench.analysis.throughput.projection import WORKLOADS_WITH_DAILY_
 from chandlery.bench.analysis.throughput.scaling import (
     BUSIEST_HOUR_TO_MEAN_RATIO,
     ScalingStep,
+    steps_with_equal_cores,
 )
 from chandlery.bench.report.bars import Bar, bar_canvas
 from chandlery.bench.report.charts import SCALING_SVG
@@ -37,6 +38,7 @@ from chandlery.bench.results.document import (
     ReportTable,
     Section,
     format_number,
+    join_with_and,
 )
 from chandlery.bench.results.folder import to_json_data
 from chandlery.bench.workload.wording import capitalized
@@ -180,6 +182,7 @@ def scaling_finding(throughput: Throughput) -> Finding | None:
     if not (throughput.run.is_scaling_run and growths):
         return None
     clauses = []
+    means = []
     for growth in growths:
         bound = "at least " if growth.is_lower_bound else ""
         change = "showed no clear gain"
@@ -187,7 +190,18 @@ def scaling_finding(throughput: Throughput) -> Finding | None:
             change = f"grew {bound}{growth.factor:.1f}-fold"
         backend = "blockchain" if growth.is_chain else "centralized backend"
         clauses.append(f"{change} on the {backend}")
-    notes = []
+        first, best = map(format_number, growth.total_cores)
+        means.append(f"{first} to {best} on the {backend}")
+    notes = [f"The cores of all servers went from {', and from '.join(means)}."]
+    if equal := steps_with_equal_cores(throughput.steps):
+        cells = (
+            peak_cell(throughput.targets[s.name], throughput.mixes[0]) for s in equal
+        )
+        peaks = [f"{cell} on {s.name}" for s, cell in zip(equal, cells, strict=True)]
+        notes.append(
+            f"With an equal {format_core_count(equal[0].total_cores)}, the peak in "
+            f"{throughput.run.wording.rate_unit} was {join_with_and(peaks)}."
+        )
     if len(throughput.mixes) > 1:
         notes.append(f'This is in the mix "{throughput.mixes[0]}".')
     if any(growth.omits_larger_servers for growth in growths):

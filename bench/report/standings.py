@@ -12,6 +12,7 @@ from chandlery.bench.workload.wording import capitalized
 
 SENTENCE_WORDS_MAX = 25
 UNEQUAL_LOADS = "the setups had different loads"
+ONE_TRIAL = "one trial is too few"
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +87,7 @@ def entry_without_figure(setup: Setup, reason: str) -> Entry:
 @dataclass(frozen=True, slots=True)
 class Standings:
     """A comparison of setups by one `quantity`, such as "throughput". They are not
-    ranked if there is an `obstacle`, which is a clause that can follow "because".
+    ranked if there is an `obstacle`, or if one of them was measured only once.
     """
 
     entries: Sequence[Entry]
@@ -94,6 +95,12 @@ class Standings:
     margin: float
     """The scenario's `equivalence_ratio`."""
     obstacle: str = ""
+
+    @property
+    def why_not_ranked(self) -> str:
+        """A clause that can follow "because", or "" if the setups are ranked."""
+        counts = [len(e.figure.measurements) for e in self.entries if e.figure]
+        return self.obstacle or (ONE_TRIAL if 1 in counts else "")
 
     def sentence(self, opening: str = "") -> str:
         """State the result in one sentence, which begins with `opening`.
@@ -138,8 +145,8 @@ class Standings:
             return ""
         if len(measured) == 1:
             return f"{naming(measured)} had a {self.quantity} of {measured[0].text}"
-        if self.obstacle:
-            return f"{self.quantity} is not ranked, because {self.obstacle}"
+        if self.why_not_ranked:
+            return f"{self.quantity} is not ranked, because {self.why_not_ranked}"
         first, *later = self._groups()
         leaders = naming(self._members(first))
         if not later:
@@ -168,7 +175,7 @@ class Standings:
         """Return the bars. If they are ranked, the best comes first."""
         measured = [entry for entry in self.entries if entry.figure]
         last = [entry for entry in self.entries if entry.comes_last]
-        if self.obstacle or not measured or len(measured) + len(last) < 2:
+        if self.why_not_ranked or not measured or len(measured) + len(last) < 2:
             return [entry.bar for entry in self.entries]
         bars = []
         for group in self._groups():
@@ -179,7 +186,7 @@ class Standings:
     @property
     def tie_note(self) -> str:
         """The sentence that says how close the ties are, or "" if there are none."""
-        if self.obstacle or not any(group.is_tie for group in self._groups()):
+        if self.why_not_ranked or not any(one.is_tie for one in self._groups()):
             return ""
         return f"Ties are too close to rank: within a factor of {self.margin:.2f}."
 
@@ -191,7 +198,7 @@ class Standings:
     def winners(self) -> set[str]:
         """Return the targets in the first place, or none if there is no ranking."""
         groups = self._groups()
-        return set() if self.obstacle or len(groups) < 2 else set(groups[0].names)
+        return set(groups[0].names) if groups[1:] and not self.why_not_ranked else set()
 
     def _groups(self) -> list[RankGroup]:
         # Some conditions differ by design, such as the role that a fault hits. The

@@ -44,6 +44,7 @@ from chandlery.bench.results.document import (
     quantile_name,
 )
 from chandlery.bench.workload.scenario import Scenario, SweepSettings
+from chandlery.bench.workload.shop import SHOP_WORKLOAD
 from chandlery.bench.workload.wording import capitalized
 
 CPU_QUOTA_CAVEAT = (
@@ -206,6 +207,8 @@ def throughput_rows(throughput: Throughput) -> list[ReportRow]:
     peak_rows = [peak_row(mix) for mix in scenario.mix_names]
     subject = "Throughput" if any(peak_rows) else "Maximum sustained throughput"
     title = f"{subject}, {run.wording.rate_unit}"
+    if run.allowance.method:
+        title += f", {format_core_count(cores)} per server"
     limits = latency_limits_ms(scenario)
     if throughput.ranking_obstacle:
         title += ", not ranked"
@@ -219,11 +222,15 @@ def throughput_rows(throughput: Throughput) -> list[ReportRow]:
     rows += figure_row("Servers", (_servers_cell(t, cores) for t in targets))
     rows += figure_row("Per server", (_per_server_cell(t, cores) for t in targets))
     rows += figure_row("Limited by", (bottleneck_cell(t, main_mix) for t in targets))
-    cpu_ms = (target.peak_cpu_ms_per_order for target in targets)
-    rows += figure_row(
-        f"CPU per {run.wording.singular_noun} at the peak",
-        (None if ms is None else format_milliseconds(ms) for ms in cpu_ms),
-    )
+    noun = run.wording.singular_noun
+    for label, values_ms in {
+        f"CPU per {noun}": (t.peak_cpu_ms_per_order for t in targets),
+        f"Clients' gateway, CPU per {noun}": (
+            t.peak and t.peak.gateway_cpu_ms_per_order for t in targets
+        ),
+    }.items():
+        texts = (format_milliseconds(ms) if ms else None for ms in values_ms)
+        rows += figure_row(f"{label} at the peak", texts)
     rows += chain(*peak_rows[1:])
     for mix in other_mixes:
         cells = (bottleneck_cell(target, mix) for target in targets)
@@ -263,6 +270,7 @@ def throughput_finding(throughput: Throughput) -> Finding | None:
         bars = _with_secondary_bars(bars, _standings(throughput, mix), mix)
     if other_mixes and main_mix != SweepSettings().mix:
         note += f' The main mix of sessions was "{main_mix}".'
+    note += f" {_means_note(throughput)}"
     lines = "Lines reach the first rate that was missed."
     if throughput.has_peaks:
         lines = "Lines show the uncertainty, and cover all rounds."
@@ -275,6 +283,23 @@ def throughput_finding(throughput: Throughput) -> Finding | None:
         note=note.strip(),
         spread_note=standings.spread_note(lines),
     )
+
+
+def _means_note(throughput: Throughput) -> str:
+    """Name the servers behind each peak, and the tier that limited it."""
+    clauses = []
+    for target in throughput.targets.values():
+        if (peak := target.peak) is None or not target.servers:
+            continue
+        cores = sum(server.allowance or 0.0 for server in target.servers)
+        limit = peak_limit_phrase(peak)
+        if throughput.run.workload == SHOP_WORKLOAD:
+            limit = limit.replace("its web", "its Python web")
+        clauses.append(
+            f"{target.name} had {format_count(len(target.servers), 'server')} "
+            f"({_median_peak_text(peak, cores)} per core), {limit}"
+        )
+    return f"At the peak, {'; '.join(clauses)}." if clauses else ""
 
 
 def _standings(throughput: Throughput, mix: str) -> Standings:

@@ -1,6 +1,7 @@
 """Shortcuts from a run's results to the parts of its report."""
 
 from collections.abc import Iterable
+from dataclasses import replace
 
 from chandlery.bench.analysis.comparing.baseline import compare_runs
 from chandlery.bench.analysis.comparing.changes import FigureChange
@@ -9,6 +10,19 @@ from chandlery.bench.analysis.run import RunResult
 from chandlery.bench.report.condition import PassFailCondition
 from chandlery.bench.report.gate import gate_conditions
 from chandlery.bench.results.document import ReportBlock, _template_environment
+
+
+def repeated(result: RunResult) -> RunResult:
+    """Return a run in which each trial was measured twice, so that it can be ranked."""
+    targets = []
+    for target in result.targets:
+        offset = len(target.trials)
+        again = [
+            replace(t, number=t.number + offset, repetition=t.repetition + offset)
+            for t in target.trials
+        ]
+        targets.append(replace(target, trials=[*target.trials, *again]))
+    return replace(result, targets=targets)
 
 
 def as_html(blocks: Iterable[ReportBlock]) -> str:

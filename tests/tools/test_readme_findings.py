@@ -8,15 +8,16 @@ import pytest
 from chandlery.bench.analysis.comparing.comparison import Outcome, compare
 from chandlery.bench.analysis.failures.disasters import analyse_disasters
 from chandlery.bench.analysis.headline import headline_figures
-from chandlery.bench.analysis.throughput.scaling import session_rate_figure
+from chandlery.bench.analysis.throughput.scaling import (
+    scaling_steps,
+    session_rate_figure,
+    steps_with_equal_cores,
+)
 from tools.readme_findings import (
-    BROWSING_MIX,
     FAILOVER_TARGETS,
     ORDERING_MIX,
     failover_experiments,
     findings_blocks,
-    machine_losses_under_load,
-    outages_with_buyers,
     peak_of,
     rounded,
 )
@@ -74,38 +75,12 @@ def test_replicated_postgresql_leads_the_chain_only_with_orders_alone(
 
 
 @pytest.mark.lint
-def test_a_cdn_speeds_up_browsing_more_than_further_validators_do(runs):
-    def peak(name):
-        return session_rate_figure(peak_of(runs["scaling"], name, BROWSING_MIX))
-
-    cdn = compare(peak("cdn-web-4"), peak("cached-web-4"))
-    chain = compare(peak("validators-7"), peak("validators-4"))
-    assert cdn.outcome is chain.outcome is Outcome.BETTER
-    assert cdn.ratio > chain.ratio
-    assert compare(peak("cdn-web-4"), peak("validators-7")).outcome is Outcome.BETTER
-
-
-@pytest.mark.lint
-def test_busy_postgresql_delays_fewer_buyers_after_a_machine_loss(runs):
-    busiest = machine_losses_under_load(runs["recovery"])[-1]
-    database, chain = (o.delayed_share for o in outages_with_buyers(busiest))
-    assert chain > 2 * database  # Single trials need a wide margin.
-
-
-@pytest.mark.lint
-def test_only_busy_postgresql_fails_buyers_after_a_machine_loss(runs):
-    have_failed = [
-        [outage.failed_buyer_count > 0 for outage in outages_with_buyers(loss)]
-        for loss in machine_losses_under_load(runs["recovery"])
-    ]
-    assert have_failed == [[False, False], [True, False]]
-
-
-@pytest.mark.lint
-def test_machine_losses_under_load_have_equal_timeouts(runs):
-    for loss in machine_losses_under_load(runs["recovery"]):
-        database, chain = (o.detection_timeout for o in outages_with_buyers(loss))
-        assert database.seconds == chain.seconds
+def test_with_equal_cores_the_chain_has_the_higher_peak(runs):
+    database, chain = steps_with_equal_cores(scaling_steps(runs["scaling"]))
+    assert database.total_cores == pytest.approx(chain.total_cores)
+    assert database.saturated_role == "web"
+    peaks = (session_rate_figure(step.peak) for step in (chain, database))
+    assert compare(*peaks).outcome is Outcome.BETTER
 
 
 @pytest.mark.lint

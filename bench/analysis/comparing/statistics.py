@@ -257,6 +257,28 @@ class MedianComparison:
         return self.outcome in (ComparisonOutcome.HIGHER, ComparisonOutcome.LOWER)
 
 
+def compare_pairs(
+    pairs: Sequence[tuple[float, float]], margin: float
+) -> MedianComparison:
+    """Return the median ratio within pairs of trials that had the same seed. Its
+    interval alone decides the outcome. Figures within `margin` are equivalent.
+    """
+    if not pairs or not all(reference > 0 for _, reference in pairs):
+        return MedianComparison(ComparisonOutcome.TOO_FEW_TRIALS, None, None)
+    ratios = [value / reference for value, reference in pairs]
+    if (interval := median_interval(ratios)) is None:
+        outcome = ComparisonOutcome.TOO_FEW_TRIALS
+    elif 1 / margin <= interval.low and interval.high <= margin:
+        outcome = ComparisonOutcome.EQUIVALENT
+    elif interval.low > 1:
+        outcome = ComparisonOutcome.HIGHER
+    elif interval.high < 1:
+        outcome = ComparisonOutcome.LOWER
+    else:
+        outcome = ComparisonOutcome.NOT_SIGNIFICANT
+    return MedianComparison(outcome, median(ratios), interval)
+
+
 def estimate_trials_needed(
     verdict: MedianComparison, trials: int, margin: float
 ) -> int:

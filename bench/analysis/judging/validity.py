@@ -15,7 +15,7 @@ Such a trial is INVALID: it is published with the reason, but is not compared. I
 still counts, and so does a miss of the SLO that the generator cannot explain.
 
 Other programs on the machine add latency. Their effect appears as generator lag, and as
-CPU time that neither the target nor the generator used.
+CPU time that neither the target nor its clients used.
 
 That CPU time includes targets that wait for their next round, and time stolen by a
 hypervisor. In a container with a CPU limit, only the container's own programs are
@@ -39,6 +39,7 @@ from chandlery.bench.analysis.latency.objective import (
     has_unsent_request,
     is_workload_failure,
 )
+from chandlery.bench.analysis.observations import gateway_cores_between
 from chandlery.bench.results.folder import HEAL_FAILED_EVENT, INJECT_FAILED_EVENT
 from chandlery.bench.results.history import RawTrial, filter_records
 from chandlery.bench.results.samples import (
@@ -357,6 +358,8 @@ class MachineLoad:
     """
     max_competing_cpu_fraction: float = 0.0
     """The largest fraction of a cluster host's cores used by other programs."""
+    cores_used_by_gateway: float | None = None
+    """The cores that the clients spent on verifying responses, if they did."""
 
     @property
     def machine_cpu_fraction(self) -> float | None:
@@ -365,6 +368,7 @@ class MachineLoad:
             self.cores_used_by_target,
             self.cores_used_by_other_programs,
             self.cores_used_by_load_generator,
+            self.cores_used_by_gateway,
         )
         return sum(filter(None, used)) / self.total_cores if self.total_cores else None
 
@@ -432,15 +436,17 @@ def measure_machine_load(
         for line in raw.generator_lag_samples
     )
     machine_s = last["machine"]["cpu_s"] - first["machine"]["cpu_s"]
+    gateway = gateway_cores_between(raw, first["at_ns"], last["at_ns"])
     others = zip(*(s["machine"].get("others_s", ()) for s in samples), strict=True)
     return MachineLoad(
         last["machine"]["cores"],
         target_s / seconds,
-        max(0.0, machine_s - target_s - generator_s) / seconds,
+        max(0.0, (machine_s - target_s - generator_s) / seconds - gateway),
         load_checks,
         generator_s / seconds,
         len(busy_seconds),
         max(((after - before) / seconds for before, after in others), default=0.0),
+        gateway or None,
     )
 
 

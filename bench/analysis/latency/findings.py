@@ -11,19 +11,17 @@ from functools import cached_property
 from itertools import combinations
 from statistics import median
 
-from chandlery.bench.analysis.comparing.comparison import compare_medians
 from chandlery.bench.analysis.comparing.statistics import (
     QUANTILES,
-    ComparisonOutcome,
     MedianComparison,
     MedianInterval,
+    compare_pairs,
     known_median,
     median_interval,
 )
 from chandlery.bench.analysis.headline import error_rate_percent, main_latency
 from chandlery.bench.analysis.metrics import (
     Metric,
-    figure_of_metric,
     metric_values,
     pooled_latency,
 )
@@ -45,7 +43,8 @@ Curve = Sequence[tuple[float, float]]
 class MetricMedian:
     """A metric's values in the valid trials, with their median."""
 
-    values: Sequence[float]
+    value_by_repetition: Mapping[int, float]
+    """All targets had the same seed in a repetition, so their trials are pairs."""
     value: float | None
     interval: MedianInterval | None
     is_complete: bool
@@ -56,6 +55,11 @@ class MetricMedian:
     """Whether the operations that the metric is about were run at all."""
     has_too_many_failures: bool
     """Whether more requests failed than the SLO allows."""
+
+    @property
+    def values(self) -> list[float]:
+        """The value in each trial that has one."""
+        return [*self.value_by_repetition.values()]
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,7 +127,9 @@ class Latency:
     main: tuple[str, Metric] | None
     """The load and the metric of the headline latency."""
     operations: Mapping[str, Sequence[OperationResult]]
-    """The operations of each target's representative trial."""
+    """The operations of one trial per target."""
+    trial_of_operations: Mapping[str, tuple[int, str]]
+    """The number and the load of that trial."""
     periods: Mapping[str, Sequence[OrdersInPeriod]]
     """The course of each target's first valid trial, if the arrival rate varied."""
     at_first_sweep_rate: Mapping[str, tuple[float | None, float | None]]
@@ -139,11 +145,12 @@ class Latency:
         self, load: LoadResults, metric: Metric, sides: Sequence[str]
     ) -> TargetComparison:
         """Compare a metric of the first of two targets with that of the second."""
-        values = [load.targets[name].medians[metric.name].values for name in sides]
-        verdict = MedianComparison(ComparisonOutcome.TOO_FEW_TRIALS, None, None)
-        if all(values):
-            figure, reference = (figure_of_metric(metric, one) for one in values)
-            verdict = compare_medians(figure, reference, margin=self.run.margin)
+        ours, theirs = (
+            load.targets[name].medians[metric.name].value_by_repetition
+            for name in sides
+        )
+        pairs = [(ours[number], theirs[number]) for number in ours if number in theirs]
+        verdict = compare_pairs(pairs, self.run.margin)
         numerator, denominator = map(self.run.deployment, sides)
         return TargetComparison(
             load.level.name, metric, numerator, denominator, verdict
@@ -165,15 +172,17 @@ def analyse_latency(result: RunResult, run: RunSetup) -> Latency:
     """Compute a run's findings on its trials before any fault."""
     levels = get_load_levels(result.scenario)
     traced = next((level for level in levels if level.trace), levels[0])
+    shown = {
+        t.name: (t.valid_trials_at(levels[0].name) or [t.representative_trial])[0]
+        for t in result.measured_targets
+    }
     return Latency(
         run=run,
         metrics=result.metrics,
         loads={level.name: _load_results(result, level) for level in levels},
         main=main_latency(result),
-        operations={
-            target.name: _operations(result.scenario, target.representative_trial)
-            for target in result.measured_targets
-        },
+        operations={name: _operations(result.scenario, t) for name, t in shown.items()},
+        trial_of_operations={n: (t.number, t.load_name) for n, t in shown.items()},
         periods={
             target.name: trial.order_statistics_by_period
             for target in result.targets
@@ -250,14 +259,19 @@ def _target_at_load(result: RunResult, target: TargetResult, load: str) -> Targe
 def _metric_median(
     scenario: Scenario, trials: Sequence[TrialResult], metric: Metric
 ) -> MetricMedian:
-    values = metric_values(trials, metric)
+    by_repetition = {
+        trial.repetition: value
+        for trial in trials
+        if (value := metric.extract_value(trial)) is not None
+    }
+    values = [*by_repetition.values()]
     own = metric.operation_name
     names = [own] if own else scenario.workload.counted
     every = [one for trial in trials for one in trial.operations.values()]
     timed = [one for one in every if one.operation in names]
     success_share = min(_success_share(every), _success_share(timed))
     return MetricMedian(
-        values=values,
+        value_by_repetition=by_repetition,
         value=known_median(values),
         interval=median_interval(values),
         is_complete=0 < len(values) == len(trials),

@@ -17,6 +17,7 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from statistics import median
 
+from chandlery.bench.analysis.comparing.statistics import known_median
 from chandlery.bench.analysis.judging.validity import (
     measure_machine_load,
     observer_lag_checks,
@@ -82,6 +83,8 @@ class PeakRound:
     sessions_per_s_by_clients: dict[int, float] = field(default_factory=dict)
     """The goodput at each level of the ladder from which `clients` was chosen."""
     tier_usage: TierUsage = field(default_factory=TierUsage)
+    gateway_cores: float | None = None
+    """The cores that the clients spent on verifying responses, if they did."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,6 +117,12 @@ class Peak:
     def blocks_per_s(self) -> float:
         """The rate of a chain's blocks."""
         return median(r.blocks_per_s for r in self.rounds)
+
+    @property
+    def gateway_cpu_ms_per_order(self) -> float | None:
+        """The CPU time that the clients spent on verifying responses, if they did."""
+        cores = known_median(r.gateway_cores for r in self.rounds)
+        return cores and 1000 * cores / self.orders_per_s
 
     def spread(self, field: str = "orders_per_s") -> tuple[float, float]:
         """Return the lowest and the highest value of a rate in any round."""
@@ -195,10 +204,8 @@ def count_peak_round(
     # A server that used up its allowance was the limit, however busy the generator was.
     is_saturated = any((s.utilization or 0) >= SATURATED_CPU_FRACTION for s in servers)
     disturbance = "" if is_saturated else disturbance_from_checks(checks)
-    is_gateway_limit = (
-        not is_saturated
-        and gateway_cores_between(raw, start_ns, end_ns) >= SATURATED_GATEWAY_CORES
-    )
+    gateway_cores = gateway_cores_between(raw, start_ns, end_ns)
+    is_gateway_limit = not is_saturated and gateway_cores >= SATURATED_GATEWAY_CORES
     if is_gateway_limit:
         disturbance = GATEWAY_LIMIT_REASON
     limited_by = loop.limited_by
@@ -231,6 +238,7 @@ def count_peak_round(
         competing_cpu_fraction=machine_load.competing_cpu_fraction,
         sessions_per_s_by_clients=_goodput_by_clients(loop.ladder),
         tier_usage=tier_usage(raw, start_s, end_s),
+        gateway_cores=gateway_cores or None,
     )
 
 

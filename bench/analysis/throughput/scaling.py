@@ -214,6 +214,8 @@ class Growth:
     """It is None if the two peaks do not differ."""
     is_lower_bound: bool
     omits_larger_servers: bool
+    total_cores: tuple[float, float]
+    """The CPU allowance of the first step, and of the best."""
 
 
 def backend_growths(
@@ -235,7 +237,8 @@ def backend_growths(
         steps = [step for step in steps if step not in enlarged]
     growths = []
     for is_chain in sorted(backends):
-        peaks = [step.peak for step in steps if step.peak and step.is_chain == is_chain]
+        own = [step for step in steps if step.is_chain == is_chain]
+        peaks = [step.peak for step in own if step.peak]
         if len(peaks) < 2:
             continue
         best = max(peaks, key=lambda peak: peak.sessions_per_s)
@@ -243,5 +246,16 @@ def backend_growths(
         if differ_clearly(peaks[0], best, steps[0].margin):
             factor = best.sessions_per_s / peaks[0].sessions_per_s
         is_bound = bool(best.lower_bound_reason)
-        growths.append(Growth(is_chain, factor, is_bound, is_one_sided))
+        cores = own[0].total_cores, own[peaks.index(best)].total_cores
+        growths.append(Growth(is_chain, factor, is_bound, is_one_sided, cores))
     return growths
+
+
+def steps_with_equal_cores(steps: Sequence[ScalingStep]) -> list[ScalingStep]:
+    """Return the steps with the largest total allowance that both backends had."""
+    by_cores: dict[float, list[ScalingStep]] = {}
+    for step in steps:
+        if step.peak and step.servers:
+            by_cores.setdefault(round(step.total_cores, 6), []).append(step)
+    shared = [c for c, own in by_cores.items() if len({s.is_chain for s in own}) > 1]
+    return by_cores[max(shared)] if shared else []

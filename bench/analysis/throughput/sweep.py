@@ -5,9 +5,9 @@
 
 Each probe offers a fixed fraction of the target's peak (see `peak`). It is sustained if
 99.9 % of its orders were acknowledged, orders and whole sessions met the latency SLO,
-and no standing queue built up. The highest sustained rate is the throughput within the
-SLO (the "knee"). A stored sweep without a peak may hold several probes of one rate, and
-is read by their majority.
+and no standing queue built up. The throughput within the SLO (the "knee") ends at the
+first missed rate. A stored sweep without a peak may hold several probes of one rate,
+and is read by their majority.
 
 The throughput within the SLO is reported as a range. Its lower end counts only the
 orders that were completed during the highest sustained probe, and its upper end is the
@@ -463,23 +463,19 @@ def count_passes_minus_failures(
 
 
 def rates_with_majority_verdict(
-    probes: Sequence[ProbeResult],
+    probes: Sequence[ProbeResult], latency_ms: float = math.inf
 ) -> list[OfferedRateOutcome]:
     """Return the rates that their valid probes show to be sustained or missed."""
     return [
         OfferedRateOutcome(rate, margin > 0)
         for rate, group in probes_by_rate(probes).items()
-        if (margin := count_passes_minus_failures(group))
+        if (margin := count_passes_minus_failures(group, latency_ms))
     ]
 
 
 def knee_sessions_per_s(probes: Sequence[ProbeResult]) -> float | None:
-    """Return the highest sustained rate, or None. A missed step below it does not lower
-    it, because one stall can fail a step, whereas no target is faster by chance.
-    """
-    if any(probe.peak_fraction is None for probe in probes):
-        return max_sustained_rate(rates_with_majority_verdict(probes))
-    return max((p.sessions_per_s for p in probes if p.sustained), default=None)
+    """Return the highest sustained rate below the first missed one, or None."""
+    return max_sustained_rate(rates_with_majority_verdict(probes))
 
 
 # The result of a sweep
@@ -513,15 +509,9 @@ def capacity_from_probes(
     `latency_ms`, or None if no measured rate qualifies.
     """
     rates = probes_by_rate(probes)
-    max_rate = knee_sessions_per_s(probes) or 0.0
-    passing_rates = [
-        r
-        for r in rates
-        if r <= max_rate and count_passes_minus_failures(rates[r], latency_ms) > 0
-    ]
-    if not passing_rates:
+    rate = max_sustained_rate(rates_with_majority_verdict(probes, latency_ms))
+    if rate is None:
         return None
-    rate = max(passing_rates)
     throughput = median(
         p.orders_per_s for p in rates[rate] if p.is_sustained_within_latency(latency_ms)
     )

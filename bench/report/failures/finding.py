@@ -52,7 +52,7 @@ SPLIT_BAR_NOTE = "Hollow: the detection timeout. Solid: the recovery after it."
 def failure_finding(failures: FailureFindings) -> Finding | None:
     """Compare the faults under load, or else the downtime after the main fault."""
     if busy := [fault for fault in failures.faults if fault.is_under_load]:
-        return _served_share_finding(failures.run, busy)
+        return _served_share_finding(failures, busy)
     if not failures.faults:
         return None
     run, main = failures.run, failures.faults[0]
@@ -91,6 +91,7 @@ def failure_finding(failures: FailureFindings) -> Finding | None:
         standings = replace(standings, entries=[*entries, *failed.values()])
     shown = [fault for fault in (ranked, unranked) if fault]
     caveats += _unjudged_trial_sentences(run, main)
+    caveats.append(_slowest_wait_sentence(failures, ranked or main))
     caveats.append(short_lease_caveat(o.timeout for f in shown for o in f.outcomes))
     caveats += [
         database_recovery_sentence(failures, outcome.worst.outage)
@@ -152,6 +153,26 @@ def _unjudged_trial_sentences(run: RunSetup, fault: FaultResults) -> list[str]:
         for outcome, setup in _with_setups(run, fault)
         for outage in outcome.unjudged
     ]
+
+
+def _slowest_wait_sentence(failures: FailureFindings, fault: FaultResults) -> str:
+    """Name the waits that outlasted the client's timeout, and so depend on it."""
+    waits = []
+    for outcome in fault.outcomes:
+        recovered = (one.impact for one in outcome.judged if one.has_recovered)
+        wait_ms = max((one.max_order_latency_ms or 0 for one in recovered), default=0)
+        if wait_ms >= 1000 * failures.client_timeout_s:
+            waits.append(
+                f"{format_seconds(round(wait_ms / 1000, 1))} on {outcome.target}"
+            )
+    if not waits:
+        return ""
+    patience = format_seconds(failures.run.scenario.patience_ms / 1000)
+    return (
+        f"The slowest {failures.run.wording.affected_noun} waited "
+        f"{join_with_and(waits)}; clients retry after their own timeout of "
+        f"{format_seconds(failures.client_timeout_s)}, and give up after {patience}."
+    )
 
 
 def short_lease_caveat(timeouts: Iterable[DetectionTimeout | None]) -> str:
@@ -284,15 +305,20 @@ def database_recovery_sentence(failures: FailureFindings, outage: Outage) -> str
 # Faults under load
 
 
-def _served_share_finding(run: RunSetup, faults: Sequence[FaultResults]) -> Finding:
+def _served_share_finding(
+    failures: FailureFindings, faults: Sequence[FaultResults]
+) -> Finding:
+    run = failures.run
+    # A fault from which a setup did not recover matters most.
+    main = max(faults, key=_has_lasting_outage)
     bars = []
-    caveats = []
+    caveats = [_slowest_wait_sentence(failures, main)]
     for fault in faults:
         standings = _by_served_share(run, fault)
         title = fault_experiment_title(fault) if faults[1:] else ""
         bars += [replace(bar, group=title) for bar in standings.bars()]
-        if standings.obstacle:
-            caveats.append(f"The setups are not ranked, because {standings.obstacle}.")
+        if reason := standings.why_not_ranked:
+            caveats.append(f"The setups are not ranked, because {reason}.")
         caveats += _unjudged_trial_sentences(run, fault)
         if slow := [
             setup_phrase(setup)
@@ -310,8 +336,7 @@ def _served_share_finding(run: RunSetup, faults: Sequence[FaultResults]) -> Find
     return Finding(
         key="failure",
         title="Failure under load",
-        # A fault from which a setup did not recover matters most.
-        sentence=_served_share_sentence(run, max(faults, key=_has_lasting_outage)),
+        sentence=_served_share_sentence(run, main),
         measure=f"{capitalized(run.wording.affected_plural)} served; higher is better",
         bars=bars,
         note=f"Measured {limit}, {describe_trial_count(faults)}. Service is normal "
@@ -345,7 +370,8 @@ def _served_share_sentence(run: RunSetup, fault: FaultResults) -> str:
             remark = f"served all {buyers}"
         if outcome.outages:
             entries.append(replace(entry, figure=None, remark=entry.remark or remark))
-    opening = f"{_after(fault)} {_load_phrase(fault)}, "
+    once = " in one trial" if 1 in fault.trial_counts else ""
+    opening = f"{_after(fault)} {_load_phrase(fault)}{once}, "
     return replace(standings, entries=entries).sentence(opening)
 
 

@@ -56,13 +56,13 @@ def made_probe(rate, sustained=True, gates=(), servers=()):
     )
 
 
-def test_one_spuriously_failed_load_step_does_not_lower_the_measured_capacity():
+def test_capacity_ends_at_the_first_failed_step_although_a_later_one_passed():
     probes = [
         dataclasses.replace(made_probe(rate, sustained), peak_fraction=rate / 500)
         for rate, sustained in [(100, True), (200, False), (300, True), (400, False)]
     ]
     found = capacity_from_probes(probes, 0.5)
-    assert (found.orders_per_s, found.unsustained_orders_per_s) == (150, 200)
+    assert (found.orders_per_s, found.unsustained_orders_per_s) == (50, 100)
 
 
 def test_capacity_is_only_a_lower_bound_if_the_load_generator_is_too_slow():

@@ -43,6 +43,7 @@ from tests.bench.report.test_choice import (
     refuses,
 )
 from tests.bench.report.test_page import first_screen_of
+from tests.bench.reporting import repeated
 from tests.common.wording import mentions
 
 SERVER = "Single PostgreSQL server"
@@ -78,7 +79,7 @@ def with_peaks(result, *rates, method=CPU_LIMITED_BY_QUOTA):
 
 def test_each_finding_puts_the_best_setup_first(result):
     throughput, latency, failure = build_overview(
-        findings_of(with_peaks(result, 100, 200))
+        findings_of(with_peaks(repeated(result), 100, 200))
     ).findings
     assert labels(throughput) == labels(failure) == [f"1st: {CHAIN}", f"2nd: {SERVER}"]
     assert labels(latency) == [f"1st: {SERVER}", f"2nd: {CHAIN}"]
@@ -228,13 +229,13 @@ def test_missing_setup_is_named_and_missing_measurement_is_left_out(result):
         "latency",
         "failure",
     ]
-    for finding in build_overview(findings_of(result)).findings:
+    for finding in build_overview(findings_of(repeated(result))).findings:
         assert places(finding) == ["1st", "2nd", ""]
         assert mentions(finding.sentence, "cdn", "not measured")
 
 
 def test_setups_of_which_only_neighbours_overlap_are_not_called_tied(tmp_path):
-    run = make_series(tmp_path, {"a": [10.0], "b": [14.0], "c": [19.0]})
+    run = make_series(tmp_path, {"a": [10.0] * 2, "b": [13.0] * 2, "c": [17.0] * 2})
     [finding] = build_overview(findings_of(analyse_run(run))).findings
     assert places(finding) == ["1st to 3rd"] * 3
     assert not mentions(finding.sentence, "tie")
@@ -250,7 +251,7 @@ def test_setup_that_loses_or_refuses_orders_is_not_the_fastest(tmp_path, defect)
 
 def test_setup_that_does_not_recover_comes_last(tmp_path):
     shops = {"single": Shop(outage_s=FOR_GOOD_S), "v": Shop(outage_s=30, validators=4)}
-    finding = failure_finding(findings_of(make(tmp_path, shops)).failures)
+    finding = failure_finding(findings_of(repeated(make(tmp_path, shops))).failures)
     assert labels(finding) == [f"1st: {CHAIN}", f"2nd: {SERVER}"]
     assert finding.bars[1].is_endless
     assert mentions(finding.sentence, f"{SERVER} did not recover")
@@ -290,9 +291,8 @@ def with_timeouts(result, *trials):
     targets = [replace(chain, name=n, trials=own) for n, own in by_target.items()]
     loads = dict.fromkeys(load for _, load, _ in trials)
     faults = tuple(replace(result.scenario.faults[0], trial=load) for load in loads)
-    return replace(
-        result, targets=targets, scenario=replace(result.scenario, faults=faults)
-    )
+    scenario = replace(result.scenario, faults=faults)
+    return repeated(replace(result, targets=targets, scenario=scenario))
 
 
 @pytest.mark.parametrize("direction", [1, -1])
@@ -401,7 +401,7 @@ def test_throughput_claims_no_common_cpu_limit_if_one_setup_has_larger_servers()
 
 
 def test_read_latency_is_mentioned_if_another_setup_wins_it(tmp_path):
-    result = analyse_run(make_run(tmp_path))
+    result = repeated(analyse_run(make_run(tmp_path)))
     assert "Reads" not in latency_finding(findings_of(result).latency).note
     result.targets[1].trials[0].operations["browse"].latency.quantiles_ms[0.5] = 1.0
     note = latency_finding(findings_of(result).latency).note

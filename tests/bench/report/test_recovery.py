@@ -49,7 +49,7 @@ from chandlery.bench.workload.scenario import LoadLevel, OperationThreshold, Tra
 from tests.bench.live.test_customer_stats import written
 from tests.bench.made_run import KILL_S, SCENARIO, attempted, make_run
 from tests.bench.report.test_figures import check_against_reference
-from tests.bench.reporting import evaluate_gate_conditions
+from tests.bench.reporting import evaluate_gate_conditions, repeated
 from tests.common.wording import mentions
 
 FAST = 0.01, "ok"
@@ -258,7 +258,7 @@ def test_rare_operation_that_was_not_called_since_the_outage_is_not_named():
 
 def test_setups_are_ranked_by_the_buyers_that_they_served(simulate):
     def places(*targets):
-        bars = failure_finding(findings_of(simulate(*targets)).failures).bars
+        bars = failure_finding(findings_of(repeated(simulate(*targets))).failures).bars
         return [(bar.label.partition(":")[0], bar.target) for bar in bars]
 
     chain_first = [("1st", "validators-4"), ("2nd", "single")]

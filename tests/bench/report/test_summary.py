@@ -1,8 +1,10 @@
 """Tests of the report's first sentence, its ratios and the trust assumptions."""
 
 import json
+import re
 from dataclasses import replace
 from pathlib import Path
+from statistics import median
 
 import pytest
 
@@ -78,7 +80,8 @@ def test_summary_names_a_run_with_a_single_trial(tmp_path: Path) -> None:
         ([5.0, 30.0, 8.0, 25.0, 9.0, 40.0], ComparisonOutcome.NOT_SIGNIFICANT),
         ([10.1, 10.0, 10.2, 9.9, 10.0, 10.1], ComparisonOutcome.EQUIVALENT),
         ([10.1, 10.0, 10.2], ComparisonOutcome.TOO_FEW_TRIALS),
-        (CHAIN[:5], ComparisonOutcome.HIGHER),
+        (CHAIN[:5], ComparisonOutcome.TOO_FEW_TRIALS),
+        (CHAIN, ComparisonOutcome.HIGHER),
     ],
 )
 @pytest.mark.slow
@@ -137,8 +140,13 @@ def test_latency_ratio_in_the_summary_is_recomputed_when_raw_samples_change(
             item["final_ns"] += 100_000_000
         path.write_text("".join(json.dumps(item) + "\n" for item in data))
     after = markdown_report(findings_of(analyse_run(run)))
-    assert "| 9.1 |" in before
-    assert "| 19.1 |" in after
+    for page, added_ms in ((before, 0), (after, 100)):
+        [ratio] = re.findall(
+            r"Order latency p50 \| validators-4 \| single \| (\S+)", page
+        )
+        pairs = zip(CHAIN, CENTRAL, strict=True)
+        expected = median((chain + added_ms) / central for chain, central in pairs)
+        assert float(ratio) == pytest.approx(expected, rel=0.005)
 
 
 def test_reported_latency_percentiles_match_a_recomputation_from_raw_samples(
@@ -247,7 +255,7 @@ def test_failures_in_invalid_trials_are_listed_separately(tmp_path: Path) -> Non
 
 @pytest.mark.parametrize(
     ("chain", "is_ranked"),
-    [([10.5], False), ([14.0], False), ([90.0], True), ([30.0, 31.0, 33.0], True)],
+    [([5.0, 30.0, 8.0, 25.0, 9.0, 40.0], False), (CHAIN, True)],
 )
 def test_ranking_ratio_and_diff_agree_on_whether_two_latencies_differ(
     chain: list[float], is_ranked: bool, tmp_path: Path
