@@ -44,6 +44,7 @@ from chandlery.bench.results.folder import (
     MANUAL_ACTIONS_FILE,
     SITES_FILE,
     SWEEP_PROBE_FOLDER_PREFIX,
+    TABLE_FILE,
     TRIAL_FILE,
     TRIAL_FOLDER_PREFIX,
     RunFolder,
@@ -356,6 +357,8 @@ class WatchedRun:
             "is_over": (self._run_folder.path / FIGURES_FILE).exists(),
             "targets": targets,
         }
+        if (table := self._run_folder.path / TABLE_FILE).exists():
+            state["table"] = read_json(table)["rows"]
         if (self._run_folder.path / ARRIVAL_RATE_FILE).exists():
             rate = ArrivalRate.read(self._run_folder.path)
             state["rate"] = {

@@ -9,8 +9,10 @@ from pathlib import Path
 
 from chandlery.bench.analysis.findings import findings_of
 from chandlery.bench.analysis.run import analyse_unfinished_run
+from chandlery.bench.report.first_screen import comparison_table
 from chandlery.bench.report.page import html_report
-from chandlery.bench.results.folder import RunFolder
+from chandlery.bench.results.document import ReportTable
+from chandlery.bench.results.folder import TABLE_FILE, RunFolder, write_json
 from chandlery.common.durable_files import write_durably
 
 
@@ -25,3 +27,11 @@ def write_early_report(folder: RunFolder) -> Path:
     page = folder.path / "report.html"
     write_durably(page, html_report(findings, progress_notice=notice))
     return page
+
+
+def write_early_table(folder: RunFolder) -> ReportTable:
+    """Return the first screen's table so far, and store its texts for the live page."""
+    table = comparison_table(findings_of(analyse_unfinished_run(folder)))
+    rows = [[getattr(cell, "text", cell) for cell in row] for row in table.rows]
+    write_json(folder.path / TABLE_FILE, {"rows": [table.header, *rows]}, flush=False)
+    return table

@@ -28,6 +28,7 @@ from chandlery.bench.results.document import (
     format_milliseconds,
     format_number,
     format_percent,
+    quantile_name,
 )
 from chandlery.bench.workload.wording import capitalized
 
@@ -82,7 +83,7 @@ def _price_rows(findings: RunFindings) -> list[ReportRow]:
             subject = capitalized(median_latency_label(run.wording, metric))
             cells = (_latency(load, name, metric.name) for name in names)
             rows += figure_row(f"{subject} {_load_text(load)}", cells)
-    rows += _tail_latency_rows(findings)
+    rows += _tail_latency_rows(findings) or _half_peak_row(findings.throughput)
     throughput = findings.throughput
     label = f"{'Peak' if throughput.has_peaks else 'Sustained'} {unit}"
     per_core_label = f"{label} per core{'' if run.allowance.method else ' used'}"
@@ -91,7 +92,29 @@ def _price_rows(findings: RunFindings) -> list[ReportRow]:
     peaks = (_peak(throughput, t.name) or t.no_figure_reason or None for t in targets)
     rows += figure_row(label, peaks)
     rows += figure_row(per_core_label, map(_peak_per_core, targets))
+    gateway_ms = (t.peak and t.peak.gateway_cpu_ms_per_order for t in targets)
+    costs = [format_milliseconds(ms) if ms else "" for ms in gateway_ms]
+    if any(costs):
+        label = f"Clients' CPU to verify, per {run.wording.singular_noun} at the peak"
+        rows.append([label, *(cost or "none" for cost in costs)])
     return rows
+
+
+def _half_peak_row(throughput: Throughput) -> list[ReportRow]:
+    """Return the tail latency of the load sweep's step at half the peak."""
+    slo = throughput.run.scenario.slo_for_load_sweep
+
+    def cell(target: TargetThroughput) -> str | None:
+        step = next((s for s in target.probes if s.peak_fraction == 0.5), None)
+        if step is None or target.no_figure_reason:
+            return None
+        text = format_milliseconds(step.tail_ms)
+        if step.tail_ms is None:  # A step is stopped as soon as it has missed the SLO.
+            text = "missed the SLO"
+        return f"{text} ({step.disturbance})" if step.disturbance else text
+
+    label = f"Latency {quantile_name(slo.order_quantile)} at half the peak"
+    return figure_row(label, map(cell, throughput.targets.values()))
 
 
 def _load_text(load: LoadResults) -> str:

@@ -72,6 +72,7 @@ MANIFEST_FILE = "manifest.json"
 SCENARIO_FILE = "scenario.toml"
 FIGURES_FILE = "figures.json"
 RESULTS_FILE = "results.json"  # a published run has this instead of its samples
+TABLE_FILE = "table.json"  # the rows that the live page shows while the run goes on
 CHECKLIST_FILE = "checklist.json"  # the folder of a check has this instead
 # The files of one trial:
 HISTORY_FILE = "history.jsonl"

@@ -33,11 +33,12 @@ from chandlery.bench.load.generator import (
     use_low_latency_scheduling,
 )
 from chandlery.bench.progress import Terminal
-from chandlery.bench.report.early import write_early_report
+from chandlery.bench.report.early import write_early_report, write_early_table
 from chandlery.bench.results.allowance import (
     cpu_allowance_from_manifest,
 )
 from chandlery.bench.results.descriptor import DETECTION_TIMEOUTS_KEY
+from chandlery.bench.results.document import ReportRow, as_terminal_lines
 from chandlery.bench.results.folder import (
     CORES_USED_AT_IDLE_KEY,
     FIGURES_FILE,
@@ -112,6 +113,7 @@ class Campaign:
         self.is_early_report_wanted = False
         self._run = RunProgress(scenario, specs, folder, manifest)
         self._terminal = terminal
+        self._shown_rows: list[ReportRow] = []
         self._planned_trials = plan_run(self._run.scenario, specs, self._run.seed)
         # `run` creates these, because the attributes above are set until then.
         self._runner: TargetRunner
@@ -191,9 +193,14 @@ class Campaign:
         if self._run.scenario.has_relative_load:
             self._report_missing_allowance()
             await self._rounds.run_all()
+        last_by_key = {trial.key: trial for trial in self._planned_trials}
         for trials in self._trial_groups():
             await self._repeat_trials_until_valid(trials)
             self._run.save_manifest()
+            is_row_complete = trials[-1] is last_by_key[trials[-1].key]
+            # Other runs have too many samples to analyse them again for each row.
+            if is_row_complete and self._run.scenario.trials.side_by_side:
+                await self._show_new_rows()
         if self._rounds.has_pending_rounds:
             await self._write_early_report_if_due()
         await self._rounds.run_all()
@@ -216,6 +223,19 @@ class Campaign:
         except Exception as error:  # No page is worth the remaining measurements.
             line = f"no early report: {format_redacted_error(error)}"
         self._terminal.print_line(f"{line} (the run continues)")
+
+    async def _show_new_rows(self) -> None:
+        """Print the rows that the report's first table has gained."""
+        try:
+            table = await asyncio.to_thread(write_early_table, self._run.folder)
+            rows = [row for row in table.rows if row not in self._shown_rows]
+            self._shown_rows += rows
+            lines = as_terminal_lines([replace(table, rows=rows)])
+        except Exception as error:  # No table is worth the remaining measurements.
+            lines = [f"no early table: {format_redacted_error(error)}"]
+        self._terminal.activity_prefix = ""
+        if lines:
+            self._terminal.print_line("\n".join(["measured:", *lines]))
 
     def _report_missing_allowance(self) -> None:
         allowance = cpu_allowance_from_manifest(self._run.manifest)

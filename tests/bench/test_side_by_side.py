@@ -10,6 +10,7 @@ import pytest
 from chandlery.bench.analysis.run import analyse_run
 from chandlery.bench.commands.compare import RunRequest, measure_all_targets
 from chandlery.bench.errors import BenchError
+from chandlery.bench.live.server import WatchedRun
 from chandlery.bench.progress import Terminal
 from chandlery.bench.running import target_runner
 from chandlery.bench.running.planning import plan_run
@@ -94,6 +95,12 @@ def test_loads_wait_for_each_other_but_not_for_a_target_that_failed(
     together = [event for event in alone for _ in range(2)]
     assert events == [*alone * 3, "stop", *together, *alone]
     assert f"{TARGETS[0]} a pause 1: could not be measured" in output.getvalue()
+    rows = run_event_loop(WatchedRun(folder.path).live_page_state())["table"]
+    assert rows[-1][0] == "A pause"
+    progress, _, later = output.getvalue().partition("3 targets: a pause")
+    assert "Median order latency" in progress
+    assert "A pause" in later.partition("measured:\n")[2]
+    assert "Median order latency" not in later
     for target in analyse_run(folder).targets:
         light, paused = target.trials
         assert light.machine_load.total_cores

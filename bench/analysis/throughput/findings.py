@@ -83,6 +83,7 @@ class SweepStep(NamedTuple):
     busiest_server: ServerLoad | None
     reasons_not_sustained: Sequence[str]
     disturbance: str
+    peak_fraction: float | None
 
 
 class SweepPoint(NamedTuple):
@@ -302,6 +303,7 @@ def _sweep_step(probe: ProbeResult) -> SweepStep:
         busiest_server(probe.server_loads),
         probe.reasons_not_sustained,
         probe.disturbance_reason,
+        probe.peak_fraction,
     )
 
 

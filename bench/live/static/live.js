@@ -116,6 +116,20 @@ function show(target, top) {
   write(hand, target.by_hand.length && !isArena ? SPOILED : "");
 }
 
+// Shows the rows of the report's first table that have been measured. The first row is its header.
+let shownTable = "";
+function showTable(rows) {
+  if (!rows || JSON.stringify(rows) === shownTable) return;
+  shownTable = JSON.stringify(rows);
+  document.getElementById("measured").hidden = false;
+  const table = document.querySelector("#measured table");
+  table.replaceChildren();
+  rows.forEach((texts, number) => {
+    const row = add(table, "tr");
+    for (const [column, text] of texts.entries()) write(add(row, number && column ? "td" : "th"), text);
+  });
+}
+
 // Only the arena lets viewers choose the arrival rate.
 const slider = /** @type {HTMLInputElement} */ (document.getElementById("visits"));
 slider.addEventListener("input", () => shown(slider.value));
@@ -135,6 +149,7 @@ async function refresh() {
   displayed = mine;
   write(failure, state.error ?? state.targets.map((target) => target.failure).join(" ").trim());
   if (state.error) return state;
+  showTable(state.table);
   isArena = Boolean(state.rate);
   // During a measurement, an accidental click must not spoil the trial.
   tools ??= drawTools(document.getElementById("tools"), { first: isArena ? "machine-loss" : "" });

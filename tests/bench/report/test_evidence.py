@@ -14,6 +14,7 @@ from chandlery.bench.analysis.findings import findings_of
 from chandlery.bench.analysis.judging.validity import measure_machine_load
 from chandlery.bench.analysis.run import analyse_run
 from chandlery.bench.report.failures.finding import failure_finding
+from chandlery.bench.report.first_screen import comparison_table
 from chandlery.bench.report.latency import latency_rows, operations_section
 from chandlery.bench.report.scaling import scaling_finding
 from chandlery.bench.report.setups import Setup
@@ -126,10 +127,23 @@ def test_gateway_is_the_cost_of_the_clients_and_not_another_program(tmp_path):
     assert verifying.machine_cpu_fraction == pytest.approx(without.machine_cpu_fraction)
 
 
-def test_key_figures_show_the_gateways_cpu_time_at_the_peak(standard):
+def test_tables_show_the_gateways_cpu_time_at_the_peak(standard):
     target = standard.targets[0]
     cores = target.peak().orders_per_s * 0.005
     rounds = [replace(one, gateway_cores=cores) for one in target.peak_rounds]
     result = replace(standard, targets=[replace(target, peak_rounds=rounds)])
     rows = throughput_rows(findings_of(result).throughput)
     assert ["Clients' gateway, CPU per order at the peak", "5 ms"] in rows
+    assert comparison_table(findings_of(result)).rows[5][1:] == ["5 ms"]
+
+
+@pytest.mark.parametrize(("tail_ms", "text"), [(80, "80 ms"), (None, "missed the SLO")])
+def test_first_table_has_the_tail_latency_at_half_the_peak(standard, tail_ms, text):
+    target = standard.targets[0]
+    [half] = [step for step in target.probes if step.peak_fraction == 0.5]
+    half = replace(half, latency_at_slo_quantile_ms=tail_ms, validity_checks=[])
+    result = replace(
+        standard, targets=[replace(target, probes=[target.probes[0], half])]
+    )
+    rows = comparison_table(findings_of(result)).rows
+    assert ["Latency p99 at half the peak", text] in rows
