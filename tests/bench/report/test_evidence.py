@@ -134,7 +134,8 @@ def test_tables_show_the_gateways_cpu_time_at_the_peak(standard):
     result = replace(standard, targets=[replace(target, peak_rounds=rounds)])
     rows = throughput_rows(findings_of(result).throughput)
     assert ["Clients' gateway, CPU per order at the peak", "5 ms"] in rows
-    assert comparison_table(findings_of(result)).rows[5][1:] == ["5 ms"]
+    rows = comparison_table(findings_of(result)).rows
+    assert ["Clients' CPU to verify, per order at the peak", "5 ms"] in rows
 
 
 @pytest.mark.parametrize(("tail_ms", "text"), [(80, "80 ms"), (None, "missed the SLO")])
