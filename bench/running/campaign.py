@@ -291,6 +291,7 @@ class Campaign:
                 self._show_trials([trial])
                 state = self._run.targets[trial.target]
                 await self._runner.handle_failure(state, error)
+                self._show_trials(trials)
             finally:
                 start.leave(trial.target)
                 end.leave(trial.target)
