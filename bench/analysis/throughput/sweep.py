@@ -45,6 +45,7 @@ from chandlery.bench.analysis.latency.objective import (
 from chandlery.bench.analysis.observations import LimitHitCount, limits_hit_in_trial
 from chandlery.bench.analysis.terms import workload_wording
 from chandlery.bench.errors import BenchError
+from chandlery.bench.results.descriptor import BACKUP
 from chandlery.bench.results.history import RawTrial
 from chandlery.bench.results.samples import NS_PER_S, OperationRecord
 from chandlery.bench.workload.scenario import (
@@ -379,14 +380,18 @@ def server_and_machine_cpu_use(
     first = samples[0]
     last = samples[-1]
     metadata = raw.typed_metadata
+    usage = usage_between(first, last)
+    # A backup is not a server. Its archiver shares the first database's allowance.
+    backup_cpu_s = usage.pop(BACKUP).cpu_s if BACKUP in usage else 0.0
+    host = next((n for n, u in usage.items() if u.role in ("database", "server")), "")
     servers = [
         ServerLoad(
             name,
             u.role,
-            u.cpu_s / u.duration_s,
+            (u.cpu_s + (backup_cpu_s if name == host else 0.0)) / u.duration_s,
             metadata.cores_by_server.get(name, metadata.server_cores),
         )
-        for name, u in usage_between(first, last).items()
+        for name, u in usage.items()
     ]
     if "machine" not in first:
         return servers, None
