@@ -7,9 +7,18 @@ from chandlery.contract_testing.testing.chain import InProcessChain
 from chandlery.contract_testing.testing.network import QbftNetwork
 from chandlery.shop_contract.artifact import encode_call, load_artifact
 from tests.browser import DESKTOP, PHONE, Shopper
+from tests.pointer import point_at
 from tests.shop_contract.storefront.conftest import Visit
 
 GAS = "0x4c4b40"
+COUNT_REFRESHES = """
+const send = fetch;
+window.refreshes = 0;
+window.fetch = (url, init) => {
+  if (init?.body?.includes('"latest"')) refreshes += 1;
+  return send(url, init);
+};
+"""
 
 
 @pytest.fixture
@@ -155,7 +164,9 @@ def test_explorer_shows_validators_and_block_signers(
     shown = page.text("#main")
     assert "Quorum\n2 of 2" in shown
     for node in qbft_network.nodes:
-        assert page.find(f"a[href='#address/{node.address}']") is not None
+        assert page.text(f"td a[href='#address/{node.address}']").startswith(
+            "validator"
+        )
     page.open("#block/1")
     assert "Signed by" in page.text("#main")
 
@@ -259,3 +270,57 @@ def test_explorer_is_marked_stale_only_while_its_requests_fail(
     assert page.heading() == "Blocks"
     page.driver.execute_script("window.isDown = false")
     page.wait_for("#live[data-state='live']")
+
+
+def test_new_block_changes_no_link_and_moves_none_under_the_pointer(
+    shop: Shop, open_page: Visit
+) -> None:
+    page = open_page(shop.chain.serve())
+    css = "tbody a[href='#block/2']"
+    link = page.wait_for(css)
+    height = int(shop.chain.request("eth_blockNumber"), 16)
+    shop.add("taper")
+    page.wait_for(f"a[href='#block/{height + 1}']")
+    assert page.find(css) == link
+    pointer = point_at(page, css)
+    pointer.press()
+    shop.add("votive")
+    # A second refresh begins only after the first has ended.
+    page.driver.execute_script(COUNT_REFRESHES)
+    page.until(lambda: page.driver.execute_script("return refreshes > 1"), "a refresh")
+    pointer.release()
+    page.wait_for("#main[data-route='#block/2']")
+
+
+def test_failed_transactions_and_other_contracts_are_shown_as_such(
+    shop: Shop, open_page: Visit
+) -> None:
+    # This contract reverts with the custom error 0xdeadbeef.
+    runtime = "63deadbeef5f526004601cfd"
+    deployed = shop.send(shop.stranger, bytes.fromhex(f"6b{runtime}5f52600c6014f3"))
+    other = shop.chain.request("eth_getTransactionReceipt", deployed)["contractAddress"]
+    called = shop.send(shop.stranger, encode_call("set_paused", True), to=other)
+    not_deployed = shop.send(shop.stranger, bytes.fromhex(runtime))
+    page = open_page(shop.chain.serve(), f"#address/{shop.stranger}")
+    rows = {
+        sent: page.text(f"tr:has(a[href='#tx/{sent}'])")
+        for sent in (shop.refused, deployed, called, not_deployed)
+    }
+    assert ["failed" in row for row in rows.values()] == [True, False, True, True]
+    assert ["shop" in row for row in rows.values()] == [True, False, False, False]
+    page.open(f"#tx/{called}")
+    assert "custom error 0xdeadbeef" in page.text("#main")
+    assert page.find("#main time") is not None
+    page.open(f"#tx/{not_deployed}")
+    assert "Creates" not in page.text("#main")
+
+
+def test_tiny_prices_and_future_times_are_not_shown_as_zero(
+    shop: Shop, open_page: Visit
+) -> None:
+    shop.chain.request("anvil_setNextBlockBaseFeePerGas", "0x7")
+    shop.chain.request("evm_increaseTime", 10 * 86_400 + 3_600)
+    shop.chain.request("evm_mine")
+    page = open_page(shop.chain.serve())
+    assert "7 wei" in page.text(".tiles")
+    assert page.text("tbody time") == "in 10 days"

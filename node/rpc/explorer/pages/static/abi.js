@@ -2,6 +2,8 @@
 // An interface: { functions: { selector: { name, inputs } }, events: { topic: ... } },
 // an input: { name, type, indexed } with types as in signatures, "(uint256,bytes)[]".
 
+import { one } from "./rpc.js";
+
 const WORD = 32;
 const SIGN = 1n << 255n;
 const MAX_ITEMS = 1_000;
@@ -13,16 +15,34 @@ export async function loadInterfaces() {
   if (response.ok) known = { contracts: await response.json() };
 }
 
-const lookUp = (kind, key) => {
+const codes = new Map(); // Promises, by address.
+
+// A dev chain can revert, and then have other code at the same address.
+export const forgetCode = () => codes.clear();
+
+async function codeAt(address) {
+  if (!codes.has(address)) codes.set(address, one("eth_getCode", address, "latest"));
+  return codes.get(address).catch((error) => {
+    codes.delete(address);
+    throw error;
+  });
+}
+
+// Many contracts share a selector or a topic, so the code at `address` must contain all those of
+// an interface. Compilers drop their leading zeros.
+async function lookUp(address, kind, key) {
   for (const [contract, found] of Object.entries(known.contracts)) {
-    if (found[kind][key]) return { contract, ...found[kind][key] };
+    if (!address || !found[kind][key]) continue;
+    const code = await codeAt(address);
+    const keys = Object.keys({ ...found.functions, ...found.events });
+    if (keys.every((each) => code.includes(each.replace(/^0x0*/, "")))) return { contract, ...found[kind][key] };
   }
   return null;
-};
+}
 
 // Returns { contract, name, values: [[name, value], ...] }, or null for an unknown call.
-export function decodeCall(input) {
-  const entry = lookUp("functions", input.slice(0, 10));
+export async function decodeCall({ to, input }) {
+  const entry = await lookUp(to, "functions", input.slice(0, 10));
   if (!entry) return null;
   try {
     const values = decodeTuple(entry.inputs.map(({ type }) => type), bytesOf(input.slice(10)), 0);
@@ -32,8 +52,8 @@ export function decodeCall(input) {
   }
 }
 
-export function decodeEvent(log) {
-  const entry = lookUp("events", log.topics[0]);
+export async function decodeEvent(log) {
+  const entry = await lookUp(log.address, "events", log.topics[0]);
   if (!entry) return null;
   try {
     const plain = entry.inputs.filter(({ indexed }) => !indexed);

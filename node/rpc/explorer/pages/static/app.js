@@ -1,11 +1,11 @@
 // Routing, search, and live refresh of the current view.
 
-import { loadInterfaces } from "./abi.js";
-import { h } from "./dom.js";
-import { onFailed, onUpdated, showFreshness } from "./freshness.js";
+import { forgetCode, loadInterfaces } from "./abi.js";
+import { h, patchChildren } from "./dom.js";
+import { isHeld, onFailed, onUpdated, showFreshness } from "./freshness.js";
 import { Failed, listen, one, Refused } from "./rpc.js";
-import { findShop } from "./shop.js";
-import { grow } from "./show.js";
+import { findShop, hasShop } from "./shop.js";
+import { grow, names } from "./show.js";
 import { addressOf, hashOf, numberOf } from "./spelling.js";
 import { address } from "./views/address.js";
 import { block } from "./views/block.js";
@@ -17,6 +17,7 @@ import { validators } from "./views/validators.js";
 
 const REFRESH_MS = 500; // The shortest pause between two refreshes, however fast blocks arrive.
 const POLL_MS = 2_000; // The longest pause, because a WebSocket may be silent or unavailable.
+const LETTERS = "ABCDEFGHIJKLMNOPQRSTUVWXYZ";
 
 // `read` turns the argument in the URL into the node's spelling. A view with `byBlock` changes
 // only when the newest block does.
@@ -69,15 +70,19 @@ async function render(follow = false) {
   if (!follow) {
     [turn, shownHead] = [turn + 1, null];
     main.setAttribute("aria-busy", "true");
+    forgetCode();
   }
   const [mine, place, asked_ms] = [turn, route(), performance.now()];
   try {
     const [head, status] = await Promise.all([one("eth_getBlockByNumber", "latest", false), isPublic ? null : one("qbft_status")]);
+    if (!follow && !hasShop()) await findShop(); // The shop may have been deployed after the page was opened.
     const isCurrent = VIEWS[place.name].byBlock && head.hash === shownHead;
     const content = isCurrent ? null : await contentOf(place, head, status);
     if (mine !== turn) return;
-    if (content) show(content, follow);
-    shownHead = head.hash;
+    if (!(follow && isHeld())) {
+      if (content) show(content, follow);
+      shownHead = head.hash;
+    }
     onUpdated(asked_ms, status);
   } catch (error) {
     if (!(error instanceof Failed)) reportError(error);
@@ -87,30 +92,17 @@ async function render(follow = false) {
   }
 }
 
-// Replaces the page's content. `follow` preserves the focus and scroll position, and leaves
-// unchanged parts alone, so that text in them stays selected.
+// Shows new content. With `follow`, it is a newer state of the same page.
 function show(content, follow) {
   const parts = content.flat(Infinity).filter((part) => part !== null && part !== undefined);
-  const scrolled = Array.from(main.querySelectorAll(".wide"), (part) => part.scrollLeft);
-  const focused = main.contains(document.activeElement) ? document.activeElement.getAttribute("href") : null;
   grow();
-  const before = [...main.children];
-  if (follow && before.length === parts.length) {
-    before.forEach((old, at) => old.isEqualNode(parts[at]) || old.replaceWith(parts[at]));
-  } else main.replaceChildren(...parts);
-  main.querySelectorAll(".wide").forEach((part, at) => {
-    part.scrollLeft = follow ? (scrolled[at] ?? 0) : 0;
-  });
+  if (follow) patchChildren(main, parts);
+  else main.replaceChildren(...parts);
   main.removeAttribute("aria-busy");
   main.dataset.route = location.hash;
   mark(route().name);
   document.title = `${main.querySelector("h1").textContent} – explorer`;
   if (!follow) main.querySelector("h1").focus({ preventScroll: true });
-  else if (focused) {
-    /** @type {HTMLElement | null} */
-    const link = main.querySelector(`[href="${CSS.escape(focused)}"]`);
-    link?.focus({ preventScroll: true });
-  }
 }
 
 function mark(name) {
@@ -163,6 +155,12 @@ async function nothing(wanted) {
   throw new Refused(`“${wanted}” is not a block number, hash or address. To find an order, type for example “order 4”.`);
 }
 
+// Gives the first validators letters, because the chain records no names. A shop's settings may have some.
+async function nameValidators() {
+  const first = await one("qbft_getValidatorsByBlockNumber", "0x0").catch(() => null); // The first view reports a failure.
+  for (const [at, address] of (first ?? []).slice(0, LETTERS.length).entries()) names.set(address, `validator ${LETTERS[at]}`);
+}
+
 async function start() {
   const config = await (await fetch("static/config.json")).json();
   document.getElementById("chain").textContent = `chain ${config.chain_id}`;
@@ -173,8 +171,7 @@ async function start() {
     delete VIEWS[name];
     document.querySelector(`nav a[href="#${name}"]`).parentElement.remove();
   }
-  await loadInterfaces();
-  await findShop();
+  await Promise.all([loadInterfaces(), nameValidators()]);
   addEventListener("hashchange", () => render());
   document.getElementById("search").addEventListener("submit", find);
   document.querySelector(".skip").addEventListener("click", (event) => {

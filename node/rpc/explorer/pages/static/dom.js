@@ -17,6 +17,29 @@ export function h(tag, attributes, ...children) {
   return element;
 }
 
+// Gives `parent` new children by changing only what differs, so that links, selections, the focus
+// and scroll positions stay.
+export function patchChildren(parent, children) {
+  // A table row is identified by its first link, and anything else by its position among its kind.
+  const keyOf = (node) => [node.nodeName, (node.nodeName === "TR" ? node.querySelector("a") : node)?.href].join();
+  const unused = [...parent.childNodes];
+  const nodes = children.map((fresh) => {
+    const at = unused.findIndex((old) => keyOf(old) === keyOf(fresh));
+    return at < 0 ? fresh : patch(unused.splice(at, 1)[0], fresh);
+  });
+  for (const old of unused) old.remove();
+  for (const [at, node] of nodes.entries()) if (parent.childNodes[at] !== node) parent.insertBefore(node, parent.childNodes[at]);
+}
+
+function patch(old, fresh) {
+  if (old.isEqualNode(fresh)) return old;
+  if (old instanceof Text) return Object.assign(old, { data: fresh.data });
+  for (const { name } of [...old.attributes]) if (!fresh.hasAttribute(name)) old.removeAttribute(name);
+  for (const { name, value } of fresh.attributes) old.setAttribute(name, value);
+  patchChildren(old, [...fresh.childNodes]);
+  return old;
+}
+
 // Returns a scrollable table. Each column is [title, class], and each row is a list of cells.
 export function table(columns, rows, caption) {
   const cell = (tag, content, style) => h(tag, style ? { class: style } : {}, content);

@@ -27,12 +27,12 @@ export function amount(quantity) {
   return `${decimal(wei, WEI_IN_ETHER)} ether`;
 }
 
-// Formats a fee in gwei with up to four decimals. The tooltip shows the exact value in wei.
+// Formats a fee in gwei with up to four decimals, or in wei if it is tiny. The tooltip shows the exact value in wei.
 export function gwei(quantity) {
   const wei = BigInt(quantity);
   const rounded = Number(wei) / Number(WEI_IN_GWEI);
   const words = rounded.toLocaleString("en", { maximumFractionDigits: 4 });
-  return h("span", { title: `${wei.toLocaleString("en")} wei` }, `${words} gwei`);
+  return h("span", { title: `${wei.toLocaleString("en")} wei` }, wei < WEI_IN_GWEI / 1000n ? `${wei} wei` : `${words} gwei`);
 }
 
 // Formats a timestamp as an age if `isShort`, else as a date. The tooltip shows the other form.
@@ -45,11 +45,16 @@ export function moment(quantity, isShort = false) {
 
 /** @param {Date} date */
 function age(date) {
-  const seconds = Math.max(0, Math.round((Date.now() - date.getTime()) / 1000));
-  if (seconds < 120) return `${seconds} s ago`;
-  if (seconds < 7_200) return `${Math.floor(seconds / 60)} min ago`;
-  if (seconds < 172_800) return `${Math.floor(seconds / 3_600)} h ago`;
-  return `${Math.floor(seconds / 86_400)} days ago`;
+  const past = Math.round((Date.now() - date.getTime()) / 1000);
+  // The clock of a dev chain can be far ahead. Other clocks differ only by seconds.
+  return past <= -120 ? `in ${span(-past)}` : `${span(Math.max(0, past))} ago`;
+}
+
+function span(seconds) {
+  if (seconds < 120) return `${seconds} s`;
+  if (seconds < 7_200) return `${Math.floor(seconds / 60)} min`;
+  if (seconds < 172_800) return `${Math.floor(seconds / 3_600)} h`;
+  return `${Math.floor(seconds / 86_400)} days`;
 }
 
 // Updates the ages that are shown on the page.
@@ -59,6 +64,14 @@ export function grow() {
     if (shown.textContent !== words) shown.textContent = words;
   }
 }
+
+export const hasFailed = (receipt) => receipt?.status === "0x0";
+
+export const outcome = (receipt, success = "done") =>
+  receipt ? h("span", { class: hasFailed(receipt) ? "bad" : "good" }, hasFailed(receipt) ? "failed" : success) : "unknown";
+
+// The contract that a transaction created. The receipt of a failed deployment names an address too.
+export const created = (receipt) => (hasFailed(receipt) ? null : receipt?.contractAddress);
 
 export const code = (text) => h("code", {}, text);
 

@@ -1,10 +1,9 @@
 // An account's current state and its most recent transactions.
 
-import { decodeCall } from "../abi.js";
 import { blockRequests, hex, keep } from "../blocks.js";
-import { bytes, facts, h, table } from "../dom.js";
+import { bytes, facts, h, patchChildren, table } from "../dom.js";
 import { ask, one, Refused } from "../rpc.js";
-import { addressLink, amount, blockLink, code, moment, names, number, transactionLink } from "../show.js";
+import { addressLink, amount, blockLink, code, created, moment, names, number, outcome, transactionLink } from "../show.js";
 import { what } from "./block.js";
 
 const BLOCKS = 200; // Number of blocks scanned per request, newest first.
@@ -53,9 +52,13 @@ async function searchUpTo(at, head) {
 
 // Adds the account's transactions in a block range to a search.
 async function scan({ at, found }, from, to) {
-  for (const block of await ask(blockRequests(from, to, true))) {
-    for (const tx of block?.transactions ?? []) {
-      if (tx.from === at || tx.to === at) found.set(tx.hash, { ...tx, timestamp: block.timestamp });
+  const isOwn = (tx) => tx.from === at || tx.to === at;
+  const blocks = (await ask(blockRequests(from, to, true))).filter((block) => block?.transactions.some(isOwn));
+  const receipts = await ask(blocks.map(({ number }) => ["eth_getBlockReceipts", number]));
+  for (const [n, { transactions, timestamp }] of blocks.entries()) {
+    for (const tx of transactions.filter(isOwn)) {
+      const receipt = receipts[n]?.[Number(tx.transactionIndex)];
+      found.set(tx.hash, { ...tx, timestamp, receipt, what: await what(tx) });
     }
   }
 }
@@ -65,7 +68,8 @@ async function lookFurther(at) {
   const before = search.found.size;
   const update = (changes) => {
     Object.assign(search, changes);
-    if (searches.get(at) === search) document.querySelector(`[data-search="${at}"]`)?.replaceWith(transactions(search));
+    const shown = document.querySelector(`[data-search="${at}"]`);
+    if (shown && searches.get(at) === search) patchChildren(shown, [...transactions(search).childNodes]);
   };
   update({ isLooking: true, problem: "" });
   try {
@@ -86,13 +90,14 @@ function transactions({ at, from, to, found, isLooking, problem }) {
   const newestFirst = (a, b) => b.blockNumber - a.blockNumber || b.transactionIndex - a.transactionIndex;
   const rows = [...found.values()].sort(newestFirst).map((tx) => [
     transactionLink(tx.hash),
-    what(tx, decodeCall(tx.input)),
+    tx.what,
+    outcome(tx.receipt),
     moment(tx.timestamp, true),
     blockLink(tx.blockNumber),
-    tx.from === at ? ["to ", addressLink(tx.to)] : ["from ", addressLink(tx.from)],
+    tx.from === at ? ["to ", addressLink(tx.to ?? created(tx.receipt))] : ["from ", addressLink(tx.from)],
     amount(tx.value),
   ]);
-  const columns = [["Hash"], ["What"], ["When"], ["Block", "spare"], ["With"], ["Value", "number"]];
+  const columns = [["Hash"], ["What"], ["Outcome"], ["When", "spare"], ["Block", "spare"], ["With", "spare"], ["Value", "number"]];
   const more = h("button", { type: "button", disabled: isLooking ? "" : null, onclick: () => lookFurther(at) }, "Look further back");
   return h(
     "div",

@@ -4,7 +4,7 @@ import { decodeCall } from "../abi.js";
 import { hex, ofBlock } from "../blocks.js";
 import { facts, h, table } from "../dom.js";
 import { ask, Failed, one, Refused } from "../rpc.js";
-import { addressLink, amount, code, gwei, moment, number, transactionLink } from "../show.js";
+import { addressLink, amount, code, created, gwei, moment, number, outcome, transactionLink } from "../show.js";
 
 export async function block(wanted, { head }) {
   const header = wanted.startsWith("0x")
@@ -45,7 +45,7 @@ export async function block(wanted, { head }) {
     found.transactions.length
       ? table(
           [["Hash"], ["What"], ["From", "spare"], ["To", "spare"], ["Value", "number spare"], ["Outcome"]],
-          found.transactions.map((tx, position) => row(tx, receipts?.[position])),
+          await Promise.all(found.transactions.map((tx, position) => row(tx, receipts?.[position]))),
           "Transactions of the block",
         )
       : h("p", {}, "None."),
@@ -62,21 +62,20 @@ function signers(certificate) {
   ]);
 }
 
-function row(tx, receipt) {
-  const call = decodeCall(tx.input);
-  const failed = receipt && receipt.status === "0x0";
+async function row(tx, receipt) {
   return [
     transactionLink(tx.hash),
-    what(tx, call),
+    await what(tx),
     addressLink(tx.from),
-    addressLink(tx.to ?? receipt?.contractAddress),
+    addressLink(tx.to ?? created(receipt)),
     amount(tx.value),
-    h("span", { class: failed ? "bad" : "good" }, failed ? "failed" : "done"),
+    outcome(receipt),
   ];
 }
 
-export function what(tx, call) {
+export async function what(tx) {
+  const call = await decodeCall(tx);
   if (call) return `${call.contract}: ${call.name}`;
-  if (!tx.to) return "creates a contract";
-  return tx.input === "0x" ? "transfer" : code(tx.input.slice(0, 10));
+  if (!tx.to) return "contract deployment";
+  return tx.input === "0x" ? "transfer" : `call ${tx.input.slice(0, 10)}`;
 }

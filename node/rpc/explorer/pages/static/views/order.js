@@ -3,18 +3,18 @@
 import { decodeEvent } from "../abi.js";
 import { facts, h, table } from "../dom.js";
 import { ask, Refused } from "../rpc.js";
-import { findShop, hasShop, inWords, orderLogs } from "../shop.js";
+import { inWords, orderLogs } from "../shop.js";
 import { addressLink, amount, blockLink, moment, transactionLink } from "../show.js";
 
 export async function order(wanted) {
-  if (!hasShop()) await findShop(); // The shop may have been deployed after the page was opened.
   const logs = await orderLogs(BigInt(wanted));
   if (!logs.length) throw new Refused(`The shop on this chain has no order ${wanted}.`);
-  if (decodeEvent(logs[0])?.name !== "OrderPlaced") {
+  const decoded = await Promise.all(logs.map(decodeEvent));
+  if (decoded[0]?.name !== "OrderPlaced") {
     throw new Refused(`This node has pruned the block in which order ${wanted} was placed.`);
   }
   const blocks = await ask(logs.map((log) => ["eth_getBlockByNumber", log.blockNumber, false]));
-  const events = logs.map((log) => Object.fromEntries(decodeEvent(log)?.values ?? []));
+  const events = decoded.map((event) => Object.fromEntries(event?.values ?? []));
   const [placed] = events;
   const candle = ["size", "shape", "scent"].map((kind) => inWords(kind, placed[kind])).join(" ");
   return [

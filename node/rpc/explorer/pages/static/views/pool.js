@@ -1,6 +1,5 @@
 // The pending and queued transactions in the pool.
 
-import { decodeCall } from "../abi.js";
 import { h, table } from "../dom.js";
 import { one } from "../rpc.js";
 import { addressLink, amount, gwei, number, transactionLink } from "../show.js";
@@ -15,17 +14,17 @@ export async function pool() {
   const queued = list(content.queued);
   return [
     h("h1", { tabindex: "-1" }, "Pool"),
-    part("Next to be in a block", executable),
-    part("Waiting for an earlier nonce", queued),
+    await part("Next to be in a block", executable),
+    await part("Waiting for an earlier nonce", queued),
   ];
 }
 
-function part(title, found) {
+async function part(title, found) {
   const head = h("h2", {}, `${title} (${number(found.length)})`);
   if (!found.length) return [head, h("p", {}, "None.")];
-  const rows = found.slice(0, SHOWN).map((tx) => [
+  const rows = found.slice(0, SHOWN).map(async (tx) => [
     transactionLink(tx.hash),
-    what(tx, decodeCall(tx.input)),
+    await what(tx),
     addressLink(tx.from),
     number(tx.nonce),
     amount(tx.value),
@@ -33,5 +32,5 @@ function part(title, found) {
   ]);
   const columns = [["Hash"], ["What"], ["From"], ["Nonce", "number"], ["Value", "number"], ["Max fee per gas", "number"]];
   const rest = found.length > SHOWN ? h("p", {}, `The first ${SHOWN} are shown.`) : null;
-  return [head, table(columns, rows, title), rest];
+  return [head, table(columns, await Promise.all(rows), title), rest];
 }
