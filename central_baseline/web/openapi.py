@@ -191,7 +191,8 @@ _ROUTES: tuple[Route, ...] = (
      "Get an order", None, _ORDER_SCHEMA, True),
     ("get", "/api/orders/{id}/delivery", orders.read_delivery_address,
      "Get an order's encrypted delivery address (buyer, staff)", None,
-     _object_schema({"delivery": DELIVERY_ADDRESS_SCHEMA}), True),
+     _object_schema({"delivery": DELIVERY_ADDRESS_SCHEMA},
+                    may_postdate_shipping={"type": "boolean"}), True),
     ("get", "/api/orders/{id}/steps", orders.read_status_history,
      "Get an order's status history (buyer, staff)", None,
      _object_schema({"steps": _array_schema(

@@ -6,7 +6,7 @@ from functools import partial
 from aiohttp import web
 
 from chandlery.central_baseline.db import orders
-from chandlery.central_baseline.db.accounts import Account
+from chandlery.central_baseline.db.accounts import Account, read_profile
 from chandlery.central_baseline.db.database import DatabaseReader
 from chandlery.central_baseline.db.orders import StoredOrder
 from chandlery.central_baseline.shop.catalogue_view import Sale
@@ -192,11 +192,17 @@ async def read_order(request: web.Request) -> web.Response:
 
 async def read_delivery_address(request: web.Request) -> web.Response:
     """Return an order's encrypted delivery address. If the order has none, return the
-    buyer's default address.
+    buyer's default address. If the buyer has ever replaced that address, a shipped
+    order may have gone to an earlier one, which `may_postdate_shipping` reports.
     """
     stored, reader = await _load_authorized_order(request)
     delivery = await orders.read_delivery_address(reader, stored.id)
-    return json_response({"delivery": to_hex(delivery)})
+    document: dict[str, object] = {"delivery": to_hex(delivery)}
+    if stored.order.status is OrderStatus.SHIPPED:
+        profile = await read_profile(reader, int(stored.order.buyer))
+        if profile.delivery_address == delivery and profile.version > 1:
+            document["may_postdate_shipping"] = True
+    return json_response(document)
 
 
 async def read_status_history(request: web.Request) -> web.Response:

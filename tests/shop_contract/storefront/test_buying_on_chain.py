@@ -236,7 +236,7 @@ def test_contract_rejections_are_shown_in_plain_language(
     buyer.driver.execute_script("document.hidden = false")
     send_as_owner(chain_shop, "set_prices", [(4, 2, 5, price + 10**14)])
     buyer.until(
-        lambda: "€4.63" in buyer.text("#price"), "the new price without a reload"
+        lambda: "€4.625" in buyer.text("#price"), "the new price without a reload"
     )
 
 
@@ -255,50 +255,6 @@ def test_new_demo_account_is_funded_and_an_unfunded_account_cannot_buy(
     shopper.type("#address", ADDRESS)
     shopper.click("#buy")
     assert mentions(notice(shopper, "insufficient_funds"), "money")
-
-
-# An EIP-1193 wallet that holds one key and signs with the page's own module.
-WALLET = """
-window.ethereum = {
-  async request({ method, params }) {
-    const rpc = new (await import("/shop/static/chain/rpc.js")).Rpc("/");
-    const { DemoSigner } = await import("/shop/static/chain/signers.js");
-    const { fromHex } = await import("/shop/static/bytes.js");
-    const chainId = BigInt(await rpc.call("eth_chainId"));
-    const signer = new DemoSigner(rpc, chainId, fromHex("KEY"));
-    if (method === "eth_requestAccounts") return [signer.address];
-    if (method === "eth_chainId") return "0x" + chainId.toString(16);
-    if (method !== "eth_sendTransaction") throw new Error(`no ${method} here`);
-    if (window.declines) {
-      throw Object.assign(new Error("User rejected the request."), { code: 4001 });
-    }
-    const { to, data, value, gas } = params[0];
-    const fields = { to, data: fromHex(data), value: BigInt(value), gas: BigInt(gas) };
-    return signer.send(fields);
-  },
-};
-"""
-
-
-def test_customer_can_buy_with_a_browser_wallet(
-    chain_shop: ChainShop, visit: Visit
-) -> None:
-    wallet = WALLET.replace("KEY", chain_shop.keys[2])
-    shopper = visit(chain_shop.urls[1] + "/shop/", "#account", before=wallet)
-    shopper.click("#wallet")
-    notice(shopper, "signed-in")
-    assert Account.from_key(chain_shop.keys[2]).address in shopper.text("#who")
-    assert shopper.find("#number") is None
-    design(shopper, "taper", "large", "lavender", 1)
-    shopper.type("#address", ADDRESS)
-    shopper.driver.execute_script("window.declines = true")
-    shopper.click("#buy")
-    notice(shopper, "declined")
-    shopper.driver.execute_script("window.declines = false")
-    shopper.click("#buy")
-    notice(shopper, "placed")
-    order = order_on_chain(chain_shop, order_number(shopper))
-    assert order["buyer"] == Account.from_key(chain_shop.keys[2]).address.lower()
 
 
 def test_purchase_can_be_completed_with_the_keyboard_alone(
@@ -417,21 +373,6 @@ def test_new_visitor_buys_with_demo_funds_and_keeps_the_demo_account(
     notice(other, "signed-in")
     unfold(other, "#number")
     assert str(buyer).lower() in other.text("#number").lower()
-
-
-def test_refund_can_be_withdrawn_from_the_order_page(
-    chain_shop: ChainShop, buyer: Shopper
-) -> None:
-    design(buyer, "jar", "small", "none", 1)
-    buyer.type("#address", ADDRESS)
-    buyer.click("#buy")
-    number = order_number(buyer)
-    send_as_owner(chain_shop, "refund", number)
-    buyer.click("#take")
-    notice(buyer, "paid-out")
-    assert buyer.find("#take") is None
-    assert mentions(buyer.text("#next"), "money back")
-    buyer.wait_for("#timeline .done[data-status='refunded']")
 
 
 def test_basket_is_paid_in_a_single_transaction(

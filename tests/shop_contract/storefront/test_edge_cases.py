@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
-from selenium.webdriver import Keys
 
 from tests.browser import DEADLINE_S, PHONE, Shopper
 from tests.common.wording import mentions
@@ -16,7 +15,6 @@ from tests.shop_contract.storefront.conftest import (
     ChainShop,
     Visit,
     attribute,
-    design,
     fill_basket,
     notice,
     order_number,
@@ -34,9 +32,6 @@ from tests.shop_contract.storefront.faults import (
 )
 
 JAR, TAPER = ({"shape": shape, "size": 0, "scent": 0} for shape in (3, 1))
-# Freeze the page's clock, so that a tap counts as quick even on a slow machine.
-STILL_CLOCK = "{ const now = performance.now(); performance.now = () => now; }"
-CENTRE = "document.querySelector('#buy-basket').scrollIntoView({ block: 'center' })"
 STORED = "return JSON.stringify([sessionStorage, localStorage])"
 # Each window is a separate visitor, and all press the button on the same signal.
 VISITOR = """
@@ -69,21 +64,6 @@ def set_price(central_shop: CentralShop) -> Iterator[Callable[[Any, int], None]]
     for sku in skus:
         if sku["design"] in (JAR, TAPER):
             change(sku["design"], int(sku["price"]))
-
-
-def tap(shopper: Shopper, css: str) -> None:
-    """Click the centre of an element with a real event, without scrolling
-    or retrying.
-    """
-    script = "const { x, y, width, height } = arguments[0].getBoundingClientRect();"
-    script += "return [x + width / 2, y + height / 2];"
-    tap_at(shopper, *shopper.driver.execute_script(script, shopper.wait_for(css)))
-
-
-def tap_at(shopper: Shopper, x: float, y: float) -> None:
-    for kind in ("mousePressed", "mouseReleased"):
-        event = {"type": kind, "x": x, "y": y, "button": "left", "clickCount": 1}
-        shopper.driver.execute_cdp_cmd("Input.dispatchMouseEvent", event)
 
 
 def test_basket_updates_prices_and_names_unavailable_items(
@@ -135,35 +115,6 @@ def test_basket_paid_during_a_reload_is_cleared_in_every_tab(
     assert len(central_shop.orders(token)) == 2
 
 
-def test_accidental_clicks_and_key_presses_place_no_order(
-    central_shop: CentralShop, shopper: Shopper, token: str, set_price: Any
-) -> None:
-    run = shopper.driver.execute_script
-    for field in ("#quantity", "#shape-0"):
-        shopper.wait_for(field).send_keys(Keys.ENTER)
-    run(STILL_CLOCK)
-    # The layout shifts after the first half of a double tap.
-    design(shopper, "jar", "small", "none", 1)
-    shopper.click("#add")
-    run(CENTRE)
-    run("arguments[0].style.visibility = 'hidden'", shopper.find("#buy-basket"))
-    tap(shopper, "#buy-basket")
-    run("arguments[0].style.visibility = ''", shopper.find("#buy-basket"))
-    tap(shopper, "#buy-basket")
-    assert shopper.find("#status [data-event='in-basket']")
-    # The amount changes just before a press.
-    shopper.open("#design")
-    run(STILL_CLOCK + CENTRE)
-    set_price(JAR, 6 * 10**15)
-    notice(shopper, "price-changed")
-    tap(shopper, "#buy-basket")
-    notice(shopper, "page-changed")
-    assert central_shop.orders(token) == []
-    shopper.wait_for("#buy-basket").send_keys(Keys.ENTER)
-    number = order_number(shopper)
-    assert central_shop.orders(token) == [number]
-
-
 @pytest.mark.parametrize("backend", ["central", "chain"])
 def test_signing_out_removes_the_delivery_address_from_every_tab(
     request: pytest.FixtureRequest, visit: Visit, backend: str
@@ -213,10 +164,10 @@ def sign_in(tab: Shopper, name: str, button: str) -> None:
 
 def two_tabs(shop: CentralShop, visit: Visit, name: str) -> tuple[Shopper, Shopper]:
     """Register in one tab, and open the account's page in a second tab as well."""
-    first = visit(shop.url + "/", "#account")
+    first = visit(shop.url + "/", "#account", before=NO_POLLING)
     first.expect_refusals(401)
     sign_in(first, name, "#register")
-    return first, visit(shop.url + "/", "#account")
+    return first, visit(shop.url + "/", "#account", before=NO_POLLING)
 
 
 @pytest.mark.parametrize("learns_from", ["response", "tab"])

@@ -5,14 +5,16 @@
 import { forgetAddresses } from "./addresses.js";
 import { Checkout } from "./checkout.js";
 import { h, heading } from "./dom.js";
+import { keepDraftsOf, SIGNED_OUT } from "./drafts.js";
 import { logUnexpected, OutcomeUnknown } from "./errors.js";
-import { inTab } from "./kept.js";
-import { guardPayButtons, inBackground } from "./presses.js";
+import { inBrowser, inTab } from "./kept.js";
+import { approximate } from "./money.js";
+import { guardClicks, inBackground, onResultShown, steadily } from "./presses.js";
 import { aboutView } from "./views/about.js";
 import { accountView } from "./views/account.js";
 import { countBasket } from "./views/basket.js";
 import { boardView, forgetBoard } from "./views/board.js";
-import { designView, forgetChoice } from "./views/design.js";
+import { designView } from "./views/design.js";
 import { orderView, ordersView } from "./views/orders.js";
 import { explain, FIELDS, REASONS } from "./words.js";
 
@@ -56,22 +58,24 @@ export class App {
         countBasket(this.checkout);
         this.#view.redraw?.();
       };
-      // A change that this tab's click is causing right now is not a surprise.
-      if (window.event?.type === "click") redraw();
+      // A change that the shopper is making in this tab right now is not a surprise.
+      if (["click", "input"].includes(window.event?.type)) redraw();
       else inBackground(redraw);
     };
     document.addEventListener("visibilitychange", () => this.#poll());
-    guardPayButtons((button) => {
+    guardClicks((button) => {
       this.#control = button;
       this.say("page-changed", REASONS.page_changed);
     });
   }
 
   // Shows the view that the URL names, and by default moves the focus to its title.
-  async show({ focus = true } = {}) {
+  // `isUnasked` marks a rendering that the shopper does not expect.
+  async show({ focus = true, isUnasked = false } = {}) {
     const mine = (this.#renderings += 1);
     clearInterval(this.#timer);
     this.#followVisitor();
+    document.querySelector("dialog")?.close(); // Its question is about the old view.
     const route = location.hash;
     const [name, id] = route.slice(1).split("/");
     main.setAttribute("aria-busy", "true");
@@ -80,14 +84,16 @@ export class App {
     this.#view = view;
     if (view.poll) this.#timer = setInterval(() => this.#poll(), view.pollMs ?? REFRESH_MS);
     const replace = () => {
+      const restore = focus ? () => {} : savePositions();
       main.replaceChildren(...view.flat().filter(Boolean));
       outdated.textContent = view.isStale?.() ? OUTDATED : "";
       countBasket(this.checkout);
       view.redraw?.();
       this.#place();
+      restore();
     };
     if (focus) replace();
-    else inBackground(replace);
+    else (isUnasked ? inBackground : steadily)(replace);
     main.removeAttribute("aria-busy");
     main.dataset.route = route;
     const title = main.querySelector("h1");
@@ -111,7 +117,7 @@ export class App {
     } catch (error) {
       const retry = h("button", { type: "button", id: "again", onclick: () => this.show() }, "Try again");
       // The view also retries by itself, without taking the focus from elsewhere.
-      const poll = () => (main.contains(document.activeElement) ? this.refresh() : this.show({ focus: false }));
+      const poll = () => (main.contains(document.activeElement) ? this.refresh(true) : this.show({ focus: false, isUnasked: true }));
       return Object.assign([heading("failed", "That did not work"), failure(error), retry], { poll, pollMs: RETRY_MS });
     }
   }
@@ -122,13 +128,13 @@ export class App {
     const before = inTab.get(VISITOR);
     if (before && before !== buyer) {
       forgetAddresses();
-      forgetChoice();
       forgetBoard();
       status.querySelector(".good")?.remove();
       main.replaceChildren(h("p", {}, "One moment…"));
     }
     if (buyer) inTab.set(VISITOR, buyer);
     else inTab.remove(VISITOR);
+    keepDraftsOf(buyer);
     this.checkout.migrate();
   }
 
@@ -172,35 +178,44 @@ export class App {
     return h("a", { href: "#account", onclick }, words);
   }
 
-  // Signs in by `action`, and returns to the view that asked for it.
+  // Signs in by `action`, which may return a greeting, and returns to the view that asked for it.
   async enter(action) {
-    await action();
+    const greeting = await action();
+    inBrowser.remove(SIGNED_OUT);
     const back = this.#back;
     this.#back = null;
     if (back) await this.go(back);
     else await this.refresh();
-    this.say("signed-in", "Welcome.", "good");
+    this.say("signed-in", greeting ?? "Welcome.", "good");
   }
 
   // Signs out by `action`, and empties the basket.
   async leave(action, event, text) {
+    inBrowser.set(SIGNED_OUT, this.checkout.buyer); // Other tabs need it as soon as they learn of the sign-out.
     await action();
     this.checkout.clear();
     await this.done(event, text);
   }
 
   // Shows the same view again, and keeps the focus.
-  async refresh() {
+  async refresh(isUnasked = false) {
     const id = document.activeElement?.id;
-    await this.show({ focus: false });
+    await this.show({ focus: false, isUnasked });
     const same = id && document.getElementById(id);
-    (same || main.querySelector("h1"))?.focus();
+    (same || main.querySelector("h1"))?.focus({ preventScroll: true });
   }
 
   // Refreshes the view before reporting success, so that a notice is never ahead of the view.
   async done(event, text) {
+    const fee = await this.feeWords();
     await this.refresh();
-    this.say(event, text, "good");
+    this.say(event, text + fee, "good");
+  }
+
+  // A sentence about the fee for what was just done; "" if there was none.
+  async feeWords() {
+    const fee = await this.world.takeNewFees();
+    return fee ? ` You paid a fee of ${approximate(fee, this.world)} for this.` : "";
   }
 
   // `event` names what happened, so that programs need not depend on the wording.
@@ -209,7 +224,7 @@ export class App {
   }
 
   // Reports news that the shopper did not ask for, below a control and without scrolling.
-  announce(control, event, text) {
+  announce(event, text, control = this.#control) {
     this.#control = control;
     inBackground(() => this.#tell(h("p", { class: "notice", "data-event": event }, text), false));
   }
@@ -277,8 +292,19 @@ export class App {
       control.disabled = false;
       control.removeAttribute("aria-busy");
       this.#view.redraw?.();
+      onResultShown();
     }
   }
+}
+
+// Returns a function that unfolds and scrolls the parts of a new rendering as they are in this one.
+function savePositions() {
+  const unfolded = [...main.querySelectorAll("details[open]")].map(({ id }) => id);
+  const scrolled = [...main.querySelectorAll(".cards[id]")].map(({ id, scrollTop }) => ({ id, top: scrollTop }));
+  return () => {
+    for (const id of unfolded) document.getElementById(id)?.setAttribute("open", "");
+    for (const { id, top } of scrolled) document.getElementById(id)?.scrollTo({ top });
+  };
 }
 
 // An error as a notice in plain words. An unexpected one is also logged to the console.

@@ -98,6 +98,11 @@ export class Checkout {
     this.#write(lines);
   }
 
+  // Only a line without an open attempt can change, because its reference stands for one purchase.
+  setQuantity(id, quantity) {
+    this.#update((line) => line.id === id && line.state === "chosen", null, (line) => (line.quantity = quantity));
+  }
+
   // A pending line leaves the basket, but stays open until its outcome is known.
   remove(id) {
     this.#update(({ id: other }) => other === id, "remove", (line) => (line.inBasket = false));
@@ -122,7 +127,8 @@ export class Checkout {
   /**
    * Orders and pays all of `wanted`, or nothing. Throws OutcomeUnknown if they stay pending.
    * @param {Wanted[]} wanted
-   * @returns {Promise<{orders: number[], isOld: boolean}>} `isOld`: an earlier attempt placed them.
+   * @returns {Promise<{orders: number[], isOld: boolean, isRetry: boolean}>} `isOld`: an earlier
+   *   attempt placed them. `isRetry`: one may have, so they may have another address.
    */
   async pay(wanted, address) {
     if (this.isPaying) throw refusal("still_under_way");
@@ -194,7 +200,7 @@ export class Checkout {
   /** @param {Line[]} lines */
   async #send(lines, attempt, address) {
     const pending = lines.filter(({ state }) => state === "pending");
-    if (!pending.length) return { orders: lines.map(({ order }) => order), isOld: true };
+    if (!pending.length) return { orders: lines.map(({ order }) => order), isOld: true, isRetry: true };
     const isSent = (line) => attempt in line.attempts;
     const earlier = pending.flatMap(({ attempts: { [attempt]: _, ...others } }) => Object.values(others));
     const note = (facts) => this.#update(isSent, null, (line) => Object.assign(line.attempts[attempt], facts));
@@ -204,7 +210,8 @@ export class Checkout {
     try {
       const { ids, isOld } = await this.#world.buyAll(items, { address, earlier, note });
       pending.forEach(({ reference }, at) => this.#place(reference, ids[at]));
-      return { orders: lines.map((line) => line.order ?? ids[pending.indexOf(line)]), isOld };
+      const orders = lines.map((line) => line.order ?? ids[pending.indexOf(line)]);
+      return { orders, isOld, isRetry: isOld || earlier.length > 0 || pending.length < lines.length };
     } catch (error) {
       // An unexpected exception may have come after sending, so it leaves the lines pending too.
       if (error instanceof OutcomeUnknown || !(error instanceof ShopError)) throw error;

@@ -30,22 +30,55 @@ function fill(element, attributes, children) {
   return element;
 }
 
-// Replaces an element's content, and keeps the focus if its control is still there.
+// Gives an element new content by changing only what differs, so that scroll positions, selections,
+// the focus and the current notice stay. A button with the same id and text keeps its old listeners.
 export function renew(element, ...children) {
   const focused = document.activeElement;
-  const hadFocus = element.contains(focused);
-  const said = element.querySelector("#status"); // The current notice stays.
-  element.replaceChildren(...[said, ...children].flat(Infinity).filter(Boolean));
-  if (!hadFocus) return;
-  const same = focused.id && document.getElementById(focused.id);
-  (same || document.querySelector("#main h1")).focus({ preventScroll: true });
+  const status = document.getElementById("status");
+  patchChildren(element, children.flat(Infinity).filter(Boolean));
+  const title = /** @type {HTMLElement | null} */ (document.querySelector("#main h1"));
+  if (status && !status.isConnected) title?.after(status);
+  if (!focused.isConnected) (document.getElementById(focused.id) ?? title)?.focus({ preventScroll: true });
 }
 
-// Asks for confirmation in a dialog, and resolves to the answer. `near` is the control that asks.
+// Nodes with the same key stand for the same thing.
+function keyOf(node) {
+  const name = node.id || (node.dataset?.order ?? node.dataset?.line ?? node.getAttribute?.("class"));
+  return [node.nodeName, name, node.nodeName === "BUTTON" ? node.textContent : ""].join();
+}
+
+function patchChildren(parent, children) {
+  const unused = [...parent.childNodes].filter(({ id }) => id !== "status");
+  const nodes = children.map((fresh) => {
+    const key = keyOf(fresh);
+    const at = unused.findIndex((old) => keyOf(old) === key);
+    return at < 0 ? fresh : patch(unused.splice(at, 1)[0], fresh);
+  });
+  for (const old of unused) old.remove();
+  let next = null;
+  for (const node of nodes.reverse()) {
+    const isLate = next && node.compareDocumentPosition(next) & Node.DOCUMENT_POSITION_PRECEDING;
+    if (node.parentNode !== parent || isLate) parent.insertBefore(node, next);
+    next = node;
+  }
+}
+
+function patch(old, fresh) {
+  if (old.isEqualNode(fresh) || old.hasAttribute?.("aria-busy")) return old;
+  if (old instanceof Text) return Object.assign(old, { data: fresh.data });
+  for (const { name } of [...old.attributes]) if (name !== "style" && !fresh.hasAttribute(name)) old.removeAttribute(name);
+  for (const { name, value } of fresh.attributes) old.setAttribute(name, value);
+  if (old instanceof HTMLInputElement && old !== document.activeElement) old.value = fresh.value;
+  patchChildren(old, [...fresh.childNodes]);
+  return old;
+}
+
+// Asks for confirmation in a dialog, and resolves to the answer. The dialog is outside the view,
+// which may be updated meanwhile. `near` is the control that asks.
 export function confirmed(near, question, yes, no) {
   const answer = (id, text, kind) => {
     const onclick = () => dialog.close(id);
-    return h("button", { type: "button", id, class: kind, onclick }, text);
+    return h("button", { type: "button", id, class: kind, autofocus: id === "no", onclick }, text);
   };
   const dialog = h(
     "dialog",
@@ -53,12 +86,12 @@ export function confirmed(near, question, yes, no) {
     h("p", { id: "question" }, question),
     h("div", { class: "buttons" }, answer("yes", yes, "primary"), answer("no", no, "quiet")),
   );
-  near.after(dialog);
+  document.body.append(dialog);
   dialog.showModal();
   return new Promise((decide) =>
     dialog.addEventListener("close", () => {
       dialog.remove();
-      near.focus();
+      near.focus({ preventScroll: true });
       decide(dialog.returnValue === "yes");
     }),
   );

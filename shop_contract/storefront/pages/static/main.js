@@ -63,7 +63,7 @@ async function start() {
   if (isStaff && !location.hash) history.replaceState(null, "", "#board");
   const app = new App(world);
   world.onchange = async (event, words) => {
-    await app.refresh();
+    await app.refresh(true);
     if (words) app.say(event, words);
   };
   drawFrame(config);
@@ -77,6 +77,7 @@ async function start() {
   });
   await app.show({ focus: !document.hidden && location.hash === "#basket" });
   if (!isSecureContext) app.fail(refusal("no_secure_context"));
+  else if (world.linkError) app.fail(world.linkError);
   else if (config.isAnother) app.say("shop-replaced", ANOTHER);
   // The offline copy is optional: browsers refuse it for files, private windows and self-signed
   // certificates.

@@ -9,34 +9,41 @@ export function shown(amount, unit) {
   return `${fraction ? `${whole}.${fraction}` : whole} ${unit}`;
 }
 
-const MICRO = 10n ** 12n; // Rough amounts are rounded down to a multiple of this.
+const MICRO = 1e12; // Fees and balances are rounded to a multiple of this.
+const EXTRA_DECIMALS = 2; // A price may have this many more decimals than its currency.
 
-export const rounded = (amount) => (amount > MICRO ? amount - (amount % MICRO) : amount);
-
-/**
- * An amount in the shop's display currency, or without a rate in the backend's own unit.
- * @param {bigint} amount
- * @param {{unit: string, rate?: {currency: string, per_coin: number}}} world
- */
-export function familiar(amount, { unit, rate }) {
-  if (!rate) return shown(rounded(amount), unit);
-  return formatOf(rate).format(inCurrency(amount, rate));
-}
-
-const formatOf = ({ currency }) => new Intl.NumberFormat(undefined, { style: "currency", currency });
+const formatOf = ({ currency }, maximumFractionDigits = undefined) =>
+  new Intl.NumberFormat(undefined, { style: "currency", currency, maximumFractionDigits });
 
 const inCurrency = (amount, rate) => (Number(amount) / 10 ** DECIMALS) * rate.per_coin;
 
 const decimalsOf = (rate) => formatOf(rate).resolvedOptions().maximumFractionDigits;
 
-// An amount for a shopper. Wallet users also see the amount that their wallet will ask for.
-export const price = (amount, world) =>
-  world.paysFromWallet ? exact(amount, world) : familiar(amount, world);
+/**
+ * An amount plus fees in the shop's display currency, or without a rate in the backend's own unit.
+ * Wallet users see both. Prices keep their fractions of a cent, and each fee is rounded before it
+ * is added, so that the amounts on a page add up.
+ * @param {bigint} amount
+ * @param {{unit: string, rate?: {currency: string, per_coin: number}, paysFromWallet?: boolean}} world
+ * @param {bigint[]} [fees]
+ */
+export function price(amount, { unit, rate, paysFromWallet }, fees = []) {
+  const own = shown(fees.reduce((sum, fee) => sum + BigInt(Math.round(Number(fee) / MICRO)) * BigInt(MICRO), amount), unit);
+  if (!rate) return own;
+  const decimals = decimalsOf(rate);
+  const total = fees.reduce((sum, fee) => sum + Number(inCurrency(fee, rate).toFixed(decimals)), inCurrency(amount, rate));
+  const familiar = formatOf(rate, decimals + EXTRA_DECIMALS).format(total);
+  return paysFromWallet ? `${familiar} (${own})` : familiar;
+}
 
-const exact = (amount, world) =>
-  world.rate
-    ? `${familiar(amount, world)} (${shown(rounded(amount), world.unit)})`
-    : shown(rounded(amount), world.unit);
+// A fee or a balance.
+export const approximate = (amount, world) => price(0n, world, [amount]);
+
+// A sentence that announces the fee of an action; null where there are no fees.
+export function feeNote(world, action, subject = "This") {
+  const fee = world.feeFor(action);
+  return fee ? `${subject} costs a fee of about ${approximate(fee, world)}.` : null;
+}
 
 // A decimal such as "0.0043" or "12,50" in the smallest unit; null for anything else.
 export function parsed(text, maxDecimals = DECIMALS) {
@@ -49,7 +56,7 @@ export function parsed(text, maxDecimals = DECIMALS) {
 export function editable(amount, { rate }) {
   if (!rate) return shown(amount, "").trim();
   const digits = decimalsOf(rate);
-  const format = { useGrouping: false, minimumFractionDigits: digits, maximumFractionDigits: digits };
+  const format = { useGrouping: false, minimumFractionDigits: digits, maximumFractionDigits: digits + EXTRA_DECIMALS };
   return inCurrency(amount, rate).toLocaleString("en", format);
 }
 

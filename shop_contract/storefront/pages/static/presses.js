@@ -1,58 +1,93 @@
-// Ignores a pointer press on a pay button (one with `data-pays`) that was aimed at something else:
-// - the second half of a double tap whose first half hit another control, and
-// - a press right after a background update moved the button there or changed its amount.
-// The keyboard cannot miss in these ways, so it is never ignored.
+// Makes a click count once, and only for the control at which the person aimed. Two kinds are
+// ignored:
+// - a repeated click, until the person has had time to see the result of the first, and
+// - a click on a control that a background update has just put in the place of another.
+// Updates also keep the control under the pointer where it is.
 
 const REACTION_MS = 600;
-const DOUBLE_TAP_MS = 3_000; // A busy device can deliver the second tap this late.
 const FINGER_PX = 40;
+const MAX_UPDATES = 16;
+const CONTROLS = "button, a, summary, input, textarea, select";
 
-let previous = { at: -Infinity, x: 0, y: 0, id: "" };
-const shifts = new Map(); // By button id: {at, before, after}.
+let previous = null; // The last click that counted: {at, x, y, id}.
+let pointer = { x: -1, y: -1 };
+let updates = []; // The latest background updates: {at, before, after}.
 
-/** @param {Element} button */
-const measure = (button) => ({ box: button.getBoundingClientRect(), amount: button.getAttribute("data-pays") });
+// What a click on a control would do. `data-pays` is the amount that a button spends.
+const meaningOf = (control) => [control.id, control.ariaLabel, control.textContent, control.dataset.pays].join();
 
-const measureAll = () => new Map([...document.querySelectorAll("[data-pays]")].map((one) => [one.id, measure(one)]));
+const layout = () => new Map([...document.querySelectorAll(CONTROLS)].map((one) => [meaningOf(one), one.getBoundingClientRect()]));
 
-const isRecent = (event) => Boolean(event) && performance.now() - event.at < REACTION_MS;
+const contains = (box, { x, y }) => x >= box.left && x <= box.right && y >= box.top && y <= box.bottom;
 
-const contains = (box, x, y) => x >= box.left && x <= box.right && y >= box.top && y <= box.bottom;
+// Restarts the time in which a click is a repetition, because its result has only just appeared.
+export function onResultShown() {
+  if (previous) previous.at = performance.now();
+}
 
-// Runs a change of the page that the shopper did not ask for, and notes how it moved pay buttons.
-export function inBackground(change) {
-  const earlier = measureAll();
+// Runs a change of the page, and then scrolls the thing under the pointer back to where it was.
+export function steadily(change) {
+  const pointed = document.elementFromPoint(pointer.x, pointer.y)?.closest(`#main :is(${CONTROLS}, .card)`);
+  const before = pointed?.getBoundingClientRect();
   change();
-  for (const [id, after] of measureAll()) {
-    if (JSON.stringify(earlier.get(id)) === JSON.stringify(after)) continue;
-    // Changes in quick succession count as one.
-    const before = isRecent(shifts.get(id)) ? shifts.get(id).before : earlier.get(id);
-    shifts.set(id, { at: performance.now(), before, after });
+  const anchor = pointed?.isConnected ? pointed : document.getElementById(pointed?.id);
+  if (!anchor || anchor.getBoundingClientRect().left !== before.left) return;
+  const drift = () => Math.round(anchor.getBoundingClientRect().top - before.top);
+  const list = /** @type {HTMLElement | null} */ (anchor.closest(".cards"));
+  list?.scrollBy(0, drift());
+  // A list that cannot scroll back keeps a gap for the cards that have left, until the pointer leaves.
+  if (list && anchor === pointed && drift() < 0) {
+    list.style.paddingTop = `${parseFloat(list.style.paddingTop || "0") - drift()}px`;
+    list.onpointerleave = () => inBackground(() => list.style.removeProperty("padding-top"));
   }
+  scrollBy(0, drift());
 }
 
-function hasShifted(button, x, y) {
-  if (!isRecent(shifts.get(button.id))) return false;
-  const { before, after } = shifts.get(button.id);
-  // A shopper who has scrolled since then has seen the new page.
-  if (button.getBoundingClientRect().top !== after.box.top) return false;
-  return !before || before.amount !== after.amount || !contains(before.box, x, y);
+// Runs a change of the page that the person did not ask for.
+export function inBackground(change) {
+  const before = layout();
+  steadily(change);
+  updates = [...updates, { at: performance.now(), before, after: layout() }].slice(-MAX_UPDATES);
 }
 
-// `onShift` is called when a press was ignored because the page had just changed.
-export function guardPayButtons(onShift) {
+function isRepeated(click, count) {
+  if (!previous) return false;
+  const isSamePlace = (click.id && click.id === previous.id) || Math.hypot(click.x - previous.x, click.y - previous.y) < FINGER_PX;
+  return isSamePlace && (count > 1 || click.at - previous.at < REACTION_MS);
+}
+
+function isMisdirected(click, control) {
+  const meaning = meaningOf(control);
+  // A person who has scrolled since the update has seen the new page.
+  if (updates.at(-1)?.after.get(meaning)?.top !== control.getBoundingClientRect().top) return false;
+  const hadAnother = ({ before }) => [...before].some(([other, box]) => other !== meaning && contains(box, click));
+  const hadIt = ({ before }) => before.has(meaning) && contains(before.get(meaning), click);
+  return updates.some((update) => click.at - update.at < REACTION_MS && hadAnother(update) && !hadIt(update));
+}
+
+// `onMisdirected(button)` is called when a click was ignored because the page had just changed.
+export function guardClicks(onMisdirected) {
   const check = (event) => {
-    if (!event.detail) return; // The keyboard, or assistive technology.
-    const { clientX: x, clientY: y } = event;
-    const button = event.target.closest("[data-pays]");
-    const isNear = performance.now() - previous.at < DOUBLE_TAP_MS && Math.hypot(x - previous.x, y - previous.y) < FINGER_PX;
-    const isSecondTap = button && isNear && previous.id !== button.id;
-    if (!isSecondTap && !(button && hasShifted(button, x, y))) {
-      previous = { at: performance.now(), x, y, id: button?.id ?? "" };
+    if (!event.isTrusted) return; // A script names its control, so it cannot miss.
+    const control = event.target.closest("button, a, summary");
+    // The keyboard's clicks have no `detail` and no position. `timeStamp` is when the person
+    // clicked, however late a busy device delivers the event.
+    const { x, y } = event.detail ? event : { x: NaN, y: NaN };
+    const click = { at: event.timeStamp, x, y, id: control?.id };
+    const isSecond = control && isRepeated(click, event.detail);
+    if (!isSecond && !(control?.matches("#main button") && isMisdirected(click, control))) {
+      previous = click;
       return;
     }
+    event.preventDefault();
     event.stopImmediatePropagation();
-    if (!isSecondTap || !isRecent(previous)) onShift(button);
+    if (!isSecond) onMisdirected(control);
   };
   addEventListener("click", check, { capture: true });
+  addEventListener("input", () => (previous = null));
+  for (const type of ["pointermove", "pointerdown"]) addEventListener(type, (/** @type {PointerEvent} */ { x, y }) => (pointer = { x, y }));
+  // A key that is held down would press whichever control gets the focus next.
+  addEventListener("keydown", (event) => {
+    if (event.repeat && event.key === "Enter" && !(event.target instanceof HTMLTextAreaElement)) event.preventDefault();
+  });
 }

@@ -58,11 +58,14 @@ export const REASONS = {
   // Reasons that this page and wallets add.
   basket_full: "The basket holds at most 16 kinds of candles.",
   basket_changed: "Your basket has changed in another tab, so this attempt ordered nothing. Check it and pay again.",
-  page_changed: "The page changed just as you pressed, so nothing was paid. Check it and press again.",
+  page_changed: "The page changed just as you pressed, so nothing was done. Check it and press again.",
   no_play_money: "No play money arrived, so this attempt ordered nothing. Please try again.",
   no_delivery_key: "The shop cannot accept delivery addresses yet.",
   broken_link: "The link to this shop is incomplete. Ask the shop for it again.",
   wrong_key_file: "This is not the shop's key file. Choose the one named delivery.pem.",
+  other_key: "This is not the key that the shop uses for new addresses. Unless it is an earlier key of this shop, it opens none.",
+  wrong_token: "The shop does not know this token. Ask its operator for a new one.",
+  address_replaced: "The buyer may have saved another address since this order was shipped. The parcel's label has the right one.",
   wrong_demo_key: "This is not a key. A key has 64 hexadecimal digits.",
   unreadable_address: "This address cannot be read with the key file that you chose.",
   node_behind: "The shop is catching up. Try again in a moment.",
@@ -99,6 +102,8 @@ export const FIELDS = {
   zero_quantity: ["quantity"],
   quantity_too_large: ["quantity"],
   out_of_stock: ["quantity"],
+  wrong_token: ["token"],
+  wrong_demo_key: ["demo-key"],
   name_taken: ["name"],
   invalid_name: ["name"],
   wrong_account_name: ["name", "password-of"],
@@ -181,10 +186,11 @@ export const SEEN = {
   central: "Only you and the shop can see your orders.",
 };
 
-// The question before an irreversible action, and the label of the button that declines.
+// The question before an irreversible action, and the label of the button that declines. `fees` is
+// a further sentence, on a chain.
 export const CONFIRMED = {
-  cancel: (id, total, hasFee) => [
-    `Cancel order ${id}? You get ${total} back${hasFee ? ", but not the payment fee" : ""}.`,
+  cancel: (id, total, fees) => [
+    `Cancel order ${id}? You get ${total} back${fees ? `, but not the payment fee. ${fees}` : "."}`,
     "Keep the order",
   ],
   refund: (id, total) => [

@@ -191,7 +191,7 @@ export class Contract {
   // Matching logs, oldest first, as the asked node reports them. The newest blocks are searched
   // first. Unless that is `enough(logs)`, one request covers all older blocks, which a node
   // answers from its log index. Throws HistoryPruned if the node's remaining blocks are not enough.
-  async logsBack(ask, topics, enough) {
+  async logsBack(ask, topics, enough, since = this.firstBlock) {
     const hex = (number) => "0x" + number.toString(16);
     const query = (fromBlock, last) => [
       "eth_getLogs",
@@ -199,7 +199,7 @@ export class Contract {
     ];
     let to = Number((await this.state.head()).number);
     let [found, span, widest] = [[], BLOCKS_A_QUERY, Infinity];
-    let first = this.firstBlock;
+    let first = since;
     while (to >= first && !enough(found)) {
       const queries = [];
       let next = to;
@@ -232,7 +232,7 @@ export class Contract {
       }
       span = widest;
     }
-    if (first > this.firstBlock && !enough(found)) throw new HistoryPruned(found);
+    if (first > since && !enough(found)) throw new HistoryPruned(found);
     return found;
   }
 }

@@ -2,7 +2,7 @@
 // in the format of `chandlery shop receipt`, which `chandlery verify` checks offline.
 
 import { fromHex, toHex } from "../bytes.js";
-import { Refused } from "../errors.js";
+import { logUnexpected, NoAnswer, Refused } from "../errors.js";
 import RULES from "../rules.js";
 import { keccak_256 } from "../vendor/sha3.js";
 import { decode } from "./abi.js";
@@ -86,20 +86,47 @@ export class History {
     }));
   }
 
-  // The network fee for placing an order, as most nodes report it; an equal share if the
-  // transaction placed several. Null if they do not know it.
-  async feeOf(hash) {
+  // The fee of each transaction that the buyer sent for an order, oldest first. Null if the nodes
+  // do not know them all.
+  async feesOf({ id, buyer, status }) {
+    const topics = [["OrderPlaced", "OrderMoved", "OrderDelivery"].map(topicOf), wordOf(id)];
+    const isPlaced = (logs) => logs.some((log) => log.topics[0] === topicOf("OrderPlaced"));
+    const search = async (ask) => {
+      const logs = await this.#contract.logsBack(ask, topics, isPlaced).catch((error) => {
+        if (!(error instanceof HistoryPruned)) throw error;
+      });
+      if (!logs) return [];
+      if (!logs.some((log) => statusOf(log) === status)) throw new NoAnswer("the node is behind");
+      return new Set(logs.filter((log) => log.topics.includes(wordOf(buyer))).map((log) => log.transactionHash));
+    };
+    const hashes = (await this.#contract.rpc.first(search).catch(logUnexpected)) ?? [];
+    const fees = await Promise.all([...hashes].map((hash) => this.feeOf(hash, wordOf(id))));
+    return fees.length && !fees.includes(null) ? fees : null;
+  }
+
+  // The network fee of a transaction, as most nodes report it; an equal share if it placed several
+  // orders. Null if they do not know it, or if none of its logs is about `subject`.
+  async feeOf(hash, subject = undefined) {
     const facts = [
       (receipt) => receipt?.gasUsed,
       (receipt) => receipt?.effectiveGasPrice,
-      (receipt) => "0x" + placedIn(receipt).toString(16),
+      (receipt) => "0x" + countLogs(receipt, 0, topicOf("OrderPlaced")).toString(16),
+      (receipt) => "0x" + countLogs(receipt, 1, subject).toString(16),
     ];
     const questions = facts.map(() => ["eth_getTransactionReceipt", hash]);
-    const read = (receipt, at) => facts[at](receipt);
+    const read = (receipt, at) => receipt && facts[at](receipt);
     const told = await this.#contract.rpc.allAgreed(questions, read).catch(() => null);
     if (!told) return null;
-    const [gas, price, orders] = told;
-    return (gas * price) / (orders || 1n);
+    const [gas, price, orders, mentions] = told;
+    return subject && !mentions ? null : (gas * price) / (orders || 1n);
+  }
+
+  // Whether an account may have saved an address in `block` or later. A pruned block is undefined.
+  async mayHaveNewProfile(account, block) {
+    if (block === undefined) return true;
+    const topics = [topicOf("ProfileChanged"), wordOf(account)];
+    const search = (ask) => this.#contract.logsBack(ask, topics, () => false, block);
+    return (await this.#contract.rpc.first(search)).length > 0;
   }
 
   // Finds the envelope with the hash that the contract stores for an order. A node that has pruned
@@ -150,10 +177,10 @@ async function preimageOf(ask, digest) {
   return fromHex(value);
 }
 
-// The number of orders in a node's receipt.
-function placedIn(receipt) {
+// The number of logs in a node's receipt that have `topic` at this position.
+function countLogs(receipt, position, topic) {
   const logs = Array.isArray(receipt?.logs) ? receipt.logs : [];
-  return logs.filter((log) => log?.topics?.[0] === topicOf("OrderPlaced")).length;
+  return logs.filter((log) => log?.topics?.[position] === topic).length;
 }
 
 export const statusOf = ({ topics }) =>

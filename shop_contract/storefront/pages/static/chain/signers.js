@@ -119,11 +119,11 @@ export function keptDemoSigner(rpc, chainId) {
 }
 
 // Takes a demo key from `#key=0x...` in the URL, removes it from the address bar, and returns
-// whether there was one. Browsers never send the fragment to a server.
+// whether there was one. Throws if it is not a key. Browsers never send the fragment to a server.
 export function takeDemoKeyFromAddress() {
-  const found = location.hash.match(/^#key=(0x)?([0-9a-fA-F]{64})$/);
+  const found = location.hash.match(/^#key=(.+)$/);
   if (!found) return false;
   history.replaceState(null, "", location.pathname + location.search);
-  keepDemoKey(found[2]);
+  keepDemoKey(found[1]);
   return true;
 }

@@ -2,11 +2,14 @@
 
 /** @import { App } from "../types.js" */
 
-import { button, field, folded, h, heading } from "../dom.js";
+import { button, field, folded, h, heading, isBusy, renew } from "../dom.js";
+import { drafted, setDraft } from "../drafts.js";
 import { onWallets, wallets } from "../chain/wallets.js";
-import { price } from "../money.js";
+import { approximate, feeNote, price } from "../money.js";
+import { inBackground } from "../presses.js";
 import { PLAY_MONEY } from "../words.js";
 import { centralEntry, ownPart } from "./credentials.js";
+import { withdrawButton } from "./orders.js";
 
 /** @param {App} app */
 export async function accountView(app) {
@@ -17,27 +20,32 @@ export async function accountView(app) {
       title,
       ...(app.world.kind === "chain" ? await chainEntry(app) : centralEntry(app)),
     ];
-  const isPlay = account.kind === "demo key";
-  const facts = [["Your account", isPlay ? PLAY_MONEY : account.name]];
-  if (account.money !== null) facts.push(["Balance", price(account.money, app.world)]);
-  if (account.roles.length) facts.push(["You work here as", account.roles.join(", ")]);
+  const live = h("div");
+  const follow = async () => {
+    const [present, owed] = await Promise.all([app.world.account(), app.world.owed(), app.world.readGasPrice()]);
+    if (present) inBackground(() => renew(live, factsPart(app, present), moneyPart(app, owed)));
+  };
+  await follow();
   const leave = button("Sign out", "leave", "quiet");
   leave.addEventListener("click", () =>
     app.attempt(leave, () => app.leave(() => app.world.leave(), "signed-out", "You are signed out.")),
   );
-  return [
+  const parts = [
     title,
-    h(
-      "dl",
-      { class: "facts", id: "who" },
-      facts.map(([name, value]) => [h("dt", {}, name), h("dd", {}, value)]),
-    ),
-    await moneyPart(app),
+    live,
     await addressPart(app),
     leave,
-    isPlay ? numberPart(account) : null,
+    account.kind === "demo key" ? numberPart(account) : null,
     ...(app.world.kind === "central" ? ownPart(app, account.name) : []),
   ];
+  return Object.assign(parts, { poll: () => isBusy() || follow() });
+}
+
+function factsPart({ world }, { kind, name, money, roles }) {
+  const facts = [["Your account", kind === "demo key" ? PLAY_MONEY : name]];
+  if (money !== null) facts.push(["Balance", approximate(money, world)]);
+  if (roles.length) facts.push(["You work here as", roles.join(", ")]);
+  return h("dl", { class: "facts", id: "who" }, facts.map(([term, value]) => [h("dt", {}, term), h("dd", {}, value)]));
 }
 
 const numberPart = ({ name }) =>
@@ -122,37 +130,26 @@ function walletButton(app, wallet, at) {
   return connect;
 }
 
-async function moneyPart(app) {
-  const owed = await app.world.owed();
-  const take = button("Take it", "withdraw");
+function moneyPart(app, owed) {
+  const take = withdrawButton(app, "Take it", "withdraw");
   take.disabled = owed === 0n;
-  take.addEventListener("click", () =>
-    app.change(take, async () => {
-      const amount = await app.world.withdraw();
-      await app.done("paid-out", `${price(amount, app.world)} paid out.`);
-    }),
-  );
   return h(
     "section",
     { class: "panel" },
     h("h2", {}, "What the shop owes you"),
-    h("p", { class: "hint" }, "Refunds are kept here until you take them."),
+    h("p", { class: "hint" }, "Refunds are kept here until you take them. ", feeNote(app.world, "withdraw", "Taking them")),
     h("p", { id: "owed" }, price(owed, app.world)),
     take,
   );
 }
 
 async function addressPart(app) {
-  const area = h("textarea", {
-    id: "profile-address",
-    rows: 3,
-    autocomplete: "street-address",
-  });
+  const area = drafted(h("textarea", { id: "profile-address", rows: 3, autocomplete: "street-address" }));
   const save = h("button", { type: "submit", id: "save-address" }, "Save");
   const has = await app.world.hasProfile();
   const store = async () => {
     await app.world.setProfile(area.value.trim());
-    area.value = "";
+    setDraft(area.id, undefined);
     await app.done("address-saved", "Your address is saved, and only the shop can read it.");
   };
   const onsubmit = (event) => {
@@ -174,7 +171,7 @@ async function addressPart(app) {
       h("a", { href: "#orders" }, "My orders"),
       ".",
     ),
-    field("New address", area, "Only the shop can read it."),
+    field("New address", area, ["Only the shop can read it. ", feeNote(app.world, "set_profile", "Saving it")]),
     save,
     h(
       "p",

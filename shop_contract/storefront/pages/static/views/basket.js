@@ -6,6 +6,7 @@ import { nameOf } from "../candle.js";
 import { find } from "../catalogue.js";
 import { button, h, renew } from "../dom.js";
 import { price } from "../money.js";
+import RULES from "../rules.js";
 import { OBSTACLES } from "../words.js";
 
 const NOTE =
@@ -53,21 +54,31 @@ export function basketPart(app) {
     { id: "basket", "aria-label": "Basket", tabindex: -1 },
     [h("h2", {}, "Your basket"), list, sums, pay, h("p", { class: "hint" }, NOTE)],
   );
-  let shown = "";
   const show = (catalogue, lines, totals) => {
     part.hidden = !lines.length;
-    sums.replaceChildren(...totals);
-    const items = lines.map((line, at) => lineItem(app, catalogue, line, at));
-    const gist = JSON.stringify([lines.map(({ id }) => id), items.map((item) => item.textContent)]);
-    if (gist !== shown) renew(list, items);
-    shown = gist;
+    renew(sums, totals);
+    renew(list, lines.map((line, at) => lineItem(app, catalogue, line, at)));
   };
   return { part, pay, show };
+}
+
+// A field for a number of candles. `onChange` gets 0 for anything but a positive whole number.
+export function quantityInput(attributes, onChange) {
+  const oninput = () => {
+    const wanted = Number(input.value);
+    onChange(Number.isInteger(wanted) && wanted > 0 ? wanted : 0);
+  };
+  const input = h("input", { type: "number", min: 1, max: RULES.max_quantity, step: 1, inputmode: "numeric", oninput, ...attributes });
+  return input;
 }
 
 /** @param {App} app */
 function lineItem({ checkout, world }, catalogue, line, at) {
   const remove = button("Remove", `remove-${at}`, "quiet");
+  remove.ariaLabel = `Remove ${nameOf(catalogue, line.design)}`;
+  const label = `How many: ${nameOf(catalogue, line.design)}`;
+  const count = { id: `quantity-${line.id}`, "aria-label": label, value: line.quantity, disabled: line.state !== "chosen" };
+  const quantity = quantityInput(count, (wanted) => checkout.setQuantity(line.id, wanted));
   remove.addEventListener("click", () => checkout.remove(line.id));
   const cost = line.price ? `, ${price(line.price * BigInt(line.quantity), world)}` : "";
   const isUnconfirmed = line.state === "pending" && !checkout.isPaying;
@@ -76,5 +87,5 @@ function lineItem({ checkout, world }, catalogue, line, at) {
     line.obstacle ? h("strong", { class: "obstacle" }, `${OBSTACLES[line.obstacle](line.stock)}, so it is left out.`) : null,
   ];
   const attributes = { "data-line": line.id, "data-state": line.state, "data-obstacle": line.obstacle };
-  return h("li", attributes, h("div", {}, describe(catalogue, line), cost, notes), remove);
+  return h("li", attributes, h("div", {}, describe(catalogue, line), cost, notes), quantity, remove);
 }

@@ -6,28 +6,28 @@ import { allowedActions } from "../actions.js";
 import { equal } from "../bytes.js";
 import { openingKey } from "../delivery.js";
 import { button, field, folded, h, heading, isBusy, renew } from "../dom.js";
-import { logUnexpected } from "../errors.js";
+import { logUnexpected, refusal } from "../errors.js";
+import { feeNote } from "../money.js";
+import { inBackground } from "../presses.js";
 import { explain } from "../words.js";
 import { actionButton, FOLLOW_MS, moreButton, orderCard, searchingHint, signInFirst } from "./orders.js";
-import { forgetEdits, shelfPart } from "./shelf.js";
+import { shelfPart } from "./shelf.js";
 
 const QUEUES = [
   ["paid", "To mould"],
   ["moulding", "To ship"],
   ["shipped", "On the way"],
 ];
-const LABEL_COUNTS = "The parcel's label counts: a buyer may have saved a new address since it was shipped.";
 const STAFF_ACTIONS = ["mould", "ship", "deliver", "refund", "release", "expire"];
 const pages = { paid: 1, moulding: 1, shipped: 1, finished: 1 }; // Pages shown of each list.
-const opened = new Set(); // The orders whose address is shown.
+const addresses = new Map(); // By order id: the addresses that are shown, or why they cannot be.
 let showsFinished = false;
 let key = null; // The shop's private delivery key, which is only ever in this tab's memory.
 
 export function forgetBoard() {
   key = null;
   showsFinished = false;
-  opened.clear();
-  forgetEdits();
+  addresses.clear();
 }
 
 /** @param {App} app */
@@ -40,7 +40,7 @@ export async function boardView(app) {
     return [title, h("p", { class: "notice", id: "staff-only" }, words)];
   }
   const isOwner = account.roles.includes("owner");
-  const catalogue = await app.world.catalogue();
+  const [catalogue] = await Promise.all([app.world.catalogue(), app.world.readGasPrice()]);
   const queues = h("div", { class: "queues" });
   const opening = h("div", {});
   const shelf = isOwner ? shelfPart(app, catalogue) : null;
@@ -56,31 +56,30 @@ export async function boardView(app) {
       found = await Promise.all(asked);
       const newer = await app.world.catalogue(shelf?.designs ?? []);
       paused = newer.paused;
-      shelf?.show(newer);
+      inBackground(() => shelf?.show(newer));
       await finished.follow();
+      await Promise.all(found.flatMap(({ orders }) => orders).map((order) => readAddressAgain(app, order)));
       seen = stamp;
     }
     const possible = found.map(({ orders }) =>
       orders.map((order) => [order.id, ...allowedActions(order, account, now)].join()),
     );
-    const state = JSON.stringify([paused, possible, found.map(({ more, isSearching }) => [more, isSearching])]);
-    if (state === before) {
-      // An address may have changed. The buttons stay, or a click on one could be lost.
-      for (const order of isChanged ? found.flatMap(({ orders }) => orders) : [])
-        showAgain(app, order, queues.querySelector(`[data-address="${order.id}"]`));
-      return;
-    }
+    const state = JSON.stringify([paused, possible, [...addresses], found.map(({ more, isSearching }) => [more, isSearching])]);
+    if (state === before) return;
     before = state;
     const parts = QUEUES.map(([status, name], at) =>
       queue(app, { catalogue, account, now, status, name, ...found[at] }),
     );
-    renew(queues, parts);
-    if (isOwner) renew(opening, pausePart(app, paused));
+    inBackground(() => {
+      renew(queues, parts);
+      if (isOwner) renew(opening, pausePart(app, paused));
+    });
   };
   await follow();
   const poll = () => isBusy() || follow();
   const parts = [
     title,
+    app.world.kind === "chain" ? h("p", { class: "hint" }, feeNote(app.world, "deliver", "Each action on an order")) : null,
     queues,
     finished.part,
     await keyPart(app, isOwner),
@@ -96,23 +95,22 @@ function queue(app, { catalogue, account, now, status, name, orders, more, isSea
     const buttons = STAFF_ACTIONS.filter((action) => allowed.includes(action)).map((action) =>
       actionButton(app, order, action),
     );
-    const place = h("p", { class: "address", "data-address": order.id });
-    if (key) buttons.push(addressButton(app, order, place));
-    return orderCard(app, catalogue, order, h("div", { class: "buttons" }, buttons), place);
+    const place = h("p", { class: "address", "data-address": order.id }, addresses.get(order.id));
+    if (key) buttons.push(addressButton(app, order));
+    return orderCard(app, catalogue, order, undefined, h("div", { class: "buttons" }, buttons), place);
   });
   const id = `queue-${name.toLowerCase().replaceAll(" ", "-")}`;
   return h(
     "section",
     { "aria-labelledby": id, "data-queue": status },
     h("h2", { id }, `${name} (${orders.length}${more ? " or more" : ""})`),
-    key && items.length && status === "shipped" ? h("p", { class: "hint" }, LABEL_COUNTS) : null,
-    cardList(items, isSearching),
+    cardList(status, items, isSearching),
     more && !isSearching ? moreButton(app, `more-${status}`, "Show more", () => (pages[status] += 1)) : null,
   );
 }
 
-function cardList(cards, isSearching) {
-  const list = cards.length ? h("ul", { class: "cards" }, cards) : null;
+function cardList(name, cards, isSearching) {
+  const list = cards.length ? h("ul", { class: "cards", id: `cards-${name}` }, cards) : null;
   return isSearching ? [list, searchingHint()] : (list ?? h("p", { class: "hint" }, "Nothing."));
 }
 
@@ -128,11 +126,8 @@ function finishedPart(app, catalogue) {
     if (ids === before) return;
     before = ids;
     const cards = orders.map((order) => orderCard(app, catalogue, order));
-    renew(
-      list,
-      cardList(cards, isSearching),
-      more && !isSearching ? moreButton(app, "more-finished", "Show older orders", () => (pages.finished += 1)) : null,
-    );
+    const end = more && !isSearching && moreButton(app, "more-finished", "Show older orders", () => (pages.finished += 1));
+    inBackground(() => renew(list, cardList("finished", cards, isSearching), end));
   };
   part.open = showsFinished;
   part.addEventListener("toggle", () => {
@@ -142,33 +137,31 @@ function finishedPart(app, catalogue) {
   return { part, follow };
 }
 
-function addressButton(app, order, place) {
+function addressButton(app, order) {
   const show = button("Show the address", `address-${order.id}`, "quiet");
-  show.addEventListener("click", () => app.attempt(show, () => showAddress(app, order, place)));
-  showAgain(app, order, place);
+  show.addEventListener("click", () =>
+    app.attempt(show, async () => {
+      addresses.set(order.id, await app.world.addressOf(order, key));
+      document.querySelector(`[data-address="${order.id}"]`)?.replaceChildren(addresses.get(order.id));
+    }),
+  );
   return show;
 }
 
-async function showAddress(app, order, place) {
-  const address = await app.world.addressOf(order, key);
-  if (place.textContent !== address) place.textContent = address; // Rewriting it would end a selection.
-  opened.add(order.id);
-}
-
 // An address that cannot be read again may be outdated, so the reason replaces it.
-function showAgain(app, order, place) {
-  if (!opened.has(order.id)) return;
-  showAddress(app, order, place).catch((error) => {
+async function readAddressAgain(app, order) {
+  if (!addresses.has(order.id)) return;
+  const text = await app.world.addressOf(order, key).catch((error) => {
     logUnexpected(error);
-    opened.delete(order.id);
-    place.textContent = explain(error).words;
+    return explain(error).words;
   });
+  if (key) addresses.set(order.id, text); // Without the key, its holder has signed out meanwhile.
 }
 
 const KEY_STATES = {
   unpublished: "Customers cannot enter an address yet: the shop has no key for that.",
   current: "Each order has a button that shows its address.",
-  old: "This key opens only older addresses. The shop uses another key for new ones.",
+  old: "The shop uses another key than the one that you chose.",
   locked: "They are locked. Choose the shop's key file to read them: it never leaves this tab.",
 };
 
@@ -179,6 +172,10 @@ async function keyPart(app, isOwner) {
     app.attempt(file, async () => {
       if (!file.files.length) return;
       key = await openingKey(await file.files[0].text());
+      if (published.length && !equal(key.publicBytes, published)) {
+        await app.refresh();
+        throw refusal("other_key");
+      }
       await app.done("key-loaded", "You can read addresses in this tab now, until you reload or close it.");
     }),
   );

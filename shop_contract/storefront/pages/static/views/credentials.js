@@ -1,9 +1,10 @@
 // Forms of the centralized shop: signing in, changing the password, and closing the account.
 
 import { button, field, folded, h } from "../dom.js";
+import { drafted } from "../drafts.js";
 
 export function centralEntry(app) {
-  const name = nameInput("name");
+  const name = drafted(nameInput("name"));
   const password = h("input", {
     id: "password",
     type: "password",
@@ -18,11 +19,25 @@ export function centralEntry(app) {
     event.preventDefault();
     app.attempt(signIn, with_("signIn"));
   };
+  // Enter does not say which button is meant, so it registers a name that is not taken.
+  const signInOrRegister = () =>
+    app.world.signIn(name.value, password.value).catch((refused) => {
+      if (refused.reason !== "not_signed_in") throw refused;
+      return app.world.register(name.value, password.value).catch((error) => {
+        throw error.reason === "name_taken" ? refused : error;
+      });
+    });
+  const onkeydown = (event) => {
+    if (event.key !== "Enter" || ![name, password].includes(event.target)) return;
+    event.preventDefault();
+    if (!password.value) password.focus();
+    else if (!signIn.disabled) app.attempt(signIn, () => app.enter(signInOrRegister));
+  };
   return [
     h("p", {}, "New here? Choose a name and a password, and register."),
     h(
       "form",
-      { class: "panel", onsubmit },
+      { class: "panel", onsubmit, onkeydown },
       field(
         "Name",
         name,

@@ -3,16 +3,18 @@
 
 /** @import { App, Catalogue } from "../types.js" */
 
+import { knownAddress } from "../addresses.js";
 import { candle } from "../candle.js";
 import { find } from "../catalogue.js";
 import { MAX_TEXT_BYTES } from "../delivery.js";
-import { button, field, h, heading } from "../dom.js";
+import { button, field, h, heading, renew } from "../dom.js";
+import { draft, drafted, setDraft } from "../drafts.js";
 import { logUnexpected, NoAnswer, OutcomeUnknown, refusal } from "../errors.js";
-import { familiar, price } from "../money.js";
+import { approximate, price } from "../money.js";
 import { inBackground } from "../presses.js";
 import RULES from "../rules.js";
 import { explain, PURCHASES, SEEN } from "../words.js";
-import { basketPart, describe, obstacleTo, pricedLines } from "./basket.js";
+import { basketPart, describe, obstacleTo, pricedLines, quantityInput } from "./basket.js";
 import { openPurchases } from "./open.js";
 import { arrival } from "./orders.js";
 
@@ -23,12 +25,11 @@ const KINDS = [
 ];
 // Refusals that mean the page showed an outdated catalogue.
 const OUTDATED = ["price_above_maximum", "wrong_payment", "out_of_stock", "not_for_sale", "paused"];
-const FIRST_CHOICE = { shape: 0, size: 0, scent: 0, quantity: 1, address: "" };
-const chosen = { ...FIRST_CHOICE };
+const FIRST_CHOICE = { shape: 0, size: 0, scent: 0, quantity: 1 };
 
-export const forgetChoice = () => Object.assign(chosen, FIRST_CHOICE);
+const chosen = () => draft("candle") ?? FIRST_CHOICE;
 
-const chosenDesign = () => ({ shape: chosen.shape, size: chosen.size, scent: chosen.scent });
+const choose = (changes) => setDraft("candle", { ...chosen(), ...changes });
 
 // Browsing needs only the catalogue, which an edge still has during an outage.
 function falseWithoutAnswer(error) {
@@ -39,16 +40,16 @@ function falseWithoutAnswer(error) {
 /** @param {App} app */
 export async function designView(app) {
   const { world } = app;
-  const [catalogue, hasProfile, feeFor, canPlay] = await Promise.all([
+  const [catalogue, hasProfile, canPlay] = await Promise.all([
     world.catalogue(),
     Boolean(world.who) && world.hasProfile().catch(falseWithoutAnswer),
-    world.feeFor(),
     !world.who && world.givesMoney(),
+    world.readGasPrice(),
   ]);
   for (const [kind, names] of KINDS) {
-    if (chosen[kind] >= catalogue[names].length) chosen[kind] = 0;
+    if (chosen()[kind] >= catalogue[names].length) choose({ [kind]: 0 });
   }
-  const bench = new Workbench(app, catalogue, { hasProfile, feeFor, canPlay });
+  const bench = new Workbench(app, catalogue, { hasProfile, canPlay });
   const parts = [heading("design", "Choose a candle"), bench.open.part, bench.form()];
   return Object.assign(parts, {
     poll: () => bench.poll(),
@@ -73,7 +74,7 @@ class Workbench {
   /**
    * @param {App} app
    * @param {Catalogue} catalogue
-   * @param {{hasProfile: boolean, feeFor: (orders: number) => bigint, canPlay: boolean}} facts
+   * @param {{hasProfile: boolean, canPlay: boolean}} facts
    */
   constructor(app, catalogue, facts) {
     this.#app = app;
@@ -81,7 +82,7 @@ class Workbench {
     this.#facts = facts;
     this.#basket = basketPart(app);
     this.open = openPurchases(app, catalogue, ({ design, quantity }) => {
-      Object.assign(chosen, design, { quantity });
+      choose({ ...design, quantity });
       app.refresh();
     });
     const { pay } = this.#basket;
@@ -119,22 +120,22 @@ class Workbench {
   }
 
   #single() {
-    const design = chosenDesign();
-    return { design, quantity: chosen.quantity, price: find(this.#catalogue, design).price };
+    const { quantity, ...design } = chosen();
+    return { design, quantity, price: find(this.#catalogue, design).price };
   }
 
   redraw() {
     const { world, checkout } = this.#app;
-    const { feeFor, canPlay } = this.#facts;
+    const { canPlay } = this.#facts;
     const catalogue = this.#catalogue;
-    const sku = find(catalogue, chosen);
-    this.#picture.replaceChildren(candle(catalogue, chosen));
-    this.#cost.textContent = sku.price ? `${price(sku.price, world)} each` : "not for sale at the moment";
-    this.#stock.textContent = sku.price ? stockWords(sku.stock) : "";
-    this.#total.replaceChildren(...(sku.price ? sum(world, feeFor, [this.#single()]) : []));
+    const sku = find(catalogue, chosen());
+    renew(this.#picture, candle(catalogue, chosen()));
+    renew(this.#cost, new Text(sku.price ? `${price(sku.price, world)} each` : "not for sale at the moment"));
+    renew(this.#stock, new Text(sku.price ? stockWords(sku.stock) : ""));
+    renew(this.#total, sku.price ? sum(world, [this.#single()]) : []);
     const lines = pricedLines(this.#app, catalogue);
     this.#lines = lines.filter(({ obstacle }) => !obstacle);
-    this.#basket.show(catalogue, lines, this.#lines.length ? sum(world, feeFor, this.#lines) : []);
+    this.#basket.show(catalogue, lines, this.#lines.length ? sum(world, this.#lines) : []);
 
     const entry = world.who || canPlay ? null : world.kind === "chain" ? "choose-payment" : "sign-in";
     const obstacle = catalogue.paused ? "paused" : obstacleTo(sku, 1);
@@ -162,14 +163,15 @@ class Workbench {
     if (this.#app.checkout.isPaying) return;
     const control = this.#basket.part.hidden ? this.#buy : this.#basket.pay;
     if (repriced.length && control.isConnected)
-      this.#app.announce(control, "price-changed", `The price has changed: ${repriced.join(", ")}.`);
+      this.#app.announce("price-changed", `The price has changed: ${repriced.join(", ")}.`, control);
     await this.open.findOut();
   }
 
   // Reads the prices and stock on screen again, and returns the lines whose price has changed.
   async #reload() {
     const shown = [this.#single(), ...this.#app.checkout.basket()];
-    const catalogue = await this.#app.world.catalogue(shown.map(({ design }) => design));
+    const { world } = this.#app;
+    const [catalogue] = await Promise.all([world.catalogue(shown.map(({ design }) => design)), world.readGasPrice()]);
     const isRepriced = ({ design }) => find(catalogue, design).price !== find(this.#catalogue, design).price;
     const repriced = shown.filter(isRepriced).map((line) => describe(catalogue, line));
     this.#catalogue = catalogue;
@@ -179,7 +181,7 @@ class Workbench {
 
   #addToBasket() {
     const { design, quantity } = this.#single();
-    checkQuantity(quantity);
+    checkQuantity({ quantity });
     this.#app.checkout.add(design, quantity);
     this.#app.say("in-basket", `Added to your basket: ${describe(this.#catalogue, { design, quantity })}.`, "good");
     this.#basket.part.scrollIntoView({ block: "nearest" });
@@ -190,15 +192,15 @@ class Workbench {
     // Signing in comes before the address, which the account may already have.
     if (!app.world.who && !this.#facts.canPlay) return app.signIn("").click();
     app.attempt(control, async () => {
-      const address = chosen.address.trim();
+      const address = (draft("address") ?? "").trim();
       if (new TextEncoder().encode(address).length > MAX_TEXT_BYTES) throw refusal("delivery_too_long");
       if (!address && !this.#facts.hasProfile) throw refusal("missing_delivery");
-      wanted.forEach(({ quantity }) => checkQuantity(quantity));
+      wanted.forEach(checkQuantity);
       const { who } = app.world;
       const placed = await app.checkout.pay(wanted, address).catch(async (error) => {
         throw await this.#explained(error, wanted);
       });
-      if (!who || who === app.world.who) await this.#thank(wanted, placed);
+      if (!who || who === app.world.who) await this.#thank(wanted, placed, address);
     });
   }
 
@@ -219,16 +221,34 @@ class Workbench {
     return error;
   }
 
-  async #thank(wanted, { orders, isOld }) {
+  async #thank(wanted, { orders, isOld, isRetry }, address) {
     const app = this.#app;
+    const problem = isRetry ? await correctAddress(app.world, orders, address) : "";
     const what = wanted.map((line) => describe(this.#catalogue, line)).join(", ");
     const numbers = new Intl.ListFormat("en").format(orders.map(String));
     const subject = orders.length > 1 ? `Orders ${numbers} are` : `Order ${numbers} is`;
     const once = isOld ? " It had been placed before, and is paid only once." : "";
-    app.say("placed", `Thank you! ${subject} placed: ${what}.${once}`, "good");
+    app.say("placed", `Thank you! ${subject} placed: ${what}.${once}${problem}${await app.feeWords()}`, problem ? "bad" : "good");
     // The address stays for the lines that are still in the basket.
-    if (!app.checkout.basket().length) chosen.address = "";
+    if (!app.checkout.basket().length) setDraft("address", undefined);
     await app.go(orders.length > 1 ? "#orders" : `#order/${orders[0]}`, () => app.checkout.acknowledge(orders));
+  }
+}
+
+// An earlier attempt may have placed the orders with another address. Sends them to `address`, which
+// is "" for the account's, and returns a warning if that is not possible.
+async function correctAddress(world, ids, address) {
+  try {
+    for (const id of ids) {
+      const order = await world.order(id);
+      const known = order ? await knownAddress(world, order) : "";
+      if (known && !address) return " Check its address, which may be that of your earlier attempt.";
+      if (known !== address) await world.redirect(id, address);
+    }
+    return "";
+  } catch (error) {
+    logUnexpected(error);
+    return ` But it may go to the address of your earlier attempt: change that on the order's page. ${explain(error).words}`;
   }
 }
 
@@ -271,12 +291,12 @@ const strangerWords = (app, canPlay) =>
 const totalOf = (wanted) => wanted.reduce((all, line) => all + line.price * BigInt(line.quantity), 0n);
 
 // The total in the display currency, and when the candles should arrive.
-function sum(world, feeFor, wanted) {
+function sum(world, wanted) {
   const candles = totalOf(wanted);
-  const fees = feeFor(wanted.length);
-  const total = price(candles + fees, world);
+  const fees = world.feeFor("place", wanted.length);
+  const total = price(candles, world, [fees]);
   const kinds = wanted.length > 1 ? ` for ${wanted.length} kinds of candles` : "";
-  const fee = `with a payment fee of ${familiar(fees, world)}${kinds}, which is not refunded`;
+  const fee = `with a payment fee of ${approximate(fees, world)}${kinds}, which is not refunded`;
   const rows = [
     ["Total", fees > 0n ? `about ${total}, ${fee}` : total],
     ["Should arrive", arrival(world, Date.now() / 1000, LONGEST_S)],
@@ -294,9 +314,9 @@ function choice(catalogue, kind, names, title, update) {
       name: kind,
       id,
       value: at,
-      checked: chosen[kind] === at,
+      checked: chosen()[kind] === at,
       onchange: () => {
-        chosen[kind] = at;
+        choose({ [kind]: at });
         update();
       },
     });
@@ -313,33 +333,15 @@ function choice(catalogue, kind, names, title, update) {
 }
 
 function quantityField(update) {
-  const input = h("input", {
-    type: "number",
-    id: "quantity",
-    min: 1,
-    max: RULES.max_quantity,
-    step: 1,
-    value: chosen.quantity,
-    inputmode: "numeric",
-    oninput: () => {
-      const wanted = Number(input.value);
-      chosen.quantity = Number.isInteger(wanted) && wanted > 0 ? wanted : 0;
-      update();
-    },
+  const input = quantityInput({ id: "quantity", value: chosen().quantity }, (quantity) => {
+    choose({ quantity });
+    update();
   });
   return field("How many", input);
 }
 
 function addressField({ demonstration }, hasProfile) {
-  const area = h("textarea", {
-    id: "address",
-    rows: 3,
-    autocomplete: "street-address",
-    oninput: () => {
-      chosen.address = area.value;
-    },
-  });
-  area.value = chosen.address;
+  const area = drafted(h("textarea", { id: "address", rows: 3, autocomplete: "street-address" }));
   const hints = [
     "Only the shop can read it.",
     hasProfile && "Leave it empty to use the address in your account, even if you change that before shipping.",
@@ -348,9 +350,10 @@ function addressField({ demonstration }, hasProfile) {
   return field("Delivery address", area, hints.filter(Boolean).join(" "));
 }
 
-function checkQuantity(quantity) {
-  if (!quantity) throw refusal("zero_quantity");
-  if (quantity > RULES.max_quantity) throw refusal("quantity_too_large");
+// `id` names a basket line, which has its own field.
+function checkQuantity({ id = undefined, quantity }) {
+  if (quantity && quantity <= RULES.max_quantity) return;
+  throw Object.assign(refusal(quantity ? "quantity_too_large" : "zero_quantity"), { fields: id && [`quantity-${id}`] });
 }
 
 function stockWords(stock) {

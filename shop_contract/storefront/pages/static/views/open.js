@@ -3,7 +3,7 @@
 /** @import { App, Catalogue } from "../types.js" */
 /** @import { Line } from "../checkout.js" */
 
-import { button, h } from "../dom.js";
+import { button, h, renew } from "../dom.js";
 import { price } from "../money.js";
 import { inBackground } from "../presses.js";
 import { PURCHASES } from "../words.js";
@@ -24,7 +24,7 @@ export function openPurchases(app, catalogue, choose = null) {
     // This tab reports the outcome of its own payment. Redrawing could also take the focus.
     if (checkout.isPaying || JSON.stringify(lines) === before) return;
     before = JSON.stringify(lines);
-    part.replaceChildren(...lines.map(entryOf));
+    renew(part, lines.map(entryOf));
     part.hidden = !lines.length;
     // Another tab may have learned the outcome.
     if (part.hidden) document.querySelector("#status [data-reason='outcome_unknown']")?.remove();
@@ -37,8 +37,8 @@ export function openPurchases(app, catalogue, choose = null) {
       show();
       // A "thank you" stays: the shopper has ordered the same again meanwhile.
       const isThanked = checkout.isPaying || document.querySelector("#status [data-event='placed']");
-      if (ordered() > known && !isThanked) app.say("earlier-known", PURCHASES.known);
-      if (failed) app.say("earlier-gone", `${PURCHASES.gone} ${what(failed)}.`);
+      if (ordered() > known && !isThanked) app.announce("earlier-known", PURCHASES.known);
+      if (failed) app.announce("earlier-gone", `${PURCHASES.gone} ${what(failed)}.`);
     });
   };
   const what = (line) => {

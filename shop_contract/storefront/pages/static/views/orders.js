@@ -2,46 +2,62 @@
 
 /** @import { App } from "../types.js" */
 
-import {
-  button as plainButton,
-  confirmed,
-  field,
-  folded,
-  h,
-  heading,
-  isBusy,
-  renew,
-  time,
-} from "../dom.js";
+import { button as plainButton, confirmed, field, h, heading, isBusy, renew, time } from "../dom.js";
 import { knownAddress } from "../addresses.js";
 import { candle, nameOf } from "../candle.js";
-import { familiar, price, shown } from "../money.js";
+import { drafted, setDraft } from "../drafts.js";
+import { approximate, feeNote, price } from "../money.js";
+import { inBackground } from "../presses.js";
 import { allowedActions, stepsAhead } from "../actions.js";
 import RULES from "../rules.js";
 import { ACTIONS, CONFIRMED, DONE, NEXT, NOTHING_SENT, REASONS, STATUSES, STEPS } from "../words.js";
 import { openPurchases } from "./open.js";
+import { keepingPart, recordParts } from "./proof.js";
 
 let pages = 1; // How many pages of the buyer's orders are shown.
 export const FOLLOW_MS = 1_000;
 const BUYERS_ACTIONS = ["pay", "cancel", "deliver", "expire"];
+const FEE_LOOKUPS_PER_POLL = 8; // Each takes several requests, so a long list gets its fees gradually.
 
 /** @param {App} app */
 export async function ordersView(app) {
-  const account = await app.world.account();
+  const { world } = app;
+  const account = await world.account();
   const title = heading("orders", "My orders");
   if (!account)
     return [title, (app.world.kind === "chain" ? noOrders : signInFirst)(app, account)];
   const catalogue = await app.world.catalogue();
   const open = openPurchases(app, catalogue);
-  await open.findOut();
-  const { orders, more, isSearching } = await app.world.ownOrders(pages);
-  app.checkout.acknowledge(orders.map(({ id }) => id));
-  open.show();
-  if (!orders.length && !more) return [title, open.part, noOrders(app, account)];
-  const items = orders.map((order) => orderCard(app, catalogue, order));
-  const parts = [title, open.part, items.length ? h("ul", { class: "cards", id: "orders" }, items) : null];
-  if (isSearching) return Object.assign([...parts, searchingHint()], { poll: () => app.refresh(), pollMs: FOLLOW_MS });
-  return [...parts, more ? moreButton(app, "more", "Show older orders", () => (pages += 1)) : null];
+  const list = h("div");
+  const fees = new Map(); // By the id and status of an order.
+  const keyOf = ({ id, status }) => `${id} ${status}`;
+  let [seen, found] = [null, null];
+  const follow = async () => {
+    await open.findOut();
+    const stamp = await world.stamp();
+    const isOpening = !found || found.isSearching;
+    if (stamp !== seen) found = await world.ownOrders(pages);
+    const { orders, more, isSearching } = found;
+    const unknown = world.kind === "chain" ? orders.filter((order) => !fees.has(keyOf(order))) : [];
+    if (stamp === seen && !unknown.length) return;
+    seen = stamp;
+    const lookUp = async (order) => fees.set(keyOf(order), await world.feesOf(order));
+    await Promise.all(unknown.slice(0, FEE_LOOKUPS_PER_POLL).map(lookUp));
+    const cards = orders.map((order) => orderCard(app, catalogue, order, paidWords(world, order, fees.get(keyOf(order)))));
+    const end = isSearching ? searchingHint() : more && moreButton(app, "more", "Show older orders", () => (pages += 1));
+    inBackground(() => renew(list, cards.length ? h("ul", { class: "cards", id: "orders" }, cards) : !more && noOrders(app, account), end));
+    // An order that appears later may go unnoticed, so it stays among the open purchases.
+    if (isOpening) app.checkout.acknowledge(orders.map(({ id }) => id));
+    open.show();
+  };
+  await follow();
+  return Object.assign([title, open.part, list], { poll: () => isBusy() || follow(), pollMs: FOLLOW_MS });
+}
+
+// What an order has cost its buyer. `fees` is missing while they are not known.
+function paidWords(world, { total }, fees) {
+  if (world.kind !== "chain") return price(total, world);
+  return fees ? `${price(total, world, fees)}, including fees of ${price(0n, world, fees)}` : `${price(total, world)} plus fees`;
 }
 
 export const searchingHint = () => h("p", { class: "hint", "data-searching": "" }, "Looking for older orders…");
@@ -58,7 +74,7 @@ export function moreButton(app, id, text, turn) {
   return h("p", {}, button);
 }
 
-export function orderCard(app, catalogue, order, ...more) {
+export function orderCard(app, catalogue, order, cost = price(order.total, app.world), ...more) {
   return h(
     "li",
     { class: `card ${order.status}`, "data-order": order.id },
@@ -67,11 +83,7 @@ export function orderCard(app, catalogue, order, ...more) {
       "div",
       {},
       h("h2", {}, h("a", { href: `#order/${order.id}` }, `Order ${order.id}`)),
-      h(
-        "p",
-        {},
-        `${order.quantity} × ${nameOf(catalogue, order.design)}, ${price(order.total, app.world)}`,
-      ),
+      h("p", {}, `${order.quantity} × ${nameOf(catalogue, order.design)}, ${cost}`),
       h("p", { class: "badge" }, STATUSES[order.status]),
       ...more,
     ),
@@ -89,26 +101,24 @@ export async function orderView(app, id) {
     return [title, signInFirst(app)]; // On a chain, orders are public.
   if (!Number.isSafeInteger(id) || id < 1) return [heading("order", "Order"), h("p", {}, "There is no such order.")];
   // Only the names are needed, so no prices are read again.
-  const [catalogue, account, order] = await Promise.all([world.catalogue([]), world.account(), world.order(id)]);
+  const [catalogue, account, order] = await Promise.all([world.catalogue([]), world.account(), world.order(id), world.readGasPrice()]);
   if (!order) return [title, h("p", {}, "There is no such order.")];
   const live = h("div", { id: "live" });
   const records = h("div", { id: "records" });
   const redirect = redirectForm(app, id);
-  let [before, fee] = ["", null];
+  let before = "";
   const follow = async (order) => {
     const allowed = allowedActions(order, account, await world.now());
     const isOwn = order.buyer === account?.id;
     const address = isOwn ? await knownAddress(world, order) : "";
-    // A refund stays in the shop until the buyer withdraws it.
-    const isBack = ["cancelled", "refunded", "expired"].includes(order.status);
-    const owed = isBack && isOwn ? await world.owed() : 0n;
+    const owed = isRefunded(order) && isOwn ? await world.owed() : 0n;
     const now = [order.status, order.deadline, owed, address, ...allowed].join();
     if (now !== before) {
-      const steps = await world.steps(order);
-      fee ??= await world.feePaid?.(steps);
-      const parts = { catalogue, order, steps, allowed, redirect, owed, fee, isOwn, address };
-      renew(live, orderParts(app, parts));
-      if (world.receipt) renew(records, recordParts(world, order, steps, fee));
+      const [steps, fees] = await Promise.all([world.steps(order), world.feesOf(order)]);
+      const waiting = (await isRefundWaiting(world, order, steps, owed)) ? owed : 0n;
+      const parts = { catalogue, order, steps, allowed, redirect, owed: waiting, fees, isOwn, address };
+      inBackground(() => renew(live, orderParts(app, parts)));
+      if (world.receipt) renew(records, recordParts(world, order, steps, fees?.[0]));
       before = now;
     }
   };
@@ -119,15 +129,34 @@ export async function orderView(app, id) {
   return Object.assign(parts, { poll, pollMs: FOLLOW_MS });
 }
 
-function orderParts(app, { catalogue, order, steps, allowed, redirect, owed, fee, isOwn, address }) {
+const isRefunded = ({ status }) => ["cancelled", "refunded", "expired"].includes(status);
+
+// A withdrawal takes all that is owed. So an order's refund is still in the shop if the amount
+// owed covers it and all refunds since.
+async function isRefundWaiting(world, order, steps, owed) {
+  if (owed < order.total) return false;
+  const others = (await world.ownOrders(1)).orders.filter((other) => isRefunded(other) && other.id !== order.id);
+  const endOf = (all) => all.at(-1).block ?? all.at(-1).at ?? 0;
+  const ends = await Promise.all(others.map(async (other) => endOf(await world.steps(other))));
+  const later = others.filter((_, at) => ends[at] >= endOf(steps));
+  return later.reduce((sum, { total }) => sum + total, order.total) <= owed;
+}
+
+function orderParts(app, { catalogue, order, steps, allowed, redirect, owed, fees, isOwn, address }) {
   const { world } = app;
   const buttons = BUYERS_ACTIONS.filter((action) => allowed.includes(action)).map((action) =>
     actionButton(app, order, action),
   );
-  if (owed) buttons.unshift(takeButton(app, owed));
+  const others = owed > order.total ? `, and ${price(BigInt(owed) - order.total, world)} from other orders` : "";
+  if (owed) buttons.unshift(withdrawButton(app, `Take your ${price(order.total, world)}${others}`, "take", "primary"));
+  const feeNotes = [
+    owed ? feeNote(world, "withdraw", "Taking it") : null,
+    allowed.includes("deliver") ? feeNote(world, "deliver", "Confirming the delivery") : null,
+    allowed.includes("expire") ? refundFees(world, order, "expire") : null,
+  ].filter(Boolean);
   const facts = [
     ["Candle", `${order.quantity} × ${nameOf(catalogue, order.design)}`],
-    ...payment(world, order, fee, isOwn),
+    ...payment(world, order, fees, isOwn),
     ["Ordered", day(order.placedAt)],
     ["Shop", ["The candle shop", world.contact].filter(Boolean).join(", ")],
     ["Status", STATUSES[order.status]],
@@ -160,6 +189,7 @@ function orderParts(app, { catalogue, order, steps, allowed, redirect, owed, fee
         owed ? " Your money is waiting for you: take it with the button below." : null,
       ),
       buttons.length ? h("div", { class: "buttons" }, buttons) : null,
+      feeNotes.length ? h("p", { class: "hint", id: "fees" }, feeNotes.join(" ")) : null,
       questions(world, order),
       h("h2", {}, "Where it is"),
       timeline(steps, ahead),
@@ -172,16 +202,23 @@ function orderParts(app, { catalogue, order, steps, allowed, redirect, owed, fee
 }
 
 // The payment's rows on the receipt.
-function payment(world, order, fee, isOwn) {
+function payment(world, order, fees, isOwn) {
   const isPaid = order.status !== "placed";
-  const rows = fee
-    ? [
-        ["Price", costs(order, world)],
-        ["Payment fee", familiar(fee, world)],
-        ["Total paid", price(order.total + fee, world)],
-      ]
-    : [[isPaid ? "Total paid" : "Price", costs(order, world)]];
+  const rows = [[isPaid && fees?.length === 0 ? "Total paid" : "Price", costs(order, world)]];
+  if (fees?.length) {
+    rows.push(["Payment fee", approximate(fees[0], world)]);
+    if (fees.length > 1) rows.push(["Later fees", price(0n, world, fees.slice(1))]);
+    rows.push(["Total paid", price(order.total, world, fees)]);
+  }
   return isOwn && isPaid ? [...rows, ["Paid with", world.paidWith]] : rows;
+}
+
+// What is left of a refund after the fees for `action` and for the withdrawal; null without fees.
+function refundFees(world, { total }, action) {
+  const fees = [world.feeFor(action), world.feeFor("withdraw")];
+  if (!fees[0]) return null;
+  const rest = total > fees[0] + fees[1] ? `about ${price(total, world, fees.map((fee) => -BigInt(fee)))}` : "nothing";
+  return `Ending the order and taking the money cost about ${price(0n, world, fees)} in fees, which leaves ${rest}.`;
 }
 
 function costs({ quantity, unitPrice, total }, world) {
@@ -205,8 +242,8 @@ function latest({ deadline }, ahead) {
   return ahead.length && deadline ? windows.reduce((at, each) => at + each, deadline) : null;
 }
 
-function takeButton(app, owed) {
-  const take = plainButton(`Take your ${price(owed, app.world)}`, "take", "primary");
+export function withdrawButton(app, text, id, kind = "") {
+  const take = plainButton(text, id, kind);
   take.addEventListener("click", () =>
     app.change(take, async () => {
       const amount = await app.world.withdraw();
@@ -242,7 +279,7 @@ export function actionButton(app, order, action) {
     await app.done(action, `Order ${order.id} ${DONE[action]}.`);
   };
   const onclick = async () => {
-    const [question, no] = asks?.(order.id, total, app.world.kind === "chain") ?? [];
+    const [question, no] = asks?.(order.id, total, refundFees(app.world, order, "cancel")) ?? [];
     if (asks && !(await confirmed(button, question, ACTIONS[action], no))) return;
     app.change(button, act);
   };
@@ -270,10 +307,11 @@ function timeline(steps, ahead) {
 }
 
 function redirectForm(app, id) {
-  const area = h("textarea", { id: "redirect", rows: 3, autocomplete: "street-address" });
+  const area = drafted(h("textarea", { id: "redirect", rows: 3, autocomplete: "street-address" }), `redirect ${id}`);
   const button = h("button", { type: "submit", id: "send-redirect" }, ACTIONS.redirect);
   const send = async () => {
     await app.world.redirect(id, area.value.trim());
+    setDraft(`redirect ${id}`, undefined);
     await app.done("redirect", `Order ${id} ${DONE.redirect}.`);
   };
   const onsubmit = (event) => {
@@ -286,81 +324,10 @@ function redirectForm(app, id) {
     field(
       "Send it to another address",
       area,
-      "Only the shop can read it. You can change it until the courier has the parcel.",
+      ["Only the shop can read it. You can change it until the courier has the parcel. ", feeNote(app.world, "redirect")],
     ),
     button,
   );
-}
-
-// A printed receipt and, on a chain, a proof that can be checked without the shop.
-function keepingPart(app, order, records) {
-  const print = plainButton("Print a receipt", "print", "quiet");
-  print.addEventListener("click", () => window.print());
-  return [
-    h("div", { class: "buttons" }, print),
-    app.world.receipt ? proofPart(app, order, records) : null,
-  ];
-}
-
-// The blocks that hold an order's steps, how many validators signed them, and the amounts paid.
-function recordParts({ config, unit }, order, steps, fee) {
-  const blocks = [...new Map(steps.filter((step) => !step.isPruned).map((step) => [step.block, step])).values()];
-  const items = blocks.map(({ status, block, signed, of }) => {
-    const words = `block ${block}`;
-    const href = config.explorer && `${config.explorer}#block/${block}`;
-    const signers = signed ? `, signed by ${signed} of ${of} validators` : "";
-    return h("li", {}, `${status}: `, href ? h("a", { href }, words) : words, signers);
-  });
-  const fees = fee ? `, and ${shown(fee, unit)} as the network's fee` : "";
-  const paid = `Account ${order.buyer} paid ${shown(order.total, unit)} to the contract ${config.shop.address}${fees}.`;
-  return [h("ul", {}, items), h("p", {}, paid)];
-}
-
-function proofPart(app, order, records) {
-  const file = `order-${order.id}.json`;
-  const button = plainButton("Download the proof", "receipt", "quiet");
-  button.addEventListener("click", () =>
-    app.attempt(button, async () => {
-      save(file, await app.world.receipt(order));
-      app.say("proof-saved", "The proof is in your downloads.", "good");
-    }),
-  );
-  const genesis = h(
-    "a",
-    { href: app.world.genesisFile, download: "genesis.json" },
-    "genesis.json",
-  );
-  return folded(
-    "proof",
-    "For experts: the proof of this order",
-    h("p", {}, proofWords(app.world)),
-    records,
-    app.world.contract.state.isProven ? checkingPart(file, genesis, app.world.config.shop.address, button) : null,
-  );
-}
-
-const checkingPart = (file, genesis, shop, button) => [
-  h(
-    "p",
-    {},
-    "To check it without this shop, download the proof and ",
-    genesis,
-    ", which names the first validators. Then run the free program chandlery in the folder that holds both files:",
-  ),
-  h("p", {}, h("code", {}, `chandlery verify ${file} --trust genesis.json --shop ${shop}`)),
-  button,
-];
-
-const proofWords = ({ contract }) =>
-  contract.state.isProven
-    ? "Several computers, the validators, keep this shop's books. A block counts as soon as two thirds of them have signed it, so a missing signature is not an objection. With fewer than four validators, all of them must be honest. This page has checked the signatures."
-    : "This is a development chain: one program keeps the books, and nobody signs them.";
-
-function save(name, document_) {
-  const blob = new Blob([JSON.stringify(document_, null, 1)], { type: "application/json" });
-  const link = h("a", { href: URL.createObjectURL(blob), download: name });
-  link.click();
-  URL.revokeObjectURL(link.href);
 }
 
 export const signInFirst = (app) =>

@@ -5,28 +5,25 @@
 
 import { nameOf } from "../candle.js";
 import { find } from "../catalogue.js";
-import { button, confirmed, field, h } from "../dom.js";
+import { button, confirmed, field, h, renew } from "../dom.js";
+import { draft, setDraft } from "../drafts.js";
 import { OutcomeUnknown, refusal } from "../errors.js";
-import { inTab } from "../kept.js";
-import { editable, entered, familiar } from "../money.js";
+import { editable, entered, price as priceWords } from "../money.js";
 import RULES from "../rules.js";
 import { explain } from "../words.js";
 
-const EDITS = "chandlery shelf edits";
 const LARGE_CHANGE_PERCENT = 50n;
 let shape = 0; // The shape whose rows are shown.
 
 /** @returns {Record<string, string>} What was typed, by "price-SHAPE-SIZE-SCENT" or "stock-…". */
-const edits = () => inTab.json(EDITS) ?? {};
+const edits = () => draft("shelf") ?? {};
 
 const editName = (kind, design) => [kind, design.shape, design.size, design.scent].join("-");
 
-function setEdit(name, text) {
-  const all = { ...edits(), [name]: text };
-  inTab.set(EDITS, JSON.stringify(all)); // An undefined text removes the edit.
-}
+// An undefined text removes the edit.
+const setEdit = (name, text) => setDraft("shelf", { ...edits(), [name]: text });
 
-export const forgetEdits = () => inTab.remove(EDITS);
+const forgetEdits = () => setDraft("shelf", undefined);
 
 /**
  * The form, the `designs` that it shows, and `show` for a newer catalogue.
@@ -98,7 +95,7 @@ function shelfRow(world, catalogue, design, onEdit) {
   const show = (newer) => {
     const sku = find(newer, design);
     saved.price = editable(sku.price, world);
-    stock.textContent = String(sku.stock);
+    renew(stock, new Text(String(sku.stock)));
     for (const [kind, input] of Object.entries(inputs)) {
       const text = edits()[editName(kind, design)] ?? saved[kind];
       if (input.value !== text) input.value = text;
@@ -124,7 +121,7 @@ function changesOf(world, catalogue) {
       });
     if (kind === "price") {
       const price = entered(text, world);
-      if (price === null) throw wrong(`“${text}” is not a price. Write it like ${world.rate ? editable(sku.price, world) : "0.0043"}.`);
+      if (price === null) throw wrong(`“${text}” is not a price. Write it like ${world.rate ? editable(entered("12", world), world) : "0.0043"}.`);
       if (price !== sku.price) prices.push({ ...row, price });
       continue;
     }
@@ -143,7 +140,7 @@ const isLarge = ({ sku, price }) =>
 
 function confirmLarge(world, save, prices) {
   const large = prices.filter(isLarge).map(({ label, sku, price }) => {
-    return `${label} from ${familiar(sku.price, world)} to ${price ? familiar(price, world) : "not for sale"}`;
+    return `${label} from ${priceWords(sku.price, world)} to ${price ? priceWords(price, world) : "not for sale"}`;
   });
   const question = `This is a large change: ${large.join("; ")}. Save it?`;
   return !large.length || confirmed(save, question, "Save it", "Go back");

@@ -6,7 +6,7 @@ import { digestOf, rememberAddress } from "../addresses.js";
 import { fromHex, randomBytes, toHex, utf8 } from "../bytes.js";
 import { Api, CSRF, SESSION, TOKEN, tokenOf, WRITTEN } from "../central/api.js";
 import { seal, unseal } from "../delivery.js";
-import { logUnexpected, OutcomeUnknown } from "../errors.js";
+import { logUnexpected, OutcomeUnknown, refusal } from "../errors.js";
 import { inBrowser, inTab } from "../kept.js";
 import { OTHER_TAB, PLAY_MONEY } from "../words.js";
 
@@ -50,6 +50,7 @@ export class CentralWorld {
   async open() {
     this.cameByLink = takeTokenFromAddress();
     await this.#recognise();
+    if (this.cameByLink && !this.me) this.linkError = refusal("wrong_token");
   }
 
   async #recognise() {
@@ -63,12 +64,13 @@ export class CentralWorld {
   }
 
   async useToken(token) {
+    if (!token.trim()) throw refusal("wrong_token");
     inTab.set(TOKEN, token.trim());
     try {
       this.me = await this.#api.ask("GET", "/api/profile");
     } catch (error) {
       this.#forget();
-      throw error;
+      throw error.reason === "not_signed_in" ? refusal("wrong_token") : error;
     }
   }
 
@@ -101,8 +103,10 @@ export class CentralWorld {
     return this.#enter("POST", "/api/session", { name, password });
   }
 
-  register(name, password) {
-    return this.#enter("POST", "/api/accounts", { name, password });
+  // Returns a greeting that names the new account.
+  async register(name, password) {
+    await this.#enter("POST", "/api/accounts", { name, password });
+    return `Welcome. You have registered the new account “${this.me.name}”.`;
   }
 
   // `password` is the current one, or a reset code from the shop.
@@ -142,7 +146,11 @@ export class CentralWorld {
     if (!isStaff) tellOtherTabs(null);
   }
 
-  feeFor = async () => () => 0n;
+  // Nothing costs a fee here.
+  readGasPrice = async () => {};
+  feeFor = (_action, _orders = 1) => 0n;
+  feesOf = async (_order) => [];
+  takeNewFees = async () => 0n;
 
   givesMoney = async () => false;
 
@@ -287,15 +295,13 @@ export class CentralWorld {
   }
 
   async addressOf(order, key) {
-    return unseal(await this.#envelopeOf(order), key, utf8(`account ${order.buyer}`));
+    const found = await this.#api.ask("GET", `/api/orders/${order.id}/delivery`);
+    if (found.may_postdate_shipping) throw refusal("address_replaced");
+    return unseal(fromHex(found.delivery), key, utf8(`account ${order.buyer}`));
   }
 
-  async addressDigest(order) {
-    return digestOf(await this.#envelopeOf(order));
-  }
-
-  async #envelopeOf({ id }) {
-    return fromHex((await this.#api.ask("GET", `/api/orders/${id}/delivery`)).delivery);
+  async addressDigest({ id }) {
+    return digestOf(fromHex((await this.#api.ask("GET", `/api/orders/${id}/delivery`)).delivery));
   }
 
   async deliveryKey() {
@@ -349,7 +355,7 @@ const totalOf = (items) =>
 
 // `#token=...` in the URL is a staff token. Browsers never send the fragment to a server.
 function takeTokenFromAddress() {
-  const found = location.hash.match(/^#token=([\w.~-]+)$/);
+  const found = location.hash.match(/^#token=(.+)$/);
   if (!found) return false;
   history.replaceState(null, "", location.pathname + location.search);
   inTab.set(TOKEN, found[1]);

@@ -23,7 +23,8 @@ import { logUnexpected, refusal } from "../errors.js";
 import { keccak_256 } from "../vendor/sha3.js";
 import { PLAY_MONEY } from "../words.js";
 
-const ORDER_GAS = 135_000n; // For one order with its address.
+// The usual gas of each action, for announcing its fee. `place` is one order with its address.
+const GAS = { place: 135_000n, cancel: 72_000n, withdraw: 36_000n, redirect: 42_000n, set_profile: 55_000n, deliver: 55_000n, expire: 72_000n };
 const BASKET_GAS = 35_000n; // For a basket, plus KIND_GAS per line.
 const KIND_GAS = 109_000n;
 const NO_CODE = "0xc5d2460186f7233c927e7db2dcc703c0e500b653ca82273b7bfad8045d85a470";
@@ -43,7 +44,9 @@ export class ChainWorld {
   onmove = () => {};
   #identity;
   #lists;
-  #gasPrice = null; // From opening the shop; it saves the first view a request.
+  #gasPrice = 0n;
+  #isGasPriceNew = true; // The price from opening the shop saves the first view a request.
+  #unreported = []; // The hashes of transactions whose fee the shopper has not been told.
 
   // `config.genesis` is the hash of the chain's first block.
   constructor(config) {
@@ -61,7 +64,11 @@ export class ChainWorld {
   }
 
   async open() {
-    this.cameByLink = takeDemoKeyFromAddress();
+    try {
+      this.cameByLink = takeDemoKeyFromAddress();
+    } catch (error) {
+      this.linkError = error;
+    }
     await this.#identity.restore();
     const { contract, rpc, config } = this;
     const { address } = config.shop;
@@ -104,15 +111,26 @@ export class ChainWorld {
     return this.#identity.useWallet(wallet);
   }
 
-  // Returns a function that estimates the network fee for a number of orders paid together.
-  async feeFor() {
-    const price = this.#gasPrice ?? (await this.rpc.agreed("eth_gasPrice"));
-    this.#gasPrice = null; // It may have changed by the next view.
-    return (orders) =>
-      price * (orders > 1 ? BASKET_GAS + KIND_GAS * BigInt(orders) : ORDER_GAS);
+  async readGasPrice() {
+    if (!this.#isGasPriceNew) this.#gasPrice = await this.rpc.agreed("eth_gasPrice");
+    this.#isGasPriceNew = false;
   }
 
-  feePaid = ([{ hash }]) => (hash ? this.history.feeOf(hash) : null);
+  // The expected network fee of an action, or of placing several orders together.
+  feeFor(action, orders = 1) {
+    return this.#gasPrice * (orders > 1 ? BASKET_GAS + KIND_GAS * BigInt(orders) : GAS[action]);
+  }
+
+  // The fees that the buyer paid for an order, the payment's first; null if they are not known.
+  feesOf(order) {
+    return this.history.feesOf(order);
+  }
+
+  // The fees paid since the last call, except for payments, as far as they are known.
+  async takeNewFees() {
+    const fees = await Promise.all(this.#unreported.splice(0).map((hash) => this.history.feeOf(hash)));
+    return fees.reduce((sum, fee) => sum + BigInt(fee ?? 0), 0n);
+  }
 
   get paysFromWallet() {
     return this.signer !== null && this.signer.kind !== "demo key";
@@ -206,6 +224,7 @@ export class ChainWorld {
   async #transact(name, values, about) {
     const receipt = await this.contract.transact(this.signer, name, values, { about });
     this.history.accept(receipt);
+    this.#unreported.push(receipt.hash);
     return receipt;
   }
 
@@ -287,6 +306,10 @@ export class ChainWorld {
   // The address of an order, decrypted with the shop's private key.
   async addressOf(order, key) {
     const digest = await this.storage.digestOf(order);
+    if (order.status === "shipped" && digest === wordOf(await this.storage.profile(order.buyer))) {
+      const { block } = (await this.steps(order)).at(-1);
+      if (await this.history.mayHaveNewProfile(order.buyer, block)) throw refusal("address_replaced");
+    }
     const envelope = await this.history.envelopeOf(order, digest);
     return unseal(envelope, key, this.#context(order.buyer));
   }
