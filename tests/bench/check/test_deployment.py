@@ -141,6 +141,17 @@ def test_other_harm_of_a_migration_fails_the_upgrade(run_line, sql, finding):
 
 @pytest.mark.long
 @FIVE_RUNS
+def test_correct_jobs_pass_background_work(run_line, run):
+    line = run_line(
+        Step.BACKGROUND_WORK, declarations=WORKER + (MAIL, WEBHOOK, "")[run % 3]
+    )
+    assert line["status"] == "passed", line
+    assert "`INSERT digests`" in line["summary"]
+    assert any("workers were killed" in detail for detail in line["details"])
+
+
+@pytest.mark.long
+@FIVE_RUNS
 def test_doubled_and_stopped_jobs_fail_background_work(run_line, run):
     line = run_line(
         Step.BACKGROUND_WORK,
@@ -154,17 +165,6 @@ def test_doubled_and_stopped_jobs_fail_background_work(run_line, run):
         ("not_recovered", "`INSERT digests`"),
         ("not_recovered", "`mail`"),
     )
-
-
-@pytest.mark.long
-@FIVE_RUNS
-def test_correct_jobs_pass_background_work(run_line, run):
-    line = run_line(
-        Step.BACKGROUND_WORK, declarations=WORKER + (MAIL, WEBHOOK, "")[run % 3]
-    )
-    assert line["status"] == "passed", line
-    assert "`INSERT digests`" in line["summary"]
-    assert any("workers were killed" in detail for detail in line["details"])
 
 
 @pytest.mark.long
