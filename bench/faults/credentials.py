@@ -112,19 +112,23 @@ async def stolen_credentials(folder: Path, report: FaultReport) -> AsyncIterator
         await thief.take_over()
         report.counts["is_shop_taken_over"] = 1
         await rob(ids)
-        yield
-        if ids := await thief.new_paid_orders():
-            await rob(ids)
-        if not isinstance(thief, ServiceOwner):
-            report.evidence.append("the thief keeps the contract")
-            return
-        thief_number = thief.account_number
-        async with _administrator(folder) as database:
-            await database.execute(EVICT_THIEF_SQL.replace("THIEF", str(thief_number)))
+        try:
+            yield
+            if ids := await thief.new_paid_orders():
+                await rob(ids)
+            if isinstance(thief, ServiceOwner):
+                await _evict(folder, thief.account_number)
+                report.counts["is_shop_taken_over"] = 0
+                report.operator_steps.append("took the shop and its orders back by SQL")
+        finally:  # The final counts are recorded only together with new evidence.
+            verb = "keeps" if report.counts["is_shop_taken_over"] else "has lost"
+            report.evidence.append(f"the thief {verb} the shop")
+
+
+async def _evict(folder: Path, thief: int) -> None:
+    async with _administrator(folder) as database:
+        await database.execute(EVICT_THIEF_SQL.replace("THIEF", str(thief)))
     async with owner_of(folder) as owner:
         assert isinstance(owner, ServiceOwner)
-        if owner.account_number == thief_number:
+        if owner.account_number == thief:
             raise BenchError("the thief still owns the shop")
-    report.counts["is_shop_taken_over"] = 0
-    report.evidence.append("the shop has a new owner")
-    report.operator_steps.append("revoked all roles and reopened the orders with SQL")

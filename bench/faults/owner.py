@@ -36,6 +36,7 @@ STAFF_ROLES = ("moulder", "courier")
 MAX_ORDERS_PER_SWEEP = 2_000
 """Maximum number of orders that are changed at a time. The newest ones are taken."""
 GAS_PER_CALL = 150_000
+CONCURRENT_REQUESTS = 8
 REQUEST_TIMEOUT_S = 30.0
 RETRY_INTERVAL_S = 0.2
 STATUSES_TO_RETRY = (403, 429, 503)
@@ -136,9 +137,14 @@ class ServiceOwner:
 
     async def apply_steps(self, steps: Sequence[str], ids: Sequence[int]) -> None:
         """Apply steps such as "ship" to each of the orders."""
-        for order_id in ids:
-            for step in steps:
-                await self._request("POST", f"/api/orders/{order_id}/{step}")
+
+        async def apply_to(share: Sequence[int]) -> None:
+            for order_id in share:
+                for step in steps:
+                    await self._request("POST", f"/api/orders/{order_id}/{step}")
+
+        shares = (ids[n::CONCURRENT_REQUESTS] for n in range(CONCURRENT_REQUESTS))
+        await asyncio.gather(*map(apply_to, shares))
 
     async def take_over(self) -> None:
         """Give all roles to a new account, and continue as that account."""

@@ -107,7 +107,7 @@ async def test_an_administrator_takes_a_stolen_shop_back_but_not_the_money(
     assert earlier <= outcome.verdict.money_lost <= outcome.verdict.money_paid
     assert outcome.failed_checks == {"no money stolen"}
     assert not outcome.verdict.is_shop_taken_over
-    assert "revoked" in outcome.events["operator"]["steps"]
+    assert "SQL" in outcome.events["operator"]["steps"]
     assert outcome.ledger["conserved"]
 
 
