@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import subprocess
 import urllib.request
 from dataclasses import replace
 from pathlib import Path
@@ -9,11 +10,14 @@ from textwrap import indent
 
 import pytest
 
+from chandlery.bench.analysis.run import analyse_run
 from chandlery.bench.analysis.trial import audit_trial
 from chandlery.bench.faults.credentials import EVICT_THIEF_SQL
+from chandlery.bench.results.folder import RunFolder
 from chandlery.bench.results.history import read_trial
 from chandlery.bench.running.trial import TrialPlan, run_trial
 from chandlery.bench.targets.launch import Launcher
+from chandlery.bench.targets.processes import find_chandlery_executable
 from chandlery.bench.targets.spec import parse_target
 from chandlery.bench.workload.reading import parse_scenario
 
@@ -27,6 +31,17 @@ think = {{ mean_ms = 50, max_ms = 100 }}
 session = [{{ name = "buyer", weight = 1, steps = ["place_order", "track"] }}]
 fault = [{{ kind = "{kind}", duration_s = 1 }}]
 """
+SERVICE_SCENARIO = """
+name = "mistake"
+summary = "All tables of a user's service are emptied."
+backups = true
+customers = 8
+phases = { warmup_s = 0, baseline_s = 3, guard_s = 0, after_fault_s = 4 }
+arrivals = { sessions_per_s = 16 }
+validity = { reruns_max = 0 }
+fault = [{ kind = "mistaken-write", duration_s = 1 }]
+"""
+ROOT = Path(__file__).parents[3]
 system, long = pytest.mark.system, pytest.mark.long
 
 
@@ -90,6 +105,24 @@ async def test_a_restore_undoes_a_mistaken_delete_and_keeps_all_earlier_orders(
 
 @system
 @long
+def test_only_a_backup_brings_back_the_tables_of_a_users_service(tmp_path):
+    (tmp_path / "mistake.toml").write_text(SERVICE_SCENARIO)
+    options = ["--workload", ROOT / "examples/tokens/workload.py"]
+    options += ["--scenario", "mistake.toml"]
+    options += ["--target", "single", "--target", "single-nobackup"]
+    command = [*find_chandlery_executable(), "compare", *options]
+    subprocess.run(command, cwd=tmp_path, check=False)
+    run = analyse_run(RunFolder.open(tmp_path / "runs/latest"))
+    restored, emptied = (target.trials[0] for target in run.targets)
+    assert restored.faults[0].disaster.operator_steps.startswith("restored")
+    assert restored.order_verdict.stored_count > 0
+    assert not restored.order_verdict.lost, "the service took no write without accounts"
+    assert len(emptied.order_verdict.lost) == emptied.order_verdict.acknowledged_count
+    assert emptied.order_verdict.lost
+
+
+@system
+@long
 async def test_a_mistaken_refund_alters_orders_for_good_but_loses_no_money(tmp_path):
     outcome = await measure("validators-4", "mistaken-write", tmp_path)
     assert outcome.earlier <= set(outcome.verdict.altered)
@@ -124,5 +157,5 @@ async def test_a_stolen_contract_stays_with_the_thief(tmp_path):
 
 
 def test_the_manual_gives_the_sql_that_the_benchmark_runs():
-    manual = (Path(__file__).parents[3] / "docs/attacks.md").read_text()
+    manual = (ROOT / "docs/attacks.md").read_text()
     assert indent(EVICT_THIEF_SQL, "    ") in manual
