@@ -4,6 +4,7 @@ import asyncio
 import json
 import subprocess
 import urllib.request
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 from textwrap import indent
@@ -12,7 +13,9 @@ import pytest
 
 from chandlery.bench.analysis.run import analyse_run
 from chandlery.bench.analysis.trial import audit_trial
-from chandlery.bench.faults.credentials import EVICT_THIEF_SQL
+from chandlery.bench.errors import BenchError
+from chandlery.bench.faults import credentials
+from chandlery.bench.faults.equipment import FaultReport
 from chandlery.bench.results.folder import RunFolder
 from chandlery.bench.results.history import read_trial
 from chandlery.bench.running.trial import TrialPlan, run_trial
@@ -156,6 +159,36 @@ async def test_a_stolen_contract_stays_with_the_thief(tmp_path):
     assert "operator" not in outcome.events
 
 
+class OwnerOfFailingShop:
+    """Robs one order, and then gets no response."""
+
+    is_taken_over = False
+
+    async def new_paid_orders(self):
+        if self.is_taken_over:
+            raise BenchError("no response")
+        return [1]
+
+    async def take_over(self):
+        self.is_taken_over = True
+
+    async def apply_steps(self, steps, ids):
+        pass
+
+    async def withdraw(self):
+        return 2**70
+
+
+async def test_a_theft_has_final_evidence_even_if_the_shop_then_fails(monkeypatch):
+    owner, report = nullcontext(OwnerOfFailingShop()), FaultReport()
+    monkeypatch.setattr(credentials, "owner_of", lambda folder: owner)
+    with pytest.raises(BenchError, match="no response"):
+        async with credentials.stolen_credentials(Path(), report):
+            report.evidence.clear()
+    assert report.evidence == ["the thief keeps the shop"]
+    assert report.counts == {"is_shop_taken_over": 1, "money_stolen": str(2**70)}
+
+
 def test_the_manual_gives_the_sql_that_the_benchmark_runs():
     manual = (ROOT / "docs/attacks.md").read_text()
-    assert indent(EVICT_THIEF_SQL, "    ") in manual
+    assert indent(credentials.EVICT_THIEF_SQL, "    ") in manual
