@@ -146,6 +146,7 @@ KNOW_THE_SHOP = (
     *("bench/commands/sustained/", "bench/running/browser.py"),
     "bench/faults/compromise.py",  # It tampers with the shop's orders.
     "bench/faults/corruption.py",  # It damages the shop's orders.
+    "bench/faults/owner.py",  # It acts as the shop's owner.
     # These start the shop, or imitate it.
     *("bench/targets/launch.py", "bench/targets/synthetic_target.py"),
     # These deploy the shop on a user's chain, and take its escrow back.
