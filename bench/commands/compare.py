@@ -128,6 +128,7 @@ from chandlery.bench.workload.reading import (
     load_scenario,
     parse_scenario,
     user_setting_names,
+    without_unrequested_sweep,
 )
 from chandlery.bench.workload.scenario import (
     LOAD_GENERATOR_ROLE,
@@ -279,7 +280,10 @@ def _scenario_and_targets(
         ),
         SHOP_WORKLOAD if workload is None else workload.loaded_file.workload_profile,
     )
-    return scenario, choose_targets(scenario)
+    targets = choose_targets(scenario)
+    if any(spec.is_remote for spec in parse_targets(targets)):
+        scenario = without_unrequested_sweep(scenario, path)
+    return scenario, targets
 
 
 def _requested_load_fit(

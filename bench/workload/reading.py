@@ -158,6 +158,21 @@ def user_setting_names(path: Path) -> tuple[str, ...]:
     return tuple(user_settings(path))
 
 
+def without_unrequested_sweep(scenario: Scenario, path: Path) -> Scenario:
+    """Return a scenario without its load sweep, unless the user's file at `path` asks
+    for one or the loads depend on it. A sweep saturates its targets.
+    """
+    import tomlkit
+
+    is_requested = {"knee", "mix"} & {*user_setting_names(path)}
+    if scenario.knee is None or scenario.has_relative_load or is_requested:
+        return scenario
+    tables = parse_toml(scenario.source, path.name)
+    del tables["knee"]
+    tables.pop("mix", None)
+    return parse_scenario(tomlkit.dumps(tables), path.name)
+
+
 def parse_scenario(text: str, where: str) -> Scenario:
     """Parse a scenario's text, such as that of a stored run. Unlike `load_scenario`,
     this allows settings that have no effect. Raises one BenchError that lists all

@@ -3,7 +3,11 @@
 import pytest
 
 from chandlery.bench.errors import BenchError
-from chandlery.bench.workload.reading import load_scenario
+from chandlery.bench.workload.reading import (
+    find_scenario,
+    load_scenario,
+    without_unrequested_sweep,
+)
 from tests.commands import called
 
 
@@ -38,3 +42,19 @@ def test_rate_that_inherited_loads_would_override_is_refused(tmp_path):
         load_scenario(saved(tmp_path, "standard", settings))
     own = load_scenario(saved(tmp_path, "standard", f"{settings}\nload = []"))
     assert [point.sessions_per_s for point in own.arrivals] == [7]
+
+
+@pytest.mark.parametrize(
+    ("parent", "settings", "has_sweep"),
+    [
+        ("quick", None, False),
+        ("standard", None, False),
+        ("standard", "customers = 20", False),
+        ("quick", "knee.rounds = 2", True),
+        ("overload", None, True),
+    ],
+)
+def test_running_target_is_swept_only_on_request(tmp_path, parent, settings, has_sweep):
+    path = saved(tmp_path, parent, settings) if settings else find_scenario(parent)
+    scenario = without_unrequested_sweep(load_scenario(path), path)
+    assert (scenario.knee is not None) == has_sweep
