@@ -386,7 +386,8 @@ class WorkloadAdapter(ABC):
         """
         name = user.operation.step.operation
         failure = user._failed_write
-        if user.writes or name not in self.audit_rules.writing_operations:
+        is_answered = user.writes or user._expected_refusals
+        if is_answered or name not in self.audit_rules.writing_operations:
             return None
         if failure is not None and failure.outcome is RequestOutcome.FAILED:
             was_sent_before = any(write.unanswered for write in user._write_records)

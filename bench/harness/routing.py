@@ -197,7 +197,9 @@ class RequestRouter:
             self.responses_by_server[exchange.server] += 1
         return response
 
-    async def replay(self, read: Exchange, server: str) -> Exchange:
+    async def replay(
+        self, read: Exchange, server: str, *, closes_connection: bool = False
+    ) -> Exchange:
         """Send a read again, with the cookies that it had. The user's own cookies stay
         as they are, and the request is not logged.
         """
@@ -207,6 +209,8 @@ class RequestRouter:
             for name, value in read.request.headers.items()
             if not name.lower().startswith("if-")
         }
+        if closes_connection:
+            headers["Connection"] = "close"
         request = replace(read.request, headers=headers)
         exchange = Exchange(read.run, read.index, request, read.state, False, server)
         try:

@@ -379,16 +379,18 @@ class ServiceUser(User, _ServiceRequests):
             definition = self._adapter.operations.get(self.operation.step.operation)
             is_idempotent = definition is None or definition.is_idempotent
         send = partial(self._attempt, request, rules, True, home)
+        repeater = self._adapter.repeater
+        send_first = partial(repeater.send_first, write, send) if repeater else send
         try:
-            response = await self._write(write, send, is_idempotent)
+            response = await self._write(write, send_first, is_idempotent)
         except RequestError:
             if not write.unanswered and number == self._used_key_count:
                 self._used_key_count -= 1  # The refused request has left its key free.
             raise
         if response.status >= 300 and response.status not in REDIRECTS_AFTER_WRITE:
             # The workload expects this refusal, but it acknowledges nothing.
-            self._failed_write = StatusError(request, response, True, str).answer
-            if self._failed_write.outcome is RequestOutcome.UNKNOWN:
+            self._expected_refusals += 1
+            if not 400 <= response.status < 500:
                 write.unanswered += 1
             write.outcome = "unknown" if write.unanswered else "failed"
             return response
@@ -397,7 +399,7 @@ class ServiceUser(User, _ServiceRequests):
         self._acknowledged.append((write, response))
         if response._body and rules.expect is None and not self._has_ended:
             self._unchecked_writes.append(write)
-        if (repeater := self._adapter.repeater) is not None:
+        if repeater is not None:
             locator = self._adapter.id_locators[self.operation.step.operation]
             find_ids = partial(locator.locate, write.request)
             await repeater.repeat(write, is_idempotent, response, send, find_ids)

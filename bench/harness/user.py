@@ -34,6 +34,8 @@ class User:
     """A simulated user during one operation."""
 
     # These defaults belong to the class, because a user is created per operation.
+    _expected_refusals = 0
+    """The number of writes that the target refused in a way that `expect` accepts."""
     _failed_write: AttemptResult | None = None
     _has_ended = False
     _entrance: int | None = None
