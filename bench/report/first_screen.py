@@ -83,7 +83,7 @@ def _price_rows(findings: RunFindings) -> list[ReportRow]:
             subject = capitalized(median_latency_label(run.wording, metric))
             cells = (_latency(load, name, metric.name) for name in names)
             rows += figure_row(f"{subject} {_load_text(load)}", cells)
-    rows += _tail_latency_rows(findings) or _half_peak_row(findings.throughput)
+    rows += _half_peak_row(findings.throughput)
     throughput = findings.throughput
     label = f"{'Peak' if throughput.has_peaks else 'Sustained'} {unit}"
     per_core_label = f"{label} per core{'' if run.allowance.method else ' used'}"
@@ -137,25 +137,6 @@ def _median_latency(findings: RunFindings, target: str) -> str | None:
 def _latency(load: LoadResults, target: str, metric_name: str) -> str | None:
     measured = load.targets[target].medians[metric_name]
     return format_milliseconds(measured.value) if measured.is_complete else None
-
-
-def _tail_latency_rows(findings: RunFindings) -> list[ReportRow]:
-    """Return a row for each load at a share of the peak. It shows p99 if every target
-    has enough samples for that, and otherwise p95.
-    """
-    rows = []
-    for load in findings.latency.loads.values():
-        if load.level.of_peak is None or load.level.is_overload:
-            continue
-        p99, p95 = (
-            [_latency(load, name, f"order_latency_ms_{tail}") for name in load.targets]
-            for tail in ("p99", "p95")
-        )
-        tail, cells = (
-            ("p95", p95) if p95.count(None) < p99.count(None) else ("p99", p99)
-        )
-        rows += figure_row(f"Latency {tail} {_load_text(load)}", cells)
-    return rows
 
 
 def _peak(throughput: Throughput, target: str) -> str | None:
