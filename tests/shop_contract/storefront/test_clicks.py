@@ -317,7 +317,7 @@ def test_board_keeps_its_columns_scroll_position_and_question(
     scene.run(f'document.querySelector("{queue}").scrollTop = 200')
     before = scene.run(layout)
     assert before[1] == 200
-    scene.run(CLICK, f"#mould-{numbers[-1]}")
+    scene.run(CLICK, f"#mould-{numbers[1]}")
     notice(scene.page, "mould")
     scene.run(CLICK, f"#refund-{numbers[3]}")
     scene.act("mould", numbers[-2])
