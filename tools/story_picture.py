@@ -97,6 +97,12 @@ class StoryAutoplayer:
             wait_for_shop(lambda shop: shop["outcome"] != "closed")
         self._record_for_duration(PAUSE_BETWEEN_ACTIONS_S)
         wait_for_shop(lambda shop: shop["outcome"])
+        if experiment["expect"] == "restored":
+            self._send_presenter_action(
+                {"shop": shop_index, "part": "backup", "action": "restore"}
+            )
+            wait_for_shop(lambda shop: shop["outcome"] and _has_shop_recovered(shop))
+            self._record_for_duration(PAUSE_BETWEEN_ACTIONS_S)
         for component in reversed(components) if undo_action else ():
             self._send_presenter_action(
                 {"shop": shop_index, "part": component, "action": undo_action}

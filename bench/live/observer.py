@@ -36,6 +36,7 @@ from chandlery.bench.faults.equipment import ROUTING_TABLE_FILE, FaultTools
 from chandlery.bench.live.background_errors import BackgroundErrors
 from chandlery.bench.live.traffic import SocketAddress, TrafficMeter
 from chandlery.bench.results.descriptor import (
+    BACKUP,
     CUSTOMERS_ID_IN_DIAGRAM,
     PRIMARY,
     component_diagram_entry,
@@ -325,6 +326,7 @@ class DeploymentObserver:
             **component_diagram_entry(
                 name, component.role, self._deployment_descriptor["rung"]
             ),
+            **({"kind": BACKUP} if component.role == BACKUP else {}),
             "state": state,
             "leads": state == "up" and name == self._leader_status.leader,
             "busy": self._recent_cpu_cores_used(component),
@@ -403,9 +405,9 @@ class DeploymentObserver:
         Linux.
         """
         leader = self._leader_status.leader
-        databases = [c.name for c in components if c.role == "database"]
+        copies = [c.name for c in components if c.role in ("database", BACKUP)]
         replication_links = [
-            {"from": leader, "to": name} for name in databases if name != leader
+            {"from": leader, "to": name} for name in copies if name != leader
         ]
         rates = self._traffic_meter.measure_message_rates(
             {c.name: c.pids for c in components}

@@ -443,7 +443,7 @@ class SteadyLoadPlan:
     - `user_load` replaces the shop and its sessions.
     """
 
-    target: str
+    target: str | TargetSpec
     folder: Path
     max_duration_s: float
     sessions_per_s: float = 8.0
@@ -475,7 +475,7 @@ class SteadyLoadSession(LoadSession):
         control = self.open_supervisor_client()
         if control is None:
             raise BenchError(
-                f"{plan.target} has no control socket: faults cannot be injected"
+                f"{running.name} has no control socket: faults cannot be injected"
             )
         self.supervisor = control
         no_links_reason = why_no_cgroups() or "the target was started without cgroups"

@@ -16,9 +16,9 @@
 //   parts: [{
 //     id: "db1",                               // passed to `act`
 //     kind: "people" | "dns" | "balancer" | "server" | "cache" | "database" | "edge" |
-//           "validator",
+//           "backup" | "validator",
 //     label: "Database 1",
-//     state: "up" | "down" | "frozen" | "cut" | "starting" | "behind" | "lies",
+//     state: "up" | "down" | "frozen" | "cut" | "starting" | "behind" | "lies" | "emptied",
 //     leads: false,                            // the primary (a crown), or the newest
 //                                              // block's proposer (a pen)
 //     big: false,                              // a bigger computer
@@ -50,7 +50,7 @@ const NARROW = 520; // Pixels. Below this width, each row of components is ROW_H
 const ROW_HIGH = 88;
 const PERSON_WIDE = 17 / 48; // As a share of a component's width.
 const KEYS = { p: "machine-loss", k: "kill", f: "pause", c: "cut", s: "" };
-const REMEDIES = { down: "restart", frozen: "resume", cut: "join" };
+const REMEDIES = ["restart", "resume", "join", "restore"];
 const WORDS = {
   up: "works",
   down: "is dead",
@@ -59,10 +59,11 @@ const WORDS = {
   starting: "is starting",
   behind: "is behind",
   lies: "lies",
+  emptied: "has lost its orders",
 };
 const TOOLS = { "": "does nothing", "machine-loss": "powers off", kill: "kills", pause: "freezes", cut: "cuts off" };
 // The rows, from the top. A row's second kind is placed in the middle of its first.
-const LEVELS = [["dns", "people"], ["edge"], ["balancer"], ["server", "cache"], ["database"]];
+const LEVELS = [["dns", "people"], ["edge"], ["balancer"], ["server", "cache"], ["database"], ["backup"]];
 
 // Icons in a 48-unit square: `b` is the body, lit while it works, and `l` the lines on it.
 const SHAPES = {
@@ -74,6 +75,7 @@ const SHAPES = {
     b: "M7 11c0-7 34-7 34 0v26c0 7-34 7-34 0z",
     l: "M7 11c0 7 34 7 34 0M7 24c0 7 34 7 34 0",
   },
+  backup: { b: "M4 8h40v10h-3v23H7V18H4z", l: "M7 18h34M18 26h12" },
   edge: { b: "M8 19v23h32V19l4 0-3-12H7L4 19z", l: "M4 19h40M16 7l-2 12M24 7v12M32 7l2 12M19 42V28h10v14" },
   validator: { b: "M24 5 45 23h-6v19H9V23H3z", l: "M24 19c5 6 4 9 0 10-4-1-5-4 0-10zM20 31h8v11h-8z" },
 };
@@ -84,6 +86,7 @@ const MARKS = {
   starting: "M-6 0h.1M0 0h.1M6 0h.1",
   behind: "M0-6V0l4 3",
   lies: "M0-6V1M0 5.5h.1",
+  emptied: "M0-6V1M0 5.5h.1",
 };
 const CROWN = "M2 15 0 3l7 5 4-8 4 8 7-5-2 12z";
 const PEN = "M3 15 5 8 17-4l5 5L10 13zM14-1l5 5";
@@ -134,7 +137,7 @@ const STYLE = `
 .picture .mark path { stroke: var(--ground); stroke-width: 3.2; stroke-linecap: round; }
 .picture .down .b { fill: var(--dark); }
 .picture .frozen .b { fill: var(--ice); }
-.picture :is(.starting, .behind) .b { fill: var(--ground); }
+.picture :is(.starting, .behind, .emptied) .b { fill: var(--ground); }
 .picture :is(.down, .starting, .behind) :is(.b, .l) { stroke: var(--quiet); }
 .picture :is(.down, .frozen, .starting) .glow { display: none; }
 .picture .down > span { color: var(--gone); }
@@ -433,9 +436,9 @@ class Picture {
   }
 
   choose(id, wanted) {
-    const { state, can = [] } = this.state.parts.find((part) => part.id === id);
-    const action = REMEDIES[state] ?? wanted;
-    if (this.tools.value && can.includes(action)) this.act(id, action);
+    const part = this.state.parts.find((one) => one.id === id);
+    const action = remedyOf(part) ?? wanted;
+    if (this.tools.value && part.can?.includes(action)) this.act(id, action);
   }
 
   // A still frame, for reports and for users who prefer reduced motion.
@@ -505,6 +508,9 @@ function showPeople(element, shoppers, room, name = "Shoppers") {
   write(label.firstElementChild, shoppers ? `${bought.toLocaleString("en")} ${plural}` : name);
   write(label.lastElementChild, gone.filter(Boolean).map((words) => `, ${words}`).join(""));
 }
+
+// Returns the action that repairs something, if the component offers one.
+export const remedyOf = (part) => part?.can?.find((action) => REMEDIES.includes(action));
 
 export function drawPicture(element, options = {}) {
   addStyle();

@@ -19,6 +19,8 @@ The outcomes are:
     one-order   of two orders paid with the same money, exactly one became final
     fooled      a liar changed or removed an order, or a false answer was believed
     caught      a liar achieved none of that, and another node has evidence against it
+    spread      a mistake has deleted the orders, and the backup waits to be restored
+    restored    every database had lost the orders, and the backup brought them all back
     other       none of these
 """
 

@@ -1,6 +1,6 @@
 """The tour's chapter about a liar, which measures a `compromise` on a real shop.
 
-injector = await begin_lie(session, "node1")
+await begin_lie(session, injector, "node1")
 lie = await finish_lie(session, injector, "node1")
 outcome, headline, counts = judge_lie(lie, records, verdict)
 """
@@ -32,15 +32,13 @@ class Lie:
     is_proven: bool
 
 
-async def begin_lie(session: SteadyLoadSession, component: str) -> FaultInjector:
+async def begin_lie(
+    session: SteadyLoadSession, injector: FaultInjector, component: str
+) -> None:
     """Compromise a component. Raises BenchError if that cannot be tried."""
-    control = session.open_supervisor_client()
-    assert control is not None, "the story has started this shop"
-    injector = session.make_fault_injector(control, "")
     seed = session.scenario.seed
     _, account = session.prepare_compromise([component], LIE_DURATION_S, seed)
     await injector.begin(COMPROMISE_FAULT, component, censored_account=account)
-    return injector
 
 
 async def finish_lie(

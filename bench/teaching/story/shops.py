@@ -19,6 +19,7 @@ from collections.abc import (
     Sequence,
 )
 from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
 from importlib import import_module
 from itertools import islice
 from pathlib import Path
@@ -35,7 +36,7 @@ from chandlery.bench.live.observer import (
     DeploymentObserver,
     validate_action_is_offered,
 )
-from chandlery.bench.results.descriptor import PRIMARY, component_label
+from chandlery.bench.results.descriptor import BACKUP, PRIMARY, component_label
 from chandlery.bench.results.document import format_count
 from chandlery.bench.results.samples import NS_PER_S, OperationRecord
 from chandlery.bench.running.session import (
@@ -59,6 +60,11 @@ from chandlery.bench.teaching.story.liar import (
     finish_lie,
     judge_lie,
 )
+from chandlery.bench.teaching.story.mistake import (
+    MISTAKE_ACTION,
+    RESTORE_ACTION,
+    Mistake,
+)
 from chandlery.bench.teaching.story.order_book import (
     OrderBook,
     OrderReader,
@@ -69,7 +75,7 @@ from chandlery.bench.teaching.story.order_trace import (
     OrderTrace,
     trace_order,
 )
-from chandlery.bench.workload.fault_kinds import COMPROMISE_FAULT
+from chandlery.bench.workload.fault_kinds import COMPROMISE_FAULT, MISTAKEN_WRITE_FAULT
 from chandlery.shop_contract.jsonrpc import JsonRpcClient, ShopError
 
 SESSIONS_PER_S = 4.0
@@ -91,9 +97,10 @@ FAULT_PHRASES = {
     "cut": ("was cut off", "the cut"),
 }
 DOUBLE_SPEND_ACTION = "double"  # the action that attempts a double spend at a node
-EXPERIMENTS_BY_KIND = {
-    "validator": (DOUBLE_SPEND_ACTION, LIE_ACTION),
-    "database": (LIE_ACTION,),
+COMPONENT_KINDS_BY_EXPERIMENT = {
+    DOUBLE_SPEND_ACTION: ("validator",),
+    LIE_ACTION: ("validator", "database"),
+    MISTAKE_ACTION: ("database",),
 }
 # Number of the latest requests to search for acknowledged orders.
 RECENT_OPERATIONS_TO_SEARCH = 200
@@ -102,6 +109,7 @@ RECENT_OPERATIONS_TO_SEARCH = 200
 PRESIGNED_SESSIONS_MAX = 50
 CHAIN_SHOP_MODULE_NAME = "chandlery.bench.shop.chain"
 NEW_SHOP_MESSAGE = "This shop is new, so it started without orders."
+RESTORING_MESSAGE = "The shop is closed while the backup is restored."
 DOUBLE_SPEND_PREVENTED_OUTCOME = ("one-order", "Only one counts.")
 
 
@@ -133,12 +141,18 @@ class RunningShop:
         self._audit_task: asyncio.Task[None] | None = None
         # The experiment in progress and its component. No other action may disturb it.
         self._experiment: tuple[str, str] | None = None
+        self._mistake: Mistake | None = None
 
     async def migrate_orders(self, target: RunningTarget) -> int:
         """Stop this shop's load, and copy its orders and customers into the new shop
         `target`. Return the number of orders in the new shop. Raises BenchError.
         """
         await self._session.cancel_load()
+        if self._experiment is not None and self._audit_task is not None:
+            # The new shop must not inherit an experiment that is only half done.
+            if self._mistake is not None:
+                self._mistake.restore_request.set()
+            await asyncio.wait({self._audit_task})
         components = await self._session.supervisor.components(sampled=False)
         primary = await self._session.component_with_role(PRIMARY)
         has_primary = any(
@@ -174,9 +188,9 @@ class RunningShop:
         """Return the shop's current state for the guided tour's page.
 
         The keys `said`, `outcome` and `counted` describe the presenter's latest
-        action. The keys `event` and `hit` hold that action's sequence number and its
-        component. The key `said_now` describes what customers experienced in the last
-        few seconds. `orders` is the number of orders that the shop holds.
+        action. `event` is its sequence number, and `is_current` says whether it is
+        still in force. The key `said_now` describes what customers experienced in the
+        last few seconds. `orders` is the number of orders that the shop holds.
         """
         session = self._session
         stats = self._customer_stats
@@ -193,6 +207,10 @@ class RunningShop:
                 await self._trace_recent_order(leaders[0] if leaders else None)
             self._audit_if_due(order)
         action = self._last_action
+        is_hit_broken = action is not None and any(
+            part["id"] == action.component and part["state"] in FAILED_COMPONENT_STATES
+            for part in diagram["parts"]
+        )
         latency_s = stats.median_latency_s()
         diagram["shoppers"] = stats.customer_counts_for_diagram(
             action.began_at_s if action else None
@@ -205,7 +223,7 @@ class RunningShop:
             "wait_ms": latency_s and latency_s * 1000,
             "said_now": stats.describe_impact(),
             "event": self._action_count,
-            "hit": action.component if action else "",
+            "is_current": is_hit_broken or self._experiment is not None,
             "said": action.headline(stats) if action else stats.describe_impact(),
             "outcome": action.outcome(stats) if action else "",
             "counted": action.order_audit_sentence if action else "",
@@ -217,13 +235,24 @@ class RunningShop:
     async def _read_diagram(self) -> dict[str, Any]:
         """Return the diagram, with the experiments among the components' actions."""
         diagram = await self._deployment_observer.read_diagram_state()
+        awaits_restore = self._last_action is not None and (
+            self._last_action.outcome(self._customer_stats) == "spread"
+        )
         for part in diagram["parts"]:
             if self._experiment is not None:
-                part["can"] = ()
+                is_backup = part["kind"] == BACKUP
+                part["can"] = [RESTORE_ACTION] if is_backup and awaits_restore else []
                 if self._experiment == (LIE_ACTION, part["id"]):
                     part["state"] = "lies"
+                elif awaits_restore and part["kind"] == "database":
+                    part["state"] = "emptied"
             elif "pause" in part.get("can", ()):
-                part["can"] = [*part["can"], *EXPERIMENTS_BY_KIND.get(part["kind"], ())]
+                part["can"] += [
+                    experiment
+                    for experiment, kinds in COMPONENT_KINDS_BY_EXPERIMENT.items()
+                    if part["kind"] in kinds
+                    if experiment != MISTAKE_ACTION or self.descriptor.has_backup
+                ]
         return diagram
 
     def _storefront_url(self, diagram: Mapping[str, Any]) -> str:
@@ -318,7 +347,7 @@ class RunningShop:
         except (BenchError, ShopError, TimeoutError) as error:
             action.record_failure(error)
         finally:
-            self._experiment = None
+            self._experiment = self._mistake = None
 
     async def _measure_lie(
         self, injector: FaultInjector, action: PresenterAction
@@ -361,7 +390,10 @@ class RunningShop:
         """
         diagram = await self._read_diagram()
         validate_action_is_offered(diagram, part, action)
-        if action in (DOUBLE_SPEND_ACTION, LIE_ACTION):
+        if action == RESTORE_ACTION and self._mistake and self._last_action:
+            self._mistake.restore_request.set()
+            self._last_action.freeze_outcome("", RESTORING_MESSAGE)
+        elif action in COMPONENT_KINDS_BY_EXPERIMENT:
             _validate_all_components_work(diagram)
             await self._begin_experiment(part, action)
         else:
@@ -380,12 +412,23 @@ class RunningShop:
         """Announce an experiment once it has begun, and measure it in the background.
         Raises BenchError if it cannot be tried.
         """
-        if action == DOUBLE_SPEND_ACTION:
+        control = self._session.open_supervisor_client()
+        assert control is not None, "the story has started this shop"
+        injector = self._session.make_fault_injector(control, "")
+        if action == MISTAKE_ACTION:
+            before_s = self._session.now_s
+            await injector.begin(MISTAKEN_WRITE_FAULT, part)
+            event = self._record_action("All orders were deleted.", "the mistake", part)
+            event.began_at_s = before_s
+            event.freeze_outcome("", "Do the copies still have them?")
+            self._mistake = Mistake(self._session, injector)
+            measurement = self._mistake.measure(self._order_book, event)
+        elif action == DOUBLE_SPEND_ACTION:
             event = self._record_action("Two orders use the same money.", "", part)
             event.freeze_outcome("", "Which will count?")
             measurement = self._attempt_double_spend(event)
         else:
-            injector = await begin_lie(self._session, part)
+            await begin_lie(self._session, injector, part)
             label = _component_label_with_article(part)
             event = self._record_action(f"{label} turned dishonest.", "", part)
             event.freeze_outcome("", "Will it fool anybody?")
@@ -491,8 +534,10 @@ class RunningChapter:
         self.error = ""
         self.background_errors = BackgroundErrors()
         self._fault_kinds = ["split"] if cuts else []
-        if any(trial.action == LIE_ACTION for trial in chapter.trial):
+        actions = {trial.action for trial in chapter.trial}
+        if LIE_ACTION in actions:
             self._fault_kinds.append(COMPROMISE_FAULT)
+        self._has_backup = MISTAKE_ACTION in actions
         self._folder = folder
         self._report_progress = progress
         self._shops: dict[str, RunningShop] = {}
@@ -603,7 +648,7 @@ class RunningChapter:
 
     async def _run_shop(self, target: str) -> None:
         load = SteadyLoadPlan(
-            target,
+            replace(parse_target(target), has_backup=self._has_backup),
             self._folder / target,
             LOAD_DURATION_S,
             SESSIONS_PER_S,

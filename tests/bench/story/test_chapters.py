@@ -8,11 +8,19 @@ from chandlery.central_baseline.servers.patroni import LEADER_LEASE_S
 from chandlery.node.networks.calibration import MIN_ROUND_TIMEOUT_MS
 from tests.common.wording import figures_in
 
-OUTCOMES = ("unharmed", "recovered", "repaired", "one-order", "fooled", "caught")
+OUTCOMES = {
+    "unharmed",
+    "recovered",
+    "repaired",
+    "restored",
+    "one-order",
+    "fooled",
+    "caught",
+}
 
 BOOK = load_tour_content()
 CHAPTERS = BOOK.chapter
-ACTIONS = {"kill", "cut", "double", "lie"}
+ACTIONS = {"kill", "cut", "double", "lie", "mistake"}
 
 
 @pytest.mark.parametrize("chapter", CHAPTERS, ids=lambda chapter: chapter.name)
@@ -38,6 +46,6 @@ def test_finale_shows_each_shops_default_detection_timeout_in_its_title() -> Non
 
 def test_every_main_tutorial_chapter_but_the_last_introduces_the_next_one() -> None:
     on_the_way = [chapter for chapter in CHAPTERS if not chapter.beside]
-    assert [bool(chapter.next) for chapter in on_the_way] == [True] * 9 + [False]
+    assert [bool(chapter.next) for chapter in on_the_way] == [True] * 10 + [False]
     assert all(len(c.shops) == len(c.targets) for c in CHAPTERS if len(c.targets) > 1)
     assert len({chapter.name for chapter in CHAPTERS}) == len(CHAPTERS)

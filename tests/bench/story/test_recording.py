@@ -96,7 +96,7 @@ const [chapter, scenes, repairs, done] = arguments;
     await press(`.guesses label:nth-of-type(${right + 1}) input`);
     await press("#kill[data-step='act']:enabled");
     await press("#next");
-    playUntil(() => ["agrees", "repair"].includes(verdict()), "the outcome");
+    playUntil(() => ["agrees", "repair", "spread"].includes(verdict()), "the outcome");
     if (repairs && step() === "repair") {
       await repair();
       playUntil(() => verdict() === "agrees", "the answer");
@@ -139,6 +139,7 @@ def test_recorded_tutorial_experiments_can_be_replayed_in_any_order(
             assert found["problems"] == [], (order, repairs)
             expects = [chapter.trial[n - 1].expect for n, _ in order]
             # Without the repair, the orders of a shop that is down cannot be counted.
-            wanted = [repairs or one != "repaired" or "repair" for one in expects]
+            pending = {} if repairs else {"repaired": "repair", "restored": "spread"}
+            wanted = [pending.get(one, True) for one in expects]
             assert found["marked"] == wanted, (order, repairs)
     page.assert_clean()

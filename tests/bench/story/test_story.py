@@ -466,6 +466,44 @@ async def test_a_liar_fools_the_databases_but_is_caught_on_the_chain(
             assert state["failure"] == ""
 
 
+@pytest.mark.long
+@pytest.mark.timeout(900)
+async def test_a_mistake_reaches_every_database_and_the_backup_undoes_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(f"{__name__}.PATIENCE_S", 240.0)
+    [chapter] = [one for one in load_tour_content().chapter if one.name == "backup"]
+    single = Chapter("single", "", (), ("single",))
+    book = TourContent((single, chapter, single), "?", ())
+
+    async def make_mistake() -> dict[str, Any]:
+        await act(story, "db1", "mistake")
+        state = await until(story, lambda s: s["shops"][0]["outcome"])
+        shop: dict[str, Any] = state["shops"][0]
+        assert shop["outcome"] == "spread", shop["counted"]
+        return shop
+
+    async with running_story(book, tmp_path, print) as story:
+        await until(story, sells)
+        await story.go_to_chapter(1)
+        [carried] = figures_in((await until(story, sells))["kept"])
+        shop = await make_mistake()
+        assert figures_in(shop["said"]) == [3, 3]
+        lost, confirmed = figures_in(shop["counted"])
+        assert lost == confirmed > carried
+        await act(story, "backup", "restore")
+        [shop] = (await until(story, lambda s: s["shops"][0]["outcome"]))["shops"]
+        assert shop["outcome"] == "restored", shop["counted"]
+        assert figures_in(shop["counted"])[0] == confirmed <= shop["orders"]
+
+        # A presenter who moves on without the restore still takes the orders along.
+        await make_mistake()
+        await story.go_to_chapter(2)
+        state = await until(story, sells)
+        assert figures_in(state["kept"])[0] >= confirmed
+        assert state["failure"] == ""
+
+
 @pytest.mark.parametrize(
     ("lost", "amount", "is_proven", "outcome"),
     [

@@ -13,7 +13,7 @@
  */
 
 const FRAME_MS = 1_000;
-const REPAIRS = ["restart", "resume", "join"];
+const REPAIRS = ["restart", "resume", "join", "restore"];
 const NO_ANSWER = "The story's server did not answer. Look at the terminal where it runs.";
 
 // What a tab keeps over a reload. Each run of the story has its own path.

@@ -5,10 +5,10 @@
 // The chapter belongs to the server, so all tabs show the same one. The scene belongs to the tab.
 
 import { ignoreRepeatedInput, untilReleased } from "./input.js";
-import { drawPicture } from "./picture.js";
+import { drawPicture, remedyOf } from "./picture.js";
 import { openSource, recall, remember } from "./source.js";
 
-const REMEDIES = { down: "restart", frozen: "resume", cut: "join" };
+const UNWELL = ["down", "frozen", "cut", "starting", "emptied", "lies"];
 const STATES_AFTER = { kill: "down", cut: "cut" };
 const WORDS = {
   "machine-loss": "Power off",
@@ -23,6 +23,7 @@ const WORDS = {
 const VERDICTS = {
   waiting: "Watch the picture: the result will show in a moment.",
   repair: "The shop is closed. Repair it to see whether any orders were lost.",
+  spread: "The copies cannot help. Restore the backup to see whether it can.",
   counting: "As soon as the shop sells again, its orders are counted.",
   different: "This time it went differently than usual, so no answer is marked. The headline says what happened.",
 };
@@ -102,11 +103,11 @@ function explain() {
 async function kill() {
   if (!trial() || !state.is_open || isActing) return;
   const { shop } = trial();
-  const broken = killed || unwell()[0]?.id;
-  const remedy = REMEDIES[partState(shop, broken)];
+  const broken = obstacle();
+  const remedy = remedyOf(broken);
   isActing = true;
   try {
-    if (remedy) problem = (await source.act(state.view, shop, broken, remedy)).error ?? "";
+    if (remedy) problem = (await source.act(state.view, shop, broken.id, remedy)).error ?? "";
     else if (!broken) await perform(trial(), state.view);
   } finally {
     isActing = false;
@@ -135,8 +136,20 @@ const partState = (shop, id) => partsOf(shop).find((part) => part.id === id)?.st
 // The components that must work again before the trial can start.
 function unwell() {
   const { shop, also } = trial();
-  const isUnwell = ({ id, state: now }) => !also.includes(id) && (now in REMEDIES || now === "starting");
+  const isUnwell = ({ id, state: now }) => !also.includes(id) && UNWELL.includes(now);
   return partsOf(shop).filter(isUnwell);
+}
+
+// The component that the trial's button repairs or waits for, if any.
+function obstacle() {
+  const parts = partsOf(trial().shop);
+  const backup = parts.find((part) => remedyOf(part) === "restore");
+  return backup ?? (killed ? parts.find(({ id }) => id === killed) : unwell()[0]);
+}
+
+function repairText(part) {
+  const remedy = remedyOf(part);
+  return remedy === "restore" ? "Restore the backup" : `${WORDS[remedy]} ${part.label} again`;
 }
 
 // "agrees" if the measurement on screen is what the trial predicts, else a key of VERDICTS.
@@ -147,9 +160,10 @@ function verdict() {
   if (!shown || shown.event < event) return "waiting";
   if (shown.event > event) return "different";
   if (shown.outcome === expect) return "agrees";
+  if (shown.outcome === "spread") return "spread";
   if (shown.outcome !== "closed") return shown.outcome ? "different" : "waiting";
   if (expect !== "repaired") return expect === "recovered" ? "waiting" : "different";
-  return partState(shop, killed) in REMEDIES ? "repair" : "counting";
+  return remedyOf(obstacle()) ? "repair" : "counting";
 }
 
 function followVerdict() {
@@ -341,9 +355,8 @@ function drawShop(shop, number) {
     drawn = "";
   }
   const { picture, link } = pictures[number];
-  // An event stays on screen during its own scene, and for as long as its component is broken.
-  const now = partState(number, shop.hit);
-  const showsEvent = now in REMEDIES || now === "lies" || shop.event !== (earlierEvents[number] ?? 0);
+  // An event stays on screen during its own scene, and for as long as it is in force.
+  const showsEvent = shop.is_current || shop.event !== (earlierEvents[number] ?? 0);
   const said = (showsEvent ? shop.said : shop.said_now).replace(/(\d) (?=\S)/g, "$1\u00a0");
   const { shoppers } = shop.picture;
   const earlier = showsEvent ? shoppers?.earlier : shoppers?.left;
@@ -373,10 +386,10 @@ function drawHands(number) {
   const isOffered = ({ id, can }) => id === asked.part && can.includes(asked.action);
   if (asked?.number === number && asked.action && !partsOf(number).some(isOffered)) asked = null;
   const { part, action, error = "" } = asked?.number === number ? asked : {};
-  const isBroken = ({ id, state: now }) => now in REMEDIES && !(id === killed && number === trial()?.shop);
+  const repairedByTrial = killed && number === trial().shop ? obstacle() : null;
   const offers = partsOf(number)
-    .filter(isBroken)
-    .map(({ id, label, state: now }) => [`${WORDS[REMEDIES[now]]} ${label} again`, id, REMEDIES[now]]);
+    .filter((one) => remedyOf(one) && one !== repairedByTrial)
+    .map((one) => [repairText(one), one.id, remedyOf(one)]);
   const label = labelOf(number, part);
   if (action) offers.unshift([`${WORDS[action]} ${label}`, part, action], ["No", "", ""]);
   const gist = JSON.stringify([offers, error]);
@@ -387,7 +400,7 @@ function drawHands(number) {
 }
 
 function ask(number, part, action) {
-  if (Object.values(REMEDIES).includes(action)) return order(number, part, action);
+  if (remedyOf({ can: [action] })) return order(number, part, action);
   asked = { number, part, action };
   drawHands(number);
   pictures[number].hands.querySelector("button").focus();
@@ -406,15 +419,13 @@ function drawLive() {
   if (at("kept")) write(at("kept"), state.kept ?? "");
   const act = buttonAt("kill");
   if (!act) return;
-  const { shop, do: order } = trial();
-  const broken = killed || unwell()[0]?.id;
-  const now = partState(shop, broken);
-  const remedy = WORDS[REMEDIES[now]];
-  const label = labelOf(shop, broken);
-  if (remedy) write(act, killed ? `${remedy} ${label} again` : `First ${remedy.toLowerCase()} ${label} again`);
-  else write(act, now === "starting" ? "It is starting …" : order);
+  const broken = obstacle();
+  const remedy = remedyOf(broken);
+  const isBusy = UNWELL.includes(broken?.state);
+  if (remedy) write(act, killed ? repairText(broken) : `First ${repairText(broken).replace(/^./, (c) => c.toLowerCase())}`);
+  else write(act, broken?.state === "starting" ? "It is starting …" : trial().do);
   // The picture can show an action's effect before the server has confirmed the action.
-  const step = remedy ? "repair" : now === "starting" ? "starting" : killed ? "done" : "act";
+  const step = remedy ? "repair" : isBusy ? "starting" : killed ? "done" : "act";
   act.dataset.step = isActing ? "acting" : step;
   act.disabled = !state.is_open || (broken ? !remedy : guessed === null);
 }
