@@ -8,6 +8,7 @@ and review the diff: the published pages are the golden test of the reports' wor
 The measured data is never changed; `make results` replaces it.
 """
 
+import html
 import re
 import sys
 from collections.abc import Sequence
@@ -24,6 +25,7 @@ from chandlery.bench.errors import BenchError
 from chandlery.bench.report.bars import bar_canvas
 from chandlery.bench.report.caveats import all_caveats
 from chandlery.bench.report.drawing import Drawing
+from chandlery.bench.report.first_screen import choice_lines
 from chandlery.bench.report.markdown import escape_markdown
 from chandlery.bench.report.overview import build_overview
 from chandlery.bench.report.page import (
@@ -47,6 +49,7 @@ from chandlery.bench.results.document import (
     join_with_and,
 )
 from chandlery.bench.results.folder import RunFolder, read_json
+from chandlery.bench.workload.wording import capitalized
 from tools.contract_figures import comparison_blocks
 from tools.manual_examples import pages_with_output
 from tools.readme_findings import RunsByScenario, findings_blocks
@@ -64,6 +67,11 @@ FINDINGS_BLOCK_PATTERN = re.compile(
     r"(<!-- findings:[^\n]*\n).*(<!-- end of findings -->)", re.DOTALL
 )
 """The generated block of the README."""
+STORY_CHOICE_PATTERN = re.compile(
+    r"(<!-- choice:[^\n]*\n).*?( *<!-- end of choice -->)", re.DOTALL
+)
+"""The generated block with which the story and its recording end."""
+STORY_PAGES = ("bench/teaching/story/page/index.html", "docs/story.html")
 FINDINGS_SVG = "findings.svg"
 FINDINGS_TITLE = "The same shop on PostgreSQL and on a blockchain"
 SAMPLE_REPORT_FILE = "report.html"
@@ -94,6 +102,7 @@ def render_pages(runs: RunsByScenario) -> dict[Path, str]:
             for run in runs.values()
         },
         **pages_with_output(standard),
+        **_story_pages(runs.get("choose") or runs["disasters"]),
         standard.folder / SAMPLE_REPORT_FILE: html_report(findings_of(standard)),
         RESULTS_DIR / FINDINGS_SVG: findings_picture(standard),
         RESULTS_DIR / "README.md": render_index_page(runs),
@@ -107,6 +116,23 @@ def render_pages(runs: RunsByScenario) -> dict[Path, str]:
             component_table_blocks(COMPONENT_FIGURES_PATH)
             + contract_table_blocks(CONTRACT_FIGURES_PATH),
         ),
+    }
+
+
+def _story_pages(run: RunResult) -> dict[Path, str]:
+    """Return the story's pages, which end with a run's choice for each need."""
+    pairs = (
+        html.escape(line).split(": ", 1) for line in choice_lines(findings_of(run))
+    )
+    block = "".join(
+        f"      <dt>{need}</dt><dd>{capitalized(answer)}</dd>\n"
+        for need, answer in pairs
+    )
+    return {
+        path: STORY_CHOICE_PATTERN.sub(
+            lambda match: match[1] + block + match[2], path.read_text(encoding="utf-8")
+        )
+        for path in (REPOSITORY_ROOT / name for name in STORY_PAGES)
     }
 
 

@@ -65,22 +65,11 @@ class Chapter:
 
 
 @dataclass(frozen=True, slots=True)
-class AnswerToClosingQuestion:
-    """One possible answer to the question at the end of the tour, and the advice shown
-    for that answer.
-    """
-
-    text: str
-    advice: str
-
-
-@dataclass(frozen=True, slots=True)
 class TourContent:
     """All chapters of the guided tour in order, and the question asked at its end."""
 
     chapter: tuple[Chapter, ...]
     question: str
-    choice: tuple[AnswerToClosingQuestion, ...]
 
     def find_main_chapter_index(self, number: int) -> int:
         """Return the index of the chapter that starts the given chapter's shop.

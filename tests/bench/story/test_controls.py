@@ -14,7 +14,6 @@ from selenium.webdriver import Keys
 
 from chandlery.bench.faults.devices import why_no_preload_library
 from chandlery.bench.teaching.story.chapters import (
-    AnswerToClosingQuestion,
     Chapter,
     ChapterExperiment,
     TourContent,
@@ -34,7 +33,6 @@ BOOK = TourContent(
         Chapter("c", "Last", ("C.",), ("synthetic",)),
     ),
     "Which?",
-    (AnswerToClosingQuestion("This", "Take it."),),
 )
 # Notes the page's requests, and counts the updates that reach it.
 SPY = """

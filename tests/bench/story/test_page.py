@@ -7,21 +7,22 @@ experienced, and lets the reader skip optional parts.
 import asyncio
 import re
 from dataclasses import replace
+from html import escape
 from pathlib import Path
 
 import pytest
 
 from chandlery.bench.teaching.story.chapters import (
-    AnswerToClosingQuestion,
     Chapter,
     ChapterExperiment,
     TourContent,
 )
-from chandlery.bench.teaching.story.server import serve_story_page
+from chandlery.bench.teaching.story.server import page_files, serve_story_page
 from chandlery.bench.teaching.story.story import running_story
 from tests.browser import Chromium, Guest
 from tests.common.wording import mentions
 
+INDEX = page_files()[""]
 TRIAL = ChapterExperiment(
     "Kill the server", "server", ("It goes on", "The shop shuts"), 1, "It was alone."
 )
@@ -32,8 +33,7 @@ SHOP = Chapter(
 )
 CLOSER = Chapter("closer", "A closer look", ("The same shop.",), beside=True)
 LAST = Chapter("last", "Another server", ("A shop.",), ("synthetic",))
-CHOICE = AnswerToClosingQuestion("This one", "Then take it.")
-BOOK = TourContent((SHOP, CLOSER, LAST), "Which would you take?", (CHOICE,))
+BOOK = TourContent((SHOP, CLOSER, LAST), "Which would you take?")
 
 
 def kill_and_guess(page: Guest) -> None:
@@ -81,7 +81,8 @@ def kill_and_guess(page: Guest) -> None:
     page.until(lambda: page.text("h1") == LAST.title, "the way goes on")
     page.click("#next")
     page.click(".answer")
-    page.wait_for('.answer[aria-pressed="true"]')
+    need = page.text('.answer[aria-pressed="true"]')
+    assert f"<dt>{need}</dt><dd>{escape(page.text('.why'))}</dd>" in INDEX.read_text()
     page.assert_clean()
 
 

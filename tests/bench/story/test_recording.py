@@ -104,7 +104,8 @@ const [chapter, scenes, repairs, done] = arguments;
     marked.push(at("label.right input")?.checked ?? verdict());
   }
   while (at("#kill") || at("#way")) await press("#next");
-  if (at("#next").disabled) await press(".answer");
+  const needs = at("#next").disabled ? all(".answer").length : 0;
+  for (let n = 1; n <= needs; n += 1) await press(`.answer:nth-child(${n})`);
   return { marked, problems: [...problems] };
 })().then(done, (error) => done({ problems: [error.message] }));
 """

@@ -44,7 +44,6 @@ from tests.common.wording import figures_in, mentions
 BOOK = TourContent(
     tuple(Chapter(name, name, ("A shop.",), ("synthetic",)) for name in "abc"),
     "Which would you take?",
-    (),
 )
 PATIENCE_S = 60.0
 
@@ -133,7 +132,7 @@ async def test_externally_killed_server_is_shown_as_down_before_the_next_refresh
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with running_story(
-        TourContent(BOOK.chapter[:1], "?", ()), tmp_path, print
+        TourContent(BOOK.chapter[:1], "?"), tmp_path, print
     ) as story:
         await until(story, sells)
         monkeypatch.setattr(
@@ -239,7 +238,7 @@ async def test_tutorial_copies_orders_to_the_next_chapter_even_from_a_killed_ser
     tmp_path: Path,
 ) -> None:
     chapters = (Chapter(t, t, (), (t,), kept="Copied.") for t in ("single", "database"))
-    book = TourContent(tuple(chapters), "", ())
+    book = TourContent(tuple(chapters), "")
     async with running_story(book, tmp_path, lambda _: None) as story:
         first = await until(story, sells)
         assert first["kept"] == NEW_SHOP_MESSAGE
@@ -279,7 +278,7 @@ async def audit_sentence_after(story: Story, part: str, action: str) -> str:
 
 @pytest.mark.usefixtures("endless_waits_for_replicas")
 async def test_story_does_not_wait_for_a_validator_that_is_down(tmp_path: Path) -> None:
-    book = TourContent((Chapter("chain", "", (), ("validators-4",)),), "", ())
+    book = TourContent((Chapter("chain", "", (), ("validators-4",)),), "")
     async with running_story(book, tmp_path, lambda _: None) as story:
         await until(story, sells)
         for fault in ("pause", "kill"):
@@ -299,7 +298,7 @@ async def test_story_does_not_wait_for_a_standby_or_app_server_that_is_down(
     tmp_path: Path,
 ) -> None:
     chapters = (Chapter(t, t, (), (t,)) for t in ("replicated", "single"))
-    book = TourContent(tuple(chapters), "", ())
+    book = TourContent(tuple(chapters), "")
 
     def primary(state: dict[str, Any]) -> list[str]:
         parts = state["shops"][0]["picture"]["parts"]
@@ -369,7 +368,7 @@ async def test_optional_chapter_reuses_the_previous_chapters_shop(
         Chapter("cut", "The line is cut", (), beside=True, trial=(cut,)),
     )
     async with running_story(
-        TourContent(chapters, "", ()), tmp_path, lambda _: None
+        TourContent(chapters, ""), tmp_path, lambda _: None
     ) as story:
         await until(story, sells)
         await story.go_to_chapter(1)
@@ -422,7 +421,7 @@ async def test_tutorial_shows_a_background_task_error_and_keeps_running(
         fail()
 
     async with running_story(
-        TourContent(BOOK.chapter[:1], "?", ()), tmp_path, print
+        TourContent(BOOK.chapter[:1], "?"), tmp_path, print
     ) as story:
         await until(story, sells)
         with monkeypatch.context() as patch:
@@ -445,7 +444,7 @@ async def test_a_liar_fools_the_databases_but_is_caught_on_the_chain(
 ) -> None:
     monkeypatch.setenv(LOG_CONSENSUS_EVENTS_ENV_VAR, "true")  # for an order's path
     [chapter] = [one for one in load_tour_content().chapter if one.name == "liar"]
-    book = TourContent((chapter,), "?", ())
+    book = TourContent((chapter,), "?")
     async with (
         running_story(book, tmp_path, print) as story,
         record_story(story, tmp_path / "story.html", page_files()),
@@ -474,7 +473,7 @@ async def test_a_mistake_reaches_every_database_and_the_backup_undoes_it(
     monkeypatch.setattr(f"{__name__}.PATIENCE_S", 240.0)
     [chapter] = [one for one in load_tour_content().chapter if one.name == "backup"]
     single = Chapter("single", "", (), ("single",))
-    book = TourContent((single, chapter, single), "?", ())
+    book = TourContent((single, chapter, single), "?")
 
     async def make_mistake() -> dict[str, Any]:
         await act(story, "db1", "mistake")
@@ -545,7 +544,7 @@ async def test_classroom_visitors_can_buy_but_cannot_reach_admin_functions(
     tmp_path: Path,
 ) -> None:
     targets = ("single", "validators-1")
-    book = TourContent(tuple(Chapter(t, t, (), (t,)) for t in targets), "", ())
+    book = TourContent(tuple(Chapter(t, t, (), (t,)) for t in targets), "")
     vote = {"jsonrpc": "2.0", "id": 1, "method": "qbft_proposeValidatorVote"}
     chromium = Chromium(tmp_path)
     try:
@@ -574,9 +573,7 @@ async def test_tutorial_server_keeps_streaming_new_orders_for_half_an_hour(
 ) -> None:
     first = load_tour_content().chapter[0]
     async with (
-        running_story(
-            TourContent((first,), "?", ()), tmp_path, lambda _: None
-        ) as story,
+        running_story(TourContent((first,), "?"), tmp_path, lambda _: None) as story,
         serve_story_page(story, 0) as (_, address),
         aiohttp.ClientSession(timeout=aiohttp.ClientTimeout()) as page,
     ):

@@ -75,7 +75,7 @@ def book_of(*targets: str) -> TourContent:
     chapters = (
         Chapter(f"c{n}", t, (), (t,), next="On.") for n, t in enumerate(targets)
     )
-    return TourContent(tuple(chapters), "", ())
+    return TourContent(tuple(chapters), "")
 
 
 def test_short_walk_always_shows_the_audited_number_of_orders(tmp_path: Path) -> None:

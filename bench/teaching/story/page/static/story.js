@@ -299,15 +299,17 @@ function growOn() {
   if (reason) return [make("h2", "", "And then?"), make("p", "", reason), ...closer];
   const advice = make("p", "why");
   advice.setAttribute("role", "status");
-  const { choice: choices, question } = source.book;
-  const answers = choices.map(({ text, advice: words }) => {
+  const needs = /** @type {HTMLTemplateElement} */ (at("choice")).content.querySelectorAll("dt");
+  const answers = [...needs].map(({ textContent: text, nextElementSibling: chosen }) => {
     const answer = button(text, "answer", () => {
       for (const one of answers) one.setAttribute("aria-pressed", String(one === answer));
-      write(advice, words);
+      write(advice, chosen.textContent);
+      advice.scrollIntoView({ block: "nearest" });
     });
     return answer;
   });
-  return [make("h2", "", question), make("div", "answers", ...answers), advice];
+  const basis = make("p", "total", "The command “make compare” measures this. Each choice has the fewest servers that suffice.");
+  return [make("h2", "", source.book.question), basis, make("div", "answers needs", ...answers), advice];
 }
 
 // The pictures and their measurements
