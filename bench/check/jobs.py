@@ -292,7 +292,7 @@ def _compare(one: _Activity, two: _Activity, again: _Activity) -> Outcome:
             ProblemKind.DUPLICATED,
             f"a job runs once per server: `{kind}` came {one.idle[kind]} times in "
             f"{one.window_s:.0f} idle seconds with one, and {two.idle[kind]} with two",
-        ) + Outcome(notes=["If that is intended, declare `per_server_tables`."])
+        ) + Outcome(notes=["List intended cases in `per_server_tables`."])
     for kind, count in one.caused.items():
         is_exact = count % RUNS_PER_WRITE == 0 and count == again.caused[kind]
         if is_exact and _is_countable(kind) and two.caused[kind] != count:

@@ -44,6 +44,7 @@ SAFE_MIGRATIONS = {
     "index": INDEX.replace("INDEX", "INDEX CONCURRENTLY"),
     "table": "CREATE TABLE tags (id int REFERENCES tickets); CREATE INDEX ON tags (id)",
 }
+pytestmark = pytest.mark.timeout(900)
 FIVE_RUNS = pytest.mark.parametrize("run", range(5))
 
 
