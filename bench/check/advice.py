@@ -23,19 +23,24 @@ NO_KEY_ADVICE = (
     "declares the write with idempotent=False.",
     "Usual remedy: let clients send a key, and store it under a unique constraint.",
 )
-LISTEN_ADVICE = (
-    "Guess: a connection that ran LISTEN was never opened again. There was one before "
-    "the failover, and none after it.",
-    "Usual remedy: reconnect, run LISTEN again, and catch up on what was missed.",
-)
+ADVICE_BY_KIND = {
+    ProblemKind.DEPLOYMENT: (),
+    ProblemKind.BLOCKED: (
+        "Usual remedy: build an index CONCURRENTLY, add a constraint as NOT VALID and "
+        "validate it later, and fill a column in small transactions.",
+    ),
+    ProblemKind.LOST_LISTENER: (
+        "Usual remedy: reconnect, run LISTEN again, and catch up on what was missed.",
+    ),
+    ProblemKind.LOST_LOCK: (
+        "Usual remedy: a lock ends with its connection. When that breaks, stop acting "
+        "as the leader, and compete for the lock again.",
+    ),
+}
 LOST_UPDATE_ADVICE = (
     "Guess: a lost update, because the invariant held while the operations ran one at "
     "a time.",
     "Usual remedy: update in one statement (SET n = n + 1), or SELECT ... FOR UPDATE.",
-)
-BLOCKED_ADVICE = (
-    "Usual remedy: build an index CONCURRENTLY, add a constraint as NOT VALID and "
-    "validate it later, and fill a column in small transactions."
 )
 FAULT_STEPS = (Step.WEB_SERVER_LOSS, Step.FAILOVER)
 
@@ -43,24 +48,18 @@ FAULT_STEPS = (Step.WEB_SERVER_LOSS, Step.FAILOVER)
 def advice_for(line: ChecklistLine, problem: Problem) -> tuple[str, ...]:
     """Return what to tell the user about one of a line's problems."""
     result, kind = line.result, problem.kind
-    if kind is ProblemKind.DEPLOYMENT:
-        return ()
-    if kind is ProblemKind.BLOCKED:
-        return (BLOCKED_ADVICE,)
+    if kind in ADVICE_BY_KIND:
+        return ADVICE_BY_KIND[kind]
     if result.step in (Step.BACKGROUND_WORK, Step.UPGRADE):
         return (result.step.remedy,)
     if problem.is_warning and result.step is Step.REPEATED_WRITE:
         if kind in (ProblemKind.ERROR, ProblemKind.WRONG_ANSWER):
             return ("The operation failed after one of its requests was sent again.",)
         return NO_KEY_ADVICE
-    is_explained = Observation.RESTART_HELPED in result.outcome.observations and (
-        kind is ProblemKind.NOT_RECOVERED
-    )
-    if (
-        Observation.LISTENERS_ARE_GONE in result.outcome.observations
-        and not is_explained
-    ):
-        return LISTEN_ADVICE
+    if kind is ProblemKind.DIFFERENCE:
+        if any(p.kind is ProblemKind.LOST_LISTENER for p in result.outcome.problems):
+            return ("Guess: a cache is stale, because a LISTEN no longer clears it.",)
+        return _second_server_advice(result, problem)
     if kind is ProblemKind.LOST:
         return _lost_write_advice(result.step)
     if kind is ProblemKind.INVARIANT and result.step is Step.CONCURRENT_WRITES:
@@ -130,8 +129,8 @@ def _second_server_advice(result: StepResult, problem: Problem) -> tuple[str, ..
         written = result.outcome.written_files
         files = f", or files in {written}" if written else ""
         return (
-            "Guess: each server has state of its own, because they differ although "
-            f"they have one database: a stale cache or sessions in memory{files}.",
+            "Guess: a server or process has state of its own, because they differ "
+            f"despite one database: a stale cache or sessions in memory{files}.",
             "Usual remedy: share that state, or invalidate a cache on all servers. If "
             "a response may be stale for some seconds, declare `write_delay_s`.",
         )

@@ -84,7 +84,7 @@ def word_checklist(checklist: Checklist, name: str, run: Path) -> WordedChecklis
             line_summary(line),
             list(line.result.outcome.problems),
             line_details(line),
-            list(line.excused_errors),
+            list(line.result.excused_errors),
             _find_logs(run, line.result.log_folder),
         )
         for line in checklist.lines
@@ -140,9 +140,9 @@ def line_details(line: ChecklistLine) -> list[str]:
     details = [
         text for problem in result.outcome.problems for text in _evidence_lines(problem)
     ]
-    if result.outcome.has_failed or result.outcome.is_undecided:
-        details += quote_errors(result.logged_errors, ERRORS_QUOTED_PER_LOG)
-    if result.outcome.not_tested and result.outcome.status is Status.WARNING:
+    details += quote_errors(result.logged_errors, ERRORS_QUOTED_PER_LOG)
+    is_summary = result.outcome.status is Status.NOT_TESTED
+    if result.outcome.not_tested and not is_summary:
         details.append(f"Not tested: {result.outcome.not_tested}.")
     if result.outcome.is_undecided:
         details.append(UNDECIDED_ADVICE)

@@ -6,12 +6,12 @@ would behind a slow disk, and PostgreSQL shows how many are waiting.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from time import monotonic
-from typing import Any
+from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
 from chandlery.bench.clients.superuser import database_addresses, superuser_session
@@ -20,6 +20,9 @@ from chandlery.common.documents import read_json
 STATEMENT_TIMEOUT_S = 60.0
 POLL_INTERVAL_S = 0.02
 LOCK_ATTEMPTS = 25
+FIRST_ARRIVAL_TIMEOUT_S = 5.0
+COLLISION_WAIT_S = 0.5
+"""Seconds for which the first write is held up, so that the others catch up."""
 LOCK_TIMEOUT = "200ms"
 """Shorter than `deadlock_timeout`, so that a deadlock aborts the check's transaction
 and not the application's.
@@ -37,7 +40,6 @@ OTHER_CLIENTS = """
 pg_stat_activity WHERE datname = current_database() AND usename <> current_user
 AND backend_type = 'client backend'
 """
-LISTENERS_QUERY = f"SELECT count(*) FROM {OTHER_CLIENTS} AND query ~* '^\\s*LISTEN\\s'"
 STANDBY_ACTIVITY_QUERY = f"""
 SELECT sessions, (SELECT max(query_start) FROM {OTHER_CLIENTS})
 FROM pg_stat_database WHERE datname = current_database()
@@ -45,6 +47,7 @@ FROM pg_stat_database WHERE datname = current_database()
 SCANS_QUERY = """
 SELECT coalesce(sum(seq_scan + coalesce(idx_scan, 0)), 0) FROM pg_stat_user_tables
 """
+T = TypeVar("T")
 
 
 def database_session(
@@ -113,6 +116,19 @@ async def locked_tables(
         yield TableLocks(connection)
 
 
+async def collide(folder: Path, writes: Sequence[Coroutine[Any, Any, T]]) -> list[T]:
+    """Run writes so that each has read before any has written."""
+    async with locked_tables(folder) as locks:
+        results = asyncio.gather(*writes)
+        try:
+            await locks.wait_for_waiting(1, FIRST_ARRIVAL_TIMEOUT_S, results.done)
+            await locks.wait_for_waiting(len(writes), COLLISION_WAIT_S, results.done)
+            await locks.release()
+            return await results
+        finally:
+            results.cancel()
+
+
 async def count_rows(folder: Path) -> dict[str, int]:
     """Return the number of rows in each of the application's tables."""
     async with database_session(folder) as connection:
@@ -120,12 +136,6 @@ async def count_rows(folder: Path) -> dict[str, int]:
             table: await connection.fetchval(f"SELECT count(*) FROM {table}")
             for (table,) in await connection.fetch(TABLES_QUERY)
         }
-
-
-async def count_listeners(folder: Path) -> int:
-    """Return the number of connections whose latest statement was LISTEN."""
-    async with database_session(folder) as connection:
-        return int(await connection.fetchval(LISTENERS_QUERY))
 
 
 class StandbyWatch:

@@ -135,17 +135,6 @@ class Sample:
             if first.words_at(place) != other.words_at(place)
         }
 
-    @property
-    def varying_words(self) -> set[str]:
-        """The words that only some of one server's responses have."""
-        return {
-            word
-            for first, *others in self.answers
-            for other in others
-            if other != first
-            for word in first.words.keys() ^ other.words.keys()
-        }
-
     @cached_property
     def differences(self) -> list[tuple[int, Place, str]]:
         """Each word that one server has at a place and the other lacks."""
@@ -153,7 +142,11 @@ class Sample:
             return []
         # A word that has only moved, as in a list without an order, is no difference.
         unmoved = self.surplus(
-            lambda answer: Counter(word for _, word in _placed_words(answer).elements())
+            lambda answer: Counter(
+                word
+                for place, word in _placed_words(answer).elements()
+                if place not in self.varying_places
+            )
         )
         return [
             (server, place, word)

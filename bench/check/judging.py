@@ -6,8 +6,8 @@ refusals, so those count only if an operation never works reliably again.
 
 import re
 from collections import Counter
-from collections.abc import Collection, Iterable, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from enum import Enum, StrEnum, auto
 
 from chandlery.bench.analysis.audit.answers import FAILED_ASSERT_PATTERN
@@ -46,8 +46,6 @@ class Observation(Enum):
 
     REPEATS_WERE_APPLIED_ONCE = auto()
     STANDBY_WAS_READ = auto()
-    LISTENERS_ARE_GONE = auto()
-    """Connections ran LISTEN before the fault, and none did afterwards."""
     RESTART_HELPED = auto()
     """The failing operations worked once the web servers had been restarted."""
 
@@ -60,6 +58,9 @@ class ErrorKind(Enum):
     SERVER_ERROR = auto()
     REFUSED = auto()
     WRONG_ANSWER = auto()
+
+
+EXCUSED_WITHOUT_FAULT = (ErrorKind.BUSY,)
 
 
 class ProblemKind(StrEnum):
@@ -78,6 +79,11 @@ class ProblemKind(StrEnum):
     INTERRUPTED = "interrupted"
     START = "start"
     BLOCKED = "blocked"
+    LOST_LISTENER = "lost_listener"
+    LOST_LOCK = "lost_lock"
+
+
+ERROR_KINDS = (ProblemKind.ERROR, ProblemKind.WRONG_ANSWER, ProblemKind.NOT_RECOVERED)
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,10 +143,15 @@ class Outcome:
             data=self.data if later.data is None else later.data,
         )
 
-    def plus_new(self, problems: Iterable[Problem]) -> "Outcome":
-        """Add the problems, except those of operations that have failed already."""
+    def followed_by(self, later: "Outcome") -> "Outcome":
+        """Like `+`, but without further errors of operations that have failed."""
         known = self.failing_operations
-        return self + Outcome(problems=[p for p in problems if p.subject not in known])
+        problems = [
+            problem
+            for problem in later.problems
+            if problem.subject not in known or problem.kind not in ERROR_KINDS
+        ]
+        return self + replace(later, problems=problems)
 
     @property
     def failing_operations(self) -> set[str]:
@@ -200,6 +211,8 @@ class StepResult:
     excused_errors: Sequence[ExcusedError] = ()
     log_folder: str = ""
     """The folder of the target's logs, relative to that of the run."""
+    stock: Mapping[str, int] = field(default_factory=dict)
+    """For each write that has sold out, how often the target had accepted it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -208,8 +221,6 @@ class ChecklistLine:
 
     result: StepResult
     needs_two_servers: bool = False
-    excused_errors: Sequence[ExcusedError] = ()
-    """The errors that were excused on all of the step's targets."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -267,9 +278,24 @@ def judge_steps(results: Sequence[StepResult]) -> Checklist:
             result.web_servers == 1 and not result.outcome.problems for result in own
         )
         needs_two = worst.web_servers > 1 and worst.outcome.has_failed and is_fine_alone
-        excused = [error for result in own for error in result.excused_errors]
-        lines.append(ChecklistLine(worst, needs_two, excused))
+        lines.append(ChecklistLine(_with_findings_of(own, worst), needs_two))
     return Checklist(lines)
+
+
+def _with_findings_of(results: Sequence[StepResult], worst: StepResult) -> StepResult:
+    """Return the worst result, with all that was seen on the other targets."""
+    known = {(problem.kind, problem.subject) for problem in worst.outcome.problems}
+    problems = (problem for result in results for problem in result.outcome.problems)
+    others = Outcome(
+        problems=[p for p in problems if (p.kind, p.subject) not in known],
+        notes=[note for result in results for note in result.outcome.notes],
+    )
+    return replace(
+        worst,
+        outcome=worst.outcome + others,
+        logged_errors=sum((result.logged_errors for result in results), Counter()),
+        excused_errors=[error for one in results for error in one.excused_errors],
+    )
 
 
 def _severity(result: StepResult) -> tuple[bool, ...]:

@@ -8,12 +8,14 @@ from pathlib import Path
 from time import monotonic
 from typing import Any
 
+from chandlery.bench.check.cache import Cache
 from chandlery.bench.check.database import (
     TableLocks,
     count_rows,
     locked_tables,
 )
 from chandlery.bench.check.judging import (
+    EXCUSED_WITHOUT_FAULT,
     Outcome,
     Problem,
     ProblemKind,
@@ -23,7 +25,6 @@ from chandlery.bench.check.judging import (
 )
 from chandlery.bench.check.lines import Step
 from chandlery.bench.check.session import CheckSession, background
-from chandlery.bench.check.steps import EXCUSED_WITHOUT_FAULT, run_operations
 from chandlery.bench.clients.control import SupervisorClient, SupervisorRequestError
 from chandlery.bench.harness.routing import Exchange
 from chandlery.bench.results.samples import OperationRecord
@@ -106,18 +107,21 @@ async def restart_in_turn(
     users = session.load_session.scenario.customers
     session.phase = "during the restart"
     shutdowns: dict[str, _Shutdown] = {}
+    outcome = Outcome()
     for server, other in (session.servers, session.servers[::-1]):
         session.router.only_server = server
         await session.perform_concurrently(load * users)
         async with AsyncExitStack() as stack:
             shutdowns[server] = await _stop(session, server, other, load, stack)
             if (started := await start_server(session, server)).has_failed:
-                return started
+                return outcome + started
+        # The other server has kept its memory, which this one has lost.
+        if session.can_compare_servers:
+            outcome += await session.compare_again((), EXCUSED_WITHOUT_FAULT)
     session.router.only_server = None
-    outcome = _judge_shutdowns(session, shutdowns)
+    outcome += _judge_shutdowns(session, shutdowns)
     session.phase = "after the restart"
-    after = await session.wait_until_working(session.names, EXCUSED_WITHOUT_FAULT)
-    return outcome.plus_new(after.problems) + await session.audit()
+    return outcome.followed_by(await session.verify(EXCUSED_WITHOUT_FAULT))
 
 
 async def _stop(
@@ -217,6 +221,7 @@ async def start_together(
     """
     rows_in_turn = await count_rows(session.folder)
     await session.launcher.reset_service()
+    await session.companion(Cache).clear()
     rows_before = await count_rows(session.folder)
     began_s = monotonic()
     async with (
@@ -276,10 +281,3 @@ async def find_rows_seeded_twice(
 async def _start_all(session: CheckSession) -> Outcome:
     starts = (start_server(session, server) for server in session.servers)
     return sum(await asyncio.gather(*starts), Outcome())
-
-
-async def run_after_starting_together(
-    session: CheckSession, earlier: Sequence[StepResult]
-) -> Outcome:
-    """Run every operation on the servers that `start_together` has started."""
-    return replace(await run_operations(session, earlier), situation="")

@@ -5,8 +5,8 @@ same reason. Later steps therefore leave it out, or keep it and all writes on th
 web server.
 """
 
-from collections.abc import Sequence
-from contextlib import AsyncExitStack
+from collections.abc import Mapping, Sequence
+from contextlib import AsyncExitStack, ExitStack
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
@@ -36,9 +36,11 @@ from chandlery.bench.targets.launch import Launcher
 from chandlery.bench.targets.processes import ServiceStartError
 from chandlery.bench.targets.service_warnings import restart_warnings
 from chandlery.bench.targets.spec import parse_target
+from chandlery.bench.targets.working_copy import standing_in
 from chandlery.bench.workload.reading import find_scenario, load_scenario
 from chandlery.bench.workload.scenario import ClientRetryPolicy
 from chandlery.common.redaction import redact_urls_in_text
+from chandlery.common.service_variables import expand_variables
 
 USERS = 8
 REQUEST_TIMEOUT_MS = 30_000
@@ -99,6 +101,18 @@ class ApplicationCheck:
 
     async def run(self) -> None:
         """Run every stage. Raises WorkloadError if the `prepare` command fails."""
+        subject, run = self._subject, self._folder.path
+        with ExitStack() as stack:
+            new = stack.enter_context(standing_in(subject.application, run))
+            old = subject.previous_version
+            if old is not None and old.folder == new.folder:
+                old = replace(old, stand_in=new.stand_in)  # They are prepared once.
+            elif old is not None:
+                old = stack.enter_context(standing_in(old, run))
+            self._subject = replace(subject, application=new, previous_version=old)
+            await self._run_stages()
+
+    async def _run_stages(self) -> None:
         blocker: Step | None = None
         for stage in STAGES:
             first, *others = stage.steps
@@ -176,7 +190,7 @@ class ApplicationCheck:
                 for start in COMPANIONS
             ]
             added = {k: v for one in companions for k, v in one.variables.items()}
-            env = {**added, **application.env}
+            env = _with_variables(added, application.env)
             spec = replace(spec, application=replace(application, env=env))
             launcher = Launcher(spec, folder, has_own_disks=True)
             stack.push_async_callback(launcher.stop)
@@ -272,6 +286,8 @@ class ApplicationCheck:
         )
         if outcome.is_undecided or is_blocked or not self._names(Step.TWO_SERVERS):
             return False
+        if setup.step is Step.TWO_SERVERS and outcome.has_failed:
+            session.have_servers_differed = True
         # Only the first step runs one operation at a time, which no race can disturb.
         session.broken_invariants |= self._broken_invariants(Step.CONCURRENT_WRITES)
         for step in list(stage.steps)[1:]:
@@ -311,6 +327,7 @@ class ApplicationCheck:
             outcome=outcome + self._new_warnings(session.restart_warnings()),
             operation_count=len(session.records),
             excused_errors=session.excused_errors(),
+            stock=session.stock,
             logged_errors=session.logged_errors() - logged_before,
         )
 
@@ -371,6 +388,14 @@ class ApplicationCheck:
             for problem in self._problems_of(step)
             if problem.kind is ProblemKind.INVARIANT
         }
+
+
+def _with_variables(added: dict[str, str], env: Mapping[str, str]) -> dict[str, str]:
+    """Put variables before a workload's, which may redefine them in their terms."""
+    return added | {
+        name: expand_variables(value, added) if name in added else value
+        for name, value in env.items()
+    }
 
 
 def _blocked_by(step: Step) -> Outcome:

@@ -2,8 +2,9 @@
 
 There are two rounds, in which the servers swap roles. A round runs each operation in
 each of its patterns, and sends the workload's reads to both servers, which also fills
-their caches. Then it writes on one server only, and sends the reads to both again. A
-difference is reported only if it remains after the servers have had time to agree.
+their caches. Then it runs one write at a time on one server, and sends the reads to
+both after each. A difference is reported only if it remains after the servers have had
+time to agree.
 """
 
 import asyncio
@@ -37,7 +38,6 @@ from chandlery.bench.harness.routing import (
 )
 from chandlery.bench.harness.service import ServiceWorkload, ServiceWorkloadAdapter
 from chandlery.bench.harness.settings import is_duration
-from chandlery.bench.results.document import format_count
 from chandlery.bench.results.exchanges import RequestRecord
 
 PATIENCE_S = 10.0
@@ -49,6 +49,8 @@ BUSY_PAUSES_MAX = 15
 READS_MAX = 64
 READS_PER_REQUEST_MAX = 12
 """Number of compared reads that stand for one request in an operation's code."""
+LATEST_READS_PER_REQUEST = 2
+"""The same after a single write: the read before it, and the one after it."""
 SUSPECTS_PER_ROUTE_MAX = 3
 NOTED_ROUTES_MAX = 3
 WRITTEN_WORD_LENGTH_MIN = 3
@@ -87,6 +89,11 @@ def patience_for(adapter: ServiceWorkloadAdapter) -> float:
     return max(PATIENCE_S, delay_s if is_declared else adapter.write_delay_s([]))
 
 
+def confirmation_pauses_s(patience_s: float) -> list[float]:
+    """Return the pauses before the confirmations. Most differences soon vanish."""
+    return [patience_s * 2**n / (2**CONFIRMATIONS - 1) for n in range(CONFIRMATIONS)]
+
+
 async def compare_servers(
     router: RequestRouter,
     operations: Sequence[str],
@@ -96,11 +103,14 @@ async def compare_servers(
     patience_s: float = PATIENCE_S,
 ) -> ServerComparison:
     """Compare the router's two servers. `perform` runs an operation as a user, and
-    `settle` waits until the writes so far are stored.
+    `settle` waits until the writes so far are stored. Without operations, the earlier
+    reads are compared as they stand.
     """
     comparer = _Comparer(router, redact, patience_s)
     earlier = set(router.log)
-    for home in range(len(router.servers)):
+    if not operations:
+        await comparer.compare({}, 0)
+    for home in range(len(router.servers) if operations else 0):
         for name in operations:
             for plan in router.plans_for(name, home):
                 with router.following(plan):
@@ -108,10 +118,15 @@ async def compare_servers(
         if settle is not None:
             await settle()
         writer = 1 - home
-        before = await comparer.compare({}, writer)
-        with router.following(Plan(Pattern.WRITES_THERE, home)):
-            for name in [*operations, *operations]:
-                await perform(name, home)
+        latest = before = await comparer.compare({}, writer)
+        writes = {one.run.operation for one in router.log if one.run.is_write_operation}
+        reads = [name for name in operations if name not in writes]
+        for write in (name for name in operations if name in writes):
+            with router.following(Plan(Pattern.WRITES_THERE, home)):
+                for name in (write, *reads):
+                    await perform(name, home)
+            # The next write could clear what this one has left stale.
+            latest = latest | await comparer.compare(latest, writer, is_brief=True)
         if settle is not None:
             await settle()
         await comparer.compare(before, writer)
@@ -137,21 +152,30 @@ class _Comparer:
         """The latest response of each server."""
         self._missed_writes: dict[tuple[str, Place], set[int]] = defaultdict(set)
         self._unconfirmed: set[str] = set()
-        self._unsteady: set[str] = set()
-        """The routes in which written data has come and gone on one server."""
         self._ignored: dict[str, list[tuple[int, Place, str]]] | None = None
         self._differences: dict[str, Difference] = {}
 
     async def compare(
-        self, before: Mapping[ReadKey, Sample], writer: int
+        self, before: Mapping[ReadKey, Sample], writer: int, *, is_brief: bool = False
     ) -> dict[ReadKey, Sample]:
-        """Compare a choice of reads and those in `before`, and return their samples."""
+        """Compare a choice of reads and those in `before`, and return their samples. A
+        brief comparison covers only the latest reads.
+        """
         log = list(self._router.log)
-        self._written = dict.fromkeys(chain.from_iterable(map(_written_words, log)))
-        chosen = _choose_reads(log)
+        self._written = dict.fromkeys(chain.from_iterable(map(written_words, log)))
+        share = LATEST_READS_PER_REQUEST if is_brief else READS_PER_REQUEST_MAX
+        chosen = choose_reads(log, share)
         self._reads |= chosen
-        samples = await self._sample_all(dict.fromkeys([*before, *chosen]))
+        samples = await self._sample_all(chosen if is_brief else {**before, **chosen})
         clues = self._judge.find_clues(samples, before, writer)
+        for key, found in clues.items():
+            route = samples[key].route
+            found -= {  # Waiting for these again would prove nothing more.
+                clue
+                for clue in found
+                if clue.kind is ClueKind.MISSED_WRITE
+                and writer in self._missed_writes[route, clue.place]
+            }
         suspects: dict[ReadKey, set[Clue]] = {}
         for key in sorted(filter(clues.get, clues), key=lambda k: _rank(clues[k])):
             route = samples[key].route
@@ -159,7 +183,7 @@ class _Comparer:
             if route not in self._differences and rivals < SUSPECTS_PER_ROUTE_MAX:
                 suspects[key] = clues[key]
         samples |= await self._confirm(suspects, before, writer)
-        if before:
+        if before and not is_brief:
             self._note_ignored(samples.values())
         return samples
 
@@ -173,10 +197,10 @@ class _Comparer:
         latest: dict[ReadKey, Sample] = {}
         began_s = monotonic()
         missing = dict.fromkeys(suspects, CONFIRMATIONS)
-        for _ in range(2 * CONFIRMATIONS):
+        for pause_s in 2 * confirmation_pauses_s(self._patience_s):
             if not suspects:
                 break
-            await asyncio.sleep(self._pause_s)
+            await asyncio.sleep(pause_s)
             witnesses = {clue.witness for clues in suspects.values() for clue in clues}
             keys = [key for key in self._reads if key in suspects or key in witnesses]
             latest |= (samples := await self._sample_all(keys))
@@ -219,10 +243,7 @@ class _Comparer:
             if answers[0] == answers[1]:
                 break
         self._responses[key] = responses[0], responses[1]
-        sample = Sample(self._route_of(key), answers)
-        if any(map(self._is_written, sample.varying_words)):
-            self._unsteady.add(sample.route)
-        return sample
+        return Sample(self._route_of(key), answers)
 
     def _route_of(self, key: ReadKey) -> str:
         return describe_route(self._reads[key].request)
@@ -321,15 +342,6 @@ class _Comparer:
                 "the workload has no read that can be sent to both servers; add a "
                 "@read that shows what the writes change"
             )
-        if result.compared_reads:
-            reads = format_count(result.compared_reads, "read")
-            result.notes.append(f"Compared the servers' responses to {reads}.")
-        if unsteady := sorted(self._unsteady - self._differences.keys()):
-            result.notes.append(
-                f"In {mask(_list_routes(unsteady))}, written data came and went on one "
-                "server, which can hide a stale cache. If each process has its own "
-                "cache, run the check with one process per server."
-            )
         ignored = sorted((self._ignored or {}).keys() - self._differences.keys())
         if ignored:
             result.notes.append(
@@ -377,7 +389,7 @@ def _is_replayable(exchange: Exchange) -> bool:
     return exchange.request.method in SAFE_METHODS or not exchange.sets_cookie
 
 
-def _choose_reads(log: Sequence[Exchange]) -> dict[ReadKey, Exchange]:
+def choose_reads(log: Sequence[Exchange], share: int) -> dict[ReadKey, Exchange]:
     """Return a share of the reads of every request in the workload's code. The latest
     take turns with those that name an id which a later write has named too.
     """
@@ -394,12 +406,12 @@ def _choose_reads(log: Sequence[Exchange]) -> dict[ReadKey, Exchange]:
             ]
             is_affected = not written_later.isdisjoint(ids)
             groups[exchange.run.operation, exchange.index, is_affected].append(exchange)
-    turns = zip_longest(*(reads[:READS_PER_REQUEST_MAX] for reads in groups.values()))
+    turns = zip_longest(*(reads[:share] for reads in groups.values()))
     reads = [read for read in chain.from_iterable(turns) if read is not None]
     return {_key_of(read): read for read in reads[: max(READS_MAX, len(groups))]}
 
 
-def _written_words(exchange: Exchange) -> list[str]:
+def written_words(exchange: Exchange) -> list[str]:
     """Return the words in a write's values. A number may also be a port."""
     if not exchange.is_write:
         return []

@@ -39,13 +39,14 @@ from chandlery.bench.check.judging import (
     http_status_of,
     undecided,
 )
-from chandlery.bench.check.servers import compare_servers, patience_for
+from chandlery.bench.check.servers import Difference, compare_servers, patience_for
 from chandlery.bench.errors import BenchError, StorageError
 from chandlery.bench.harness.loading import WorkloadFile
 from chandlery.bench.harness.repeats import WriteRepeater
 from chandlery.bench.harness.routing import Pattern, Plan, RequestRouter
 from chandlery.bench.harness.service import ServiceWorkloadAdapter
 from chandlery.bench.load.on_demand import OnDemandGenerator
+from chandlery.bench.results.document import format_count
 from chandlery.bench.results.exchanges import RequestRecord
 from chandlery.bench.results.folder import HISTORY_FILE
 from chandlery.bench.results.samples import AuditedWrite, OperationRecord
@@ -61,6 +62,8 @@ SUCCESSES_IN_A_ROW = 16
 GIVE_UP_AFTER_S = 60.0
 """Seconds after which a failing operation that makes no progress is given up."""
 PAUSE_AFTER_ERROR_S = 0.5
+REFUSALS_IF_SOLD_OUT = 5
+"""Number of expected refusals in a row after which a write counts as sold out."""
 EVIDENCE_BY_ANOMALY = {
     "lost": "acknowledged, but not stored",
     "duplicated": "applied more than once",
@@ -124,6 +127,9 @@ class CheckSession:
         )
         self.broken_invariants = set(broken_invariants)
         """These would fail again for a known reason, so they are not judged."""
+        self.accepted = Counter[str]()
+        """How often the target has accepted each operation."""
+        self._refusals_in_a_row = Counter[str]()
         self._reported_anomalies: set[tuple[str, str]] = set()
         self._error_counts = Counter[tuple[str, str, str]]()
         self._reported_errors: set[tuple[str, str]] = set()
@@ -147,6 +153,15 @@ class CheckSession:
         """The writes among the current step's operations."""
         return [n for n in self.names if n in self.workload.write_operation_names]
 
+    @property
+    def stock(self) -> dict[str, int]:
+        """For each write that has sold out, how often the target had accepted it."""
+        return {
+            name: self.accepted[name]
+            for name, refusals in self._refusals_in_a_row.items()
+            if refusals >= REFUSALS_IF_SOLD_OUT
+        }
+
     async def perform(self, name: str, user: int) -> OperationRecord:
         """Run one operation. `user` may be any number."""
         users = self.load_session.scenario.customers
@@ -157,6 +172,11 @@ class CheckSession:
         if error := error_of(record):
             self.count_error(name, error, self.phase)
             self._latest_failures[name, error] = record
+        elif record.writes and record.writes[-1].outcome != "ok":
+            self._refusals_in_a_row[name] += 1
+        else:
+            self._refusals_in_a_row[name] = 0
+            self.accepted[name] += 1
         self.load_session.report_progress(f"{len(self.records)} operations done")
         return record
 
@@ -317,14 +337,24 @@ class CheckSession:
         follows every fault and restart.
         """
         outcome = await self.wait_until_working(self.names, excused)
-        # Once the servers have differed, any write may show in any read.
-        if self.have_servers_differed or outcome.has_failed or len(self.servers) < 2:
+        if outcome.has_failed or not self.can_compare_servers:
             return outcome + await self.audit()
-        compared = await self.compare_servers(self.names, excused)
-        if not compared.is_undecided:
-            # A workload without reads has still met the fault.
-            compared = replace(compared, not_tested="")
-        return outcome + compared
+        return outcome + await self.compare_again(self.names, excused)
+
+    @property
+    def can_compare_servers(self) -> bool:
+        """False once the servers have differed, as any write may show in any read."""
+        return len(self.servers) > 1 and not self.have_servers_differed
+
+    async def compare_again(
+        self, names: Sequence[str], excused: Collection[ErrorKind]
+    ) -> Outcome:
+        """Like `compare_servers`, but a workload without reads is not held against the
+        line, whose situation is another.
+        """
+        compared = await self.compare_servers(names, excused)
+        reason = compared.not_tested if compared.is_undecided else ""
+        return replace(compared, situation="", not_tested=reason)
 
     async def compare_servers(
         self, names: Sequence[str], excused: Collection[ErrorKind]
@@ -346,30 +376,36 @@ class CheckSession:
             settle=audit,
             patience_s=patience_for(self.adapter),
         )
-        self.have_servers_differed |= bool(comparison.differences)
-        outcome = sum(audits, Outcome())
-        outcome = outcome.plus_new(self.error_problems(names, excused))
-        problems = []
-        for difference in comparison.differences:
-            is_status = difference.kind == "status"
-            if is_status and difference.operation in outcome.failing_operations:
-                continue
-            status = max(request.status or 0 for request in difference.requests)
-            problems.append(
-                Problem(
-                    ProblemKind.DIFFERENCE,
-                    difference.operation,
-                    difference.evidence,
-                    status if is_status else None,
-                    requests=difference.requests,
-                )
-            )
+        errors = Outcome(problems=self.error_problems(names, excused))
+        outcome = sum(audits, Outcome()).followed_by(errors)
+        differences = [
+            one
+            for one in comparison.differences
+            if one.kind != "status" or one.operation not in outcome.failing_operations
+        ]
         return outcome + Outcome(
-            problems=problems,
+            situation=f"{format_count(comparison.compared_reads, 'read')} compared",
+            problems=self.report_differences(differences),
             notes=comparison.notes,
             not_tested=comparison.not_tested,
             is_undecided=comparison.is_undecided,
         )
+
+    def report_differences(self, differences: Sequence[Difference]) -> list[Problem]:
+        """Return differences as problems, and compare the servers no further."""
+        self.have_servers_differed |= bool(differences)
+        return [
+            Problem(
+                ProblemKind.DIFFERENCE,
+                one.operation,
+                one.evidence,
+                max(r.status or 0 for r in one.requests)
+                if one.kind == "status"
+                else None,
+                requests=one.requests,
+            )
+            for one in differences
+        ]
 
     def redact(self, text: str) -> str:
         """Return a text without the secrets of the topology and of the workload."""

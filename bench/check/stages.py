@@ -14,10 +14,15 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from chandlery.bench.check import faults, jobs, restarts, steps, upgrade
-from chandlery.bench.check.judging import ErrorKind, Outcome, StepResult
+from chandlery.bench.check.cache import run_cache
+from chandlery.bench.check.judging import (
+    EXCUSED_WITHOUT_FAULT,
+    ErrorKind,
+    Outcome,
+    StepResult,
+)
 from chandlery.bench.check.lines import Step
 from chandlery.bench.check.session import CheckSession, Companion, Subject
-from chandlery.bench.check.steps import EXCUSED_WITHOUT_FAULT
 from chandlery.bench.targets.sinks import open_sinks
 
 StepFunction = Callable[[CheckSession, Sequence[StepResult]], Awaitable[Outcome]]
@@ -70,8 +75,19 @@ STAGES = (
     Stage(
         "horizontal-detect-20s",
         2,
-        {Step.SIMULTANEOUS_START: restarts.run_after_starting_together},
+        {Step.SIMULTANEOUS_START: steps.run_after_starting_together},
         before_setup=restarts.start_together,
+    ),
+    Stage(
+        "horizontal-detect-20s",
+        2,
+        {
+            Step.REPEATED_WRITE: steps.repeat_writes,
+            Step.CONCURRENT_WRITES: steps.compete_for_last_item,
+        },
+        why_inapplicable=lambda _, earlier: (
+            "" if steps.find_stock(earlier) else "no write sells out"
+        ),
     ),
     Stage(
         "horizontal-detect-20s",
@@ -81,6 +97,7 @@ STAGES = (
     ),
 )
 COMPANIONS: tuple[CompanionStarter, ...] = (
+    run_cache,
     lambda subject, _: open_sinks(subject.application.env.values()),
 )
 """What runs during the life of each target. Each gets the folder of its logs."""

@@ -1,13 +1,18 @@
 """The steps of the check that inject no fault."""
 
 import asyncio
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
+from http import HTTPStatus
 from itertools import pairwise
 from random import Random
 
-from chandlery.bench.check.database import locked_tables
+from chandlery.bench.analysis.logs import POSTGRESQL, LoggedError
+from chandlery.bench.check.database import collide
 from chandlery.bench.check.judging import (
+    EXCUSED_WITHOUT_FAULT,
     ErrorKind,
     Observation,
     Outcome,
@@ -16,20 +21,23 @@ from chandlery.bench.check.judging import (
     StepResult,
     classify_error,
     error_of,
+    failure,
+    http_status_of,
     undecided,
 )
-from chandlery.bench.check.session import CheckSession, background
+from chandlery.bench.check.processes import compare_processes
+from chandlery.bench.check.restarts import tell_supervisor
+from chandlery.bench.check.servers import patience_for
+from chandlery.bench.check.session import REFUSALS_IF_SOLD_OUT, CheckSession
 from chandlery.bench.harness.repeats import RepeatedWrite
-from chandlery.bench.results.document import format_count
-from chandlery.bench.results.exchanges import RequestRecord
+from chandlery.bench.results.document import format_count, join_with_and
 
-EXCUSED_WITHOUT_FAULT = (ErrorKind.BUSY,)
 CONCURRENT_RUNS_PER_WRITE = 48
 CONCURRENT_RUNS_PER_READ = 8
-COLLISION_WAIT_S = 0.5
-"""Seconds for which the first writes are held up, so that the others catch up."""
+MIXED_COLLISIONS = 4
+"""Number of times that different writes are made to collide."""
 REPEATS = 2
-TRIES_TO_REPEAT_MAX = 5
+SOLD_OUT_REASON = "every write has sold out"
 NO_WRITE_REASON = "the workload has no write that works; add a @write"
 
 
@@ -38,11 +46,15 @@ async def run_operations(
 ) -> Outcome:
     """Run every operation until it works reliably."""
     outcome = await session.wait_until_working(session.names, EXCUSED_WITHOUT_FAULT)
-    return outcome + await session.audit() + _count_operations(session)
+    count = format_count(len(session.records), "operation")
+    return outcome + await session.audit() + Outcome(situation=count)
 
 
-def _count_operations(session: CheckSession) -> Outcome:
-    return Outcome(situation=format_count(len(session.records), "operation"))
+async def run_after_starting_together(
+    session: CheckSession, earlier: Sequence[StepResult]
+) -> Outcome:
+    """Run every operation on the servers that `start_together` has started."""
+    return replace(await run_operations(session, earlier), situation="")
 
 
 async def run_on_two_servers(
@@ -54,14 +66,21 @@ async def run_on_two_servers(
     stuck = {p.subject for p in outcome.problems if p.kind is ProblemKind.NOT_RECOVERED}
     if names := [name for name in session.names if name not in stuck]:
         compared = await session.compare_servers(names, EXCUSED_WITHOUT_FAULT)
-        outcome = outcome.plus_new(compared.problems) + replace(compared, problems=())
+        outcome = outcome.followed_by(compared)
     else:
         outcome += await session.audit()
-    disks = await _inspect_disks(session, outcome.has_failed)
-    return outcome + disks + _count_operations(session)
+    outcome += await _inspect_disks(session)
+    if not outcome.has_failed:
+        restart = partial(tell_supervisor, session, "restart")
+        differences = await compare_processes(
+            session.router, restart, session.redact, patience_for(session.adapter)
+        )
+        outcome += Outcome(problems=session.report_differences(differences))
+    count = format_count(len(session.records), "operation")
+    return replace(outcome, situation=f"{count}, {outcome.situation}")
 
 
-async def _inspect_disks(session: CheckSession, has_failed: bool) -> Outcome:
+async def _inspect_disks(session: CheckSession) -> Outcome:
     """Report the files that the servers have written. After a restart, those that every
     start writes would look like uploads.
     """
@@ -69,7 +88,7 @@ async def _inspect_disks(session: CheckSession, has_failed: bool) -> Outcome:
     assert disks is not None, "the check runs a user's service"
     notes = [f"Note: {disks.limitation}."] if disks.limitation else []
     files = await asyncio.to_thread(disks.written_names)
-    if files and not has_failed:
+    if files:
         notes.append(
             f"The servers wrote to their own disks, in {files}. If users need those "
             "files, add a @read that requests them."
@@ -84,11 +103,18 @@ async def _inspect_disks(session: CheckSession, has_failed: bool) -> Outcome:
 async def write_concurrently(
     session: CheckSession, earlier: Sequence[StepResult]
 ) -> Outcome:
-    """Let each write collide with itself, and then run all operations in a mix."""
+    """Let each write collide with itself and with the others, and then run all
+    operations in a mix.
+    """
     if not (writes := session.writes):
         return Outcome(not_tested=NO_WRITE_REASON)
+    users = session.load_session.scenario.customers
+    random = Random(session.load_session.scenario.seed)
+    logged_before = session.logged_errors()
     for name in writes:
-        await _collide(session, name)
+        await _collide(session, [name] * users)
+    for _ in range(MIXED_COLLISIONS if len(writes) > 1 else 0):
+        await _collide(session, random.sample(writes * users, users))
     mix = [
         name
         for name in session.names
@@ -96,10 +122,10 @@ async def write_concurrently(
             CONCURRENT_RUNS_PER_WRITE if name in writes else CONCURRENT_RUNS_PER_READ
         )
     ]
-    Random(session.load_session.scenario.seed).shuffle(mix)
+    random.shuffle(mix)
     await session.perform_concurrently(mix)
-    problems = session.error_problems(session.names, EXCUSED_WITHOUT_FAULT)
-    outcome = Outcome(problems=problems) + await session.audit()
+    logged = session.logged_errors() - logged_before
+    outcome = _judge_errors(session, logged) + await session.audit()
     records = [record for record in session.records if record.operation in writes]
     periods = sorted((r.sent_ns, r.final_ns) for r in records if not error_of(r))
     if len(periods) < len(records) / 2:
@@ -108,28 +134,67 @@ async def write_concurrently(
     overlaps = sum(start < end for (_, end), (start, _) in pairwise(periods))
     if not overlaps:
         return outcome + undecided("no two writes were in progress at the same time")
-    if not session.adapter.invariants:
-        reason = "updates were not checked; declare `invariants` to find a lost update"
-        return outcome + Outcome(not_tested=reason)
     situation = f"{format_count(overlaps, 'write')} overlapped with another"
-    return outcome + Outcome(situation=situation)
+    if session.adapter.invariants or outcome.has_failed:
+        return outcome + Outcome(situation=situation)
+    reason = "updates were not checked; declare `invariants` to find a lost update"
+    return outcome + Outcome(not_tested=reason)
 
 
-async def _collide(session: CheckSession, name: str) -> None:
-    """Run a write for all users, so that each has read before any has written."""
-    users = session.load_session.scenario.customers
-    async with (
-        locked_tables(session.folder) as locks,
-        background(session.perform_concurrently([name] * users)) as writes,
-    ):
-        await locks.wait_for_waiting(users, COLLISION_WAIT_S, writes.done)
-        await locks.release()
+def _judge_errors(session: CheckSession, logged: Counter[LoggedError]) -> Outcome:
+    """Judge the errors of concurrent operations. After a deadlock, a response that asks
+    the client to try again is not a sign of a busy machine.
+    """
+    deadlocks = sum(
+        count
+        for error, count in logged.items()
+        if error.source == POSTGRESQL and "deadlock detected" in error.text
+    )
+    excused = () if deadlocks else EXCUSED_WITHOUT_FAULT
+    limited = {
+        record.operation
+        for record in session.records
+        if http_status_of(error_of(record)) == HTTPStatus.TOO_MANY_REQUESTS
+    }
+    problems = session.error_problems(sorted({*session.names} - limited), excused)
+    problems += session.error_problems(sorted(limited), EXCUSED_WITHOUT_FAULT)
+    note = f"PostgreSQL broke {format_count(deadlocks, 'deadlock')}."
+    return Outcome(problems=problems, notes=[note] if deadlocks else [])
+
+
+async def _collide(session: CheckSession, names: Sequence[str], user: int = 0) -> None:
+    # With two clients per user, updates of a user's own data collide too.
+    writes = [session.perform(name, user + n // 2) for n, name in enumerate(names)]
+    await collide(session.folder, writes)
+
+
+def find_stock(earlier: Sequence[StepResult]) -> dict[str, int]:
+    """Return how often a new target accepts each write that sells out."""
+    counts = sorted(item for result in earlier for item in result.stock.items())
+    return {name: count for name, count in reversed(counts) if count}
+
+
+async def compete_for_last_item(
+    session: CheckSession, earlier: Sequence[StepResult]
+) -> Outcome:
+    """Run each write that sells out until one item is left, and let it collide then."""
+    stock = {n: count for n, count in find_stock(earlier).items() if n in session.names}
+    for name, count in stock.items():
+        for user in range(session.accepted[name], count - 1):
+            await session.perform(name, user)
+        users = session.load_session.scenario.customers
+        await _collide(session, [name] * users, count - 1)
+    problems = session.error_problems(session.names, EXCUSED_WITHOUT_FAULT)
+    situation = f"writes collided as {join_with_and(list(stock))} sold out"
+    return Outcome(problems=problems, situation=situation) + await session.audit()
 
 
 async def repeat_writes(
     session: CheckSession, earlier: Sequence[StepResult]
 ) -> Outcome:
-    """Send each write request again, and look for second records."""
+    """Send each write request again, first after its response and then at the same
+    time, and look for second records.
+    """
     writes = session.writes
     if not (writes and session.workload.audited):
         return Outcome(
@@ -137,39 +202,37 @@ async def repeat_writes(
             "@write stores"
         )
     outcome = Outcome()
-    unchecked = []
+    checked: list[str] = []
+    unchecked: list[str] = []
     unrepeated = []
     for name in writes:
-        repeated, requests = await _repeat_operation(session, name)
-        audit = await session.audit()
+        repeated, found = await _repeat_operation(session, name, is_overlapping=False)
+        if session.stock.get(name):
+            continue  # A later target has stock again.
+        has_ids = any(write.ids for write in repeated)
+        is_visible = repeated and (has_ids or _audit_shows_duplicates(session, name))
+        (checked if is_visible else unchecked).append(name)
+        has_key = _sends_key(session, name, repeated, earlier)
+        if not found.problems and all(write.is_idempotent for write in repeated):
+            if is_visible and not _were_all_answered(repeated):
+                unrepeated.append(name)
+            elif is_visible:
+                has_key = True  # The application has recognized the repeats.
+            _, found = await _repeat_operation(session, name, is_overlapping=True)
         problems = [
-            # A second record under a new id cannot be traced, but only this one ran.
-            replace(problem, subject=problem.subject or name, requests=requests)
-            for problem in audit.problems
-        ]
-        ids_max = max((len(write.ids) for write in repeated), default=0)
-        if ids_max > 1 and not problems:
-            evidence = f"one request was answered with {ids_max} different ids"
-            problems.append(
-                Problem(ProblemKind.DUPLICATED, name, evidence, requests=requests)
-            )
-        is_warning = not _sends_key(session, name, repeated, earlier)
-        found = [
-            replace(p, is_warning=is_warning and p.kind is not ProblemKind.LOST)
-            for p in problems
+            replace(p, is_warning=not has_key and p.kind is not ProblemKind.LOST)
+            for p in found.problems
         ]
         # The repeat may just have used up a token that the next request needed.
         errors = session.error_problems([name], EXCUSED_WITHOUT_FAULT)
-        found += [replace(problem, is_warning=True) for problem in errors]
-        outcome += replace(audit, problems=found)
-        if not (repeated and (ids_max or _audit_shows_duplicates(session, name))):
-            unchecked.append(name)
-        elif not (problems or _were_all_answered(repeated)):
-            unrepeated.append(name)
-    count = len(writes) - len(unchecked)
+        problems += [replace(problem, is_warning=True) for problem in errors]
+        outcome += replace(found, problems=problems)
+    if not (checked or unchecked):
+        return outcome + Outcome(inapplicable=SOLD_OUT_REASON)
+    count = len(checked)
     outcome += Outcome(
         situation=f"the requests of {format_count(count, 'write')} were sent "
-        f"{REPEATS + 1} times"
+        f"{REPEATS + 1} times, in turn and at once"
     )
     if unrepeated:
         outcome += Outcome(
@@ -195,24 +258,41 @@ def _were_all_answered(repeated: Sequence[RepeatedWrite]) -> bool:
 
 
 async def _repeat_operation(
-    session: CheckSession, name: str
-) -> tuple[list[RepeatedWrite], tuple[RequestRecord, ...]]:
+    session: CheckSession, name: str, *, is_overlapping: bool
+) -> tuple[list[RepeatedWrite], Outcome]:
     """Run an operation so that each of its write requests is sent several times. Return
-    those writes, and all requests of the last try.
+    those writes, and what the audit has found.
     """
     repeater = session.repeater
     repeater.count, repeater.repeated = REPEATS, []
+    repeater.collide = partial(collide, session.folder) if is_overlapping else None
     try:
-        for user in range(TRIES_TO_REPEAT_MAX):
+        for user in range(REFUSALS_IF_SOLD_OUT):
             record = await session.perform(name, user)
             if not error_of(record) and repeater.repeated:
                 break
     finally:
-        repeater.count = 0
+        repeater.count, repeater.collide = 0, None
     for write in repeater.repeated:
         for error in write.errors:
             session.count_error(name, error, "in answer to a repeat")
-    return repeater.repeated, session.requests_of(record)
+    audit = await session.audit()
+    ids_max = max((len(write.ids) for write in repeater.repeated), default=0)
+    if ids_max > 1 and not audit.problems:
+        evidence = f"one request was answered with {ids_max} different ids"
+        audit += failure(ProblemKind.DUPLICATED, evidence)
+    when = ", when the repeats overlapped" if is_overlapping else ""
+    problems = [
+        # A second record under a new id cannot be traced, but only this one ran.
+        replace(
+            problem,
+            subject=problem.subject or name,
+            evidence=problem.evidence + when,
+            requests=session.requests_of(record),
+        )
+        for problem in audit.problems
+    ]
+    return repeater.repeated, replace(audit, problems=problems)
 
 
 def _sends_key(

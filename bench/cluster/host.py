@@ -25,6 +25,7 @@ from chandlery.bench.faults.effects import drop_packets
 from chandlery.bench.load.actors import Actor, import_distributed
 from chandlery.bench.results.machine import collect_machine_info, package_versions
 from chandlery.bench.targets.application import (
+    inherited_variables,
     pack_service,
     parse_service_start_error,
     read_log_end,
@@ -218,6 +219,7 @@ class HostAgent(Actor):
                 ],
                 log,
                 environment,
+                inherited_variables([*arguments, *launch.service_env.values()]),
             )
             await child.start()
         deadline = time.monotonic() + launch.timeout_s

@@ -10,7 +10,7 @@ import os
 import re
 import shlex
 import tarfile
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -50,6 +50,15 @@ MARKERS_OF_FOLDERS_TO_SKIP = (
     ("manifest.json", "scenario.toml"),  # a run, with its targets' credentials
 )
 """A folder that contains all files of one group is not copied to a cluster."""
+INHERITED_NAME_PATTERN = re.compile(
+    r"PATH|HOME|USER|LOGNAME|SHELL|TERM|TMPDIR|TZ|LANG(UAGE)?|LC_\w+|XDG_\w+_HOME"
+    r"|LD_LIBRARY_PATH|SSL_CERT_(FILE|DIR)|VIRTUAL_ENV|CONDA_PREFIX|PYTHON\w+|NODE_PATH"
+    r"|GEM_(HOME|PATH)|GO(PATH|ROOT)|CLASSPATH|(JAVA|CARGO|RUSTUP)_HOME|DOTNET_ROOT"
+    r"|CHANDLERY_(\w+_BIN|CGROUP|CONDA_MIRROR|SERVICE_ENV_.+)"
+)
+"""The variables that locate programs or set the locale. Any other may hold the address
+or the password of a real server.
+"""
 SERVICE_START_ERROR_PATTERN = re.compile(
     r"((?:\w+: the service at|\w+: the worker|preparing the database) [^\n;]*); "
     r"log [^\n]*:\n(.*)",
@@ -74,6 +83,18 @@ def service_options(application: UserApplication, folder: str = "") -> list[str]
 def service_environment(env: Mapping[str, str]) -> dict[str, str]:
     """Return the variables that give `central up` the application's `env`."""
     return {DECLARATIONS_ENV_VAR: json.dumps(dict(env))}
+
+
+def inherited_variables(declarations: Iterable[str]) -> dict[str, str]:
+    """Return the part of this process's environment that a service gets, given its
+    command lines and the values of its `env`.
+    """
+    named = {name for text in declarations for name in re.findall(r"\$\{?(\w+)", text)}
+    return {
+        name: value
+        for name, value in os.environ.items()
+        if name in named or INHERITED_NAME_PATTERN.fullmatch(name)
+    }
 
 
 def write_prepared_sql(sql: bytes, folder: Path, timeout_s: float) -> list[str]:

@@ -20,6 +20,7 @@ node's settings. Either node of a pair may dial, so each direction has its own r
 import asyncio
 import json
 import math
+import os
 import re
 import shutil
 import tempfile
@@ -69,6 +70,7 @@ from chandlery.bench.results.descriptor import (
 from chandlery.bench.targets.application import (
     SERVICE_START_TIMEOUT_S,
     WEB_ROLES,
+    inherited_variables,
     parse_service_start_error,
     python_hint,
     read_log_end,
@@ -264,7 +266,13 @@ class Launcher:
                     service.prepared.sql, self._temp_folder, service.prepare_timeout_s
                 )
         log = self._log_folder / "up.log"
-        child = self._target_process = ChildProcess(argv, log, self._environment)
+        inherited = (
+            os.environ
+            if service is None
+            else inherited_variables([*argv, *service.env.values()])
+        )
+        child = ChildProcess(argv, log, self._environment, inherited)
+        self._target_process = child
         await child.start(pass_fds=[folder_watcher.pipe_fd, *self._watcher_fds])
         await self._wait_until_serving(child, target_dir)
         descriptor = load_descriptor(target_dir / "descriptor.json")
@@ -292,8 +300,7 @@ class Launcher:
                 target_dir, self._site_network.site_by_component
             )
         if self.disks is not None:
-            if files := self.disks.service_files():
-                files.record_in(target_dir)
+            self.disks.service_files().record_in(target_dir)
             await asyncio.to_thread(self.disks.watch)
         return RunningTarget(
             self.spec.name,

@@ -17,6 +17,7 @@ from chandlery.bench.harness.mistakes import WorkloadError
 from chandlery.bench.machine.cleanup import remove_folder_if_killed
 from chandlery.bench.targets.application import (
     PREPARED_SQL_FILE,
+    inherited_variables,
     parse_service_start_error,
     python_hint,
     read_log_end,
@@ -103,7 +104,7 @@ def _dump_process(application: UserApplication, folder: Path) -> ChildProcess:
         "rung": "single",
         "folder": str(folder / "t"),
         "service": shlex.join(application.command),
-        "service_dir": str(application.folder.absolute()),
+        "service_dir": str(application.source_folder.absolute()),
         "service_env": dict(application.env),
         "service_prepare": shlex.join(application.prepare),
         "service_prepare_timeout_s": application.prepare_timeout_s,
@@ -115,7 +116,8 @@ def _dump_process(application: UserApplication, folder: Path) -> ChildProcess:
     for path in (dump, output):
         path.touch(0o600)
     argv = [*PYTHON_MODULE_COMMAND, DUMP_MODULE, str(settings_file), str(dump)]
-    return ChildProcess(argv, output)
+    inherited = inherited_variables([*application.prepare, *application.env.values()])
+    return ChildProcess(argv, output, inherited=inherited)
 
 
 def _read_outcome(

@@ -48,12 +48,17 @@ class ChildProcess:
     """A child process whose output goes to a log file."""
 
     def __init__(
-        self, argv: list[str], log: Path, environment: Mapping[str, str] | None = None
+        self,
+        argv: list[str],
+        log: Path,
+        environment: Mapping[str, str] | None = None,
+        inherited: Mapping[str, str] = os.environ,
     ) -> None:
-        """Prepare the command. `environment` is added to the inherited variables."""
+        """Prepare the command. `environment` is added to the `inherited` variables."""
         self._argv = argv
         self._log_path = log
         self._environment = environment or {}
+        self._inherited = inherited
         self._process: asyncio.subprocess.Process | None = None
         self._log_size_at_start = 0
 
@@ -66,7 +71,7 @@ class ChildProcess:
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
-                env={**os.environ, **self._environment},
+                env={**self._inherited, **self._environment},
                 pass_fds=pass_fds,
                 start_new_session=True,
                 preexec_fn=_die_with_parent,

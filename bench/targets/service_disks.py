@@ -22,7 +22,6 @@ from chandlery.bench.harness.service_files import ServiceFiles
 from chandlery.bench.targets.mount_namespace import UPPER_FOLDER, MountNamespace
 from chandlery.bench.targets.service_warnings import FolderWatch, list_names
 from chandlery.bench.targets.working_copy import (
-    TOO_LARGE_WARNING,
     keep_new_logs,
     make_working_copy,
 )
@@ -69,7 +68,7 @@ class ServiceDisks:
     @property
     def first_folder(self) -> Path:
         """The working directory of the first web server."""
-        return self._copies[0] if self._copies else self._folder
+        return self._copies[0]
 
     @property
     def limitation(self) -> str:
@@ -93,7 +92,7 @@ class ServiceDisks:
         )  # A service that root starts may change to another user.
         self._copy_folder()
         if self._are_separate:
-            folders = cycle(self._copies or [self._folder])
+            folders = cycle(self._copies)
             for server in self._servers:
                 self.disk_by_server[server] = self._create_disk(server, next(folders))
 
@@ -113,12 +112,8 @@ class ServiceDisks:
         is_copied_for_each = self._are_separate and self._folder not in self._shared
         for number in range(len(self._servers) if is_copied_for_each else 1):
             root = self._root / str(number + 1)
-            copy = make_working_copy(self._folder, root, self._own_folders)
-            if copy is None:
-                self._copies.clear()
-                if is_copied_for_each:
-                    self._inseparable[self._folder] = "it is too large to copy"
-                return
+            source = self._application.source_folder
+            copy = make_working_copy(source, root, self._own_folders)
             self._copies.append(copy)
             for name in _relative_names(self._shared, self._folder):
                 self._share_with_first_copy(copy, name)
@@ -131,9 +126,7 @@ class ServiceDisks:
         disks = {}
         for server, namespace in zip(self._servers, self._namespaces, strict=True):
             root = self._root / f"{server}-next"
-            copy = make_working_copy(version.folder, root, self._own_folders)
-            if copy is None:
-                raise WorkloadError(f"{version.folder} is too large to copy")
+            copy = make_working_copy(version.source_folder, root, self._own_folders)
             for name in _relative_names(self._shared, self._folder):
                 self._share_with_first_copy(copy, name)
             variables = self.disk_by_server[server].variables
@@ -190,7 +183,8 @@ class ServiceDisks:
         layer_by_path = {p: layers / str(n) for n, p in enumerate(sorted(paths))}
         # An overlay would hide the mounts below it, and disconnect the sockets.
         mounts = [Path(mount.mountpoint) for mount in psutil.disk_partitions(all=True)]
-        kept = [self._root, self._folder, *self._shared, *mounts, *_socket_paths()]
+        own = [self._root, self._folder, self._application.source_folder.resolve()]
+        kept = [*own, *self._shared, *mounts, *_socket_paths()]
         namespace = MountNamespace(layer_by_path, kept, layers / "namespace")
         self._namespaces.append(namespace)
         self._inseparable |= namespace.errors
@@ -201,10 +195,8 @@ class ServiceDisks:
         ]
         return namespace
 
-    def service_files(self) -> ServiceFiles | None:
-        """Return where the service's files are, unless it writes them in place."""
-        if not (self._copies or self._directories):
-            return None
+    def service_files(self) -> ServiceFiles:
+        """Return where the service's files are."""
         others, directories = tuple(self._copies[1:]), tuple(self._directories)
         prefixes = [
             prefix
@@ -225,7 +217,7 @@ class ServiceDisks:
                 FolderWatch(
                     copy, [*self._own_folders, *(copy / n for n in shared_names)]
                 )
-                for copy in self._copies or [self._folder]
+                for copy in self._copies
             ]
         self._directory_watches = [
             (path, FolderWatch(changes)) for path, changes in self._directories
@@ -256,8 +248,6 @@ class ServiceDisks:
             )
         if self._original_watch is not None:
             warnings += self._original_watch.warnings_for_original()
-        if not self._copies:
-            warnings.append(TOO_LARGE_WARNING)
         return list(dict.fromkeys(warnings))
 
     def close(self) -> None:
@@ -278,7 +268,7 @@ class ServiceDisks:
         """Move the logs that the service began to the workload's folder."""
         for copy in self._copies:
             if copy.is_dir():
-                keep_new_logs(copy, self._folder)
+                keep_new_logs(copy, self._application.source_folder)
 
 
 def _relative_names(paths: Iterable[Path], parent: Path) -> list[Path]:

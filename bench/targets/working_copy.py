@@ -11,29 +11,30 @@ are linked too, rather than copied.
 
 import os
 import shutil
+import tempfile
 from collections.abc import Collection, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 
+from chandlery.bench.harness.mistakes import WorkloadError
+from chandlery.bench.machine.cleanup import remove_folder_if_killed
 from chandlery.bench.targets.application import (
     SERVICE_FOLDER_FILES_MAX,
     is_path_skipped,
 )
+from chandlery.bench.workload.profile import UserApplication
+from chandlery.common.disks import find_data_root
 
 COPIED_MB_MAX = 1000
 LOG_FOLDER_NAMES = ("log", "logs")
-TOO_LARGE_WARNING = (
-    f"the workload's folder has more than {COPIED_MB_MAX:,} MB or "
-    f"{SERVICE_FOLDER_FILES_MAX:,} files, so it was not copied, and each start saw the "
-    "files of earlier ones"
-)
 
 
 def make_working_copy(
     folder: Path, root: Path, own_folders: Collection[Path] = ()
-) -> Path | None:
-    """Copy `folder` into the new directory `root`, and return the copy's path. Return
-    None if the folder is too large. `own_folders` belong to the benchmark.
+) -> Path:
+    """Copy `folder` into the new directory `root`, and return the copy's path. Raises
+    WorkloadError if the folder is too large. `own_folders` belong to the benchmark.
     """
     folder = folder.resolve()
     entries = []
@@ -43,7 +44,11 @@ def make_working_copy(
         with suppress(FileNotFoundError):
             size += path.lstat().st_size if is_copied else 0
         if size > COPIED_MB_MAX * 10**6 or len(entries) > SERVICE_FOLDER_FILES_MAX:
-            return None
+            raise WorkloadError(
+                f"the service runs in a copy of {folder}, which must not exceed "
+                f"{COPIED_MB_MAX:,} MB or {SERVICE_FOLDER_FILES_MAX:,} files; move "
+                "large folders elsewhere, and leave symbolic links in their place"
+            )
     root.mkdir(mode=0o700)
     copy = _link_surroundings(folder, root)
     for path, is_copied in entries:
@@ -56,6 +61,27 @@ def make_working_copy(
             else:
                 shutil.copy2(path, destination, follow_symlinks=False)
     return copy
+
+
+@contextmanager
+def standing_in(application: UserApplication, run: Path) -> Iterator[UserApplication]:
+    """Yield the application with a copy of its folder, which gets the logs and the
+    files of `prepare`. Afterwards, those logs are in the folder `run`.
+    """
+    with (
+        tempfile.TemporaryDirectory(prefix="chandlery-", dir=find_data_root()) as name,
+        remove_folder_if_killed(Path(name)),
+    ):
+        copy = make_working_copy(application.folder, Path(name, "files"), [run])
+        for log in [path for path in copy.iterdir() if _is_log(path)]:
+            was_folder = log.is_dir()
+            log.unlink()  # It is a link to the user's own.
+            if was_folder:
+                log.mkdir()
+        try:
+            yield replace(application, stand_in=copy)
+        finally:
+            keep_new_logs(copy, run)
 
 
 def keep_new_logs(copy: Path, folder: Path) -> None:

@@ -128,6 +128,13 @@ class UserApplication:
     )
     """Copies of this object share the results, so each version is prepared once."""
     shared_folders: tuple[str, ...] | None = None
+    stand_in: Path | None = None
+    """A copy of `folder` that gets what would otherwise be written there."""
+
+    @property
+    def source_folder(self) -> Path:
+        """The folder in which `prepare` runs, and of which each start gets a copy."""
+        return self.stand_in or self.folder
 
     @property
     def commands(self) -> dict[str, tuple[str, ...]]:

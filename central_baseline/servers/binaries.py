@@ -444,7 +444,10 @@ def detect_server_versions(
         try:
             require_linux()
             find_non_root_account(path := find_executable(program))
-            programs[program.name] = {"version": read_executable_version(path)}
+            programs[program.name] = {
+                "version": read_executable_version(path),
+                "path": str(path),
+            }
         except UsageError as error:
             programs[program.name] = {"problem": str(error)}
     return programs

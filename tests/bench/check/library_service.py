@@ -6,6 +6,7 @@ import os
 import secrets
 import sys
 import time
+from contextlib import suppress
 from pathlib import Path
 
 import asyncpg
@@ -19,8 +20,10 @@ CREATE TABLE IF NOT EXISTS shelf AS SELECT 0 AS lent;
 CREATE TABLE IF NOT EXISTS covers (name text PRIMARY KEY, picture bytea);
 CREATE TABLE IF NOT EXISTS notices (card text PRIMARY KEY, notice text);
 CREATE TABLE IF NOT EXISTS librarians (name text);
+CREATE TABLE IF NOT EXISTS branches AS SELECT generate_series(0, 1) AS id, 0 AS books;
 """
 MIGRATION_LOCK = "SELECT pg_advisory_xact_lock(1)"
+RECEIPT_LOCK = "SELECT pg_advisory_xact_lock(hashtext($1))"
 SEED = "INSERT INTO librarians SELECT 'head' WHERE NOT EXISTS (SELECT FROM librarians)"
 PAGE = """<!doctype html><title>Library</title><p>Notice: {notice}</p>
 <form><input type="hidden" name="csrf_token" value="{token}"></form>
@@ -55,6 +58,9 @@ async def borrow(request):
             return web.json_response(f"unknown card {card}", status=401)
         if "local-receipts" in DEFECTS:
             receipt = receipt or request.headers["Idempotency-Key"]
+        if "racy-receipts" not in DEFECTS:
+            await db.execute(RECEIPT_LOCK, receipt)
+        if "local-receipts" in DEFECTS:
             loan = loans_in_memory.get(receipt)
         else:
             loan = await db.fetchval("SELECT id FROM loans WHERE receipt = $1", receipt)
@@ -71,16 +77,51 @@ async def borrow(request):
 
 @routes.post("/reservations")
 async def reserve(request):
-    """Respond first, and store the loan a second later."""
     receipt = (await request.json())["receipt"]
 
-    async def store():
-        await asyncio.sleep(1)
-        await database["primary"].execute(
-            "INSERT INTO loans (receipt) VALUES ($1)", receipt
-        )
+    async def store(delay_s):
+        await asyncio.sleep(delay_s)
+        async with database["primary"].acquire() as db, db.transaction():
+            await db.execute(RECEIPT_LOCK, receipt)
+            if not await db.fetchval(
+                "SELECT id FROM loans WHERE receipt = $1", receipt
+            ):
+                await db.execute("INSERT INTO loans (receipt) VALUES ($1)", receipt)
 
-    background_tasks.append(asyncio.create_task(store()))
+    if "early-ack" in DEFECTS:
+        background_tasks.append(asyncio.create_task(store(1)))
+    else:
+        await store(0)
+    return web.json_response({}, status=201)
+
+
+@routes.post("/moves")
+async def move_book(request):
+    source = (await request.json())["source"]
+    changes = [(source, -1), (1 - source, 1)]
+    query = "UPDATE branches SET books = books + $2 WHERE id = $1"
+    try:
+        async with database["primary"].acquire() as db, db.transaction():
+            for change in changes if "deadlock" in DEFECTS else sorted(changes):
+                await db.execute(query, *change)
+    except asyncpg.DeadlockDetectedError:
+        return web.json_response("try again", status=503)
+    return web.Response(status=204)
+
+
+@routes.post("/tickets")
+async def sell_ticket(request):
+    receipt = (await request.json())["receipt"]
+    async with database["primary"].acquire() as db, db.transaction():
+        if "oversell" in DEFECTS:
+            await db.execute(RECEIPT_LOCK, receipt)
+        else:
+            await db.execute(RECEIPT_LOCK, "all tickets")
+        sold = [row[0] for row in await db.fetch("SELECT receipt FROM loans")]
+        if receipt not in sold:
+            if len(sold) >= 12:
+                return web.json_response("sold out", status=409)
+            await db.execute("INSERT INTO loans (receipt) VALUES ($1)", receipt)
     return web.json_response({}, status=201)
 
 
@@ -196,6 +237,33 @@ async def show_shelf(request):
         return web.json_response(await source.fetchval("SELECT lent FROM shelf"))
 
 
+async def listen(connection):
+    """The ping hides the LISTEN from pg_stat_activity."""
+    await connection.add_listener("news", lambda *_: None)
+    while True:
+        await connection.execute("SELECT 1")
+        await asyncio.sleep(1)
+
+
+async def lead(connection):
+    while True:
+        await connection.execute("SELECT pg_try_advisory_lock(2)")
+        await asyncio.sleep(1)
+
+
+async def keep_connected(job, is_restarted):
+    while True:
+        with suppress(asyncpg.PostgresError, asyncpg.InterfaceError, OSError):
+            connection = await asyncpg.connect(os.environ["DATABASE_URL"], timeout=2)
+            try:
+                await job(connection)
+            finally:
+                connection.terminate()
+        if not is_restarted:
+            return
+        await asyncio.sleep(1)
+
+
 async def create_tables():
     connection = await asyncpg.connect(os.environ["DATABASE_URL"])
     await connection.execute(SCHEMA)
@@ -227,6 +295,9 @@ async def make_app():
             "notices", lambda *_: notices_in_memory.clear()
         )
     await migrate()
+    for job in (listen, lead) if "background" in DEFECTS else ():
+        is_restarted = f"{job.__name__}-once" not in DEFECTS
+        background_tasks.append(asyncio.create_task(keep_connected(job, is_restarted)))
     app = web.Application()
     app.add_routes(routes)
     return app
@@ -235,6 +306,8 @@ async def make_app():
 if __name__ == "__main__" and "prepare" in DEFECTS:
     asyncio.run(create_tables())
 elif __name__ == "__main__":
+    assert "MAIL_PASSWORD" not in os.environ
+    assert "users-own" not in os.environ.get("REDIS_URL", "")
     address = {"host": os.environ["HOST"], "port": int(os.environ["PORT"])}
     Path(f"settings-{address['port']}.ini").write_text("written on every start")
     is_graceful = "abrupt-exit" not in DEFECTS

@@ -15,6 +15,7 @@ from chandlery.bench.check.lines import Step
 from chandlery.bench.cli import configure_compare, configure_spof
 from chandlery.bench.errors import BenchError
 
+ROOT = Path(__file__).parents[3]
 WORKLOAD = """
 from chandlery.workload import ServiceWorkload, read, write
 
@@ -57,6 +58,48 @@ PAGES = """
     async def librarians(self, user):
         await user.get("/librarians")
 """
+EVERY_LINE = (
+    WORKLOAD.replace("DEFECTS", "background DEFECTS")
+    + PAGES
+    + """
+    invariants = {"no book is lost": "SELECT 1 FROM branches HAVING sum(books) <> 0"}
+
+    @write
+    async def reserve(self, user):
+        await user.post("/reservations", json={"receipt": user.key})
+
+    @write(audit=False)
+    async def move(self, user):
+        await user.post("/moves", json={"source": user.random.randrange(2)})
+"""
+)
+TICKETS = (
+    WORKLOAD.partition("    invariants")[0]
+    + """
+    invariants = {"not oversold": "SELECT 1 FROM loans HAVING count(*) > 12"}
+
+    @write
+    async def buy(self, user):
+        await user.post("/tickets", json={"receipt": user.key}, expect=(201, 409))
+
+    @read
+    async def shelf(self, user):
+        await user.get("/shelf")
+"""
+)
+FINDINGS_BY_DEFECT = {
+    "flaky": ("one_server", "shelf"),
+    "stale-cache": ("two_web_servers", "notice"),
+    "racy-receipts": ("repeated_write", "borrow"),
+    "deadlock": ("concurrent_writes", "move"),
+    "stale-reads": ("lagging_standby", "borrow"),
+    "early-ack": ("web_server_loss", "reserve"),
+    "listen-once": ("failover", "lost_listener"),
+    "lead-once": ("failover", "lost_lock"),
+    "abrupt-exit": ("rolling_restart", "interrupted"),
+    "racy-migration": ("simultaneous_start", "start"),
+}
+"""The line that each defect fails, with the problem's subject or kind."""
 WITHOUT_KEY = WORKLOAD.replace('"receipt": user.key', "").replace(
     "SELECT receipt", "SELECT id"
 )
@@ -116,6 +159,8 @@ def test_check_refuses_options_that_it_would_ignore(compare):
 @pytest.mark.system
 def test_each_defect_fails_its_own_line(compare, monkeypatch):
     monkeypatch.setattr(check, "STAGES", [*check.STAGES[:2], check.STAGES[3]])
+    monkeypatch.setenv("REDIS_URL", "redis://users-own.invalid")
+    monkeypatch.setenv("MAIL_PASSWORD", "the user's own")
     defects = "lost-update local-receipts abrupt-exit racy-migration"
     code, output = compare("--scenario=check", defects=defects)
     assert code == 1
@@ -274,12 +319,53 @@ def test_comparison_fails_on_an_invariant_and_quotes_the_logs(compare):
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-def test_correct_service_with_changing_pages_passes_every_line(compare):
-    code, output = compare("--scenario=check", workload=WORKLOAD + PAGES)
-    assert lines_with("not applicable") == {"background_work", "upgrade"}
-    assert (code, len(lines_with("passed"))) == (0, len(Step) - 2)
+@pytest.mark.parametrize("seed", range(5))
+def test_correct_service_passes_every_line(compare, seed):
+    code, output = compare("--scenario=check", f"--seed={seed}", workload=EVERY_LINE)
+    assert (code, findings()) == (0, set()), output
+    assert lines_with("passed") >= {step for step, _ in FINDINGS_BY_DEFECT.values()}
     assert "safe on several servers? Yes." in output
     assert checklist()["failover"]["excused_errors"]
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize("seed", range(5))
+def test_each_line_finds_its_defect_without_assertions(compare, seed):
+    workload = f"{EVERY_LINE}    invariants = {{}}"
+    defects = " ".join(FINDINGS_BY_DEFECT)
+    options = "--scenario=check", f"--seed={seed}"
+    _, output = compare(*options, defects=defects, workload=workload)
+    found = {
+        (step, word)
+        for step, status, *words in findings()
+        for word in words
+        if status == "failed"
+    }
+    assert set(FINDINGS_BY_DEFECT.values()) - found == set(), output
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_example_of_the_readme_is_safe(compare):
+    readme = (ROOT / "README.md").read_text()
+    [workload] = re.findall(r"```python\n([^`]*ServiceWorkload[^`]*)```", readme)
+    shutil.copytree(ROOT / "examples/tokens", "tokens")
+    code, output = compare("--scenario=check", workload=workload)
+    assert code == 0
+    assert "safe on several servers? Yes." in output
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("defects", ["", "oversell"])
+def test_selling_out_is_no_error_but_overselling_is(compare, monkeypatch, defects):
+    stages = [s for s in check.STAGES if Step.CONCURRENT_WRITES in s.steps]
+    monkeypatch.setattr(check, "STAGES", [stages[0], stages[-1]])
+    _, output = compare("--scenario=check", defects=defects, workload=TICKETS)
+    oversold = ("concurrent_writes", "failed", "invariant", "not oversold")
+    assert findings() == ({oversold} if defects else set()), output
+    assert len(lines_with("passed")) == (2 if defects else 3), output
 
 
 @pytest.mark.long
@@ -312,8 +398,11 @@ def test_failover_finds_a_dead_listener_without_assertions(compare, monkeypatch)
     _, output = compare(
         "--scenario=check", defects="dead-listen no-standby", workload=WORKLOAD + PAGES
     )
-    assert findings() == {("failover", "failed", "difference", "notice")}
-    assert "Guess: a connection that ran LISTEN" in output
+    assert findings() == {
+        ("failover", "failed", "difference", "notice"),
+        ("failover", "failed", "lost_listener", ""),
+    }
+    assert "because a LISTEN no longer clears it" in output
     assert checklist()["lagging_standby"]["status"] == "not applicable"
     assert "$DATABASE_REPLICA_URL" in checklist()["lagging_standby"]["summary"]
 
@@ -367,7 +456,7 @@ def test_write_that_is_acknowledged_early_is_lost_with_its_server(compare, monke
         "    @write\n    async def reserve(self, user):\n"
         "        await user.post('/reservations', json={'receipt': user.key})"
     )
-    code, output = compare("--scenario=check", workload=workload)
+    code, output = compare("--scenario=check", defects="early-ack", workload=workload)
     assert code == 1
     assert ("web_server_loss", "failed", "lost", "reserve") in findings()
     assert ("rolling_restart", "failed", "lost", "reserve") in findings()

@@ -48,7 +48,9 @@ def checklist_with(*results):
 
 
 def details_of(result):
-    [line] = (line for line in checklist_with(result).lines if line.result is result)
+    [line] = (
+        line for line in checklist_with(result).lines if line.result.step is result.step
+    )
     return " ".join(line_details(line))
 
 
@@ -140,7 +142,6 @@ def test_first_line_answers_the_question(step, fields, answer):
 @pytest.mark.parametrize(
     ("step", "kind", "observation", "words"),
     [
-        (Step.FAILOVER, "invariant", Observation.LISTENERS_ARE_GONE, "LISTEN"),
         (Step.FAILOVER, "not_recovered", Observation.RESTART_HELPED, "opened once"),
         (Step.LAGGING_STANDBY, "error", Observation.STANDBY_WAS_READ, "its own writes"),
     ],

@@ -3,12 +3,13 @@
 import gzip
 import json
 from functools import partial
-from itertools import count, cycle
+from itertools import count
 from random import Random
 
 import pytest
 from aiohttp import web
 
+from chandlery.bench.check.processes import compare_processes
 from chandlery.bench.check.servers import compare_servers, patience_for
 from tests.bench.check.two_servers import Server, routed_service
 from tests.bench.harness.files import perform
@@ -61,7 +62,7 @@ class StaleCache(Server):
     """A write clears only the cache of the server that gets it."""
 
     def read(self, request):
-        key = request.path, request.cookies.get("session") * (request.path == "/me")
+        key = request.path, request.cookies.get("session", "") * (request.path == "/me")
         if key not in self.memory:
             self.memory[key] = super().read(request)
         return self.memory[key]
@@ -214,7 +215,7 @@ async def test_correct_service_is_compared_and_not_accused(tmp_path, server_type
     result = await compare(tmp_path, EVERYTHING, server_type)
     assert (result.differences, result.not_tested) == ([], "")
     assert result.compared_reads >= 6
-    assert ("was ignored" in result.notes[-1]) == (server_type is NoisyPages)
+    assert ("was ignored" in "".join(result.notes)) == (server_type is NoisyPages)
 
 
 @pytest.mark.parametrize("pages", [Server, NoisyPages])
@@ -250,17 +251,93 @@ async def test_stale_cache_is_found_whatever_the_number_of_requests(
     assert (difference.operation, texts) == ("edit", {"draft", "edited"})
 
 
-async def test_cache_in_each_process_is_not_passed_in_silence(tmp_path):
-    class TwoProcesses(Server):
+NEWEST = """
+@write
+async def create(self, user):
+    await user.post("/notes", json={"key": user.key})
+    user.state["note"] = user.key
+@write
+async def edit(self, user):
+    await user.put(f"/notes/{user.state['note']}", json={"text": user.key[-9:]})
+@read
+async def show(self, user):
+    await user.get(f"/notes/{user.state['note']}")
+async def setup_user(self, user):
+    await self.create(user)
+"""
+
+
+class CreationClearsAllCaches(StaleCache):
+    async def write(self, request):
+        caches = self.database.setdefault("caches", {})
+        caches[self.name] = self.memory
+        for memory in caches.values() if request.method == "POST" else ():
+            memory.clear()
+        return await super().write(request)
+
+
+@pytest.mark.parametrize("defect", [StaleCache, CreationClearsAllCaches])
+async def test_edit_of_the_newest_record_meets_filled_caches(tmp_path, defect):
+    [difference] = (await compare(tmp_path, NEWEST, defect)).differences
+    assert difference.operation == "show"
+
+
+class RandomChoice(Server):
+    def read(self, request):
+        random = self.database.setdefault("random", Random(1))
+        return {"featured": random.choice(list(self.notes)[:3] or [""])}
+
+
+class ShowsProcessId(Server):
+    """After a restart, only one process is up."""
+
+    def read(self, request):
+        ids = self.database.setdefault("process ids", count(100))
+        pid = self.memory.setdefault("pid", next(ids))
+        return {"process": pid}
+
+
+async def compare_three_processes(folder, operations, process_type):
+    servers = {}
+
+    class Forked(Server):
         def __init__(self, name, database):
             super().__init__(name, database)
-            self.processes = cycle([StaleCache(name, database) for _ in range(2)])
+            self.random = Random(name)
+            self.processes = [process_type(name, database) for _ in range(3)]
+            servers[name] = self
 
         async def handle(self, request):
-            return await next(self.processes).handle(request)
+            return await self.random.choice(self.processes).handle(request)
 
-    result = await compare(tmp_path, CREATE + reading("/notes"), TwoProcesses)
-    assert result.differences or "one process per server" in " ".join(result.notes)
+    async def restart(name):
+        server = servers[name]
+        count = 1 if process_type is ShowsProcessId else 3
+        server.processes = [process_type(name, server.database) for _ in range(count)]
+
+    async with routed_service(folder, operations, Forked) as adapter:
+        for name in [*adapter.operations] * 8:
+            await perform(adapter, name, 0)
+        return await compare_processes(adapter.router, restart, adapter.redact, 0)
+
+
+@pytest.mark.parametrize("pages", [Server, NoisyPages])
+@pytest.mark.parametrize("path", ["/notes", "/count"])
+async def test_cache_in_each_process_is_found(tmp_path, path, pages):
+    [difference] = await compare_three_processes(
+        tmp_path, CREATE + reading(path), mixed(StaleCache, pages)
+    )
+    first, second = difference.requests
+    assert (first.server, first.url) == (second.server, second.url)
+    assert first.excerpt != second.excerpt
+
+
+@pytest.mark.parametrize(
+    "process_type", [NoisyPages, SharedInvalidation, RandomChoice, ShowsProcessId]
+)
+async def test_correct_processes_are_not_accused(tmp_path, process_type):
+    operations = CREATE + reading("/notes")
+    assert await compare_three_processes(tmp_path, operations, process_type) == []
 
 
 async def test_stale_binary_body_is_found(tmp_path):

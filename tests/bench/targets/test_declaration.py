@@ -23,6 +23,7 @@ from chandlery.bench.harness.mistakes import WorkloadError
 from chandlery.bench.targets import launch
 from chandlery.bench.targets.application import (
     executables_required_by_service,
+    inherited_variables,
     python_hint,
 )
 from chandlery.bench.targets.launch import Launcher
@@ -224,6 +225,20 @@ def test_start_error_says_which_commands_use_chandlerys_python(tmp_path: Path) -
     hint = python_hint(application, *application.commands)
     assert "In command and prepare, `python` means" in hint
     assert not python_hint(application, "worker")
+
+
+def test_service_inherits_only_its_tools_and_what_the_workload_names(monkeypatch):
+    names = "PATH", "JAVA_HOME", "IN_ENV", "IN_SCRIPT"
+    others = (
+        "REDIS_URL",
+        "AWS_SECRET_ACCESS_KEY",
+        "CHANDLERY_RPC_TOKEN",
+        "SSH_AUTH_SOCK",
+    )
+    for name in (*names, *others):
+        monkeypatch.setenv(name, "marked")
+    inherited = inherited_variables(["$IN_ENV", "sh -c 'exec app ${IN_SCRIPT:-1}'"])
+    assert {name for name in inherited if inherited[name] == "marked"} == set(names)
 
 
 def test_inherited_secret_that_a_variable_uses_is_redacted(

@@ -8,7 +8,12 @@ import pytest
 from chandlery.bench.errors import BenchError
 from chandlery.bench.harness.service_files import ServiceFiles
 from chandlery.bench.targets import working_copy
-from chandlery.bench.targets.working_copy import keep_new_logs, make_working_copy
+from chandlery.bench.targets.working_copy import (
+    keep_new_logs,
+    make_working_copy,
+    standing_in,
+)
+from chandlery.bench.workload.profile import UserApplication
 
 
 def write(folder, *names):
@@ -36,6 +41,22 @@ def test_changes_in_a_copy_reach_neither_the_folder_nor_the_next_copy(tmp_path):
         assert not (place / "uploads").exists()
 
 
+def test_stand_in_gets_the_files_and_logs_that_the_folder_would(tmp_path):
+    folder, run = tmp_path / "app", tmp_path / "run"
+    write(folder, "app.log", "log/old")
+    run.mkdir()
+    with standing_in(UserApplication(folder), run) as application:
+        write(application.source_folder, "built")
+        copy = make_working_copy(application.source_folder, tmp_path / "root")
+        write(copy, "log/new")
+        (copy / "app.log").write_text("new")
+        keep_new_logs(copy, application.source_folder)
+        assert (copy / "built").exists()
+    assert {path.name for path in folder.rglob("*")} == {"app.log", "log", "old"}
+    assert (folder / "app.log").read_text() == "app.log"
+    assert {path.name for path in run.rglob("*")} == {"app.log", "log", "new"}
+
+
 def test_new_log_does_not_replace_a_file_that_the_user_has_made_meanwhile(tmp_path):
     folder = tmp_path / "app"
     folder.mkdir()
@@ -55,7 +76,8 @@ def test_packages_and_own_folders_do_not_count_towards_the_limit(tmp_path, monke
     own = tmp_path / "own"
     assert (make_working_copy(tmp_path, own / "first", [own]) / "env/large").is_file()
     (tmp_path / "large").write_bytes(large)
-    assert make_working_copy(tmp_path, own / "second", [own]) is None
+    with pytest.raises(BenchError, match="must not exceed 1 MB"):
+        make_working_copy(tmp_path, own / "second", [own])
 
 
 async def test_workload_sees_the_new_files_of_its_service_only_while_it_looks(tmp_path):
