@@ -24,6 +24,7 @@ from chandlery.bench.clients.control import wait_for_standbys
 from chandlery.bench.errors import BenchError
 from chandlery.bench.progress import Terminal
 from chandlery.bench.report.throughput import sweep_result_lines
+from chandlery.bench.results.descriptor import parse_descriptor
 from chandlery.bench.running.preload import preload_orders
 from chandlery.bench.running.resuming import (
     PEAKS_KEY,
@@ -264,7 +265,8 @@ class SweepRounds:
         loads = self._open_sweeps.pop(name).loads
         result = TargetResult(
             name,
-            descriptor=None,
+            # It tells which losses in earlier trials were beyond the target's promise.
+            descriptor=parse_descriptor(state.metadata["descriptor"], name),
             failure_reason=None,
             startup_duration_s=None,
             trials=state.trials,
