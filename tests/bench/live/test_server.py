@@ -166,8 +166,8 @@ async def test_live_page_obeys_only_requests_with_its_secret_path(run):
         assert (await http.post(f"{url}act", json={"rate": 1})).status == 200
         assert ArrivalRate.read(run.path).sessions_per_s == 1
         assert (await http.post(f"{url}act", data=b"[")).status == 400
-        page = await http.get(url)
-        assert "default-src 'self'" in page.headers["Content-Security-Policy"]
+        async with http.get(url) as page:
+            assert "default-src 'self'" in page.headers["Content-Security-Policy"]
 
 
 async def test_arrival_rate_set_from_the_dashboard_is_capped_at_the_maximum(

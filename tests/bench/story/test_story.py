@@ -288,9 +288,9 @@ async def test_story_does_not_wait_for_a_validator_that_is_down(tmp_path: Path) 
                 await act(story, "node2", experiment)
         [shop] = (await story.wait_for_next_state())["shops"]
         assert shop["said"].startswith("Node 1 died"), "no experiment is announced"
-        async with aiohttp.ClientSession() as http:
-            assert urlsplit(shop["page"]).path == "/shop/"
-            assert (await http.get(shop["page"])).status == 200
+        assert urlsplit(shop["page"]).path == "/shop/"
+        async with aiohttp.request("GET", shop["page"]) as storefront:
+            assert storefront.status == 200
 
 
 @pytest.mark.usefixtures("endless_waits_for_replicas")
