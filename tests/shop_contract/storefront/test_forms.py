@@ -38,21 +38,23 @@ def value_of(page: Shopper, css: str) -> str:
     return str(page.wait_for(css).get_property("value"))
 
 
-def enter(page: Shopper, name: str, password: str = PASSWORD) -> None:
+def enter(page: Shopper, name: str) -> None:
     page.go("account")
     page.type("#name", name)
-    page.type("#password", password)
+    page.type("#password", PASSWORD)
     page.press(Keys.ENTER)
 
 
-def test_enter_registers_a_new_name_and_signs_in_a_known_one(scene: Scene) -> None:
+def test_enter_signs_in_a_known_name_and_asks_before_registering(scene: Scene) -> None:
     page, name = scene.page, f"enter.{secrets.token_hex(4)}"
-    page.expect_refusals(401, 409)
+    page.expect_refusals(401)
     enter(page, name)
+    page.click("#yes")
     assert name in notice(page, "signed-in")
     page.click("#leave")
     notice(page, "signed-out")
-    enter(page, name, "another long password")
+    enter(page, f"{name}x")
+    page.click("#no")
     notice(page, "not_signed_in")
     enter(page, name)
     assert "registered" not in notice(page, "signed-in")

@@ -1,6 +1,6 @@
 // Forms of the centralized shop: signing in, changing the password, and closing the account.
 
-import { button, field, folded, h } from "../dom.js";
+import { button, confirmed, field, folded, h } from "../dom.js";
 import { drafted } from "../drafts.js";
 
 export function centralEntry(app) {
@@ -19,13 +19,12 @@ export function centralEntry(app) {
     event.preventDefault();
     app.attempt(signIn, with_("signIn"));
   };
-  // Enter does not say which button is meant, so it registers a name that is not taken.
+  // Enter does not say which button is meant, and a typing mistake must not create an account.
   const signInOrRegister = () =>
-    app.world.signIn(name.value, password.value).catch((refused) => {
-      if (refused.reason !== "not_signed_in") throw refused;
-      return app.world.register(name.value, password.value).catch((error) => {
-        throw error.reason === "name_taken" ? refused : error;
-      });
+    app.world.signIn(name.value, password.value).catch(async (refused) => {
+      const question = `No account has this name and password. Do you want to register “${name.value}” as a new one?`;
+      if (refused.reason !== "not_signed_in" || !(await confirmed(password, question, "Register", "No, I have an account"))) throw refused;
+      return app.world.register(name.value, password.value);
     });
   const onkeydown = (event) => {
     if (event.key !== "Enter" || ![name, password].includes(event.target)) return;
