@@ -184,13 +184,13 @@ def test_readme_contract_test_passes(reader: Reader) -> None:
     reader.types(command, Promise("1 passed"))
 
 
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(900)
 def test_readme_application_passes_the_check(tmp_path: Path) -> None:
     """It needs no namespace, because it uses free ports."""
     reader = Reader(tmp_path)
     copy, check = follow_readme_example(reader, "Check your own application")
     reader.types(copy, Promise("service.py"))
-    reader.types(check, Promise("^7 passed", within_s=500))
+    reader.types(check, Promise(r"servers\? Yes\..*^8 passed", within_s=800))
 
 
 @pytest.mark.timeout(600)

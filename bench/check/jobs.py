@@ -270,7 +270,8 @@ async def compare_one_with_two(
         if (outcome := _compare(one, two, one)).problems:
             async with _one_server(session):
                 await observer.await_effects(time(), Counter(set(two.idle)))
-                outcome = _compare(one, two, await observer.measure_like(one))
+                # The delay alone may make a job handle several writes at once.
+                outcome = _compare(one, two, await observer.measure_like(one, job))
         minimum = Counter[str]()
         for kind, count in (regular & two.caused).items():
             is_exact = _is_countable(kind) and regular[kind] == two.caused[kind]

@@ -432,6 +432,8 @@ def _judge_setup_error(
     )
     if is_excused or not isinstance(error, WorkloadError | ServiceStartError):
         return undecided(text)
+    if Step.UPGRADE in stage.steps:  # It may lack what the new version has added.
+        return Outcome(not_tested=f"the old version must first work: {text}")
     if session is None or not isinstance(error, WorkloadError):
         is_first = Step.ONE_SERVER in stage.steps
         return failure(ProblemKind.SETUP if is_first else ProblemKind.START, text)

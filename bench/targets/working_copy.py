@@ -28,6 +28,7 @@ from chandlery.common.disks import find_data_root
 
 COPIED_MB_MAX = 1000
 LOG_FOLDER_NAMES = ("log", "logs")
+IGNORE_LOGS = shutil.ignore_patterns("*.log", "*.log.[0-9]*", "*.log-*")
 
 
 def make_working_copy(
@@ -74,10 +75,14 @@ def standing_in(application: UserApplication, run: Path) -> Iterator[UserApplica
     ):
         copy = make_working_copy(application.folder, Path(name, "files"), [run])
         for log in [path for path in copy.iterdir() if _is_log(path)]:
-            was_folder = log.is_dir()
+            original = log.resolve()
             log.unlink()  # It is a link to the user's own.
-            if was_folder:
-                log.mkdir()
+            # Such a name may also belong to a package or a script of the service.
+            if original.is_dir():
+                with suppress(OSError):  # The service cannot read such a file either.
+                    shutil.copytree(original, log, symlinks=True, ignore=IGNORE_LOGS)
+            elif log.name in LOG_FOLDER_NAMES and original.is_file():
+                shutil.copy2(original, log)
         try:
             yield replace(application, stand_in=copy)
         finally:

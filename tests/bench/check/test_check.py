@@ -15,7 +15,6 @@ from chandlery.bench.check.lines import Step
 from chandlery.bench.cli import configure_compare, configure_spof
 from chandlery.bench.errors import BenchError
 
-ROOT = Path(__file__).parents[3]
 WORKLOAD = """
 from chandlery.workload import ServiceWorkload, read, write
 
@@ -343,17 +342,6 @@ def test_each_line_finds_its_defect_without_assertions(compare, seed):
         if status == "failed"
     }
     assert set(FINDINGS_BY_DEFECT.values()) - found == set(), output
-
-
-@pytest.mark.long
-@pytest.mark.timeout(900)
-def test_example_of_the_readme_is_safe(compare):
-    readme = (ROOT / "README.md").read_text()
-    [workload] = re.findall(r"```python\n([^`]*ServiceWorkload[^`]*)```", readme)
-    shutil.copytree(ROOT / "examples/tokens", "tokens")
-    code, output = compare("--scenario=check", workload=workload)
-    assert code == 0
-    assert "safe on several servers? Yes." in output
 
 
 @pytest.mark.long

@@ -141,6 +141,14 @@ def test_other_harm_of_a_migration_fails_the_upgrade(run_line, sql, finding):
 
 
 @pytest.mark.long
+def test_operation_that_the_old_version_lacks_does_not_fail_the_upgrade(run_line):
+    added = "    @read\n    async def tags(self, user): await user.get('/tags')"
+    line = run_line(Step.UPGRADE, migrations={}, declarations=added)
+    assert line["status"] == "not tested", line
+    assert "the old version must first work" in line["summary"]
+
+
+@pytest.mark.long
 @FIVE_RUNS
 def test_correct_jobs_pass_background_work(run_line, run):
     line = run_line(

@@ -43,7 +43,7 @@ def test_changes_in_a_copy_reach_neither_the_folder_nor_the_next_copy(tmp_path):
 
 def test_stand_in_gets_the_files_and_logs_that_the_folder_would(tmp_path):
     folder, run = tmp_path / "app", tmp_path / "run"
-    write(folder, "app.log", "log/old")
+    write(folder, "app.log", "log/old.log", "logs/models.py")
     run.mkdir()
     with standing_in(UserApplication(folder), run) as application:
         write(application.source_folder, "built")
@@ -52,9 +52,11 @@ def test_stand_in_gets_the_files_and_logs_that_the_folder_would(tmp_path):
         (copy / "app.log").write_text("new")
         keep_new_logs(copy, application.source_folder)
         assert (copy / "built").exists()
-    assert {path.name for path in folder.rglob("*")} == {"app.log", "log", "old"}
+        assert (copy / "logs/models.py").exists()
+    both = {"app.log", "log", "logs", "models.py"}
+    assert {path.name for path in folder.rglob("*")} == {*both, "old.log"}
     assert (folder / "app.log").read_text() == "app.log"
-    assert {path.name for path in run.rglob("*")} == {"app.log", "log", "new"}
+    assert {path.name for path in run.rglob("*")} == {*both, "new"}
 
 
 def test_new_log_does_not_replace_a_file_that_the_user_has_made_meanwhile(tmp_path):
