@@ -6,8 +6,8 @@
 - in doubt but stored ("recovered"): the client never learned the outcome (allowed).
 - in doubt and not stored ("unknown"): the client never learned the outcome (allowed).
 - deleted: removed by the workload itself, so that it cannot be checked (allowed).
-- altered: a shop's order was stored with another amount, quantity or customer, or has
-  left the status "paid", which no customer asks for.
+- altered: a shop's order was stored with another amount, quantity or customer. After a
+  misuse of credentials, so is one that is not "paid". Otherwise, staff may ship orders.
 
 The money lost is the payments of the lost orders, and what a thief has withdrawn. Every
 figure of harm in a report comes from the `OrderVerdict` that this module returns.
@@ -41,6 +41,7 @@ from chandlery.bench.results.samples import (
     RequestOutcome,
     StoredOrder,
 )
+from chandlery.bench.workload.fault_kinds import CREDENTIAL_FAULTS
 from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.shop import SHOP_WORKLOAD
 from chandlery.bench.workload.wording import WorkloadWording, replace_control_characters
@@ -145,6 +146,7 @@ def check_orders(
     records: Sequence[OperationRecord],
     orders: Sequence[StoredOrder],
     workload: WorkloadProfile = SHOP_WORKLOAD,
+    must_stay_paid: bool = False,
 ) -> OrderVerdict:
     """Compare the acknowledgements with the writes that the target holds."""
     requested = {r.reference: r for r in records if r.operation in workload.audited}
@@ -175,6 +177,7 @@ def check_orders(
                 for reference in paid & present
                 if any(
                     _is_order_altered(requested[reference], order)
+                    or (must_stay_paid and order.status != "paid")
                     for order in stored[reference]
                 )
             }
@@ -236,7 +239,6 @@ def _is_order_altered(record: OperationRecord, order: StoredOrder) -> bool:
         (record.amount is not None and record.amount != order.amount)
         or record.quantity != order.quantity
         or record.customer != order.customer
-        or order.status != "paid"
     )
 
 
@@ -259,7 +261,7 @@ def run_correctness_checks(
     records: Sequence[OperationRecord],
     audit: AuditSnapshot,
     workload: WorkloadProfile = SHOP_WORKLOAD,
-    events: Iterable[Mapping[str, Any]] = (),
+    events: Sequence[Mapping[str, Any]] = (),
 ) -> tuple[OrderVerdict, list[CheckResult]]:
     """Check the target's stored writes and replicas, and the shop's money and stock.
     Return the classification of the writes, and the result of each check. `events` are
@@ -267,7 +269,8 @@ def run_correctness_checks(
     """
     wording = workload_wording(workload)
     if audit.writes is None:
-        verdict = check_orders(records, audit.orders, workload)
+        is_misused = any(event.get("fault") in CREDENTIAL_FAULTS for event in events)
+        verdict = check_orders(records, audit.orders, workload, is_misused)
     else:
         verdict = check_writes(audit)
     loss_label = f"no acknowledged {wording.singular_noun} lost"

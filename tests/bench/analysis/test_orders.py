@@ -125,12 +125,13 @@ def test_money_lost_is_the_payments_of_lost_orders_plus_the_final_theft() -> Non
     assert "no money stolen" in [c.name for c in checks if c.passed is False]
 
 
-def test_refunded_order_is_altered_but_loses_no_money() -> None:
+def test_refund_alters_an_order_only_after_a_misuse_of_credentials() -> None:
     orders = (held("a", status="refunded"),)
-    assert failed(orders=orders, total_funds_held=0, sold_item_count=0) == [
-        "no order altered"
-    ]
-    assert not check_orders([placed("a")], orders).money_lost
+    snapshot = audit(orders=orders, total_funds_held=0, sold_item_count=0)
+    for fault, altered in (("mistaken-write", ("a",)), ("kill", ())):
+        events = [{"event": "done", "fault": fault}]
+        verdict, _ = run_correctness_checks([placed("a")], snapshot, events=events)
+        assert (verdict.altered, verdict.money_lost) == (altered, 0)
 
 
 def test_audit_fails_when_replicas_disagree() -> None:
