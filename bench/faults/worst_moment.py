@@ -26,6 +26,7 @@ from chandlery.bench.faults.connections import (
 from chandlery.bench.faults.processes import COMPONENT_STATE_POLL_INTERVAL_S
 from chandlery.bench.faults.storage import NODE_ROLES, ServerStorage
 from chandlery.bench.results.descriptor import BACKUP
+from chandlery.bench.workload.fault_kinds import NOT_HELD_BACK_REASON
 
 REPLICATION_LAG_S = 0.75
 """Seconds for which replication is held back. Several orders arrive in that time even
@@ -71,7 +72,7 @@ async def hold_replication_back(
                 suspend(pids, held)
                 is_held = bool(pids)
     except (ServerUnavailable, TimeoutError) as error:  # Another fault may be active.
-        return [f"replication could not be held back: {str(error) or 'timeout'}"]
+        return [f"{NOT_HELD_BACK_REASON}: {str(error) or 'timeout'}"]
     if not is_held:
         return []
     await asyncio.sleep(REPLICATION_LAG_S)

@@ -17,6 +17,7 @@ STOLEN_CREDENTIALS_FAULT = "stolen-credentials"
 CREDENTIAL_FAULTS = (MISTAKEN_WRITE_FAULT, STOLEN_CREDENTIALS_FAULT)
 """The kinds that use valid credentials, and so hit all replicas at once."""
 NO_EVIDENCE_REASON = "nothing shows that the fault took effect"
+NOT_HELD_BACK_REASON = "replication could not be held back"
 
 
 class FaultScope(Flag):

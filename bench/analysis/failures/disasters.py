@@ -24,6 +24,7 @@ from chandlery.bench.results.folder import COMMAND_FAULT_LABEL
 from chandlery.bench.workload.fault_kinds import (
     KIND_BY_NAME,
     NO_EVIDENCE_REASON,
+    NOT_HELD_BACK_REASON,
     POWER_LOSS_FAULT,
 )
 
@@ -157,16 +158,27 @@ def _took_effect(fault: FaultTimeline) -> bool:
     return (fault.disaster if fault.is_disaster else fault.impact) is not None
 
 
+def _why_incomplete(fault: FaultTimeline) -> str:
+    """Return why surviving a fault would show nothing, or ""."""
+    if fault.disaster and NOT_HELD_BACK_REASON in fault.disaster.evidence:
+        return NOT_HELD_BACK_REASON
+    return (
+        "" if _took_effect(fault) else fault.not_injected_reason or NO_EVIDENCE_REASON
+    )
+
+
 def _effect(
     result: RunResult, target: TargetResult, all_trials: Sequence[TrialResult]
 ) -> DisasterEffect:
     trials = [trial for trial in all_trials if any(map(_took_effect, trial.faults))]
     effect = _observed_effect(result, target, trials) if trials else None
     # Harm always counts, but survival only if one valid trial had all of its faults.
-    is_complete = any(t.is_valid and all(map(_took_effect, t.faults)) for t in trials)
+    is_complete = any(
+        t.is_valid and not any(map(_why_incomplete, t.faults)) for t in trials
+    )
     if effect is not None and (is_complete or not effect.is_survived):
         return effect
-    reasons = (fault.not_injected_reason for t in all_trials for fault in t.faults)
+    reasons = (_why_incomplete(fault) for t in all_trials for fault in t.faults)
     return DisasterEffect(next(filter(None, reasons), NO_EVIDENCE_REASON))
 
 

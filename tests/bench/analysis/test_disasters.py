@@ -19,6 +19,7 @@ from chandlery.bench.results.folder import (
     read_json,
     write_json,
 )
+from chandlery.bench.workload.fault_kinds import NOT_HELD_BACK_REASON
 from chandlery.common.commands import ExitCode
 from tests.bench.made_run import (
     KILL_S,
@@ -123,6 +124,15 @@ def test_two_lost_disks_exceed_the_promise_only_if_their_faults_overlap(
     events += fault_events("disk-loss", "database2", second_after_s)
     result = disaster_run(tmp_path, "redundant", events, lost={3})
     assert effect_of(result).is_within_promise is is_promised
+
+
+@pytest.mark.parametrize("lost", [(), (3,)])
+def test_disk_loss_without_replication_lag_can_show_only_harm(tmp_path, lost):
+    events = fault_events("disk-loss", "database1")
+    events[1]["evidence"] = f"{NOT_HELD_BACK_REASON}: timeout; it lost its files"
+    effect = effect_of(disaster_run(tmp_path, "redundant", events, lost))
+    assert (effect.is_survived, effect.lost_count) == (False, len(lost))
+    assert effect.not_measured_reason == ("" if lost else NOT_HELD_BACK_REASON)
 
 
 def test_fault_without_evidence_is_not_measured_and_excuses_no_loss(tmp_path):
