@@ -427,7 +427,7 @@ class RunResult:
     @property
     def is_audited(self) -> bool:
         """True if there are loads, and the writes of every load were read back."""
-        loads = [load for target in self.targets for load in target.audited_loads]
+        loads = [load for t in self.targets for load in t.audited_loads or t.trials]
         return bool(loads) and all(load.order_verdict is not None for load in loads)
 
     @property

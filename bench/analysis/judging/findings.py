@@ -115,7 +115,7 @@ def analyse_verdict(
     max_downtime_s: float | None = None,
 ) -> VerdictFindings:
     """Judge a run as `judge_run` does, and collect the evidence."""
-    loads = [load for target in result.targets for load in target.audited_loads]
+    loads = [load for t in result.targets for load in (*t.audited_loads, *t.trials)]
     return VerdictFindings(
         run=run_setup(result),
         verdict=judge_run(result, allow_unaudited, max_downtime_s),

@@ -67,6 +67,7 @@ def test_every_format_shows_the_same_loss(tmp_path, target, component, promised)
     for text in (html_report(findings), report, "".join(summary_lines(findings))):
         assert "2 of 760 orders lost" in text
     assert f"| {target} | {promised} | it took effect | 2 s |  | none | 9 s |" in report
+    assert "not audited" not in report
     audit = html_report(findings).partition('<section id="audit">')[2]
     assert re.findall('class="number bad"[^>]*>(.*?)<', audit) == ["2"]
     (entry,) = run_as_json(findings)["disasters"]

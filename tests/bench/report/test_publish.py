@@ -56,6 +56,14 @@ def test_published_reports_match_those_regenerated_from_stored_results(runs) -> 
 
 
 @pytest.mark.lint
+def test_html_reports_show_no_raw_markup_and_no_absurd_figure(runs) -> None:
+    for run in runs.values():
+        page = html_report(findings_of(run))
+        text = re.sub(r"(?s)<(script|style)\b.*?</\1>|<[^>]*>", " ", page)
+        assert not re.findall(r"`|\s(?:0 blocks|-\d{4,}|nan|inf)\b", text)
+
+
+@pytest.mark.lint
 def test_results_directory_contains_exactly_the_published_runs(runs) -> None:
     found = {path.parent.name for path in republish.RESULTS_DIR.rglob("manifest.json")}
     assert found == set(runs)
