@@ -28,7 +28,6 @@ from chandlery.bench.capacity.quota import CPU_QUOTA_PERIOD_US
 from chandlery.bench.errors import BenchError
 from chandlery.bench.report.throughput import format_core_count
 from chandlery.bench.results.document import (
-    NOT_AVAILABLE,
     NOT_MEASURED,
     BulletList,
     Paragraph,
@@ -43,7 +42,7 @@ from chandlery.bench.results.document import (
 from chandlery.bench.workload.wording import capitalized
 
 NAME_BY_TARGET = {
-    "single": "One server",
+    "single": "One server, no backup",
     "redundant": "Replicated PostgreSQL",
     "validators-4": "Chain",
     "validators-4-proven": "Chain, verifying clients",
@@ -59,8 +58,10 @@ def findings_blocks(runs: RunsByScenario) -> list[ReportBlock]:
     """Return the table, the findings, their limits, and where they come from."""
     findings = [
         _performance_finding(runs["standard"]),
-        "**Only the chain survives a dishonest operator**, and only if its clients "
-        "verify the responses. Standbys copy a forged order.",
+        "**Only the chain survives one dishonest server operator**, if its clients "
+        "verify the responses. But two dishonest validators can fork it, and "
+        "[a thief with the owner's key](docs/attacks.md) takes the money and keeps the "
+        "shop. On PostgreSQL, the money is lost too, but the shop can be taken back.",
         _scaling_finding(runs["scaling"]),
         _downtime_finding(runs["standard"]),
     ]
@@ -139,8 +140,9 @@ def _overview_table(runs: RunsByScenario) -> ReportTable:
         ["Peak orders/s, mixed load, limited CPU", *map(_peak_text, targets)],
     ]
     for disaster in analyse_disasters(runs["disasters"]).disasters:
-        effects = [disaster.effect_by_target.get(name) for name in NAME_BY_TARGET]
-        rows.append([capitalized(disaster.name), *map(_outcome_text, effects)])
+        if disaster.effect_by_target.keys() >= NAME_BY_TARGET.keys():
+            effects = (disaster.effect_by_target[name] for name in NAME_BY_TARGET)
+            rows.append([capitalized(disaster.name), *map(_outcome_text, effects)])
     header = ("", *NAME_BY_TARGET.values())
     return ReportTable(header, rows, is_sortable=False)
 
@@ -157,14 +159,14 @@ def _peak_text(target: TargetResult) -> str:
     return f"{rounded(peak.orders_per_s)} ({format_count(server_count, 'server')})"
 
 
-def _outcome_text(effect: DisasterEffect | None) -> str:
-    """Name the worst harm that a disaster did to the data, and any lasting outage."""
-    if effect is None:
-        return NOT_AVAILABLE
+def _outcome_text(effect: DisasterEffect) -> str:
+    """Name the worst harm that a disaster did to the data, and any outage."""
     if effect.not_measured_reason:
         return NOT_MEASURED
     if effect.is_survived:
-        return "survives"
+        if effect.is_unnoticed or not effect.downtime_s:
+            return "survives"
+        return f"survives, down {rounded(effect.downtime_s)} s"
     harms = []
     if effect.lost_count or effect.changed_count:
         harms.append("loses orders" if effect.lost_count else "alters orders")

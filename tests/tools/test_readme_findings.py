@@ -94,6 +94,7 @@ def test_only_verifying_clients_survive_a_dishonest_operator(runs):
     survivors = {name for name, effect in effects.items() if effect.is_survived}
     assert survivors == {"validators-4-proven"}
     assert effects["redundant"].changed_count
+    assert not any(target.descriptor.has_backup for target in runs["disasters"].targets)
 
 
 @pytest.mark.lint
