@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from chandlery.bench.faults.cgroups import why_no_cgroups
 from chandlery.bench.workload.reading import load_scenario
 from chandlery.bench.workload.scenario import derive_scenario_for_trial
 from chandlery.bench.workload.settings import SHIPPED_SCENARIOS_DIR
@@ -61,3 +62,19 @@ async def test_power_loss_exposes_asynchronous_commits_only(seed, tmp_path):
         setting="synchronous_commit = off",
         sound=("single", "redundant", "validators-4"),
     )
+
+
+@pytest.mark.skipif(why_no_cgroups() is not None, reason=str(why_no_cgroups()))
+@pytest.mark.parametrize("target", ["single", "redundant", "validators-4"])
+async def test_only_replicas_sell_while_the_leader_is_partitioned(target, tmp_path):
+    whole = load_scenario(SHIPPED_SCENARIOS_DIR / "disasters.toml")
+    trial = "the leader is partitioned"
+    scenario = derive_scenario_for_trial(whole, target, None, True, trial)
+    outcome = await run(target, scenario, tmp_path, whole.backups, whole.seed)
+    begin_ns = outcome.events["done"]["at_ns"]
+    end_ns = scenario.phases.load_duration_s * 1e9
+    orders = [r for r in outcome.trial.records if r.order and r.outcome == "ok"]
+    sold = [r for r in orders if begin_ns < r.sent_ns and r.final_ns < end_ns]
+    assert bool(sold) == (target != "single")
+    assert any(a.outcome != "ok" for r in outcome.trial.records for a in r.attempts)
+    assert not outcome.failed_checks
