@@ -43,9 +43,11 @@ window.fetch = async (url, options) => {
   const body = JSON.parse(options?.body ?? "null");
   if (body) sent.push(body.action ?? ("rate" in body ? "rate" : `go ${body.chapter}`));
   const response = await realFetch(url, options);
+  const document = await response.json();
   if (!body) updates += 1;
-  return response;
+  return Object.assign(response, { json: async () => document });
 };
+addEventListener("pointerdown", () => { window.beforePress = updates; });
 window.EventSource = class extends EventSource {
   constructor(url) {
     super(url);
@@ -139,8 +141,9 @@ def click_twice_in_300_ms(page: Guest, point: dict[str, float], shows: str) -> N
 
 def click_during_an_update(page: Guest, point: dict[str, float], _: str) -> None:
     mouse(page, point, time.time(), "mousePressed")
-    count = page.driver.execute_script("return updates")
-    page.until(lambda: page.driver.execute_script("return updates") > count, "news")
+    # The page counts, because the arena asks for no second update during a press.
+    has_news = "return updates > window.beforePress"
+    page.until(lambda: page.driver.execute_script(has_news), "news")
     mouse(page, point, time.time(), "mouseReleased")
 
 
