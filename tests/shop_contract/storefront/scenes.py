@@ -2,10 +2,12 @@
 page whose updates happen only when the test asks for them.
 """
 
+import asyncio
 import os
 import secrets
 from typing import Any
 
+from chandlery.bench.clients.superuser import database_addresses, superuser_session
 from tests.browser import DESKTOP, Shopper
 from tests.shop_contract.storefront.conftest import CentralShop, Visit
 from tests.shop_contract.storefront.faults import NO_POLLING
@@ -46,7 +48,7 @@ window.writes = [];
 }
 """
 )
-STEPS = {"paid": (), "moulding": ("mould",), "shipped": ("mould", "ship")}
+STEPS = {"moulding": ("mould",), "shipped": ("mould", "ship")}
 
 
 class Scene:
@@ -85,12 +87,23 @@ class Scene:
             "design": sku["design"],
             "quantity": 1,
             "maximum_price": sku["price"],
-            "payment": sku["price"],
-        }
+        } | ({} if status == "placed" else {"payment": sku["price"]})
         number: int = self.shop.ask("/api/orders", self.customer, purchase)["id"]
-        for action in STEPS[status]:
+        for action in STEPS.get(status, ()):
             self.act(action, number)
         return number
+
+    def make_overdue(self, number: int) -> None:
+        """Move an order's deadline far into the past."""
+
+        async def update() -> None:
+            folder = self.shop.directory
+            async with superuser_session(folder, database_addresses(folder)) as db:
+                await db.execute(
+                    "UPDATE orders SET deadline_s = 1 WHERE id = $1", number
+                )
+
+        asyncio.run(update())
 
     def act(self, action: str, number: int) -> None:
         """Do something to an order as a colleague."""

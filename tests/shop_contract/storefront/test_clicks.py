@@ -17,6 +17,7 @@ from tests.shop_contract.storefront.conftest import (
     order_number,
     unfold,
 )
+from tests.shop_contract.storefront.faults import FAULTY_NETWORK, Fault, break_network
 from tests.shop_contract.storefront.scenes import PASSWORD, Scene
 
 CLICK = "document.querySelector(arguments[0]).click()"
@@ -37,6 +38,7 @@ class Intent:
     writes: list[str] = field(default_factory=list)
     basket: list[int] = field(default_factory=list)  # the quantities of its lines
     questions: int = 0
+    is_gone: bool = False  # whether the control disappears
     disturb: Callable[[], object] = lambda: None  # a change that the view will show
 
 
@@ -50,6 +52,8 @@ def shopping(scene: Scene, lines: int, intent: Intent) -> Intent:
 
 def on_order(scene: Scene, action: str, status: str) -> Intent:
     number = scene.order(status)
+    if action == "expire":
+        scene.make_overdue(number)
     scene.open(f"order/{number}", scene.customer)
     return Intent(f"#{action}-{number}", [f"POST /api/orders/{number}/{action}"])
 
@@ -57,6 +61,8 @@ def on_order(scene: Scene, action: str, status: str) -> Intent:
 def on_board(scene: Scene, action: str, status: str) -> Intent:
     """The order has neighbours, and a colleague takes away the one above it."""
     above, number, _ = scene.queue(status, 3)
+    if action == "release":
+        scene.make_overdue(number)
     scene.open("board", scene.staff)
     writes = [f"POST /api/orders/{number}/{action}"]
     disturb = partial(scene.act, "refund", above)
@@ -118,10 +124,21 @@ def entering(scene: Scene, name: str, css: str, write: str) -> Intent:
     return in_form(scene, "account", "", typed, Intent(css, [write]))
 
 
-def resuming(scene: Scene) -> Intent:
+def after_lost_response(scene: Scene, intent: Intent, *, arrives: bool) -> Intent:
+    shopping(scene, 0, intent)
+    scene.run(FAULTY_NETWORK)
+    break_network(scene.page, Fault("POST /api/orders", arrives=arrives))
+    scene.run(CLICK, "#buy")
+    notice(scene.page, "outcome_unknown")
+    scene.update()
+    return intent
+
+
+def toggling_pause(scene: Scene, *, paused: bool) -> Intent:
     """A colleague shortens the queue above the control."""
+    scene.shop.ask("/api/paused", scene.staff, {"paused": False}, "PUT")
     (waiting,) = scene.queue("paid", 1)
-    scene.shop.ask("/api/paused", scene.staff, {"paused": True}, "PUT")
+    scene.shop.ask("/api/paused", scene.staff, {"paused": paused}, "PUT")
     scene.open("board", scene.staff)
     disturb = partial(scene.act, "refund", waiting)
     return Intent("#pause", ["PUT /api/paused"], disturb=disturb)
@@ -135,6 +152,14 @@ CONTROLS: dict[str, Callable[[Scene], Intent]] = {
     "buy basket": lambda s: shopping(
         s, 2, Intent("#buy-basket", ["POST /api/batches"])
     ),
+    "find out": lambda s: after_lost_response(
+        s, Intent("[id^=find]", ["POST /api/references/close"]), arrives=False
+    ),
+    "set aside": lambda s: after_lost_response(
+        s, Intent("[id^=aside]", ["POST /api/orders"], is_gone=True), arrives=True
+    ),
+    "pay": lambda s: on_order(s, "pay", "placed"),
+    "expire": lambda s: on_order(s, "expire", "paid"),
     "ask to cancel": lambda s: asking(on_order(s, "cancel", "paid")),
     "cancel": lambda s: confirming(s, on_order(s, "cancel", "paid")),
     "confirm delivery": lambda s: on_order(s, "deliver", "shipped"),
@@ -162,7 +187,12 @@ CONTROLS: dict[str, Callable[[Scene], Intent]] = {
     "deliver": lambda s: on_board(s, "deliver", "shipped"),
     "ask to refund": lambda s: asking(on_board(s, "refund", "paid")),
     "refund": lambda s: confirming(s, on_board(s, "refund", "paid")),
-    "resume": resuming,
+    "release": lambda s: on_board(s, "release", "shipped"),
+    "pause": partial(toggling_pause, paused=False),
+    "resume": partial(toggling_pause, paused=True),
+    "discard": lambda s: in_form(
+        s, "board", s.staff, {"#stock-2-5": "1"}, Intent("#discard-shelf", is_gone=True)
+    ),
     "add stock": lambda s: in_form(
         *(s, "board", s.staff, {"#stock-2-5": "1"}),
         Intent("#save-shelf", ["POST /api/stock"], disturb=s.order),
@@ -209,6 +239,7 @@ def test_control_acts_once_on_a_double_click_and_during_an_update(
             pointer.release()
         expected = [intent.writes, intent.basket, intent.questions]
         assert outcome(scene) == expected, gap_s
+        assert not (intent.is_gone and scene.page.find(f"{intent.css}:not([hidden])"))
         assert scene.page.find("#status .bad, [data-event='page-changed']") is None
 
 
