@@ -191,14 +191,16 @@ async def _kill_under_load(session: CheckSession, component: str) -> str:
     assert control is not None, "the check starts its own targets"
     injector = load.make_fault_injector(control, "")
     names = session.writes or session.names
-    begin = len(session.records)
+    begin, accepted_before = len(session.records), session.accepted.total()
     wanted = begin + max(len(names), load.scenario.customers)
     async with session.under_load(names) as operations:
         while len(session.records) < wanted and not operations.done():  # noqa: ASYNC110
             await asyncio.sleep(POLL_INTERVAL_S)
         if not (succeeded := sum(not error_of(r) for r in session.records[begin:])):
             raise BenchError("no operation succeeded before the fault")
+        accepted = session.accepted.total() - accepted_before
         load.record_event("asked", component, fault="kill")
         await injector.begin("kill", component)
-    count = format_count(succeeded, "write" if session.writes else "read")
+    noun = "write" if session.writes else "read"
+    count = format_count(accepted or succeeded, noun if accepted else "refused write")
     return f"{component} was killed under load, just after {count}"

@@ -85,9 +85,14 @@ STAGES = (
             Step.REPEATED_WRITE: steps.repeat_writes,
             Step.CONCURRENT_WRITES: steps.compete_for_last_item,
         },
-        why_inapplicable=lambda _, earlier: (
-            "" if steps.find_stock(earlier) else "no write sells out"
-        ),
+        why_inapplicable=steps.why_stock_lasts,
+    ),
+    # A write that has sold out acknowledges nothing that its server could lose.
+    Stage(
+        "horizontal-detect-20s",
+        2,
+        {Step.WEB_SERVER_LOSS: faults.lose_web_server},
+        why_inapplicable=steps.why_stock_lasts,
     ),
     Stage(
         "horizontal-detect-20s",

@@ -28,7 +28,7 @@ from chandlery.bench.check.judging import (
 from chandlery.bench.check.processes import compare_processes
 from chandlery.bench.check.restarts import tell_supervisor
 from chandlery.bench.check.servers import patience_for
-from chandlery.bench.check.session import REFUSALS_IF_SOLD_OUT, CheckSession
+from chandlery.bench.check.session import REFUSALS_IF_SOLD_OUT, CheckSession, Subject
 from chandlery.bench.harness.repeats import RepeatedWrite
 from chandlery.bench.results.document import format_count, join_with_and
 
@@ -172,6 +172,11 @@ def find_stock(earlier: Sequence[StepResult]) -> dict[str, int]:
     """Return how often a new target accepts each write that sells out."""
     counts = sorted(item for result in earlier for item in result.stock.items())
     return {name: count for name, count in reversed(counts) if count}
+
+
+def why_stock_lasts(subject: Subject, earlier: Sequence[StepResult]) -> str:
+    """Return why no step needs a target with new stock, or ""."""
+    return "" if find_stock(earlier) else "no write sells out"
 
 
 async def compete_for_last_item(

@@ -358,6 +358,18 @@ def test_selling_out_is_no_error_but_overselling_is(compare, monkeypatch, defect
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
+def test_server_is_lost_before_its_writes_have_sold_out(compare, monkeypatch):
+    later = [
+        stage for stage in check.STAGES if [*stage.steps] == [Step.WEB_SERVER_LOSS]
+    ]
+    monkeypatch.setattr(check, "STAGES", [check.STAGES[0], *later])
+    _, output = compare("--scenario=check", workload=TICKETS)
+    assert "web_server_loss" in lines_with("passed"), output
+    assert "refused" not in checklist()["web_server_loss"]["summary"]
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
 def test_defects_show_behind_others_that_fail_earlier(compare):
     defects = "local-files stale-cache stale-reads no-reconnect"
     code, output = compare(
