@@ -20,6 +20,7 @@ from aiohttp import web
 ROLE, *DEFECTS = sys.argv[1:]
 DSN = os.environ["DATABASE_URL"]
 ERRORS = (OSError, asyncpg.PostgresError, asyncpg.InterfaceError, aiohttp.ClientError)
+ERRORS += (asyncpg.InternalClientError,)  # A server that shuts down may cause this.
 SCHEMA = """
 CREATE TABLE IF NOT EXISTS migrations (name text PRIMARY KEY);
 CREATE TABLE IF NOT EXISTS tickets (id serial PRIMARY KEY, key text UNIQUE, title text);

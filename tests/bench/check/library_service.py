@@ -13,6 +13,7 @@ import asyncpg
 from aiohttp import web
 
 DEFECTS = sys.argv[1:]
+ERRORS = (OSError, asyncpg.PostgresError, asyncpg.InterfaceError)
 SCHEMA = """
 CREATE TABLE IF NOT EXISTS cards (token text PRIMARY KEY);
 CREATE TABLE IF NOT EXISTS loans (id serial PRIMARY KEY, receipt text);
@@ -253,7 +254,7 @@ async def lead(connection):
 
 async def keep_connected(job, is_restarted):
     while True:
-        with suppress(asyncpg.PostgresError, asyncpg.InterfaceError, OSError):
+        with suppress(*ERRORS, asyncpg.InternalClientError):
             connection = await asyncpg.connect(os.environ["DATABASE_URL"], timeout=2)
             try:
                 await job(connection)
