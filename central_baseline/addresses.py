@@ -101,14 +101,6 @@ def parse_database_names(name: str | None, dsn: str | None) -> DatabaseAndRoleNa
         raise UsageError(f"--database-name: {error}") from None
 
 
-def unix_socket_directory(dsn: str) -> str | None:
-    """Return the Unix socket directory in the PostgreSQL URL `dsn`, or None if the URL
-    has no socket directory.
-    """
-    host, _ = Dsn.parse(dsn).host_port_pairs[0]
-    return host if host.startswith("/") else None
-
-
 EDGE_HEALTH_PATH = "/edge-health"
 HEALTH_PROBE_TIMEOUT_S = 1.0
 CUSTOM_APP_PROBE_TIMEOUT_S = 2.0  # The load balancer waits equally long.

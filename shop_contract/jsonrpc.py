@@ -30,7 +30,6 @@ class ShopError(Exception):
 
 
 EXIT_USAGE = 2
-EXIT_REFUSED_FOR_SAFETY = 3
 
 
 class RpcRejectedError(ShopError):

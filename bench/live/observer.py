@@ -72,7 +72,6 @@ REPAIR_ACTION_BY_FAULT = {
     "pause": "resume",
 }
 """The process faults of the live pages, and the action that ends each of them."""
-COMPONENT_ACTIONS = (*REPAIR_ACTION_BY_FAULT, "resume", "restart", "cut", "join")
 LATEST_BLOCK_REQUEST = {
     "jsonrpc": "2.0",
     "id": 1,

@@ -32,9 +32,7 @@ from chandlery.central_baseline.config import (
 )
 from chandlery.central_baseline.db.database import admin_connection
 from chandlery.central_baseline.db.installation import (
-    DURABILITY_SETTINGS,
     ShopInstallResult,
-    inspect_server,
     install_shop_database,
 )
 from chandlery.central_baseline.dsn import (
@@ -410,14 +408,6 @@ def _parse_server_dsn(dsn: str) -> Dsn:
         return Dsn.parse(dsn).with_env_defaults()
     except InvalidDsn as error:
         raise UsageError(f"the PG environment variables: {error}") from None
-
-
-async def check_version_and_durability(dsn: str) -> str:
-    """Return the server's version. Raises UnsafeOperationError if the server is too old
-    or a durability setting is off.
-    """
-    async with admin_connection(_parse_server_dsn(dsn)) as connection:
-        return (await inspect_server(connection, DURABILITY_SETTINGS)).version
 
 
 async def install_shop(

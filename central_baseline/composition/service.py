@@ -48,7 +48,6 @@ from chandlery.common.processes.supervisor import log_to_stderr
 from chandlery.common.redaction import format_redacted_error
 from chandlery.common.server_disk import ServerDisk, exported_disk
 from chandlery.common.service_variables import (
-    REFERENCE_PATTERN,
     SERVICE_START_HINT,
     remove_secrets,
     secret_values,
@@ -64,7 +63,6 @@ DATABASE_CONNECT_TIMEOUT_S = 5.0
 DATABASE_POLL_INTERVAL_S = 0.1
 STARTUP_ADVISORY_LOCK_ID = int.from_bytes(b"chandler")
 HEALTH_PATH = "/health"
-ENV_VARIABLE_PATTERN = REFERENCE_PATTERN
 
 
 @dataclass(repr=False)

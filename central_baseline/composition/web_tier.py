@@ -609,11 +609,6 @@ class LoadBalancedWebTier:
     scaler: AppServerScaler
     balancer_client: AllLoadBalancersClient
 
-    @property
-    def first_balancer(self) -> Component:
-        """The first load balancer."""
-        return self.balancers[0]
-
 
 def build_balanced_tier(
     tier: WebTier,

@@ -175,11 +175,6 @@ def ordered_trie_root(items: Sequence[bytes]) -> Hash32:
     return apply_changes(_raise_missing_node, EMPTY_TRIE_ROOT, changes, {})
 
 
-def secure_trie_root(leaves: Mapping[bytes, bytes]) -> Hash32:
-    """Return the trie root of `leaves`, whose keys are already hashed."""
-    return apply_changes(_raise_missing_node, EMPTY_TRIE_ROOT, leaves, {})
-
-
 class _TrieUpdater:
     """Applies sorted changes to a trie.
 

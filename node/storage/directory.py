@@ -58,12 +58,10 @@ from chandlery.node.storage.data_folders import (
 )
 from chandlery.node.storage.keystore import UNUSED_KEY_MARKER_FILE, is_key_unused
 from chandlery.node.storage.log_recovery import (
-    PRE_RESTORE_SAFETY_LOG_FILE,
     SAFETY_LOG_FILE,
     build_contents_of_new_safety_log,
     install_safety_log,
     read_merged_safety_state,
-    read_safety_state,
     set_aside_pre_restore_log,
 )
 from chandlery.node.storage.safety_log import (
@@ -209,21 +207,6 @@ class StateDirectory:
         the chain has passed every height at which it may already have signed.
         """
         _set_aside_safety_log(self.path)
-
-    def pre_restore_safety_state(
-        self, genesis_hash: Hash32, validator: Address
-    ) -> SafetyLogContents:
-        """Return what the validator had signed before the node was restored from a
-        snapshot.
-
-        The data comes from the old safety log (the record of signed messages), which
-        the restore renamed. Return an empty state if that log is missing, is corrupt,
-        or belongs to another validator or chain.
-        """
-        state = read_safety_state(
-            self.path / PRE_RESTORE_SAFETY_LOG_FILE, genesis_hash, validator
-        )
-        return state if state.can_sign else SafetyLogContents()
 
     def reset_for_genesis(self, genesis_hash: Hash32, validator: Address) -> None:
         """Reinitialise the directory for a different genesis block. Do nothing if the

@@ -234,10 +234,6 @@ def make_evm_class_with_opcode_hook(
 
 
 MAX_STRUCT_LOG_STEPS = 500_000
-GETH_OPCODE_NAMES = {
-    opcode: faults.INSTRUCTIONS[opcode].name for opcode in (0x20, 0x44)
-}
-"""The opcodes that geth names differently from py-evm."""
 
 
 class StructLogger(TracerWithoutPrestate):

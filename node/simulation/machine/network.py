@@ -394,16 +394,6 @@ class SimulatedNetwork:
             )
         return self.message_loss_rate
 
-    def try_encode_and_decode_message(
-        self, source: str, message: WireMessage
-    ) -> WireMessage | None:
-        """Return a message as its receiver decodes it, or None if it is malformed."""
-        try:
-            return encode_and_decode_message(message, self._signing_domain)
-        except frames.FrameError as error:
-            self._history.log_event(source, f"refused by the codec: {error}")
-            return None
-
     def encode_and_deliver(
         self,
         source: "HostNetworkInterface",

@@ -189,7 +189,6 @@ def test_malformed_address_record_is_rejected(change: str) -> None:
 
 # The newest record wins, and memory and traffic stay bounded whatever peers send.
 
-ADDRESS_BOOK_DOMAIN = SigningDomain(7_001, Hash32(bytes(32)))
 NOW = 1_800_000_000_000
 A, B, C = (Address(bytes([n]) * 20) for n in range(1, 4))
 

@@ -58,7 +58,6 @@ TELLS_PRICE = "0x3a5f5260205ff3"  # GASPRICE
 TELLS_SIZE = "0x365f5260205ff3"  # CALLDATASIZE
 TELLS_BLOB = "0x5f495f5260205ff3"  # BLOBHASH
 ENDLESS = "0x5b5f56"
-PANICS = "0x634e487b715f52{code:02x}"
 CALLS = ("eth_call", "eth_estimateGas", "eth_createAccessList", "debug_traceCall")
 
 
