@@ -100,6 +100,7 @@ picture: $(VENV)/.tools .provided ## regenerate the README's picture and the rec
 	$(BIN)/python -m tools.story_picture
 
 report-picture: $(VENV)/.tools ## regenerate the manual's picture of the sample report; needs Chromium
+	$(BIN)/chandlery bench report docs/results/standard >/dev/null
 	$(BIN)/python -m tools.report_picture
 
 transcripts: $(VENV)/.tools .provided ## run the manual's console examples and store their output
@@ -110,7 +111,7 @@ reference: $(VENV)/.tools ## regenerate the pages in docs/reference from the cod
 
 results: programs .provided ## measure and publish all results, or only PARTS; takes about three hours on an idle machine, and can be resumed
 	@$(BIN)/python -m tools.results $(if $(PARTS),--parts $(PARTS))
-	@$(BIN)/python -m tools.report_picture
+	@$(MAKE) --no-print-directory report-picture
 
 republish: $(VENV)/.installed ## regenerate every published figure from the data in docs/results
 	$(BIN)/python -m tools.republish

@@ -29,7 +29,6 @@ from chandlery.bench.report.first_screen import choice_lines
 from chandlery.bench.report.markdown import escape_markdown
 from chandlery.bench.report.overview import build_overview
 from chandlery.bench.report.page import (
-    html_report,
     machine_label,
     markdown_report,
     release_label,
@@ -74,7 +73,6 @@ STORY_CHOICE_PATTERN = re.compile(
 STORY_PAGES = ("bench/teaching/story/page/index.html", "docs/story.html")
 FINDINGS_SVG = "findings.svg"
 FINDINGS_TITLE = "The same shop on PostgreSQL and on a blockchain"
-SAMPLE_REPORT_FILE = "report.html"
 
 
 def store_run(name: str, source: Path) -> None:
@@ -103,7 +101,6 @@ def render_pages(runs: RunsByScenario) -> dict[Path, str]:
         },
         **pages_with_output(standard),
         **_story_pages(runs.get("choose") or runs["disasters"]),
-        standard.folder / SAMPLE_REPORT_FILE: html_report(findings_of(standard)),
         RESULTS_DIR / FINDINGS_SVG: findings_picture(standard),
         RESULTS_DIR / "README.md": render_index_page(runs),
         readme: _replace_block(
