@@ -145,6 +145,7 @@ def toggling_pause(scene: Scene, *, paused: bool) -> Intent:
 
 
 PASSWORDS = {"#present-password": PASSWORD, "#new-password": PASSWORD * 2}
+CONTROLS_IN_CI = ("buy", "remove", "cancel", "mould")
 CONTROLS: dict[str, Callable[[Scene], Intent]] = {
     "buy": lambda s: shopping(s, 0, Intent("#buy", ["POST /api/orders"])),
     "add": lambda s: shopping(s, 0, Intent("#add", basket=[1])),
@@ -222,7 +223,14 @@ def click_twice(scene: Scene, pointer: Pointer, gap_s: float, *, waits: bool) ->
     pointer.click(first_s + gap_s)
 
 
-@pytest.mark.parametrize("control", CONTROLS)
+# One guard covers all controls, so CI tries a purchase, a question and the board.
+@pytest.mark.parametrize(
+    "control",
+    [
+        pytest.param(name, marks=() if name in CONTROLS_IN_CI else pytest.mark.long)
+        for name in CONTROLS
+    ],
+)
 def test_control_acts_once_on_a_double_click_and_during_an_update(
     scene: Scene, control: str
 ) -> None:
