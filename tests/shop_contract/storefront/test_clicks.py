@@ -131,6 +131,7 @@ def after_lost_response(scene: Scene, intent: Intent, *, arrives: bool) -> Inten
     scene.run(CLICK, "#buy")
     notice(scene.page, "outcome_unknown")
     scene.update()
+    scene.page.open("#design")
     return intent
 
 
@@ -157,7 +158,7 @@ CONTROLS: dict[str, Callable[[Scene], Intent]] = {
         s, Intent("[id^=find]", ["POST /api/references/close"]), arrives=False
     ),
     "set aside": lambda s: after_lost_response(
-        s, Intent("[id^=aside]", ["POST /api/orders"], is_gone=True), arrives=True
+        s, Intent("[id^=aside]", is_gone=True), arrives=True
     ),
     "pay": lambda s: on_order(s, "pay", "placed"),
     "expire": lambda s: on_order(s, "expire", "paid"),
@@ -236,15 +237,16 @@ def test_control_acts_once_on_a_double_click_and_during_an_update(
 ) -> None:
     for gap_s in (0.05, 0.3, None):
         intent = CONTROLS[control](scene)
+        shown_s = time.time()
         pointer = point_at(scene.page, intent.css)
         if gap_s:
             click_twice(scene, pointer, gap_s, waits=gap_s > 0.05)
         else:
-            pointer.press()
+            pointer.press(shown_s)
             intent.disturb()
             is_signed_out = bool(scene.page.find("#sign-in"))  # That view is static.
             assert scene.update() or is_signed_out
-            pointer.release()
+            pointer.release(shown_s)  # The update is then recent, on any machine.
         expected = [intent.writes, intent.basket, intent.questions]
         assert outcome(scene) == expected, gap_s
         assert not (intent.is_gone and scene.page.find(f"{intent.css}:not([hidden])"))

@@ -60,9 +60,9 @@ function isMisdirected(click, control) {
   const meaning = meaningOf(control);
   // A person who has scrolled since the update has seen the new page.
   if (updates.at(-1)?.after.get(meaning)?.top !== control.getBoundingClientRect().top) return false;
-  const hadAnother = ({ before }) => [...before].some(([other, box]) => other !== meaning && contains(box, click));
-  const hadIt = ({ before }) => before.has(meaning) && contains(before.get(meaning), click);
-  return updates.some((update) => click.at - update.at < REACTION_MS && hadAnother(update) && !hadIt(update));
+  const isHit = (boxes, name) => boxes.has(name) && contains(boxes.get(name), click);
+  const tookAnother = ({ before, after }) => [...before.keys()].some((other) => isHit(before, other) && !isHit(after, other));
+  return updates.some((update) => click.at - update.at < REACTION_MS && tookAnother(update) && !isHit(update.before, meaning));
 }
 
 // `onMisdirected(button)` is called when a click was ignored because the page had just changed.
