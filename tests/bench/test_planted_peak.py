@@ -19,9 +19,10 @@ from chandlery.bench.commands.compare import RunRequest, measure_all_targets
 from chandlery.bench.load.generator import HttpClientCalibration, PreciseTimer
 from chandlery.bench.progress import Terminal
 from chandlery.bench.report.figures import run_as_json
-from chandlery.bench.report.page import summary_lines
+from chandlery.bench.report.page import markdown_report, summary_lines
 from chandlery.bench.report.throughput import peak_text
 from chandlery.bench.results.descriptor import Endpoint, TargetDescriptor
+from chandlery.bench.results.document import format_number
 from chandlery.bench.results.samples import AuditSnapshot, RequestOutcome, StoredOrder
 from chandlery.bench.shop.data import CandleDesign
 from chandlery.bench.shop.synthetic import SyntheticAdapter
@@ -153,6 +154,8 @@ def test_run_reports_the_planted_peak_of_each_target(
         assert peak["orders_per_s"] == pytest.approx(truth.orders_per_s_max, rel=0.05)
         assert not peak["is_lower_bound"]
         assert len(peak["rounds"]) == scenario.knee.rounds
-    summary = " ".join(summary_lines(findings_of(result)))
+    findings = findings_of(result)
+    (row,) = (line for line in summary_lines(findings) if "Peak orders/s" in line)
     for target in result.targets:
-        assert peak_text(target.peak()) in summary
+        assert format_number(target.peak().orders_per_s) in row.split()
+        assert peak_text(target.peak()) in markdown_report(findings)
