@@ -236,7 +236,7 @@ def test_published_results_name_the_hardware_and_the_software_version(
     table_at = page.index("| Order latency p50")
     assert page.index("**Latency") < table_at < page.index("Limits")
     assert "Load sweep" not in page
-    assert "| low | Order latency p50 | validators-4 | single | 9 | [8." in page
+    assert "| low | Order latency p50 | validators-4 | single | 9 | [9, 9] |" in page
     data = ("manifest.json", "scenario.toml", "figures.json", "results.json")
     for name in (*data, COST_FILE):
         assert f"({name})" in page
