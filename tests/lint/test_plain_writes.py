@@ -68,7 +68,7 @@ TEMPORARY_FILES = {
     "bench/targets/application.py": 3,
     "bench/targets/launch.py": 2,
     "bench/targets/synthetic_target.py": 2,
-    "bench/targets/working_copy.py": 1,
+    "bench/targets/working_copy.py": 3,
     "bench/teaching/story/classroom.py": 1,
     "bench/teaching/story/recording.py": 1,
     "central_baseline/benchmark.py": 1,
