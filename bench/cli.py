@@ -14,7 +14,12 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-DEFAULT_SCENARIO = "quick"
+DEFAULT_SCENARIO = "choose"
+CUSTOM_RUN_SCENARIO = "quick"
+CUSTOM_RUN_OPTIONS = ("workload", "target", "sites", "cluster", "workers")
+"""The default scenario's disasters and verifying clients need the shop on this machine,
+so a run with one of these options gets CUSTOM_RUN_SCENARIO instead.
+"""
 # Required pip extras. `central` is needed to start the centralized shops.
 REQUIRED_PIP_EXTRAS = "bench,central"
 DEFAULT_ARENA_TARGETS = ("replicated", "validators-4")
@@ -69,7 +74,8 @@ def configure_compare(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--scenario",
         help="the name of a shipped scenario, or a TOML file; `check` tests whether "
-        f"your application is safe on several servers (default: {DEFAULT_SCENARIO})",
+        f"your application is safe on several servers (default: {DEFAULT_SCENARIO}; "
+        f"{CUSTOM_RUN_SCENARIO} with --{', --'.join(CUSTOM_RUN_OPTIONS)})",
         metavar="SCENARIO",
     )
     _add_run_arguments(parser)

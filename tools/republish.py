@@ -11,7 +11,7 @@ The measured data is never changed; `make results` replaces it.
 import html
 import re
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from chandlery.bench.analysis.findings import findings_of
@@ -20,13 +20,14 @@ from chandlery.bench.analysis.method import find_rerun_of_trial
 from chandlery.bench.analysis.published import read_run
 from chandlery.bench.analysis.run import RunResult
 from chandlery.bench.analysis.setups import run_setup
+from chandlery.bench.cli import DEFAULT_SCENARIO
 from chandlery.bench.commands.runs import publish_report
 from chandlery.bench.errors import BenchError
 from chandlery.bench.report.bars import bar_canvas
 from chandlery.bench.report.caveats import all_caveats
 from chandlery.bench.report.drawing import Drawing
-from chandlery.bench.report.first_screen import choice_lines
-from chandlery.bench.report.markdown import escape_markdown
+from chandlery.bench.report.first_screen import choice_lines, first_screen
+from chandlery.bench.report.markdown import escape_markdown, transform_report_text
 from chandlery.bench.report.overview import build_overview
 from chandlery.bench.report.page import (
     machine_label,
@@ -51,13 +52,19 @@ from chandlery.bench.results.folder import RunFolder, read_json
 from chandlery.bench.workload.wording import capitalized
 from tools.contract_figures import comparison_blocks
 from tools.manual_examples import pages_with_output
-from tools.readme_findings import RunsByScenario, findings_blocks
 
 REPOSITORY_ROOT = Path(__file__).parents[1]
 RESULTS_DIR = REPOSITORY_ROOT / "docs" / "results"
 COMPONENT_FIGURES_PATH = RESULTS_DIR / "components.json"
 CONTRACT_FIGURES_PATH = RESULTS_DIR / "contracts.json"
-PUBLISHED_SCENARIO_NAMES = ("standard", "disasters", "recovery", "scaling", "world")
+PUBLISHED_SCENARIO_NAMES = (
+    "choose",
+    "standard",
+    "disasters",
+    "recovery",
+    "scaling",
+    "world",
+)
 GENERATED_BLOCK_PATTERN = re.compile(
     r"(<!-- results:[^\n]*\n).*(<!-- end of results -->)", re.DOTALL
 )
@@ -73,6 +80,7 @@ STORY_CHOICE_PATTERN = re.compile(
 STORY_PAGES = ("bench/teaching/story/page/index.html", "docs/story.html")
 FINDINGS_SVG = "findings.svg"
 FINDINGS_TITLE = "The same shop on PostgreSQL and on a blockchain"
+RunsByScenario = Mapping[str, RunResult]
 
 
 def store_run(name: str, source: Path) -> None:
@@ -88,8 +96,10 @@ def published_runs() -> RunsByScenario:
 
 def render_pages(runs: RunsByScenario) -> dict[Path, str]:
     """Return the text that each wholly or partly generated file should have. Raises
-    BenchError if the runs lack a figure that the README's findings need.
+    BenchError if the run that the README shows is missing.
     """
+    if DEFAULT_SCENARIO not in runs:
+        raise BenchError(f"first run `make results PARTS={DEFAULT_SCENARIO}`")
     standard = runs["standard"]
     readme = REPOSITORY_ROOT / "README.md"
     performance = REPOSITORY_ROOT / "docs" / "performance.md"
@@ -100,12 +110,12 @@ def render_pages(runs: RunsByScenario) -> dict[Path, str]:
             for run in runs.values()
         },
         **pages_with_output(standard),
-        **_story_pages(runs.get("choose") or runs["disasters"]),
+        **_story_pages(runs[DEFAULT_SCENARIO]),
         RESULTS_DIR / FINDINGS_SVG: findings_picture(standard),
         RESULTS_DIR / "README.md": render_index_page(runs),
         readme: _replace_block(
             readme.read_text(encoding="utf-8"),
-            findings_blocks(runs),
+            findings_blocks(runs[DEFAULT_SCENARIO]),
             FINDINGS_BLOCK_PATTERN,
         ),
         performance: _replace_block(
@@ -131,6 +141,19 @@ def _story_pages(run: RunResult) -> dict[Path, str]:
         )
         for path in (REPOSITORY_ROOT / name for name in STORY_PAGES)
     }
+
+
+def findings_blocks(run: RunResult) -> list[ReportBlock]:
+    """Return the README's findings: the first screen of the default run's report."""
+    source = (
+        f"This is what `make compare` printed on {machine_label(run.manifest)}, from "
+        "one trial per cell. Its [report]"
+        f"(docs/results/{run.scenario.name}/README.md) has the evidence, and "
+        "[longer runs](docs/results/README.md) add confidence intervals, more "
+        "disasters, scaling and regions."
+    )
+    blocks = transform_report_text(first_screen(findings_of(run)), escape_markdown)
+    return [*blocks, Paragraph(source)]
 
 
 def _replace_block(

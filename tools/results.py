@@ -62,7 +62,6 @@ PATHS_NOT_AFFECTING_RESULTS = (
     "tests",
     "bench/report",
     "tools/manual_examples.py",
-    "tools/readme_findings.py",
     "tools/report_picture.py",
     "tools/republish.py",
 )

@@ -21,7 +21,11 @@ from typing import Any
 from chandlery.bench.analysis.comparing.changes import figure_changes
 from chandlery.bench.analysis.comparing.setting_changes import manifest_differences
 from chandlery.bench.capacity.delegation import logout_warning
-from chandlery.bench.cli import DEFAULT_SCENARIO
+from chandlery.bench.cli import (
+    CUSTOM_RUN_OPTIONS,
+    CUSTOM_RUN_SCENARIO,
+    DEFAULT_SCENARIO,
+)
 from chandlery.bench.clients.transactions import read_funders
 from chandlery.bench.cluster import placement
 from chandlery.bench.cluster.launch import open_cluster
@@ -199,7 +203,7 @@ def run(arguments: argparse.Namespace) -> int:
     if server_cores is not None:
         validate_server_cores(server_cores, scenario, specs, bool(cluster))
     else:
-        path = find_scenario(arguments.scenario or DEFAULT_SCENARIO)
+        path = scenario_path(arguments)
         validate_scenario_server_cores(path, scenario, specs, bool(cluster))
     load_fit = _requested_load_fit(arguments, scenario, workload, specs)
     terminal.print_line(
@@ -243,6 +247,13 @@ def _require_report_libraries() -> None:
             raise ModuleNotFoundError(f"No module named '{name}'", name=name)
 
 
+def scenario_path(arguments: argparse.Namespace) -> Path:
+    """Return the file of a new run's scenario."""
+    is_custom = any(getattr(arguments, name, None) for name in CUSTOM_RUN_OPTIONS)
+    default = CUSTOM_RUN_SCENARIO if is_custom else DEFAULT_SCENARIO
+    return find_scenario(arguments.scenario or default)
+
+
 def _default_targets(
     arguments: argparse.Namespace, scenario: Scenario, workload: ChosenWorkload | None
 ) -> tuple[str, ...]:
@@ -258,7 +269,7 @@ def _scenario_and_targets(
     arguments: argparse.Namespace, workload: ChosenWorkload | None
 ) -> tuple[Scenario, tuple[str, ...]]:
     """Read and check the scenario of a new run, and choose its targets."""
-    path = find_scenario(arguments.scenario or DEFAULT_SCENARIO)
+    path = scenario_path(arguments)
     sites = getattr(arguments, "sites", "")
 
     def choose_targets(scenario: Scenario) -> tuple[str, ...]:
@@ -295,7 +306,7 @@ def _requested_load_fit(
     """Return the fit for `--max-rate`, or one whose rate is still to be measured.
     Return None if the scenario's rates apply as they are.
     """
-    path = find_scenario(arguments.scenario or DEFAULT_SCENARIO)
+    path = scenario_path(arguments)
     fit = LoadFit(user_setting_names(path))
     has_curve = len(scenario.arrivals) > 1
     if (rate := getattr(arguments, "max_rate", None)) is not None:

@@ -1,9 +1,10 @@
 """Tests of a whole `chandlery compare` without options, for `make test-compare`.
 
 Nothing here depends on the machine's speed. On a busy machine, a target may miss its
-SLO or recover late, and a trial may be invalid. No machine may lose an order.
+SLO or recover late, and a trial may be invalid. No setup may break its promise.
 """
 
+import html
 import json
 import re
 import subprocess
@@ -13,19 +14,22 @@ from typing import Any
 
 import pytest
 
+from chandlery.bench.analysis.findings import findings_of
 from chandlery.bench.analysis.judging.verdict import Criterion, judge_run
 from chandlery.bench.analysis.run import analyse_run
+from chandlery.bench.report.first_screen import choice_lines, comparison_table
+from chandlery.bench.results.document import NOT_MEASURED
 from chandlery.bench.results.folder import RunFolder
-from chandlery.bench.results.history import read_trial
 from chandlery.bench.workload.reading import find_scenario, load_scenario
 from chandlery.common.install_info import PYTHON_MODULE_COMMAND
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(2400)]
 
 FAILING_ROLE_BY_TARGET = {
     "single": "server",
     "redundant": "primary",
     "validators-4": "validator",
+    "validators-4-proven": "validator",
 }
 ANOMALIES = ("lost", "duplicated", "unexpected", "altered")
 
@@ -99,23 +103,25 @@ def test_run_finishes_and_its_exit_code_follows_from_the_samples(comparison) -> 
     assert comparison.figures["left_out"] == []
 
 
-def test_every_acknowledged_order_is_stored_exactly_once(comparison, target) -> None:
-    audits = [load["orders"] for load in (*target["trials"], *target["sweep_audits"])]
-    for audit in audits:
+def trials_with(target: dict[str, Any], *kinds: str) -> list[dict[str, Any]]:
+    trials = [
+        t for t in target["trials"] if tuple(f["fault"] for f in t["faults"]) == kinds
+    ]
+    assert trials
+    return trials
+
+
+def test_without_a_disaster_every_acknowledged_order_is_stored_once(target) -> None:
+    trials = trials_with(target) + trials_with(target, "machine-loss")
+    for audit in (load["orders"] for load in (*trials, *target["sweep_audits"])):
         assert [kind for kind in ANOMALIES if audit[kind]] == []
-        assert audit["there"] >= audit["acknowledged"]
-    acknowledged = sum(
-        record.operation == "place_order" and record.outcome == "ok"
-        for path in comparison.folder.glob(f"targets/{target['name']}/*/trial.json")
-        for record in read_trial(path.parent).records
-    )
-    assert sum(audit["acknowledged"] for audit in audits) == acknowledged > 0
+        assert audit["there"] >= audit["acknowledged"] > 0
 
 
 def test_money_stock_and_replicas_are_intact_after_the_machine_loss(target) -> None:
-    for trial in target["trials"]:
+    for trial in trials_with(target, "machine-loss"):
         (fault,) = trial["faults"]
-        assert (fault["fault"], fault["not_run"]) == ("machine-loss", None)
+        assert fault["not_run"] is None
         assert fault["role"] == FAILING_ROLE_BY_TARGET[target["name"]]
         checks = trial["checks"]
         assert checks["money conserved"]["passed"]
@@ -124,40 +130,49 @@ def test_money_stock_and_replicas_are_intact_after_the_machine_loss(target) -> N
         assert checks["all copies agree"]["passed"] or target["name"] == "single"
 
 
+def test_each_fault_harms_the_data_of_the_expected_setups(comparison) -> None:
+    faults = findings_of(analyse_run(RunFolder(comparison.folder))).disasters.faults
+    effects = [fault.effect_by_target for fault in faults]
+    assert not any(e.not_measured_reason for row in effects for e in row.values())
+    everybody = list(FAILING_ROLE_BY_TARGET)
+    harmed = [
+        [name for name in everybody if not row[name].keeps_data] for row in effects
+    ]
+    assert harmed == [[], ["single"], everybody, everybody[:-1], everybody]
+
+
 def test_throughput_latency_cost_and_downtime_are_measured(target) -> None:
-    rounds = load_scenario(find_scenario("quick")).knee.rounds
+    rounds = load_scenario(find_scenario("choose")).knee.rounds
     assert not target["is_sweep_aborted"]
     assert len(target["sweep_audits"]) >= rounds
     assert target["peak"]["orders_per_s"] > 0
-    trial = target["trials"][-1]
+    trial = target["trials"][0]
     assert trial["operations"]["place_order"]["latency_ms"]["p50"] > 0
     assert trial["cost"]["cpu_ms_per_order"] > 0
-    outage = target["outages"][-1]
+    outage = target["outages"][0]
     assert outage["buyers"] > 0
     if target["name"] == "single":
         assert not outage["recovered"]
 
 
-def test_report_and_summary_have_all_setups_findings_and_the_audit(comparison) -> None:
-    def values_of(attribute: str) -> set[str]:
-        return set(re.findall(rf'{attribute}="([^"]+)"', comparison.page))
+def test_report_and_summary_have_the_whole_table_and_the_choice(comparison) -> None:
+    findings = findings_of(analyse_run(RunFolder(comparison.folder)))
+    rows = comparison_table(findings).rows
+    assert NOT_MEASURED not in str(rows)
+    for label in ("Servers", "at half the peak", "per core", "to verify"):
+        assert any(label in row[0] for row in rows)
+    for line in choice_lines(findings):
+        assert line in comparison.summary
+        assert line in html.unescape(comparison.page)
+    sections = set(re.findall(r'<section id="([^"]+)"', comparison.page))
+    assert sections >= {"throughput", "failures", "audit"}
+    assert "report.html" in comparison.summary
 
-    assert values_of("data-setup") == set(FAILING_ROLE_BY_TARGET)
-    assert values_of("data-finding") >= {"throughput", "failure"}
-    if comparison.figures["valid"]:  # Only valid trials have a latency to compare.
-        assert "latency" in values_of("data-finding") & values_of("<section id")
-        assert "Latency" in comparison.summary
-    assert values_of("<section id") >= {"throughput", "failures", "audit"}
-    assert "<svg" in comparison.page
-    acknowledged = sum(
-        load["orders"]["acknowledged"]
-        for target in comparison.figures["targets"]
-        for load in (*target["trials"], *target["sweep_audits"])
-    )
-    for text in (comparison.page, comparison.summary):
-        assert f"None of {acknowledged:,} " in text
-    for word in (*FAILING_ROLE_BY_TARGET, "Throughput", "Failure", "report.html"):
-        assert word in comparison.summary
+
+def test_each_row_of_faults_appears_before_the_load_sweep(comparison) -> None:
+    progress = comparison.later_progress.partition("load sweep")[0]
+    faults = load_scenario(find_scenario("choose")).fault_trial_names
+    assert progress.count("measured:\n") == len(faults)
 
 
 def test_early_report_has_all_setups_and_is_replaced_at_the_end(comparison) -> None:

@@ -1,6 +1,6 @@
 """Tests that a whole run reports the planted peaks of its targets, in virtual time.
 
-The default scenario's rounds, the load generator, the stored samples, the audit and the
+The quick scenario's rounds, the load generator, the stored samples, the audit and the
 report are real. Only the clock and the targets are simulated.
 """
 

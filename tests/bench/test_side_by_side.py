@@ -1,5 +1,6 @@
 """Tests of fault trials that run on several targets at the same time."""
 
+import argparse
 import io
 from collections import Counter
 from dataclasses import replace
@@ -8,7 +9,12 @@ from pathlib import Path
 import pytest
 
 from chandlery.bench.analysis.run import analyse_run
-from chandlery.bench.commands.compare import RunRequest, measure_all_targets
+from chandlery.bench.cli import configure_compare
+from chandlery.bench.commands.compare import (
+    RunRequest,
+    measure_all_targets,
+    scenario_path,
+)
 from chandlery.bench.errors import BenchError
 from chandlery.bench.live.server import WatchedRun
 from chandlery.bench.progress import Terminal
@@ -44,6 +50,22 @@ def group_sizes(scenario, *targets: str) -> list[int]:
 def test_choose_measures_latency_alone_and_five_faults_side_by_side() -> None:
     assert group_sizes(CHOOSE) == [1] * 4 + [4] * 5
     assert expected_run_minutes(CHOOSE, CHOOSE.targets) <= 12
+
+
+@pytest.mark.parametrize(
+    ("words", "scenario"),
+    [
+        ("", "choose"),
+        ("--server-cores 1", "choose"),
+        ("--workload mine.py", "quick"),
+        ("--target single", "quick"),
+        ("--sites london,tokyo", "quick"),
+        ("--target single --scenario choose", "choose"),
+    ],
+)
+def test_choose_is_the_default_for_the_shop_on_its_own_targets(words, scenario) -> None:
+    configure_compare(parser := argparse.ArgumentParser())
+    assert scenario_path(parser.parse_args(words.split())).stem == scenario
 
 
 def test_busy_trials_and_external_targets_never_share_the_machine() -> None:

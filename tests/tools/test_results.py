@@ -34,6 +34,7 @@ STEPS = [
     "recovery",
     "disasters",
     "standard",
+    "choose",
 ]
 
 
@@ -113,7 +114,7 @@ def test_parts_are_measured_on_their_own_and_are_not_repeated_later(root, work):
     run_unfinished_measurements(root, work, run, ["recovery", "components"])
     assert run.calls == ["recovery", *STEPS[:4]]
     run_unfinished_measurements(root, work, run)
-    assert run.calls[5:] == ["world", "scaling", "disasters", "standard"]
+    assert run.calls[5:] == ["world", "scaling", "disasters", "standard", "choose"]
 
 
 @pytest.mark.parametrize("crash", ["crash", "crash in the analysis"])

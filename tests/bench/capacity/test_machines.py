@@ -1,4 +1,4 @@
-"""Plans the default comparison on machines that are described by a sysfs tree."""
+"""Plans the quick comparison on machines that are described by a sysfs tree."""
 
 import os
 from collections import namedtuple
