@@ -289,7 +289,7 @@ class LiveCustomerStats:
         if self._waiting_session_count:
             return "Somebody is waiting."
         if broken_s is None:
-            return "Everybody is being served." if outcomes else "Nobody came lately."
+            return "Everybody is being served." if outcomes else "No recent visitors."
         slowest_s = max((op.latency_s for op in outcomes), default=0.0)
         if slowest_s < NOTICEABLE_LATENCY_S:
             is_known = self.has_completed_order_since(broken_s)

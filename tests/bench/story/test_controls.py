@@ -44,6 +44,7 @@ window.fetch = async (url, options) => {
   if (body) sent.push(body.action ?? ("rate" in body ? "rate" : `go ${body.chapter}`));
   const response = await realFetch(url, options);
   const document = await response.json();
+  await window.pressed; // No update moves a control between the aim and the press.
   if (!body) updates += 1;
   return Object.assign(response, { json: async () => document });
 };
@@ -59,6 +60,7 @@ CENTRE = """
 const element = document.querySelector(arguments[0]);
 if (!element || element.disabled) return null;
 element.scrollIntoView({ block: "nearest" });
+window.pressed = new Promise((resolve) => addEventListener("pointerdown", resolve));
 const { x, y, width, height } = element.getBoundingClientRect();
 return { x: x + width / 2, y: y + height / 2 };
 """
@@ -160,8 +162,8 @@ def centre_of(page: Guest, css: str) -> dict[str, float]:
 
 def assert_one_change(page: Guest, control: Control, gesture: Gesture) -> None:
     for css in control.prepared_by:
-        # These clicks lie in the past, so that the gesture is no repetition of them.
-        mouse(page, centre_of(page, css), time.time() - 1)
+        mouse(page, centre_of(page, css), time.time())
+        time.sleep(0.6)  # The next click must not count as half of a double click.
     point = centre_of(page, control.css)
     page.driver.execute_script("sent.length = 0")
     gesture(page, point, control.shows)
