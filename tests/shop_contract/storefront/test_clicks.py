@@ -39,6 +39,7 @@ class Intent:
     basket: list[int] = field(default_factory=list)  # the quantities of its lines
     questions: int = 0
     is_gone: bool = False  # whether the control disappears
+    shows: str = "main"  # an element that the click makes appear
     disturb: Callable[[], object] = lambda: None  # a change that the view will show
 
 
@@ -135,6 +136,13 @@ def after_lost_response(scene: Scene, intent: Intent, *, arrives: bool) -> Inten
     return intent
 
 
+def choosing_again(scene: Scene) -> Intent:
+    intent = Intent("[id^=again]", shows="#shape-0:checked")
+    after_lost_response(scene, intent, arrives=False)
+    scene.run(CLICK, "#shape-1")
+    return intent
+
+
 def toggling_pause(scene: Scene, *, paused: bool) -> Intent:
     """A colleague shortens the queue above the control."""
     scene.shop.ask("/api/paused", scene.staff, {"paused": False}, "PUT")
@@ -160,6 +168,7 @@ CONTROLS: dict[str, Callable[[Scene], Intent]] = {
     "set aside": lambda s: after_lost_response(
         s, Intent("[id^=aside]", is_gone=True), arrives=True
     ),
+    "choose again": choosing_again,
     "pay": lambda s: on_order(s, "pay", "placed"),
     "expire": lambda s: on_order(s, "expire", "paid"),
     "ask to cancel": lambda s: asking(on_order(s, "cancel", "paid")),
@@ -250,6 +259,7 @@ def test_control_acts_once_on_a_double_click_and_during_an_update(
         expected = [intent.writes, intent.basket, intent.questions]
         assert outcome(scene) == expected, gap_s
         assert not (intent.is_gone and scene.page.find(f"{intent.css}:not([hidden])"))
+        assert scene.page.find(intent.shows)
         assert scene.page.find("#status .bad, [data-event='page-changed']") is None
 
 
