@@ -146,8 +146,8 @@ def _story_pages(run: RunResult) -> dict[Path, str]:
 def findings_blocks(run: RunResult) -> list[ReportBlock]:
     """Return the README's findings: the first screen of the default run's report."""
     source = (
-        f"This is what `make compare` printed on {machine_label(run.manifest)}, from "
-        "one trial per cell. Its [report]"
+        f"This is the table of `make compare` on {machine_label(run.manifest)}, with "
+        f"{run.scenario.trials.count} trials per cell instead of one. Its [report]"
         f"(docs/results/{run.scenario.name}/README.md) has the evidence, and "
         "[longer runs](docs/results/README.md) add confidence intervals, more "
         "disasters, scaling and regions."

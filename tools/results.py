@@ -5,7 +5,8 @@
 
 The measurements are kept in `runs/results`. After an interruption, the same command
 continues where it stopped, and it never repeats a finished measurement. Nothing is
-published until all requested parts are finished. Each scenario runs as it ships.
+published until all requested parts are finished. Each scenario runs as it ships, except
+that the default one, which the README shows, gets more trials.
 
 All measurements must come from one version of the code on one machine. The command
 therefore refuses to run with uncommitted code, and refuses to continue after the code,
@@ -26,7 +27,10 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import IO, Any
 
+import tomlkit
+
 from chandlery.bench.analysis.comparing.setting_changes import manifest_differences
+from chandlery.bench.cli import DEFAULT_SCENARIO
 from chandlery.bench.commands.machine_plan import (
     choose_run_cpu_allowance,
     validate_server_cores,
@@ -68,6 +72,7 @@ PATHS_NOT_AFFECTING_RESULTS = (
 """Git pathspecs of the files that cannot affect a measurement: documents, tests, and
 the code that only formats results.
 """
+README_TRIAL_COUNT = 3
 PROVENANCE_FILE = "origin.json"
 FINISHED_MARKER_FILE = "finished"
 MEASUREMENT_ATTEMPTS = 2
@@ -254,15 +259,31 @@ def check_cpu_allowance(parts: Sequence[str]) -> None:
             raise BenchError(message.strip())
 
 
+def scenario_to_publish(name: str, folder: Path) -> str | Path:
+    """Return the value of `--scenario`. For the default scenario, it is a copy in
+    `folder` that measures each cell `README_TRIAL_COUNT` times.
+    """
+    if name != DEFAULT_SCENARIO:
+        return name
+    tables = tomlkit.loads(find_scenario(name).read_text(encoding="utf-8")).unwrap()
+    tables["time_budget_s"] *= README_TRIAL_COUNT
+    tables["trials"]["count"] = tables["knee"]["rounds"] = README_TRIAL_COUNT
+    for fault in tables["fault"]:
+        fault["repeats"] = README_TRIAL_COUNT
+    path = folder / f"{name}.toml"
+    path.write_text(tomlkit.dumps(tables), encoding="utf-8")
+    return path
+
+
 def measure_scenario(name: str, folder: Path, run: PythonModuleRunner) -> None:
     """Start or resume the benchmark run in `folder`.
 
     A run is finished even if a trial stayed invalid or a check failed; its page then
     says so. Raises BenchError if the run broke off or a target could not be measured.
     """
-    latest = folder / "latest"
+    latest, scenario = folder / "latest", scenario_to_publish(name, folder)
     for _ in range(MEASUREMENT_ATTEMPTS):
-        args: tuple[object, ...] = ("--scenario", name, "--out", folder)
+        args: tuple[object, ...] = ("--scenario", scenario, "--out", folder)
         if (latest / MANIFEST_FILE).is_file():
             args = ("--resume", latest.resolve())
         (latest / FIGURES_FILE).unlink(missing_ok=True)
@@ -307,7 +328,7 @@ def run_unfinished_measurements(
         if (folder / FINISHED_MARKER_FILE).exists():
             print(f"{title}: already measured", flush=True)
             continue
-        print(f"\n{title}{_time_left_text(steps[number - 1 :])}", flush=True)
+        print(f"\n{title}{_time_left_text(steps[number - 1 :], work_dir)}", flush=True)
         set_installed_version(provenance["release"])
         folder.mkdir(exist_ok=True)
         step = (
@@ -321,9 +342,11 @@ def run_unfinished_measurements(
     return provenance
 
 
-def _time_left_text(steps: Sequence[str]) -> str:
+def _time_left_text(steps: Sequence[str], work_dir: Path) -> str:
     scenarios = [
-        load_scenario(find_scenario(s)) for s in steps if s in PUBLISHED_SCENARIO_NAMES
+        load_scenario(find_scenario(str(scenario_to_publish(step, work_dir))))
+        for step in steps
+        if step in PUBLISHED_SCENARIO_NAMES
     ]
     minutes = sum(
         expected_run_minutes(scenario, scenario.targets) for scenario in scenarios

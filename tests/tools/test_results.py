@@ -2,6 +2,7 @@
 
 import os
 import signal
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -14,6 +15,7 @@ from chandlery.bench.results.folder import (
     read_json,
     write_json,
 )
+from chandlery.bench.workload.reading import find_scenario, load_scenario
 from tools import results
 from tools.results import (
     PROVENANCE_FILE,
@@ -74,7 +76,7 @@ class FakeRunner:
             self.calls.append(words[-1].parent.name)
             return 0
         is_new = words[1] == "--scenario"
-        run = RunFolder.create(words[4], words[2]).path if is_new else words[2]
+        run = RunFolder.create(words[4], "run").path if is_new else words[2]
         name = run.parent.name
         self.calls.append(name if is_new else f"resume {name}")
         outcome = (self.outcomes.get(name) or [""]).pop(0)
@@ -94,6 +96,17 @@ class FakeRunner:
         return {"crash": 1, "failed check": 1, "missing": 5, "invalid": 5}.get(
             outcome, 0
         )
+
+
+def test_published_default_scenario_differs_only_in_its_trials(tmp_path):
+    shipped = load_scenario(find_scenario("choose"))
+    published = load_scenario(results.scenario_to_publish("choose", tmp_path))
+    counts = {published.trials.count, published.knee.rounds}
+    assert counts | {f.repeats for f in published.faults} == {
+        results.README_TRIAL_COUNT
+    }
+    assert tuple(replace(f, repeats=1) for f in published.faults) == shipped.faults
+    assert (published.targets, published.loads) == (shipped.targets, shipped.loads)
 
 
 def test_interrupted_measurement_resumes_without_repeating_finished_runs(root, work):
