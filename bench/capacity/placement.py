@@ -1,7 +1,8 @@
 """Divides a machine's cores between the servers and the load generator.
 
 Equal CPU time is equal work only on equal cores. All servers of a run therefore use one
-kind of core, and one hardware thread of each. The functions here are pure.
+kind of core, and one hardware thread of each. Trials at a fixed rate have no allowance,
+and can use any core. The functions here are pure.
 """
 
 import math

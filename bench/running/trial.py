@@ -283,7 +283,9 @@ async def _measure_trial(plan: TrialPlan, session: LoadSession) -> None:
 async def _measure_cpu_at_idle_and_per_read(
     session: LoadSession, sessions: Sequence[Visit]
 ) -> dict[str, float]:
-    """Measure the target's idle CPU use, and the CPU time of the main read."""
+    """Measure the target's idle CPU use, and the CPU time of the main read. Idle use
+    is sampled once, so periodic work such as an empty block can distort it.
+    """
     if (control := session.open_supervisor_client()) is None:
         return {}
     session.report_progress("measuring idle CPU")

@@ -16,7 +16,8 @@ of the outages and of the longest delay, so a slow target's pauses do not add up
 A buyer who has been overtaken by a later one holds no stall open, because the target is
 evidently serving. Downtime therefore does not follow the timeout after which that buyer
 retries. The SLO plays no part. Buyers are the only probes, so both ends of a stall are
-accurate to about one gap between arrivals.
+accurate to about one gap between arrivals. A late acknowledgement can split a stall of
+a few seconds in two, which shortens the downtime.
 """
 
 import math
