@@ -5,6 +5,7 @@ may have pruned them too. It therefore downloads a snapshot, and restores it as
 `chandlery restore` would. The peer is not trusted: the restore verifies the snapshot
 against the genesis file, and keeps the node's own blocks and its safety log. The
 snapshot must reach the height that the peer has announced, and cannot fill the disk.
+A dishonest peer can omit the values that pruned blocks logged, but cannot forge them.
 
 The peer encodes the snapshot's frames (`node.storage.snapshot_file`) as it is asked for
 them, so it writes nothing to its disk.
