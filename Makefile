@@ -109,7 +109,7 @@ transcripts: $(VENV)/.tools .provided ## run the manual's console examples and s
 reference: $(VENV)/.tools ## regenerate the pages in docs/reference from the code
 	$(BIN)/python -m tools.reference
 
-results: programs .provided ## measure and publish all results, or only PARTS; takes about three hours on an idle machine, and can be resumed
+results: programs .provided ## measure and publish all results, or only PARTS; takes over three hours on an idle machine, and can be resumed
 	@$(BIN)/python -m tools.results $(if $(PARTS),--parts $(PARTS))
 	@$(MAKE) --no-print-directory report-picture
 

@@ -2,11 +2,11 @@
 
 Each setting comes from the first of these sources that has it:
 
-1. a flag of `chandlery start`, such as `--rpc-port 9545`;
+1. a flag of `chandlery start`, such as `--rpc-port 8600`;
 2. an environment variable named after the section and key, such as
-   `CHANDLERY_RPC_PORT=9545`, in which a list is comma-separated and a boolean is
+   `CHANDLERY_RPC_PORT=8600`, in which a list is comma-separated and a boolean is
    `true`, `false`, `1` or `0`;
-3. `node.toml` in the node's directory, such as `port = 9545` under `[rpc]`;
+3. `node.toml` in the node's directory, such as `port = 8600` under `[rpc]`;
 4. the default.
 
 An unknown key or an invalid value stops the node from starting, so that a misspelt

@@ -19,6 +19,7 @@ from pathlib import Path
 
 import pytest
 
+from chandlery.bench.workload.reading import load_scenario
 from chandlery.common.commands import RedactingArgumentParser
 from chandlery.common.timing import wait_until
 from chandlery.node.networks.supervisor import (
@@ -368,6 +369,27 @@ def test_links_between_pages_lead_to_files_and_headings() -> None:
     assert linked
     assert [path for path, _ in linked if not path.exists()] == []
     assert [(path, to) for path, to in linked if to and to not in anchors(path)] == []
+
+
+@pytest.mark.lint
+@pytest.mark.parametrize("page", ["benchmarking", "cluster"])
+def test_each_documented_scenario_loads(page: str, tmp_path: Path) -> None:
+    text = (ROOT / "docs" / f"{page}.md").read_text(encoding="utf-8")
+    examples = re.findall(r"(?ms)^```toml\n(.*?)^```$", text)
+    assert examples
+    for example in examples:
+        (tmp_path / "example.toml").write_text(example)
+        scenario = load_scenario(tmp_path / "example.toml")
+        assert len(scenario.faults) == example.count("[[fault]]")
+
+
+@pytest.mark.lint
+def test_first_scenario_extends_the_shipped_ones_as_its_page_says(tmp_path: Path):
+    text = (ROOT / "docs/benchmarking.md").read_text(encoding="utf-8")
+    example = dict(FILE_TO_SAVE.findall(text.replace("my-scenario.toml", "it")))["it"]
+    for base, addition in (("quick", ""), ("standard", 'trial = "mine"\n')):
+        (tmp_path / "it.toml").write_text(f'extends = "{base}"\n{example}{addition}')
+        assert load_scenario(tmp_path / "it.toml").knee is not None
 
 
 def command_lines() -> list[str]:
