@@ -94,6 +94,8 @@ def choose(options: Sequence[Option], needs: Collection[str]) -> Choice:
 def _is_faster(option: Option, other: Option) -> bool:
     if option.latency is None or other.latency is None:
         return False
+    if 1 in (len(option.latency.measurements), len(other.latency.measurements)):
+        return False  # One trial ranks nothing.
     return compare(option.latency, other.latency).outcome is Outcome.BETTER
 
 

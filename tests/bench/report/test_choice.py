@@ -280,11 +280,15 @@ def test_one_changed_outcome_in_a_stored_run_changes_the_choice_and_its_reason(
     assert line in " ".join(bench("report", str(result.folder)).stdout.split())
 
 
-@pytest.mark.parametrize(("wait_ms", "is_named"), [(10.0, True), (70.0, False)])
+@pytest.mark.parametrize(
+    ("waits_ms", "is_named"),
+    [((10.0, 10.0), True), ((70.0, 70.0), False), ((10.0,), False)],
+)
 def test_costlier_setup_is_named_only_if_it_is_clearly_faster(
-    tmp_path, wait_ms, is_named
+    tmp_path, waits_ms, is_named
 ):
-    shops = {"v": replace(CHAIN, validators=1), "replicated": Shop((wait_ms,))}
+    chain = Shop((80.0,) * len(waits_ms), validators=1)
+    shops = {"v": chain, "replicated": Shop(waits_ms)}
     [line] = choice_lines(findings_of(make(tmp_path, shops)))
     assert line.startswith("No fault: 1-validator blockchain")
     assert line.endswith("Lower latency: Replicated PostgreSQL.") is is_named

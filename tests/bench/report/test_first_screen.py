@@ -58,7 +58,6 @@ def findings(tmp_path_factory):
 def test_first_screen_has_few_words_beside_its_table(findings):
     screen = markdown_report(findings).partition("## Findings")[0]
     text = " ".join(line for line in screen.splitlines() if not line.startswith("|"))
-    assert "Lower latency: Replicated PostgreSQL with backup" in text
     assert "113 orders/s against 280" in text
     assert sum(word not in "#-·" for word in text.split()) <= WORDS_MAX
 
