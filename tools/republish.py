@@ -147,10 +147,11 @@ def findings_blocks(run: RunResult) -> list[ReportBlock]:
     """Return the README's findings: the first screen of the default run's report."""
     source = (
         f"This is the table of `make compare` on {machine_label(run.manifest)}, with "
-        f"{run.scenario.trials.count} trials per cell instead of one. Its [report]"
+        f"{run.scenario.trials.count} trials for each price and "
+        f"{run.scenario.faults[0].repeats} for each fault. Its [report]"
         f"(docs/results/{run.scenario.name}/README.md) has the evidence, and "
-        "[longer runs](docs/results/README.md) add confidence intervals, more "
-        "disasters, scaling and regions."
+        "[longer runs](docs/results/README.md) add more disasters, scaling and "
+        "regions."
     )
     blocks = transform_report_text(first_screen(findings_of(run)), escape_markdown)
     return [*blocks, Paragraph(source)]

@@ -73,6 +73,7 @@ PATHS_NOT_AFFECTING_RESULTS = (
 the code that only formats results.
 """
 README_TRIAL_COUNT = 3
+README_FAULT_TRIAL_COUNT = 2
 PROVENANCE_FILE = "origin.json"
 FINISHED_MARKER_FILE = "finished"
 MEASUREMENT_ATTEMPTS = 2
@@ -261,7 +262,7 @@ def check_cpu_allowance(parts: Sequence[str]) -> None:
 
 def scenario_to_publish(name: str, folder: Path) -> str | Path:
     """Return the value of `--scenario`. For the default scenario, it is a copy in
-    `folder` that measures each cell `README_TRIAL_COUNT` times.
+    `folder` with more trials.
     """
     if name != DEFAULT_SCENARIO:
         return name
@@ -269,7 +270,7 @@ def scenario_to_publish(name: str, folder: Path) -> str | Path:
     tables["time_budget_s"] *= README_TRIAL_COUNT
     tables["trials"]["count"] = tables["knee"]["rounds"] = README_TRIAL_COUNT
     for fault in tables["fault"]:
-        fault["repeats"] = README_TRIAL_COUNT
+        fault["repeats"] = README_FAULT_TRIAL_COUNT
     path = folder / f"{name}.toml"
     path.write_text(tomlkit.dumps(tables), encoding="utf-8")
     return path

@@ -101,10 +101,8 @@ class FakeRunner:
 def test_published_default_scenario_differs_only_in_its_trials(tmp_path):
     shipped = load_scenario(find_scenario("choose"))
     published = load_scenario(results.scenario_to_publish("choose", tmp_path))
-    counts = {published.trials.count, published.knee.rounds}
-    assert counts | {f.repeats for f in published.faults} == {
-        results.README_TRIAL_COUNT
-    }
+    assert published.trials.count == published.knee.rounds > shipped.knee.rounds
+    assert all(fault.repeats > 1 for fault in published.faults)
     assert tuple(replace(f, repeats=1) for f in published.faults) == shipped.faults
     assert (published.targets, published.loads) == (shipped.targets, shipped.loads)
 
