@@ -45,6 +45,7 @@ from chandlery.bench.results.document import (
     ReportTable,
     Section,
     as_markdown,
+    format_count,
     format_number,
     join_with_and,
 )
@@ -147,7 +148,7 @@ def findings_blocks(run: RunResult) -> list[ReportBlock]:
     """Return the README's findings: the first screen of the default run's report."""
     source = (
         f"This is the table of `make compare` on {machine_label(run.manifest)}, with "
-        f"{run.scenario.trials.count} trials for each price and "
+        f"{format_count(run.scenario.trials.count, 'trial')} for each price and "
         f"{run.scenario.faults[0].repeats} for each fault. Its [report]"
         f"(docs/results/{run.scenario.name}/README.md) has the evidence, and "
         "[longer runs](docs/results/README.md) add more disasters, scaling and "
