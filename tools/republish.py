@@ -151,8 +151,7 @@ def findings_blocks(run: RunResult) -> list[ReportBlock]:
         f"{format_count(run.scenario.trials.count, 'trial')} for each price and "
         f"{run.scenario.faults[0].repeats} for each fault. Its [report]"
         f"(docs/results/{run.scenario.name}/README.md) has the evidence, and "
-        "[longer runs](docs/results/README.md) add more disasters, scaling and "
-        "regions."
+        "[longer runs](docs/results/README.md) add more disasters and regions."
     )
     blocks = transform_report_text(first_screen(findings_of(run)), escape_markdown)
     return [*blocks, Paragraph(source)]

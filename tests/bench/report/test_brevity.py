@@ -4,23 +4,19 @@ import re
 from dataclasses import replace
 from functools import cache
 from html import unescape
-from pathlib import Path
 
 import pytest
 
 from chandlery.bench.analysis.findings import RunFindings, findings_of
-from chandlery.bench.analysis.published import read_run
 from chandlery.bench.report.caveats import all_caveats
 from chandlery.bench.report.overview import build_overview
 from chandlery.bench.report.page import html_report, summary_lines
 from chandlery.bench.report.sections import detail_chapters
 from chandlery.bench.results.document import Chart, CollapsedDetails
-from chandlery.bench.results.folder import RunFolder
 from tests.bench.released_runs import released_run
 
 pytestmark = pytest.mark.slow
 
-RESULTS_DIR = Path(__file__).resolve().parents[3] / "docs" / "results"
 SCENARIOS = ["standard", "recovery", "scaling", "world"]
 TERMINAL_WORDS_MAX = 660
 """The limit for `standard`, whose four setups and six faults give the longest table."""
@@ -28,7 +24,7 @@ TERMINAL_WORDS_MAX = 660
 
 @cache
 def published(scenario: str, target_count: int | None = None) -> RunFindings:
-    result = read_run(RunFolder.open(RESULTS_DIR / scenario))
+    result = released_run(scenario)
     return findings_of(replace(result, targets=result.targets[:target_count]))
 
 
