@@ -234,7 +234,7 @@ def test_results_of_format_5_keep_their_peaks_and_downtimes():
 
 
 @pytest.mark.lint
-def test_brief_trials_of_a_scaling_run_report_no_disk_writes():
+def test_brief_trials_of_a_scaling_run_report_no_disk_writes(runs):
     """One state checkpoint in a trial of three seconds doubles a chain's figure."""
     assert "Disk writes" not in markdown_report(findings_of(released_run("scaling")))
     assert "Disk writes" in markdown_report(findings_of(runs["standard"]))
