@@ -47,6 +47,11 @@ REQUESTS_PER_TIME_SLICE = {
 """Maximum number of requests that start in one event loop iteration. An order needs
 dozens of iterations, and waits for the reads of each one.
 """
+MIN_READ_SHARE = 1 / 3
+"""Reads may take this share of the last iteration's duration, if that is more than
+their time slice. A busy node has few iterations, and would otherwise starve them.
+"""
+MAX_READ_SLICE_S = 0.03
 SEND_METHODS = ("eth_sendRawTransaction", "eth_sendRawTransactionSync")
 PRIORITY_BY_METHOD = {
     **dict.fromkeys(SEND_METHODS, RequestPriority.TRANSACTION),
@@ -122,7 +127,7 @@ class _RequestQueue:
     """The waiting requests of one priority, and their current time slice."""
 
     def __init__(self, requests_per_slice: int) -> None:
-        self._requests_per_slice = requests_per_slice
+        self._requests_per_slice = self._min_requests_per_slice = requests_per_slice
         self.waiting: list[tuple[int, int, float, asyncio.Future[bool]]] = []
         """A heap of (ticket number, tie-breaker, time of arrival, waiter). The time is
         infinite for a request that must not be refused.
@@ -141,9 +146,12 @@ class _RequestQueue:
             self._slice_ends_at_s = now_s + self._requests_per_slice * CHEAP_REQUEST_S
         return now_s < self._slice_ends_at_s
 
-    def wake_next_requests(self, now_s: float) -> None:
+    def wake_next_requests(self, now_s: float, min_slice_s: float) -> None:
         """Wake the requests of the next time slice, and refuse the expired ones."""
         self._slice_ends_at_s = None
+        self._requests_per_slice = max(
+            self._min_requests_per_slice, int(min_slice_s / CHEAP_REQUEST_S)
+        )
         self.free_slots = self._requests_per_slice
         while self.waiting and (
             self.free_slots or self.oldest_wait_s(now_s) > MAX_QUEUE_DELAY_S
@@ -222,12 +230,15 @@ class RequestScheduler:
         """
         now_s = time.monotonic()
         assert self._iteration_started_at_s is not None
+        duration_s = now_s - self._iteration_started_at_s
         if self._report_event_loop_lag is not None:
-            self._report_event_loop_lag(now_s - self._iteration_started_at_s)
+            self._report_event_loop_lag(duration_s)
         self._iteration_started_at_s = None
         has_waiting_requests = False
+        read_slice_s = min(MIN_READ_SHARE * duration_s, MAX_READ_SLICE_S)
         for queue in self._queues:
             has_waiting_requests |= bool(queue.waiting)
-            queue.wake_next_requests(now_s)
+            is_read = queue is self._queues[RequestPriority.READ]
+            queue.wake_next_requests(now_s, read_slice_s if is_read else 0.0)
         if has_waiting_requests:
             self._watch_iteration()

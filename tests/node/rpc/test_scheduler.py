@@ -8,6 +8,7 @@ from chandlery.node.rpc import scheduler as scheduler_module
 from chandlery.node.rpc.scheduler import (
     CHEAP_REQUEST_S,
     MAX_QUEUE_DELAY_S,
+    MIN_READ_SHARE,
     OVERLOAD_QUEUE_DELAY_S,
     REQUESTS_PER_TIME_SLICE,
     RequestPriority,
@@ -82,7 +83,7 @@ async def test_each_kind_of_request_gets_a_time_slice_in_every_iteration(
     )
     await loop.consensus(CHEAP_REQUEST_S, requests)
     assert all(requests.result())
-    assert set("".join(loop.done).split("c")[3:20]) == {"TTTTppppr"}
+    assert {one[:9] for one in "".join(loop.done).split("c")[3:20]} == {"TTTTppppr"}
 
 
 @pytest.mark.parametrize("priority", RequestPriority)
@@ -98,6 +99,16 @@ async def test_requests_per_iteration_are_limited_even_if_they_seem_free(
     await loop.consensus(0, asyncio.gather(*(request() for _ in range(200))))
     iterations = "".join(loop.done).split("c")
     assert max(map(len, iterations)) == REQUESTS_PER_TIME_SLICE[priority]
+
+
+async def test_reads_keep_a_share_of_the_time_when_iterations_are_long(
+    loop: Loop,
+) -> None:
+    reads = loop.burst(400, RequestPriority.READ)
+    await loop.consensus(0.02, reads)
+    assert all(reads.result())
+    read_share = 400 * REQUEST_S / (loop.now_s - 5.0)
+    assert read_share == pytest.approx(MIN_READ_SHARE, rel=0.25)
 
 
 async def test_overloaded_queue_refuses_on_arrival_and_keeps_serving(
