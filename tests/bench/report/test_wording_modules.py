@@ -8,20 +8,18 @@ import pytest
 
 from chandlery.bench import report
 from chandlery.bench.analysis.findings import findings_of
-from chandlery.bench.analysis.published import read_run
 from chandlery.bench.analysis.run import RunResult, SweepAudit, TargetResult
 from chandlery.bench.analysis.throughput.sweep import ProbeResult
 from chandlery.bench.analysis.trial import TrialResult
 from chandlery.bench.report.figures import run_as_json
 from chandlery.bench.report.page import html_report, markdown_report, summary_lines
-from chandlery.bench.results.folder import RunFolder
 from chandlery.bench.results.history import RawTrial
+from tests.bench.released_runs import released_run
 from tests.bench.reporting import evaluate_gate_conditions
 
 pytestmark = pytest.mark.lint
 
 REPORT = Path(report.__file__).parent
-RESULTS = Path(__file__).resolve().parents[3] / "docs" / "results"
 RAW_TYPES = (RunResult, TargetResult, TrialResult, ProbeResult, SweepAudit, RawTrial)
 RAW_NAMES = {raw_type.__name__ for raw_type in RAW_TYPES}
 
@@ -76,7 +74,7 @@ def readers(monkeypatch):
 @pytest.mark.slow
 @pytest.mark.parametrize("scenario", ["standard", "recovery", "scaling", "world"])
 def test_rendering_a_published_run_reads_no_raw_results(scenario, readers):
-    result = read_run(RunFolder.open(RESULTS / scenario))
+    result = released_run(scenario)
     findings = findings_of(result)
     for render in (html_report, markdown_report, summary_lines, run_as_json):
         assert render(findings)
