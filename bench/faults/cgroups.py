@@ -311,7 +311,6 @@ class Cgroups:
         self._cgroup_fds: dict[str, int] = {}
         self._packet_filters: list[_AttachedProgram] = []
         self._sent_byte_counters: dict[str, tuple[int, _AttachedProgram]] = {}
-        self._previous_cgroup_env_value: str | None = None
         self._packet_filter_scopes: list[Cgroups] = []
         self._exit_stack = ExitStack()
 
@@ -330,15 +329,13 @@ class Cgroups:
 
     def __enter__(self) -> "Cgroups":
         self._exit_stack.enter_context(temporary_cgroup(self.folder))
-        self._previous_cgroup_env_value = os.environ.get(CGROUP_ENV_VAR)
         os.environ[CGROUP_ENV_VAR] = str(self.folder)
         return self
 
     def __exit__(self, *_: object) -> None:
-        if self._previous_cgroup_env_value is None:
-            os.environ.pop(CGROUP_ENV_VAR, None)
-        else:
-            os.environ[CGROUP_ENV_VAR] = self._previous_cgroup_env_value
+        # Targets that run side by side may stop in any order.
+        if os.environ.get(CGROUP_ENV_VAR) == str(self.folder):
+            del os.environ[CGROUP_ENV_VAR]
         with self._exit_stack:
             self.close()
 

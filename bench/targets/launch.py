@@ -117,6 +117,7 @@ from chandlery.common.durable_files import write_durably
 from chandlery.common.endpoints import NODE_URL_ENV_VAR
 from chandlery.common.install_info import PYTHON_MODULE_COMMAND
 from chandlery.common.ports import LOOPBACK_HOST, find_free_ports
+from chandlery.common.processes.children import CGROUP_ENV_VAR
 from chandlery.common.server_disk import disks_environment
 from chandlery.common.service_variables import secret_values
 
@@ -442,6 +443,8 @@ class Launcher:
             parent = find_v2_quota_parent() if self._cpu_allowance_cores else None
             cgroups = Cgroups.with_unique_folder(parent)
             tools.cgroups = self._exit_stack.enter_context(cgroups)
+            # Another target may change this process's variable before this one starts.
+            self._environment[CGROUP_ENV_VAR] = str(cgroups.folder)
         if (
             faults.intersection(fault_kinds_injectable_by(InjectionTool.CLOCK))
             and why_no_preload_library() is None

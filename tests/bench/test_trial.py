@@ -2,6 +2,8 @@
 skipped.
 """
 
+import asyncio
+import os
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -17,11 +19,13 @@ from chandlery.bench.results.samples import RequestOutcome, read_json_lines
 from chandlery.bench.running import trial as module
 from chandlery.bench.running.session import run_event_loop
 from chandlery.bench.running.trial import TrialPlan, measure_cpu_ms_per_read, run_trial
+from chandlery.bench.targets.launch import Launcher
 from chandlery.bench.targets.remote import make_launcher
 from chandlery.bench.targets.spec import parse_target
 from chandlery.bench.workload.reading import parse_scenario
 from chandlery.bench.workload.scenario import Scenario, derive_scenario_for_trial
 from chandlery.bench.workload.schedule import Session, SessionStep
+from chandlery.common.processes.children import CGROUP_ENV_VAR
 from tests.bench.made_run import QUICK
 
 FAULT = """
@@ -205,3 +209,23 @@ async def test_cpu_time_per_read_is_not_reported_if_no_read_request_succeeds(
     assert await cost(shop, plan_of("place_order")) is None
     shop.outcome = RequestOutcome.FAILED
     assert await cost(shop, plan_of("browse")) is None
+
+
+@pytest.mark.system
+@pytest.mark.skipif(why_no_cgroups() is not None, reason=f"{why_no_cgroups()}")
+async def test_targets_side_by_side_keep_their_own_cgroups(tmp_path, monkeypatch):
+    async def prepare_in_step(launcher, folder):
+        await barrier.wait()  # Both have made their cgroups, and neither has started.
+        return await prepare(launcher, folder)
+
+    barrier, prepare = asyncio.Barrier(2), Launcher._prepare_storage
+    monkeypatch.setattr(Launcher, "_prepare_storage", prepare_in_step)
+    launchers = [Launcher("synthetic", tmp_path, has_cgroups=True) for _ in range(2)]
+    try:
+        await asyncio.gather(*(launcher.start() for launcher in launchers))
+        for launcher in launchers:
+            assert list(launcher._fault_tools.cgroups.folder.glob("*/cgroup.procs"))
+    finally:
+        for launcher in launchers:
+            await launcher.stop()
+    assert CGROUP_ENV_VAR not in os.environ
