@@ -128,10 +128,11 @@ def render_pages(runs: RunsByScenario) -> dict[Path, str]:
 
 
 def _story_pages(run: RunResult) -> dict[Path, str]:
-    """Return the story's pages, which end with a run's choice for each need."""
-    pairs = (
-        html.escape(line).split(": ", 1) for line in choice_lines(findings_of(run))
-    )
+    """Return the story's pages, which end with a run's choice for each need. The prices
+    would not fit on a slide.
+    """
+    lines = (re.sub(r" Price: .*", "", one) for one in choice_lines(findings_of(run)))
+    pairs = (html.escape(line).split(": ", 1) for line in lines)
     block = "".join(
         f"      <dt>{need}</dt><dd>{capitalized(answer)}</dd>\n"
         for need, answer in pairs
