@@ -52,6 +52,7 @@ MIN_READ_SHARE = 1 / 3
 their time slice. A busy node has few iterations, and would otherwise starve them.
 """
 MAX_READ_SLICE_S = 0.03
+"""Limits that share, so that one stall does not lengthen the next iterations too."""
 SEND_METHODS = ("eth_sendRawTransaction", "eth_sendRawTransactionSync")
 PRIORITY_BY_METHOD = {
     **dict.fromkeys(SEND_METHODS, RequestPriority.TRANSACTION),
