@@ -6,6 +6,7 @@ it, and which setup to choose for which need.
 `analysis.judging.choice` makes the choice, and this module only words it.
 """
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -101,16 +102,17 @@ def _price_rows(findings: RunFindings) -> list[ReportRow]:
 
 
 def _half_peak_row(throughput: Throughput) -> list[ReportRow]:
-    """Return the tail latency of the load sweep's step at half the peak."""
+    """Return the median tail latency of the load sweep's steps at half the peak."""
     slo = throughput.run.scenario.slo_for_load_sweep
 
     def cell(target: TargetThroughput) -> str | None:
-        step = next((s for s in target.probes if s.peak_fraction == 0.5), None)
-        if step is None or target.no_figure_reason:
+        steps = [step for step in target.probes if step.peak_fraction == 0.5]
+        if not steps or target.no_figure_reason:
             return None
-        text = format_milliseconds(step.tail_ms)
-        if step.tail_ms is None:  # A step is stopped as soon as it has missed the SLO.
-            text = "missed the SLO"
+        # A step is stopped as soon as it has missed the SLO, and then has no tail.
+        steps.sort(key=lambda step: step.tail_ms or math.inf)
+        step = steps[len(steps) // 2]
+        text = format_milliseconds(step.tail_ms) if step.tail_ms else "missed the SLO"
         return f"{text} ({step.disturbance})" if step.disturbance else text
 
     label = f"Latency {quantile_name(slo.order_quantile)} at half the peak"

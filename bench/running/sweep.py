@@ -13,6 +13,7 @@ audit, so a resumed run continues with the first load that is missing.
 import hashlib
 import json
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from statistics import median
@@ -175,10 +176,11 @@ class TargetSweep:
         if peak.lower_bound_reason == RATE_LIMIT_REASON:
             # The real peak is higher, so the steps go up to the limit itself.
             full_rate = settings.sessions_per_s_max / max(settings.steps)
-        done = {probe.peak_fraction for probe in self.loads.probes}
+        missing = Counter(settings.steps)
+        missing.subtract(probe.peak_fraction or 0.0 for probe in self.loads.probes)
         return [
             (fraction, min(round(fraction * full_rate, 3), settings.sessions_per_s_max))
-            for fraction in sorted(set(settings.steps) - done)
+            for fraction in sorted(missing.elements())
         ]
 
     async def _count_peak(self, plan: TrialPlan, mix: str, round_number: int) -> None:

@@ -630,8 +630,8 @@ class SweepSettings:
     the target. Raising it saves time on a chain with slow blocks.
     """
     steps: Annotated[tuple[float, ...], PEAK_FRACTIONS_CHECK] = (0.25, 0.5, 0.75, 0.9)
-    """The rates of the open-loop steps, as fractions of the peak. With an empty list,
-    only the peak is measured.
+    """The rates of the open-loop steps, as fractions of the peak. A fraction is
+    measured as often as it is listed. With an empty list, only the peak is measured.
     """
     mix: str = "default"
     """The name of the scenario's own mix of sessions, if it has `[[mix]]` tables."""

@@ -148,6 +148,14 @@ def test_target_that_loses_orders_in_a_later_round_gets_no_figure(
 
 
 @pytest.mark.slow
+def test_step_runs_at_one_rate_as_often_as_it_is_listed(tmp_path):
+    sweep = SWEEP.replace("rounds = 2", "rounds = 1").replace("0.8", "0.5, 0.2, 0.5")
+    (target,) = campaign(tiny(sweep, steps=ORDER_FIRST), tmp_path).targets
+    low, first, second = (step.sessions_per_s for step in target.probes)
+    assert low < first == second
+
+
+@pytest.mark.slow
 def test_round_that_runs_out_of_sessions_is_audited_and_repeated(tmp_path):
     scenario = tiny(SWEEP, steps=ORDER_FIRST)
     text = scenario.source.replace("rounds = 2", "rounds = 1\nstart_sessions_per_s = 1")

@@ -6,8 +6,7 @@
 Each probe offers a fixed fraction of the target's peak (see `peak`). It is sustained if
 99.9 % of its orders were acknowledged, orders and whole sessions met the latency SLO,
 and no standing queue built up. The throughput within the SLO (the "knee") ends at the
-first missed rate. A stored sweep without a peak may hold several probes of one rate,
-and is read by their majority.
+first missed rate. Several probes of one rate are read by their majority.
 
 The throughput within the SLO is reported as a range. Its lower end counts only the
 orders that were completed during the highest sustained probe, and its upper end is the

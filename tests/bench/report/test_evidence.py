@@ -138,13 +138,22 @@ def test_tables_show_the_gateways_cpu_time_at_the_peak(standard):
     assert ["Clients' CPU to verify, per order at the peak", "5 ms"] in rows
 
 
-@pytest.mark.parametrize(("tail_ms", "text"), [(80, "80 ms"), (None, "missed the SLO")])
-def test_first_table_has_the_tail_latency_at_half_the_peak(standard, tail_ms, text):
+@pytest.mark.parametrize(
+    ("tails_ms", "text"),
+    [
+        ([80], "80 ms"),
+        ([None], "missed the SLO"),
+        ([None, 70, 80], "80 ms"),
+        ([70, None, None], "missed the SLO"),
+    ],
+)
+def test_first_table_has_the_median_tail_at_half_the_peak(standard, tails_ms, text):
     target = standard.targets[0]
     [half] = [step for step in target.probes if step.peak_fraction == 0.5]
-    half = replace(half, latency_at_slo_quantile_ms=tail_ms, validity_checks=[])
+    half = replace(half, validity_checks=[])
+    steps = [replace(half, latency_at_slo_quantile_ms=ms) for ms in tails_ms]
     result = replace(
-        standard, targets=[replace(target, probes=[target.probes[0], half])]
+        standard, targets=[replace(target, probes=[target.probes[0], *steps])]
     )
     rows = comparison_table(findings_of(result)).rows
     assert ["Latency p99 at half the peak", text] in rows
