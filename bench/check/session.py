@@ -177,7 +177,7 @@ class CheckSession:
         else:
             self._refusals_in_a_row[name] = 0
             self.accepted[name] += 1
-        self.load_session.report_progress(f"{len(self.records)} operations done")
+        self.load_session.report_progress(f"operations done: {len(self.records)}")
         return record
 
     def requests_of(self, record: OperationRecord) -> tuple[RequestRecord, ...]:
@@ -452,7 +452,7 @@ class CheckSession:
             name = invariant.name
             if name in self.broken_invariants:
                 notes.append(
-                    f'The invariant "{name}" was not judged, as it had already failed.'
+                    f'The invariant "{name}" was not judged again after its failure.'
                 )
             elif invariant.violation_count:
                 self.broken_invariants.add(name)
