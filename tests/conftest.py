@@ -79,7 +79,7 @@ LONG = (
     "tests/clients/",
     "tests/bench/cluster/",
     "tests/test_installation.py",
-    "tests/test_documents.py",
+    "tests/manual/",
     "tests/node/networks/test_running.py",
 )
 """Paths of slow tests, in the order in which they are started."""

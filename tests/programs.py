@@ -30,6 +30,7 @@ DEBIAN = {
     "chromium": "chromium",
     "chromedriver": "chromium-driver",
     "strace": "strace",
+    "envsubst": "gettext-base",
     "ip": "iproute2",
     "logrotate": "logrotate",
     "nft": "nftables",

@@ -15,8 +15,7 @@ def _below(folder: str, names: str) -> tuple[str, ...]:
 
 
 SYSTEM = (
-    *_below("tests", "clients/ secrets/ tools/"),
-    *_below("tests", "test_documents.py test_installation.py"),
+    *_below("tests", "clients/ manual/ secrets/ tools/ test_installation.py"),
     *_below("tests/bench", "faults/ live/ story/test_page.py story/test_story.py"),
     *_below("tests/bench", "story/test_recording.py cluster/test_machines.py"),
     *_below("tests/bench", "story/test_controls.py story/test_walk.py"),

@@ -8,11 +8,7 @@ INTRODUCTION = """\
 The [check of an application](../workloads.md#is-my-application-safe-on-several-servers)
 writes `checklist.json` to the run's directory, and prints it with `--json`. The file
 holds one [check](#check). Later releases may add keys, steps and kinds of problem, but
-a released one keeps its name and meaning. Sentences may be reworded.
-
-Format 2 lacks the status `not applicable`, and some steps. Format 1 also lacks `name`,
-`answer`, `excused_errors`, `logs` and `requests`, so its answer is `no` or
-`not fully tested`. `chandlery bench report` draws all formats."""
+a released one keeps its name and meaning. Sentences may be reworded."""
 
 
 def load_descriptions() -> dict[str, dict[str, figures.KeyDescription]]:

@@ -1,7 +1,7 @@
 """Tests of a read-back that is an SQL query, against a real PostgreSQL."""
 
 from contextlib import AsyncExitStack
-from pathlib import Path
+from textwrap import indent
 
 import pytest
 from aiohttp import web
@@ -14,17 +14,29 @@ from chandlery.common.ports import find_free_ports
 from tests.bench.harness.files import perform, verdict_of
 from tests.bench.harness.test_website import Website
 from tests.central_baseline.users_server import postgres
+from tests.manual.reader import block_of
 
 pytestmark = pytest.mark.system
-GUIDE = (Path(__file__).parents[3] / "docs/audit.md").read_text()
-EXAMPLE = GUIDE.split("```")[1].removeprefix("python")
-WORKLOAD = f"from chandlery.workload import *{EXAMPLE}"
+WORKLOAD = "from chandlery.workload import *\n" + block_of(
+    "docs/audit.md", "class Notes"
+)
+
+
+def with_example(words):
+    return WORKLOAD + indent(block_of("docs/audit.md", words), "    ")
 
 
 class Application(Website):
     is_down = False
 
     async def handle(self, request):
+        if request.path == "/notes/all":
+            ids = self.database.sql("SELECT id FROM notes").split()
+            return web.json_response([{"id": id_} for id_ in ids])
+        if request.path == "/notes/clear":
+            ids = await request.json()
+            self.database.sql(f"DELETE FROM notes WHERE id = ANY(ARRAY{ids})")
+            return web.json_response({})
         if self.is_down or request.method == "GET":
             return web.Response(status=503 if self.is_down else 200)
         output = self.database.sql("INSERT INTO notes DEFAULT VALUES RETURNING id")
@@ -100,3 +112,36 @@ async def test_query_skips_a_dead_server_and_refuses_two_primaries(database):
     assert await query_primary(with_server(find_free_ports(1)[0]), query) == ["7"]
     with pytest.raises(BenchError, match="2 PostgreSQL servers"):
         await query_primary(with_server(database.port), query)
+
+
+async def test_documented_method_finds_a_loss(application, database):
+    adapter = await application.set_up(with_example("def read_back"))
+    records = [await perform(adapter, "note") for _ in range(3)]
+    database.sql("DELETE FROM notes WHERE id = 4")
+    assert (await verdict_of(adapter, *records)).lost == ("4",)
+
+
+async def test_documented_deletion_is_no_loss_unless_it_is_undeclared(
+    application, database
+):
+    """The first note is written and cleared when the operations are tried."""
+    text = with_example("will_delete").replace('user.state.pop("notes", [])', "[1]")
+    await application.set_up(text)
+    assert database.sql("SELECT count(*) FROM notes WHERE id = 1") == "0"
+    database.sql("TRUNCATE notes RESTART IDENTITY")
+    with pytest.raises(WorkloadError, match="read_back did not return"):
+        await application.set_up(text.replace("user.will_delete", "print"))
+
+
+async def test_documented_invariants_report_their_rows(application, database):
+    database.sql("CREATE TABLE accounts AS SELECT 1 AS id, 0 AS balance")
+    database.sql("CREATE TABLE stats (total int)")
+    adapter = await application.set_up(with_example("no overdraft"))
+
+    async def violations():
+        return [rule.violation_count for rule in (await adapter.audit()).invariants]
+
+    database.sql("INSERT INTO stats SELECT count(*) FROM notes")
+    assert await violations() == [0, 0]
+    database.sql("UPDATE accounts SET balance = -1; UPDATE stats SET total = total + 1")
+    assert await violations() == [1, 1]

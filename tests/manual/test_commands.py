@@ -7,48 +7,31 @@ page gets a network namespace of its own.
 import json
 import os
 import re
-import shlex
 import signal
-import subprocess
-import sys
-import tempfile
-from collections.abc import Iterator
-from dataclasses import dataclass
-from importlib.metadata import entry_points
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
+import tomlkit
 
-from chandlery.bench.workload.reading import load_scenario
-from chandlery.common.commands import RedactingArgumentParser
 from chandlery.common.timing import wait_until
+from chandlery.node.config import load_config
 from chandlery.node.networks.supervisor import (
     is_supervisor_running,
     stop_background_network,
 )
-from tests.common.wording import code_blocks
-
-ROOT = Path(__file__).resolve().parent.parent
-TYPED = re.compile(
-    r"^ {4,7}(?P<command>(?:chandlery|pytest|python|make|\.) [^\n]*?)(?: +#[^\n]*)?$"
-    r"|^```python\n(?P<program>.*?)^```$",
-    re.MULTILINE | re.DOTALL,
+from tests.bench.made_run import make_series
+from tests.manual.reader import (
+    FILE_TO_SAVE,
+    ROOT,
+    WITHIN_S,
+    Promise,
+    Reader,
+    block_of,
+    command_of,
+    lines_of,
+    typed,
 )
-FILE_TO_SAVE = re.compile(
-    r"as `([\w.]+)`:\n\n```\w+\n(.*?)^```$", re.MULTILINE | re.DOTALL
-)
-WITHIN_S = 120.0
-
-
-@dataclass(frozen=True)
-class Promise:
-    """A command's expected output and exit code, and whether it runs until Ctrl-C."""
-
-    says: str
-    code: int = 0
-    stays: bool = False
-    within_s: float = WITHIN_S
-
 
 EXCEPTIONS = {
     r"chandlery shop demo": Promise("#key=.*Ctrl-C", stays=True),
@@ -56,89 +39,6 @@ EXCEPTIONS = {
     r"chandlery doctor": Promise("", code=1),  # The tutorial has just killed a node.
 }
 """Expectations, by command prefix, for commands that do not simply exit with code 0."""
-TESTED_ELSEWHERE = re.compile(r"make |\. |chandlery compare|python -m tools\.")
-"""Commands that install, run the tests, or are slow and have their own tests."""
-TO_FILL_IN = re.compile(r"HASH|https://NODE|0x\.\.\.")
-
-
-def typed(page: str) -> list[str]:
-    """Return the page's commands and programs that can be run verbatim."""
-    found = TYPED.finditer((ROOT / page).read_text())
-    texts = [match["command"] or match["program"] for match in found]
-    return [t for t in texts if not (TESTED_ELSEWHERE.match(t) or TO_FILL_IN.search(t))]
-
-
-def command_of(page: str, beginning: str) -> str:
-    """Return the page's first command or program that starts with this text."""
-    return next(text for text in typed(page) if text.startswith(beginning))
-
-
-class Reader:
-    """A user with a shell in a folder. `machine` is the command prefix for their
-    namespace.
-    """
-
-    def __init__(self, folder: Path, machine: tuple[str, ...] = ()) -> None:
-        self.folder, self._machine = folder, machine
-        path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-        self._environment = {**os.environ, "PATH": path}
-
-    def types(self, text: str, promise: Promise) -> str:
-        """Run the command, check it against the page's claims, and return
-        its output.
-        """
-        exec_ = "" if text.endswith("&") else "exec "
-        command = ("bash", "-c", f"{exec_}{text}")
-        if "\n" in text:
-            (self.folder / "test_it.py").write_text(text)
-            runner = ("-m", "pytest", "-q") if "def test_" in text else ()
-            command = ("python", *runner, "test_it.py")
-        output = self.folder / "output.txt"
-        with output.open("wb") as file:
-            process = subprocess.Popen(
-                (*self._machine, *command),
-                cwd=self.folder,
-                env=self._environment,
-                stdin=subprocess.DEVNULL,
-                stdout=file,
-                stderr=subprocess.STDOUT,
-            )
-        says = re.compile(promise.says, re.MULTILINE | re.DOTALL)
-        try:
-            if promise.stays:
-                wait_until(lambda: says.search(output.read_text()), text, WITHIN_S)
-                process.send_signal(signal.SIGINT)
-            code = process.wait(promise.within_s)
-        finally:
-            process.kill()
-        said = output.read_text()
-        assert says.search(said), f"{text}\n{said}"
-        assert promise.stays or code == promise.code, f"{text}\n{said}"
-        assert "Traceback" not in said
-        return said
-
-    def in_folder(self, name: str) -> "Reader":
-        """Return another user on the same machine, working in a subfolder."""
-        (self.folder / name).mkdir(exist_ok=True)
-        return Reader(self.folder / name, self._machine)
-
-
-@pytest.fixture
-def reader() -> Iterator[Reader]:
-    """Yield a user in a new network namespace. The folder name is short, because Unix
-    socket paths are limited to 107 bytes.
-    """
-    inside = "ip link set lo up && echo ready && exec sleep infinity"
-    command = ("unshare", "--net", "sh", "-c", inside)
-    with (
-        tempfile.TemporaryDirectory(prefix="reader-") as folder,
-        subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as machine,
-    ):
-        assert machine.stdout is not None
-        if machine.stdout.readline() != "ready\n":
-            pytest.skip("network namespaces cannot be made here: run it as root")
-        yield Reader(Path(folder), ("nsenter", f"--net=/proc/{machine.pid}/ns/net"))
-        machine.kill()
 
 
 @pytest.mark.timeout(600)
@@ -212,17 +112,12 @@ def promise_of(text: str) -> Promise:
     return next(special, Promise(""))
 
 
-def file_of(page: str, language: str) -> str:
-    """Return the content of the page's first code block in this language."""
-    return (ROOT / page).read_text().split(f"```{language}\n")[1].split("```")[0]
-
-
 @pytest.mark.timeout(600)
 def test_first_steps_tutorial_commands_give_the_documented_results(
     reader: Reader,
 ) -> None:
     page = "docs/first-steps.md"
-    (reader.folder / "state.json").write_text(file_of(page, "json"))
+    (reader.folder / "state.json").write_text(block_of(page, "storage"))
     up, program, add, partition, halted, heal, resumed, *rest = typed(page)
 
     def heights(command: str, promise: Promise) -> list[int]:
@@ -249,8 +144,8 @@ def test_first_steps_tutorial_commands_give_the_documented_results(
 
 
 def test_the_example_network_file_creates_a_network(tmp_path: Path) -> None:
-    (tmp_path / "state.json").write_text(file_of("docs/first-steps.md", "json"))
-    (tmp_path / "network.toml").write_text(file_of("docs/local-networks.md", "toml"))
+    (tmp_path / "state.json").write_text(block_of("docs/first-steps.md", "storage"))
+    (tmp_path / "network.toml").write_text(block_of("docs/local-networks.md", "[fund]"))
     command = "chandlery init net --config network.toml"
     Reader(tmp_path).types(command, Promise("^node5 "))
 
@@ -331,78 +226,152 @@ def test_multi_operator_guide_adds_a_validator_and_changes_settings(
     reader.types("chandlery network down net", Promise("stopped"))
 
 
-@pytest.mark.long
-@pytest.mark.timeout(900)
-def test_compare_command_writes_a_report_and_figures(reader: Reader) -> None:
-    reader.types("chandlery compare", Promise("report.html", within_s=360))
-    figures = reader.folder / "runs" / "latest" / "figures.json"
-    assert json.loads(figures.read_text())["targets"]
+WEB3 = """
+from web3 import Web3
+w3 = Web3(Web3.HTTPProvider("http://127.0.0.1:%d"))
+"""
 
 
-def pages() -> list[Path]:
-    patterns = "*.md", "[!.]*/README.md", "docs/**/*.md"
-    nested = "shop_contract/vectors/README.md", "tests/clients/kit/README.md"
-    return [page for pattern in (*patterns, *nested) for page in ROOT.glob(pattern)]
+@pytest.mark.timeout(600)
+def test_dev_chain_script_is_traced_and_forked(reader: Reader) -> None:
+    page = "docs/devchain.md"
+    (reader.folder / "anvil").write_text(block_of(page, "--compat anvil"))
+    (reader.folder / "Shop.vy").write_text(
+        "@external\ndef __default__():\n    raise 'closed'\n"
+    )
+    (reader.folder / "build").mkdir()
+    reader.types("vyper -f combined_json Shop.vy > build/Shop.json", Promise(""))
+    buy = """
+import json
+code = json.load(open("build/Shop.json"))["Shop.vy"]["bytecode"]
+w3.eth.default_account = w3.eth.accounts[0]
+receipt = w3.eth.wait_for_transaction_receipt(w3.eth.send_transaction({"data": code}))
+sent = w3.eth.send_transaction({"to": receipt.contractAddress, "gas": 100_000})
+print(sent.to_0x_hex(), w3.eth.wait_for_transaction_receipt(sent).blockNumber)
+"""
+    [trace] = lines_of(page, "chandlery trace")
+    [fork] = lines_of(page, "--fork-url")
+    fork = fork.replace("https://NODE", "http://127.0.0.1:8545")
+    with reader.keeps_running("sh anvil", "127.0.0.1:8545"):
+        sent, height = reader.types(WEB3 % 8545 + buy, Promise("^0x")).split()
+        reader.types(trace.replace("HASH", sent), Promise(r"Shop\.vy:3.*closed"))
+        fork = f"env XDG_CACHE_HOME={reader.folder} {fork} --port 8546"
+        with reader.keeps_running(fork.replace("21000000", height), "127.0.0.1:8546"):
+            nonce = "print(w3.eth.get_transaction_count(w3.eth.accounts[0]))"
+            reader.types(WEB3 % 8546 + nonce, Promise("^2$"))
 
 
-def hand_written() -> list[str]:
-    """The text of each page that is not generated."""
-    generated = ROOT / "docs/results", ROOT / "docs/reference"
-    written = [page for page in pages() if not any(map(page.is_relative_to, generated))]
-    return [page.read_text(encoding="utf-8") for page in written]
+@pytest.mark.timeout(600)
+def test_local_network_is_configured_changed_and_verified(reader: Reader) -> None:
+    """One network serves the examples of four pages, because it starts slowly."""
+    table = (ROOT / "docs/local-networks.md").read_text().replace("DIR", "net")
+    add, remove, partition, delay, heal, logs = re.findall(r"(?m)^\| `(.*?)`", table)
+    init, compose, _ = lines_of("docs/operating.md", "--format compose")
+    deployer = reader.in_folder("containers")
+    deployer.types(init, Promise("^node4 "))
+    deployer.types(compose, Promise("net-compose"))
+    assert "node4" in (deployer.folder / "net-compose/compose.yaml").read_text()
+    funded = "0xf39Fd6e51aad88F6F4ce6aB8827279cffFb92266"
+    reader.types(f"{init} --fund {funded}=1", Promise("^node4 "))
+    (reader.folder / "me").symlink_to("net/node1")
+    [unit] = lines_of("docs/operating.md", "node manifests me")
+    reader.types(unit, Promise("^ExecStart="))
+
+    path = reader.folder / "me/node.toml"
+    settings = tomlkit.loads(path.read_text())
+    for example in (
+        block_of("docs/operating.md", "[storage]"),
+        block_of("docs/multi-operator.md", "[txpool]"),
+    ):
+        for name, values in tomlkit.loads(example).unwrap().items():
+            settings.setdefault(name, {}).update(values)
+    path.write_text(tomlkit.dumps(settings))
+    assert load_config(path.parent).storage.keep_blocks == 100_000
+
+    [gateway] = lines_of("docs/security.md", "chandlery gateway")
+    for port, name in enumerate(("anna", "ben", "cleo"), 8545):
+        gateway = gateway.replace(f"https://{name}.example", f"http://127.0.0.1:{port}")
+    pay = """
+from eth_account import Account
+Account.enable_unaudited_hdwallet_features()
+payer = Account.from_mnemonic("test " * 11 + "junk", account_path="m/44'/60'/0'/0/%d")
+payment = dict(to=payer.address, gas=21_000, gasPrice=10**10, nonce=0)
+signed = payer.sign_transaction(payment | {"chainId": w3.eth.chain_id})
+try:
+    sent = w3.eth.send_raw_transaction(signed.raw_transaction)
+    print("status", w3.eth.wait_for_transaction_receipt(sent).status)
+except Exception as error:
+    print(error)
+"""
+    status = "chandlery network status net"
+    try:
+        reader.types("chandlery network up net", Promise("explorer"))
+        reader.types(WEB3 % 8545 + pay % 1, Promise("does not allow 0x7099"))
+        gateway = gateway.replace("genesis.json", "net/genesis.json")
+        with reader.keeps_running(gateway, "127.0.0.1:8555"):
+            reader.types(WEB3 % 8555 + pay % 0, Promise("^status 1$"))
+        reader.types(add, Promise("node5 is a validator"))
+        reader.types(partition, Promise(r"node1,node2 \| node3 \| node4,node5"))
+        reader.types(delay, Promise("200 ms"))
+        reader.types(heal, Promise("no partition"))
+        reader.types(remove, Promise("node2"))
+        assert (reader.folder / "net/removed/node2/key.json").exists()
+        assert "node2" not in reader.types(status, Promise("node5 +running"))
+        reader.types(logs, Promise("node5", stays=True))
+    finally:
+        if is_supervisor_running(reader.folder / "net"):
+            stop_background_network(reader.folder / "net")
 
 
-def anchors(page: Path) -> set[str]:
-    """The anchors that GitHub gives to the headings of a page."""
-    headings = re.findall(r"(?m)^#+ (.+)", page.read_text(encoding="utf-8"))
-    return {re.sub(r"[^\w -]", "", text).lower().replace(" ", "-") for text in headings}
+@pytest.mark.timeout(600)
+def test_restore_keeps_the_earlier_order_and_discards_the_later(reader: Reader) -> None:
+    page, disk = "central_baseline/README.md", str(reader.folder)
+    [up] = lines_of(page, "--backup /mnt")
+    down, restore, up_again = lines_of(page, "central restore")
+    buy = block_of(page, "import requests")
+    orders = buy.partition("candle =")[0].replace("/accounts", "/session")
+    orders += 'listed = requests.get(f"{api}/orders", headers=headers).json()\n'
+    orders += 'print(len(listed["orders"]))'
+    try:
+        reader.types(up.replace("/mnt/other-disk", disk), Promise("127.0.0.1:8080"))
+        reader.types(buy, Promise("^1 paid$"))
+        moment = datetime.now(UTC).isoformat()
+        reader.types(buy.replace("/accounts", "/session"), Promise(r"^\d+ paid$"))
+        reader.types(orders, Promise("^2$"))
+        reader.types(down, Promise("stopped"))
+        restore = re.sub(r"--time \S+", f"--time {moment}", restore)
+        reader.types(restore.replace("/mnt/other-disk", disk), Promise("restored"))
+        reader.types(up_again, Promise("127.0.0.1:8080"))
+        reader.types(orders, Promise("^1$"))
+    finally:
+        reader.types(down, Promise(""))
 
 
-@pytest.mark.lint
-def test_links_between_pages_lead_to_files_and_headings() -> None:
-    link = re.compile(r"\]\(([\w./-]*)(?:#([\w-]+))?\)")
-    linked = [
-        (page.parent / path if path else page, anchor)
-        for page in pages()
-        for path, anchor in link.findall(page.read_text(encoding="utf-8"))
-    ]
-    assert linked
-    assert [path for path, _ in linked if not path.exists()] == []
-    assert [(path, to) for path, to in linked if to and to not in anchors(path)] == []
+@pytest.mark.timeout(600)
+def test_simulation_is_repeatable_and_is_replayed(tmp_path: Path) -> None:
+    reader = Reader(tmp_path)
+    many, record, replay = lines_of("docs/simulation.md", "chandlery replay")
+    reader.types(many.replace("100", "2"), Promise("seed 2"))
+    logs = set()
+    for _ in range(2):
+        reader.types(record, Promise("seed 7"))
+        logs.add((tmp_path / "run.log").read_bytes())
+    assert len(logs) == 1
+    reader.types(replay, Promise("Commit"))
 
 
-@pytest.mark.lint
-@pytest.mark.parametrize("page", ["benchmarking", "cluster"])
-def test_each_documented_scenario_loads(page: str, tmp_path: Path) -> None:
-    text = (ROOT / "docs" / f"{page}.md").read_text(encoding="utf-8")
-    examples = re.findall(r"(?ms)^```toml\n(.*?)^```$", text)
-    assert examples
-    for example in examples:
-        (tmp_path / "example.toml").write_text(example)
-        scenario = load_scenario(tmp_path / "example.toml")
-        assert len(scenario.faults) == example.count("[[fault]]")
-
-
-@pytest.mark.lint
-def test_first_scenario_extends_the_shipped_ones_as_its_page_says(tmp_path: Path):
-    text = (ROOT / "docs/benchmarking.md").read_text(encoding="utf-8")
-    example = dict(FILE_TO_SAVE.findall(text.replace("my-scenario.toml", "it")))["it"]
-    for base, addition in (("quick", ""), ("standard", 'trial = "mine"\n')):
-        (tmp_path / "it.toml").write_text(f'extends = "{base}"\n{example}{addition}')
-        assert load_scenario(tmp_path / "it.toml").knee is not None
-
-
-def command_lines() -> list[str]:
-    """The `chandlery` commands in the code blocks of the hand-written pages."""
-    code = "\n".join(block for text in hand_written() for block in code_blocks(text))
-    return re.findall(r"(?m)^ *(?:\w+=\S+ )?(chandlery .*)", code.replace("\\\n", ""))
-
-
-@pytest.mark.lint
-@pytest.mark.parametrize("line", command_lines())
-def test_each_documented_command_line_parses(line: str) -> None:
-    examples = {"0x...": "0x" + "11" * 20, "HASH": "0x" + "11" * 32, "HEIGHT": "7"}
-    _, name, *words = shlex.split(line, comments=True)
-    parser = RedactingArgumentParser(prog=f"chandlery {name}")
-    entry_points(group="chandlery.commands")[name].load()(parser)
-    assert parser.parse_args([examples.get(word, word) for word in words]).run
+@pytest.mark.timeout(600)
+def test_finished_runs_are_reported_published_and_gated(tmp_path: Path) -> None:
+    reader, runs = Reader(tmp_path), tmp_path / "runs"
+    for name, latency_ms in (("A", 10.0), ("B", 30.0)):
+        (runs / name).symlink_to(make_series(runs, {"single": [latency_ms]}).path)
+    report, _, publish = lines_of("docs/benchmarking.md", "bench reproduce")
+    reader.types(report, Promise(r"report\.html"))
+    reader.types(publish, Promise(r"results/README\.md"))
+    diff, gate = lines_of("docs/regressions.md", "bench diff")
+    reader.types(diff, Promise("worse"))
+    reader.types(gate, Promise("^FAILS.*latency", code=1))
+    keep, gate = lines_of("docs/regressions.md", "--to baseline")
+    reader.types(keep, Promise("baseline"))
+    reader.types(gate, Promise("the gate is open"))
+    assert not list((tmp_path / "baseline").rglob("*.jsonl"))
