@@ -42,7 +42,7 @@ install: .provided ## install into .venv
 	@printf '%s\n' '' 'chandlery is installed. Activate it in this shell:' '' \
 	  '    . $(BIN)/activate' '' 'Then try one of these:' '' \
 	  '    chandlery compare --scenario intro    # a first comparison of both backends; under 2 minutes' \
-	  '    chandlery compare                     # which setup to choose, and why; 12 minutes' \
+	  '    chandlery compare                     # which setup to choose, and why; about 15 minutes' \
 	  '    chandlery shop demo                   # four validators and a candle shop to click through'
 
 tools: $(VENV)/.tools ## install the Python packages for tests and checks
@@ -100,7 +100,7 @@ picture: $(VENV)/.tools .provided ## regenerate the README's picture and the rec
 	$(BIN)/python -m tools.story_picture
 
 report-picture: $(VENV)/.tools ## regenerate the manual's picture of the sample report; needs Chromium
-	$(BIN)/chandlery bench report docs/results/standard >/dev/null
+	$(BIN)/chandlery bench report docs/results/choose >/dev/null
 	$(BIN)/python -m tools.report_picture
 
 transcripts: $(VENV)/.tools .provided ## run the manual's console examples and store their output
@@ -109,7 +109,7 @@ transcripts: $(VENV)/.tools .provided ## run the manual's console examples and s
 reference: $(VENV)/.tools ## regenerate the pages in docs/reference from the code
 	$(BIN)/python -m tools.reference
 
-results: programs .provided ## measure and publish all results, or only PARTS; takes over three hours on an idle machine, and can be resumed
+results: programs .provided ## measure and publish all results, or only PARTS; takes over two hours on an idle machine, and can be resumed
 	@$(BIN)/python -m tools.results $(if $(PARTS),--parts $(PARTS))
 	@$(MAKE) --no-print-directory report-picture
 

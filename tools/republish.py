@@ -2,10 +2,10 @@
 
     make republish
 
-This writes the pages and charts in docs/results, a sample HTML report, and the
-generated blocks of README.md and the manual. Run it after changing the text of reports,
-and review the diff: the published pages are the golden test of the reports' wording.
-The measured data is never changed; `make results` replaces it.
+This writes the pages and charts in docs/results, and the generated blocks of README.md
+and the manual. Run it after changing the text of reports, and review the diff: the
+published pages are the golden test of the reports' wording. The measured data is never
+changed; `make results` replaces it.
 """
 
 import html
@@ -23,18 +23,14 @@ from chandlery.bench.analysis.setups import run_setup
 from chandlery.bench.cli import DEFAULT_SCENARIO
 from chandlery.bench.commands.runs import publish_report
 from chandlery.bench.errors import BenchError
-from chandlery.bench.report.bars import bar_canvas
 from chandlery.bench.report.caveats import all_caveats
-from chandlery.bench.report.drawing import Drawing
 from chandlery.bench.report.first_screen import choice_lines, first_screen
 from chandlery.bench.report.markdown import escape_markdown, transform_report_text
-from chandlery.bench.report.overview import build_overview
 from chandlery.bench.report.page import (
     machine_label,
     markdown_report,
     release_label,
 )
-from chandlery.bench.report.plot import SOFT_TEXT_OPACITY, SVG_WIDTH_PX
 from chandlery.bench.report.trust import trust_note, trust_table
 from chandlery.bench.results.document import (
     BulletList,
@@ -52,20 +48,12 @@ from chandlery.bench.results.document import (
 from chandlery.bench.results.folder import RunFolder, read_json
 from chandlery.bench.workload.wording import capitalized
 from tools.contract_figures import comparison_blocks
-from tools.manual_examples import pages_with_output
 
 REPOSITORY_ROOT = Path(__file__).parents[1]
 RESULTS_DIR = REPOSITORY_ROOT / "docs" / "results"
 COMPONENT_FIGURES_PATH = RESULTS_DIR / "components.json"
 CONTRACT_FIGURES_PATH = RESULTS_DIR / "contracts.json"
-PUBLISHED_SCENARIO_NAMES = (
-    "choose",
-    "standard",
-    "disasters",
-    "recovery",
-    "scaling",
-    "world",
-)
+PUBLISHED_SCENARIO_NAMES = ("choose", "disasters", "overload")
 GENERATED_BLOCK_PATTERN = re.compile(
     r"(<!-- results:[^\n]*\n).*(<!-- end of results -->)", re.DOTALL
 )
@@ -79,8 +67,6 @@ STORY_CHOICE_PATTERN = re.compile(
 )
 """The generated block with which the story and its recording end."""
 STORY_PAGES = ("bench/teaching/story/page/index.html", "docs/story.html")
-FINDINGS_SVG = "findings.svg"
-FINDINGS_TITLE = "The same shop on PostgreSQL and on a blockchain"
 RunsByScenario = Mapping[str, RunResult]
 
 
@@ -101,7 +87,6 @@ def render_pages(runs: RunsByScenario) -> dict[Path, str]:
     """
     if DEFAULT_SCENARIO not in runs:
         raise BenchError(f"first run `make results PARTS={DEFAULT_SCENARIO}`")
-    standard = runs["standard"]
     readme = REPOSITORY_ROOT / "README.md"
     performance = REPOSITORY_ROOT / "docs" / "performance.md"
     caveats = caveats_shared_by_runs(runs)
@@ -110,9 +95,7 @@ def render_pages(runs: RunsByScenario) -> dict[Path, str]:
             run.folder / "README.md": markdown_report(findings_of(run), caveats)
             for run in runs.values()
         },
-        **pages_with_output(standard),
         **_story_pages(runs[DEFAULT_SCENARIO]),
-        RESULTS_DIR / FINDINGS_SVG: findings_picture(standard),
         RESULTS_DIR / "README.md": render_index_page(runs),
         readme: _replace_block(
             readme.read_text(encoding="utf-8"),
@@ -152,7 +135,7 @@ def findings_blocks(run: RunResult) -> list[ReportBlock]:
         f"{format_count(run.scenario.trials.count, 'trial')} for each price and "
         f"{run.scenario.faults[0].repeats} for each fault. Its [report]"
         f"(docs/results/{run.scenario.name}/README.md) has the evidence, and "
-        "[longer runs](docs/results/README.md) add more disasters and regions."
+        "[longer runs](docs/results/README.md) add more disasters and overload."
     )
     blocks = transform_report_text(first_screen(findings_of(run)), escape_markdown)
     return [*blocks, Paragraph(source)]
@@ -202,8 +185,6 @@ def render_index_page(runs: RunsByScenario) -> str:
             "only if it was interrupted or [invalid](../methodology.md#valid-trials). "
             "[Component performance](../performance.md) has the other figures."
         ),
-        Paragraph("The chart shows the findings of `standard`."),
-        Paragraph(f"![{FINDINGS_TITLE}]({FINDINGS_SVG})"),
     ]
     return "# Results\n\n" + as_markdown(
         [
@@ -250,17 +231,6 @@ def _invalid_trial_count_text(run: RunResult) -> str:
     reruns = [find_rerun_of_trial(*pair) for pair in trials if not pair[1].is_valid]
     count = sum(trial is not None for trial in reruns)
     return f"{len(reruns)} of {len(trials)}" + (f"; {count} repeated" if reruns else "")
-
-
-def findings_picture(run: RunResult) -> str:
-    """Return an SVG file with the bars of each finding."""
-    canvases = []
-    for finding in build_overview(findings_of(run)).findings:
-        canvas = bar_canvas(finding.bars, finding.measure, SVG_WIDTH_PX)
-        note = f"{finding.spread_note} {finding.note} {finding.caveat}".strip()
-        canvas.append_text(note, opacity=SOFT_TEXT_OPACITY)
-        canvases.append(canvas)
-    return Drawing(FINDINGS_TITLE, [canvases]).standalone_svg()
 
 
 # The figures of docs/performance.md

@@ -1,7 +1,7 @@
 """Measures everything that the documentation publishes, and regenerates its pages.
 
     make results
-    make results PARTS="recovery scaling"
+    make results PARTS="components overload"
 
 The measurements are kept in `runs/results`. After an interruption, the same command
 continues where it stopped, and it never repeats a finished measurement. Nothing is
@@ -65,15 +65,14 @@ PATHS_NOT_AFFECTING_RESULTS = (
     "docs",
     "tests",
     "bench/report",
-    "tools/manual_examples.py",
     "tools/report_picture.py",
     "tools/republish.py",
 )
 """Git pathspecs of the files that cannot affect a measurement: documents, tests, and
 the code that only formats results.
 """
-README_TRIAL_COUNT = 3
-README_FAULT_TRIAL_COUNT = 2
+README_TRIAL_COUNT = 6
+"""The fewest trials that give a median a confidence interval."""
 PROVENANCE_FILE = "origin.json"
 FINISHED_MARKER_FILE = "finished"
 MEASUREMENT_ATTEMPTS = 2
@@ -269,8 +268,9 @@ def scenario_to_publish(name: str, folder: Path) -> str | Path:
     tables = tomlkit.loads(find_scenario(name).read_text(encoding="utf-8")).unwrap()
     tables["time_budget_s"] *= README_TRIAL_COUNT
     tables["trials"]["count"] = tables["knee"]["rounds"] = README_TRIAL_COUNT
+    tables["knee"]["steps"] *= README_TRIAL_COUNT
     for fault in tables["fault"]:
-        fault["repeats"] = README_FAULT_TRIAL_COUNT
+        fault["repeats"] = README_TRIAL_COUNT
     path = folder / f"{name}.toml"
     path.write_text(tomlkit.dumps(tables), encoding="utf-8")
     return path

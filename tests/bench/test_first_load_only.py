@@ -10,17 +10,14 @@ from chandlery.bench.analysis.judging.slo import (
     Disqualification,
     disqualification_of,
 )
-from chandlery.bench.analysis.published import read_run
 from chandlery.bench.commands.compare import _scenario_and_targets
 from chandlery.bench.errors import BenchError
 from chandlery.bench.report.overview import build_overview
 from chandlery.bench.report.page import html_report, markdown_report, summary_lines
-from chandlery.bench.results.folder import RunFolder
 from chandlery.bench.running.planning import plan_run
 from chandlery.bench.targets.spec import parse_targets
 from chandlery.bench.workload.reading import find_scenario, load_scenario
 from tests.bench.released_runs import released_run
-from tools.republish import RESULTS_DIR
 
 STANDARD = load_scenario(find_scenario("standard"))
 PROVEN = "validators-4-proven"
@@ -71,46 +68,48 @@ def test_target_is_left_out_on_several_machines(option):
     assert (PROVEN in targets) == (option is None)
 
 
+def with_limited_chain(name):
+    """Return a run as if its chain had only been measured at the first load."""
+    run = released_run(name)
+    *others, chain = run.targets
+    trials = chain.valid_trials_at(run.load_level_names[0])
+    trials = [replace(trial, faults=[]) for trial in trials]
+    chain = replace(chain, trials=trials, probes=[], peak_rounds=[], sweep_audits=[])
+    scenario = replace(run.scenario, first_load_only=(chain.name,))
+    return replace(run, scenario=scenario, targets=[*others, chain]), chain
+
+
 @pytest.mark.slow
 def test_run_is_complete_without_the_skipped_measurements():
-    run = read_run(RunFolder.open(RESULTS_DIR / "standard"))
-    [proven] = [target for target in run.targets if target.name == PROVEN]
-    assert not proven.probes
-    assert not proven.peak_rounds
-    assert run.is_fully_measured(proven)
-    assert disqualification_of(run, proven) is None
+    run, chain = with_limited_chain("standard")
+    assert run.is_fully_measured(chain)
+    assert disqualification_of(run, chain) is None
     assert run.is_complete
     for text in (html_report(findings_of(run)), markdown_report(findings_of(run))):
-        assert PROVEN in text
+        assert chain.name in text
         assert "sweep was not run" not in text
     unlimited = replace(run, scenario=replace(run.scenario, first_load_only=()))
-    assert not unlimited.is_fully_measured(proven)
-    assert (
-        disqualification_of(unlimited, proven) is Disqualification.INVALID_MEASUREMENT
-    )
+    assert not unlimited.is_fully_measured(chain)
+    assert disqualification_of(unlimited, chain) is Disqualification.INVALID_MEASUREMENT
 
 
 @pytest.mark.slow
 def test_summaries_do_not_dwell_on_the_skipped_measurements():
-    run = read_run(RunFolder.open(RESULTS_DIR / "standard"))
+    run, chain = with_limited_chain("standard")
     unlimited = replace(run, scenario=replace(run.scenario, first_load_only=()))
 
-    def findings_with_proven(run):
+    def findings_with_chain(run):
         findings = build_overview(findings_of(run)).findings
-        return [f.key for f in findings if PROVEN in {bar.target for bar in f.bars}]
+        return [f.key for f in findings if chain.name in {bar.target for bar in f.bars}]
 
-    assert findings_with_proven(run) == ["latency"]
-    assert len(findings_with_proven(unlimited)) == 3
+    assert findings_with_chain(run) == ["latency"]
+    assert len(findings_with_chain(unlimited)) == 3
 
 
 @pytest.mark.slow
 def test_faults_under_load_are_reported_beside_a_target_that_skips_them():
-    run = released_run("recovery")
-    database, chain = run.targets
-    first_load = chain.valid_trials_at(run.load_level_names[0])
-    chain = replace(chain, trials=first_load, peak_rounds=[], sweep_audits=[])
-    scenario = replace(run.scenario, first_load_only=(chain.name,))
-    run = replace(run, scenario=scenario, targets=[database, chain])
+    run, chain = with_limited_chain("recovery")
+    database = run.targets[0]
     terminal = summary_lines(findings_of(run))
     for text in (
         html_report(findings_of(run)),

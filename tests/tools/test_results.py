@@ -26,18 +26,8 @@ from tools.results import (
     run_unfinished_measurements,
 )
 
-STEPS = [
-    "contracts",
-    "executors",
-    "devchain",
-    "history",
-    "world",
-    "scaling",
-    "recovery",
-    "disasters",
-    "standard",
-    "choose",
-]
+COMPONENTS = ["contracts", "executors", "devchain", "history"]
+STEPS = [*COMPONENTS, "overload", "disasters", "choose"]
 
 
 def commit(root: Path, name: str, text: str = "changed") -> None:
@@ -101,14 +91,15 @@ class FakeRunner:
 def test_published_default_scenario_differs_only_in_its_trials(tmp_path):
     shipped = load_scenario(find_scenario("choose"))
     published = load_scenario(results.scenario_to_publish("choose", tmp_path))
-    assert published.trials.count == published.knee.rounds > shipped.knee.rounds
-    assert all(fault.repeats > 1 for fault in published.faults)
+    assert published.trials.count == published.knee.rounds == 6
+    assert published.knee.steps == 6 * shipped.knee.steps
+    assert all(fault.repeats == 6 for fault in published.faults)
     assert tuple(replace(f, repeats=1) for f in published.faults) == shipped.faults
     assert (published.targets, published.loads) == (shipped.targets, shipped.loads)
 
 
 def test_interrupted_measurement_resumes_without_repeating_finished_runs(root, work):
-    run = FakeRunner(scaling=["interrupt"], world=["failed check"])
+    run = FakeRunner(disasters=["interrupt"], overload=["failed check"])
     with pytest.raises(KeyboardInterrupt):
         run_unfinished_measurements(root, work, run)
     first = git(root, "rev-parse", "HEAD")
@@ -117,41 +108,46 @@ def test_interrupted_measurement_resumes_without_repeating_finished_runs(root, w
     (root / "README.md").write_text("not committed")
     assert run_unfinished_measurements(root, work, run)["commit"] == first
     run_unfinished_measurements(root, work, run)
-    assert run.calls == [*STEPS[:6], "resume scaling", *STEPS[6:]]
+    assert run.calls == [*STEPS[:6], "resume disasters", *STEPS[6:]]
 
 
 def test_parts_are_measured_on_their_own_and_are_not_repeated_later(root, work):
     run = FakeRunner()
-    run_unfinished_measurements(root, work, run, ["recovery", "components"])
-    assert run.calls == ["recovery", *STEPS[:4]]
+    run_unfinished_measurements(root, work, run, ["disasters", "components"])
+    assert run.calls == ["disasters", *COMPONENTS]
     run_unfinished_measurements(root, work, run)
-    assert run.calls[5:] == ["world", "scaling", "disasters", "standard", "choose"]
+    assert run.calls[5:] == ["overload", "choose"]
 
 
 @pytest.mark.parametrize("crash", ["crash", "crash in the analysis"])
 def test_crashed_benchmark_run_is_resumed_on_the_next_invocation(root, work, crash):
-    run = FakeRunner(world=["interrupt", crash])
+    run = FakeRunner(overload=["interrupt", crash])
     with pytest.raises(KeyboardInterrupt):
         run_unfinished_measurements(root, work, run)
     with pytest.raises(BenchError, match="broke off"):
         run_unfinished_measurements(root, work, run)
     run_unfinished_measurements(root, work, run)
-    assert run.calls.count("resume world") == 2
+    assert run.calls.count("resume overload") == 2
 
 
 def test_benchmark_with_a_missing_program_is_retried_once_before_raising(root, work):
-    run = FakeRunner(world=["missing"], scaling=["missing", "missing"])
+    run = FakeRunner(overload=["missing"], disasters=["missing", "missing"])
     with pytest.raises(BenchError, match="single: no such program"):
         run_unfinished_measurements(root, work, run)
-    assert run.calls[4:] == ["world", "resume world", "scaling", "resume scaling"]
+    assert run.calls[4:] == [
+        "overload",
+        "resume overload",
+        "disasters",
+        "resume disasters",
+    ]
 
 
 @pytest.mark.parametrize("outcome", ["invalid", "error"])
 def test_incomplete_benchmark_run_is_resumed_at_most_once(root, work, outcome):
-    run = FakeRunner(scaling=[outcome] * 3)
+    run = FakeRunner(disasters=[outcome] * 3)
     run_unfinished_measurements(root, work, run)
     run_unfinished_measurements(root, work, run)
-    assert run.calls == [*STEPS[:6], "resume scaling", *STEPS[6:]]
+    assert run.calls == [*STEPS[:6], "resume disasters", *STEPS[6:]]
 
 
 @pytest.mark.parametrize("name", ["node/main.py", "node/new.py"])
@@ -222,12 +218,12 @@ def test_machine_that_is_too_small_is_refused_before_any_measurement(
     assert "at most 0.05 fits this machine" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("part", ["standard", "recovery"])
+@pytest.mark.parametrize("part", ["choose", "overload"])
 def test_throughput_is_not_measured_without_a_cpu_limit(part, monkeypatch):
     monkeypatch.setattr(
         "chandlery.bench.commands.machine_plan.plan_cpu_allowance",
         lambda *_: CpuAllowance(reason="no cgroup"),
     )
-    results.check_cpu_allowance(["components", "world"])
+    results.check_cpu_allowance(["components", "disasters"])
     with pytest.raises(BenchError, match="no cgroup"):
         results.check_cpu_allowance([part])

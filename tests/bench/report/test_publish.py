@@ -30,7 +30,7 @@ from tests.bench.test_cli import bench
 from tools import republish
 
 ROOT = Path(__file__).parents[3]
-STANDARD = republish.RESULTS_DIR / "standard"
+CHOOSE = republish.RESULTS_DIR / "choose"
 
 
 @pytest.fixture(scope="module")
@@ -151,7 +151,7 @@ def test_report_lists_each_invalid_trial_with_the_trial_that_replaced_it(
 
 
 def test_republishing_a_run_does_not_modify_its_results_file(tmp_path: Path) -> None:
-    folder = shutil.copytree(STANDARD, tmp_path / "standard")
+    folder = shutil.copytree(CHOOSE, tmp_path / "standard")
     before = (folder / RESULTS_FILE).read_bytes()
     result = read_run(RunFolder.open(folder))
     page = publish_report(result, folder).read_text()
@@ -237,7 +237,7 @@ def test_results_of_format_5_keep_their_peaks_and_downtimes():
 def test_brief_trials_of_a_scaling_run_report_no_disk_writes(runs):
     """One state checkpoint in a trial of three seconds doubles a chain's figure."""
     assert "Disk writes" not in markdown_report(findings_of(released_run("scaling")))
-    assert "Disk writes" in markdown_report(findings_of(runs["standard"]))
+    assert "Disk writes" in markdown_report(findings_of(runs["choose"]))
 
 
 @pytest.mark.slow
@@ -263,9 +263,9 @@ def test_publishing_removes_stale_files_of_another_run(
         analyse_run(make_run(tmp_path / "runs")), tmp_path / "page"
     ).parent
     (page / "cost.json").write_text("{}")
-    published = read_run(RunFolder.open(STANDARD))
+    published = read_run(RunFolder.open(CHOOSE))
     publish_report(published, page)
-    names = {path.name for path in STANDARD.iterdir() if path.is_file()}
+    names = {path.name for path in CHOOSE.iterdir() if path.is_file()}
     assert {path.name for path in page.iterdir()} == names - {"report.html"}
     assert (page / "README.md").read_text() == markdown_report(findings_of(published))
 

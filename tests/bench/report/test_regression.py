@@ -27,6 +27,7 @@ from chandlery.bench.workload.reading import find_scenario, load_scenario
 from chandlery.bench.workload.scenario import PRIMARY_METRICS, ArrivalRatePoint
 from chandlery.common.commands import ExitCode
 from tests.bench.made_run import make_run, make_series
+from tests.bench.released_runs import released_run
 from tests.bench.report.test_workloads import main
 from tests.bench.reporting import evaluate_gate_conditions
 
@@ -253,14 +254,14 @@ def test_gate_that_compared_nothing_does_not_pass(generate):
         assert code(run, baseline) is ExitCode.INVALID_MEASUREMENT
 
 
-def test_published_standard_run_passes_against_itself():
-    run = read_run_result(PUBLISHED / "standard")
+def test_published_run_passes_against_itself():
+    run = read_run_result(PUBLISHED / "choose")
     assert code(run, run) is ExitCode.OK
 
 
 def test_results_of_an_earlier_release_serve_as_a_baseline(tmp_path):
     shutil.unpack_archive(Path(__file__).with_name("released_results.zip"), tmp_path)
-    runs = read_run_result(PUBLISHED / "standard"), read_run_result(tmp_path)
+    runs = released_run("standard"), read_run_result(tmp_path)
     conditions = {c.name: c.holds for c in evaluate_gate_conditions(*runs)}
     assert "single no worse: order_latency_ms_p50, mixed load" in conditions
     assert None not in conditions.values()

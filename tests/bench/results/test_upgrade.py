@@ -40,7 +40,7 @@ def test_malformed_file_is_refused_by_name(tmp_path, document):
 
 @pytest.mark.parametrize("name", ["manifest.json", "results.json"])
 def test_published_run_with_a_newer_file_is_refused(tmp_path, name):
-    path = shutil.copytree(RESULTS / "world", tmp_path / "world") / name
+    path = shutil.copytree(RESULTS / "choose", tmp_path / "choose") / name
     stored(path, read_json(path) | {"schema": 99})
     with pytest.raises(BenchError, match=rf"{name} has format 99"):
         read_run(RunFolder.open(path.parent))
