@@ -70,6 +70,14 @@ def test_results_directory_contains_exactly_the_published_runs(runs) -> None:
 
 
 @pytest.mark.lint
+def test_each_published_page_names_the_one_commit_that_it_measured(runs) -> None:
+    pages = [run.folder / "README.md" for run in runs.values()]
+    for page in (*pages, ROOT / "docs/performance.md"):
+        commits = set(re.findall(r"\(commit ([0-9a-f]{8})\)", page.read_text()))
+        assert len(commits) == 1, page
+
+
+@pytest.mark.lint
 @pytest.mark.parametrize(
     ("page", "generated"),
     [
