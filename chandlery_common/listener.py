@@ -1,4 +1,4 @@
-"""A TCP listener that accepts all pending connections in one event loop iteration.
+"""A TCP listener that accepts several pending connections in one event loop iteration.
 
 uvloop's own server accepts only one connection per iteration. Iterations are long under
 load, so new connections would wait for seconds. These include the load balancer's

@@ -64,6 +64,11 @@ RESERVED_TLS_HANDSHAKE_SLOTS = 16
 connection limit. The server can send its "too many connections" error only after a
 completed handshake.
 """
+MAX_CONNECTIONS_IN_SETUP = 12
+"""Further connections wait in the listen backlog. Every client that waits for a slow
+node opens a connection, which costs as much as several requests. Accepting them all
+would lengthen each event loop iteration until consensus stalled.
+"""
 LISTEN_BACKLOG = 1_024
 """The listen backlog: the maximum number of connections waiting to be accepted."""
 
@@ -108,8 +113,7 @@ def listen_with_connection_limit(
         if host in WILDCARD_HOSTS
         else bind_all_addresses(host, port, LISTEN_BACKLOG)
     )
-    # Connections that are about to be refused need descriptors too.
-    return TcpListener(lambda: entrance, sockets, max(1, limit // 4))
+    return TcpListener(lambda: entrance, sockets, MAX_CONNECTIONS_IN_SETUP)
 
 
 class _PlainEntrance(asyncio.Protocol):

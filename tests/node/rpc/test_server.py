@@ -11,6 +11,7 @@ import ssl
 import tracemalloc
 from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, cast
 
@@ -407,7 +408,29 @@ def test_wildcard_listener_also_accepts_ipv6() -> None:
     uvloop.run(scenario())
 
 
-def test_burst_of_connections_is_accepted_at_once_but_only_up_to_the_limit() -> None:
+def test_burst_of_connections_is_spread_over_event_loop_iterations() -> None:
+    """Long iterations would stall consensus, which needs dozens for each block."""
+    burst = 200
+
+    async def scenario() -> None:
+        served = site()
+        server = listen_with_connection_limit(served, "127.0.0.1", 0, MAX_CONNECTIONS)
+        with ExitStack() as stack:
+            for _ in range(burst):
+                address = server.sockets[0].getsockname()
+                stack.enter_context(socket.create_connection(address))
+            counts = [0]
+            while counts[-1] < burst:
+                await asyncio.sleep(0)
+                counts.append(len(served.open_connections))
+        assert 1 < max(after - before for before, after in pairwise(counts)) <= 16
+        await server.close()
+        await served.close(1)
+
+    uvloop.run(scenario())
+
+
+def test_burst_of_connections_is_accepted_quickly_but_only_up_to_the_limit() -> None:
     most, burst = 80, 100
 
     async def scenario() -> None:
