@@ -1,5 +1,6 @@
 # Start with `make compare` and `make test`. `make help` lists all targets.
-PYTHON ?= python3
+# Some dependencies have no wheels for a newer Python than that of .python-version.
+PYTHON ?= $(or $(shell command -v python$$(cat .python-version)),python3)
 VENV := .venv
 BIN := $(VENV)/bin
 ROOMS := chandlery_common node contract_testing shop_contract central_baseline bench
@@ -132,8 +133,8 @@ endif
 
 $(VENV)/.made:
 	@$(BIN)/python -c 'import pip' 2>/dev/null || { \
-	  $(PYTHON) -c 'import sys; v = sys.version_info; v >= (3, 11) or sys.exit("Python 3.11 or newer is needed, this is %d.%d; name another with: make PYTHON=python3.12" % v[:2])' && \
-	  $(PYTHON) -c 'import sys; v = sys.version_info; v < (3, 15) or print("Python %d.%d: pip builds what has no wheels for it yet, with C and Rust compilers; make PYTHON=python3.14 needs none" % v[:2])' && \
+	  $(PYTHON) -c 'import sys; v = sys.version_info; v >= (3, 14) or sys.exit("Python 3.14 or newer is needed, this is %d.%d; name another with: make PYTHON=/path/to/python" % v[:2])' && \
+	  $(PYTHON) -c 'import sys; v = sys.version_info; v < (3, 15) or print("Python %d.%d: pip builds what has no wheels for it yet, with C and Rust compilers; Python 3.14 needs none" % v[:2])' && \
 	  echo creating $(VENV) with $(PYTHON) && \
 	  $(PYTHON) -m venv --clear --upgrade-deps $(VENV); } # pip is upgraded because old versions are half as fast
 	@touch $@
@@ -162,10 +163,10 @@ $(VENV)/.tools: requirements-dev.lock | $(VENV)/.installed
 .compiled: .provided
 	@$(BIN)/chandlery compile --quiet || test $$? = 2
 
-LOCK = $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --generate-hashes \
+LOCK = $(BIN)/uv pip compile --quiet --universal --upgrade --python-version 3.14 --generate-hashes \
   --no-header --no-emit-index-url pyproject.toml
 
-lock: ## regenerate both lock files from pyproject.toml; needs the tools that `make test` installs
+lock: ## regenerate both lock files with the newest releases that pyproject.toml allows; needs the tools that `make test` installs
 	$(LOCK) --extra central --extra bench --extra bench-dask --extra compile --group build -o requirements.lock
 	$(LOCK) --extra dev -c requirements.lock -o requirements-dev.lock \
 	  $$(sed -n 's/^\([a-z0-9-]*\)==.*/--no-emit-package \1/p' requirements.lock)

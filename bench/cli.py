@@ -206,7 +206,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def _add_example_command(commands: "argparse._SubParsersAction[Any]") -> None:
+def _add_example_command(commands: argparse._SubParsersAction[Any]) -> None:
     example = commands.add_parser(
         "example", help="copy an example workload into a folder"
     )
@@ -221,7 +221,7 @@ def _add_example_command(commands: "argparse._SubParsersAction[Any]") -> None:
     example.set_defaults(run=_lazy_command("commands.example"))
 
 
-def _add_stored_run_commands(commands: "argparse._SubParsersAction[Any]") -> None:
+def _add_stored_run_commands(commands: argparse._SubParsersAction[Any]) -> None:
     """Define the subcommands that work on existing runs."""
     diff = commands.add_parser("diff", help="compare two runs, or two variants")
     diff.add_argument(

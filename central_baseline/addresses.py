@@ -130,7 +130,7 @@ async def fetch_http_status(
                 head = await reader.read(MAX_RESPONSE_HEAD_BYTES)
             finally:
                 writer.close()
-    except (OSError, TimeoutError):
+    except OSError, TimeoutError:
         return None
     status_parts = head.split(b" ", 2)
     if len(status_parts) < 3 or not status_parts[1].isdigit():

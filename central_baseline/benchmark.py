@@ -62,7 +62,7 @@ class HttpClient:
         self._has_timed_out = False
 
     @classmethod
-    async def connect(cls, host: str, port: int) -> "HttpClient":
+    async def connect(cls, host: str, port: int) -> HttpClient:
         """Return a connected client. Raises OSError if the connection fails."""
         loop = asyncio.get_running_loop()
         _, connection = await loop.create_connection(Connection, host, port)

@@ -207,7 +207,7 @@ class DeploymentSettings:
         write_json(path, document)
 
     @classmethod
-    def load(cls, path: Path) -> "DeploymentSettings":
+    def load(cls, path: Path) -> DeploymentSettings:
         stored = read_json_object(path)
         return cls(**{**stored, "folder": Path(stored["folder"])})
 
@@ -280,11 +280,11 @@ class DeploymentSecrets(DatabasePasswords):
     admin_token: str
 
     @classmethod
-    def generate(cls) -> "DeploymentSecrets":
+    def generate(cls) -> DeploymentSecrets:
         return cls(*(secrets.token_urlsafe(24) for _ in range(6)))
 
     @classmethod
-    def from_document(cls, document: object, path: Path) -> "DeploymentSecrets":
+    def from_document(cls, document: object, path: Path) -> DeploymentSecrets:
         """Return the secrets that were read from `path`. Raises StorageError."""
         return cls(*(read_secret(document, key.name, path) for key in fields(cls)))
 

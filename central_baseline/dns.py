@@ -300,7 +300,7 @@ class ClientSubnet:
     address: bytes
 
     @classmethod
-    def parse(cls, data: bytes) -> "ClientSubnet":
+    def parse(cls, data: bytes) -> ClientSubnet:
         """Parse the option's data. Raises MalformedQueryError."""
         if len(data) < 4:
             raise MalformedQueryError("the client subnet option is too short")
@@ -340,7 +340,7 @@ def build_response(
     """
     try:
         query = DNSRecord.parse(data)
-    except (DNSError, ValueError, IndexError, UnicodeError):
+    except DNSError, ValueError, IndexError, UnicodeError:
         return None
     if query.header.qr or len(query.questions) != 1:
         return None
@@ -524,7 +524,7 @@ class TcpDnsServer:
                         break
                     writer.write(len(reply).to_bytes(2) + reply)
                     await writer.drain()
-        except (TimeoutError, OSError, asyncio.IncompleteReadError):
+        except TimeoutError, OSError, asyncio.IncompleteReadError:
             pass  # The client disconnected or was idle for too long.
         finally:
             self._connection_count -= 1

@@ -101,7 +101,7 @@ class Dsn:
     options: Mapping[str, str]
 
     @classmethod
-    def parse(cls, url: str) -> "Dsn":
+    def parse(cls, url: str) -> Dsn:
         """Parse a PostgreSQL URL. Raises InvalidDsn if the URL is invalid.
 
         If the URL has a `service` option, defaults are read from libpq's service file.
@@ -114,7 +114,7 @@ class Dsn:
         dsn._validate()
         return dsn
 
-    def with_env_defaults(self) -> "Dsn":
+    def with_env_defaults(self) -> Dsn:
         """Return a copy with defaults from PGSERVICE, PGHOST, PGHOSTADDR, PGPORT,
         PGOPTIONS and PGCONNECT_TIMEOUT. Raises InvalidDsn.
         """
@@ -132,7 +132,7 @@ class Dsn:
         merged._validate()
         return merged
 
-    def with_options(self, **changes: str) -> "Dsn":
+    def with_options(self, **changes: str) -> Dsn:
         """Return a copy with changed options. An empty value removes an option."""
         merged = {**self.options, **changes}
         return Dsn({name: value for name, value in merged.items() if value})
@@ -328,7 +328,7 @@ def _read_libpq_service_options(name: str) -> dict[str, str]:
         services = configparser.ConfigParser(interpolation=None, strict=False)
         try:
             services.read(path, encoding="utf-8-sig")
-        except (configparser.Error, UnicodeError):
+        except configparser.Error, UnicodeError:
             raise InvalidDsn(f"{path} is not a valid service file") from None
         if services.has_section(name):
             return dict(services[name])

@@ -450,7 +450,7 @@ class _MaintenanceClient:
         for url in self._patroni_urls.values():
             try:
                 return await fetch_running_members(http, url)
-            except (aiohttp.ClientError, TimeoutError, UnreadableInputError):
+            except aiohttp.ClientError, TimeoutError, UnreadableInputError:
                 continue
         return []
 
@@ -528,7 +528,7 @@ def format_reset_instructions(code: dict[str, Any]) -> str:
 
 def run_postgres_tool(
     layout: DirectoryLayout, tool: str, *args: str, pass_fds: Sequence[int] = ()
-) -> "subprocess.CompletedProcess[str]":
+) -> subprocess.CompletedProcess[str]:
     """Run a PostgreSQL client tool as the superuser of a running topology."""
     db_address = str(read_json_object(layout.admin_config_file)["dsn"]).rpartition("@")[
         2

@@ -37,7 +37,7 @@ class WebServerSizing:
     # worker that had to refuse the retries itself would never catch up.
     forwarded_requests: int = 128
 
-    def scaled_to_cores(self, cores: float) -> "WebServerSizing":
+    def scaled_to_cores(self, cores: float) -> WebServerSizing:
         """Return this size with smaller limits if `cores` is a fraction. A small server
         cannot keep more connections busy, and opening them would overload it.
         """
@@ -53,7 +53,7 @@ class WebServerSizing:
             forwarded_requests=max(MIN_FORWARDED_REQUESTS, requests),
         )
 
-    def shared_among(self, app_servers: int) -> "WebServerSizing":
+    def shared_among(self, app_servers: int) -> WebServerSizing:
         """Return this size with smaller pools if there are many app servers.
 
         The database's CPU decides how many connections it can keep busy. Further ones
@@ -155,7 +155,7 @@ class Topology:
         number = int(app.removeprefix("app"))
         return regions[(number - 1) % len(regions)] if regions else None
 
-    def sized_for_machine_cores(self, cores: int) -> "Topology":
+    def sized_for_machine_cores(self, cores: int) -> Topology:
         """Return this topology for a machine with `cores` cores, which all its web
         servers share. A topology that is pinned to single cores is not affected.
         """
@@ -163,7 +163,7 @@ class Topology:
             return self
         return self.sized_for_cpu_quota(max(2, cores) / self.app_server_count)
 
-    def sized_for_cpu_quota(self, cores: float) -> "Topology":
+    def sized_for_cpu_quota(self, cores: float) -> Topology:
         """Return this topology for web servers that may each use `cores` cores, which
         can be a fraction. A worker is one event loop, so it can use one core.
         """
@@ -179,7 +179,7 @@ class Topology:
             self, web_sizing=web, database_sizing=database, is_cpu_pinned=False
         )
 
-    def sized_for_custom_app(self, instances: int) -> "Topology":
+    def sized_for_custom_app(self, instances: int) -> Topology:
         """Return this topology for up to `instances` copies of a user's service, whose
         connection pools have unknown sizes.
         """
@@ -190,7 +190,7 @@ class Topology:
         database = replace(self.database_sizing, max_connections=connections)
         return replace(self, database_sizing=database, runs_custom_app=True)
 
-    def with_balancers(self, count: int | None) -> "Topology":
+    def with_balancers(self, count: int | None) -> Topology:
         """Return a copy with `count` load balancers, or this topology if `count` is
         None. Raises UsageError for an unsupported count.
         """

@@ -241,7 +241,7 @@ class Supervisor(ComponentSupervisor):
                 )
             await asyncio.sleep(READINESS_POLL_INTERVAL_S)
 
-    def stop(self) -> "asyncio.Future[list[str]]":
+    def stop(self) -> asyncio.Future[list[str]]:
         """Stop all components in reverse start order. Return a future that resolves to
         the names of the stopped components.
         """
@@ -341,7 +341,7 @@ class Supervisor(ComponentSupervisor):
             await self._await_web_servers()
 
     async def _keep_web_servers_stopped(
-        self, lock_file: Path, may_be_down: bool, stopped: "asyncio.Future[None]"
+        self, lock_file: Path, may_be_down: bool, stopped: asyncio.Future[None]
     ) -> None:
         async with self._web_tier_lock, AsyncExitStack() as stack:
             down = (RunState.STOPPED, RunState.DEAD) if may_be_down else ()

@@ -22,7 +22,7 @@ class SmallBufferTlsProtocol(SSLProtocol):
 def wrap_server_tls(
     application: asyncio.Protocol,
     context: ssl.SSLContext,
-    done: "asyncio.Future[None]",
+    done: asyncio.Future[None],
     shutdown_s: float | None = None,
 ) -> SSLProtocol:
     """Wrap an asyncio protocol, given as `application`, in server-side TLS.

@@ -28,7 +28,7 @@ class DnsAnswer(NamedTuple):
 
 
 class _DnsQueryProtocol(asyncio.DatagramProtocol):
-    def __init__(self, query: bytes, reply: "asyncio.Future[bytes]") -> None:
+    def __init__(self, query: bytes, reply: asyncio.Future[bytes]) -> None:
         self._query = query
         self._reply = reply
 
@@ -68,7 +68,7 @@ async def resolve_ipv4_addresses(
                     local_addr=None if source is None else (source, 0),
                 )
                 records = DNSRecord.parse(await reply).rr
-        except (OSError, DNSError, ValueError, IndexError):
+        except OSError, DNSError, ValueError, IndexError:
             # The server timed out, is unreachable or sent an invalid response.
             continue
         finally:

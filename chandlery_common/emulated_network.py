@@ -122,9 +122,7 @@ class _PacketQueue:
 class EmulatedNetwork:
     """A network namespace and the emulated links in it."""
 
-    def __init__(
-        self, namespace_helper: "_NamespaceHelperProcess", device: int
-    ) -> None:
+    def __init__(self, namespace_helper: _NamespaceHelperProcess, device: int) -> None:
         self._namespace_helper = namespace_helper
         self._tun_fd = device
         self._packet_queues: dict[bytes, tuple[_PacketQueue, _PacketQueue]] = {}
@@ -134,7 +132,7 @@ class EmulatedNetwork:
         self._forwarding_server = TcpServer(self._forward_to_server)
 
     @classmethod
-    async def open(cls) -> "EmulatedNetwork":
+    async def open(cls) -> EmulatedNetwork:
         """Create the private network namespace. Raises OSError if the operating system
         does not support it or the user lacks permission.
         """

@@ -67,7 +67,7 @@ def fetch(
             data = reply.read(max_bytes + 1)
     except OSError as error:
         raise ConnectionError(str(getattr(error, "reason", None) or error)) from None
-    except (ValueError, InvalidURL):
+    except ValueError, InvalidURL:
         # These errors quote the URL's path or the header.
         raise ConnectionError("the URL or the token has an invalid character") from None
     except HTTPException as error:

@@ -284,7 +284,7 @@ def _read_object_field(fields: dict[str, Any], name: str) -> dict[str, Any]:
 def _read_hex_field(fields: dict[str, Any], name: str) -> bytes:
     try:
         return bytes.fromhex(fields[name].removeprefix("0x").removeprefix("0X"))
-    except (KeyError, AttributeError, ValueError):
+    except KeyError, AttributeError, ValueError:
         raise KeystoreError(
             f"a v3 keystore needs '{name}', hexadecimal digits"
         ) from None
@@ -294,7 +294,7 @@ def _read_integer_field(fields: dict[str, Any], name: str) -> int:
     """Read a positive integer, which some tools write as a float or a string."""
     try:
         number = int(fields[name])
-    except (KeyError, TypeError, ValueError, OverflowError):
+    except KeyError, TypeError, ValueError, OverflowError:
         number = 0
     if number < 1:
         raise KeystoreError(f"a v3 keystore needs '{name}', a whole number above 0")
@@ -332,7 +332,7 @@ def load_delivery_key(path: Path, private: bool = True) -> ec.EllipticCurvePriva
     pem = decode_text(read_bytes(path, private=private), str(path)).strip().encode()
     try:
         key = load_pem_private_key(pem, password=None)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         key = None
     if not isinstance(key, ec.EllipticCurvePrivateKey) or key.curve.name != "secp256r1":
         raise UnreadableInputError(f"{path} holds no P-256 private key in PEM")

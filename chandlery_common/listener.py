@@ -74,7 +74,7 @@ class TcpListener:
         while len(self._connection_setup_tasks) < self._max_in_setup:
             try:
                 client, _ = sock.accept()
-            except (BlockingIOError, ConnectionAbortedError):
+            except BlockingIOError, ConnectionAbortedError:
                 return
             except OSError as error:
                 LOG.warning("cannot accept connections: %s", error.strerror)

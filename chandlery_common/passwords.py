@@ -84,7 +84,7 @@ def prompt_password(prompt: str) -> str:
             # input.
             warnings.simplefilter("ignore", getpass.GetPassWarning)
             return getpass.getpass(prompt)
-    except (EOFError, OSError):
+    except EOFError, OSError:
         raise UnreadableInputError(
             f"no password: there is no terminal to ask on; set {PASSWORD_ENV_VAR}"
         ) from None

@@ -139,5 +139,5 @@ def _first_ephemeral_port() -> int:
     """Return the first port of the kernel's ephemeral range, or 0 if unknown."""
     try:
         return int(EPHEMERAL_RANGE_FILE.read_text().split()[0])
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         return 0

@@ -149,7 +149,7 @@ class TcpServer:
         if self._server is not None:
             await self._server.wait_closed()
 
-    def abort_connections(self) -> "list[asyncio.Task[None]]":
+    def abort_connections(self) -> list[asyncio.Task[None]]:
         """Abort every connection, discarding data in transit. Return the cancelled
         asyncio tasks that were serving the connections.
         """

@@ -49,7 +49,7 @@ def exported_declarations() -> dict[str, str]:
     """Return the variables that the environment declares. Raises ValueError."""
     try:
         ordered = dict(json.loads(os.environ.get(DECLARATIONS_ENV_VAR, "{}")))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise ValueError(f"{DECLARATIONS_ENV_VAR} must be a JSON object") from None
     prefixed = {
         name.removeprefix(DECLARATION_PREFIX): value

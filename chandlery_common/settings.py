@@ -75,7 +75,7 @@ class OneOf(tuple[str, ...]):
 
     __slots__ = ()
 
-    def __new__(cls, *choices: str) -> "OneOf":
+    def __new__(cls, *choices: str) -> OneOf:
         return super().__new__(cls, choices)
 
 

@@ -10,14 +10,11 @@ Examples:
 
 import time
 from collections.abc import Callable
-from typing import TypeVar
-
-ResultT = TypeVar("ResultT")
 
 POLL_INTERVAL_S = 0.05
 
 
-def wait_until(
+def wait_until[ResultT](
     probe: Callable[[], ResultT | None],
     what: str,
     within_s: float,

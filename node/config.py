@@ -462,7 +462,7 @@ def _node_names_in_descriptor(network: Path) -> set[str]:
     try:
         rows = read_json(network / "descriptor.json")["components"]
         return {row["name"] for row in rows}
-    except (ValueError, LookupError, TypeError):  # Includes UnreadableInputError.
+    except ValueError, LookupError, TypeError:  # Includes UnreadableInputError.
         return set()
 
 

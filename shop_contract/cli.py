@@ -339,7 +339,7 @@ def _read_genesis_hash(network: Path) -> str | None:
     """Return the genesis hash in a network's descriptor.json, if it has one."""
     try:
         return str(read_json(network / "descriptor.json")["chain"]["genesis_hash"])
-    except (UnreadableInputError, LookupError, TypeError):
+    except UnreadableInputError, LookupError, TypeError:
         return None
 
 
@@ -365,14 +365,14 @@ def _rpc_url_from_arguments(arguments: argparse.Namespace) -> str:
     path = arguments.network / "descriptor.json"
     try:
         endpoint = read_json(path)["endpoints"][0]["url"]
-    except (ValueError, LookupError, TypeError):
+    except ValueError, LookupError, TypeError:
         raise ShopError(
             f"{path} names no endpoint: is this a network's directory?", EXIT_USAGE
         ) from None
     return str(endpoint)
 
 
-def _load_catalogue(arguments: argparse.Namespace) -> "Catalogue":
+def _load_catalogue(arguments: argparse.Namespace) -> Catalogue:
     from chandlery.shop_contract.rules.catalogue import (
         default_catalogue,
         parse_catalogue,

@@ -144,7 +144,7 @@ def deploy_shop(
 
 
 def _send_setup_calls(
-    sender: "TransactionSender",
+    sender: TransactionSender,
     shop: bytes,
     calls: list[tuple[bytes, int]],
     pending_max: int,
@@ -280,7 +280,7 @@ def _storefront_network_info(network: Path) -> dict[str, Any]:
                 for e in descriptor["endpoints"]
             ],
         }
-    except (UnreadableInputError, LookupError, TypeError):
+    except UnreadableInputError, LookupError, TypeError:
         return {"nodes": []}
 
 

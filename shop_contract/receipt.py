@@ -78,7 +78,7 @@ def fetch_shop_config(endpoint: str) -> dict[str, Any]:
         response = fetch(url, timeout_s=10, max_bytes=MAX_STOREFRONT_CONFIG_BYTES)
         shop: dict[str, Any] = parse_json(response.body, redact_url(url))["shop"]
         return {**shop, "address": str(shop["address"])}
-    except (OSError, ValueError, LookupError, TypeError):
+    except OSError, ValueError, LookupError, TypeError:
         raise ShopError(
             f"{redact_url(endpoint)} knows of no shop; give its contract with --shop "
             "ADDRESS",

@@ -179,7 +179,7 @@ class Shopper:
             self.driver.execute_script(AIM, element, css)
             try:
                 element.click()
-            except (ElementClickInterceptedException, ElementNotInteractableException):
+            except ElementClickInterceptedException, ElementNotInteractableException:
                 return False
             return not self.driver.execute_script("return window.isClickDue")
 

@@ -13,7 +13,7 @@ from chandlery.node.cli import main as chandlery
 
 def called(
     *words: str, main: Callable[[], int] = chandlery.main, program: str = "chandlery"
-) -> "CompletedProcess[str]":
+) -> CompletedProcess[str]:
     """Run a command and return its output and exit code."""
     out, err = io.StringIO(), io.StringIO()
     with (

@@ -7,7 +7,7 @@ because their duration depends on the machine.
 Under pytest-xdist, one worker runs a whole file, or all files that share a running
 network, database or browser. The longest groups start first.
 
-Python 3.14 and newer have no Vyper compiler; tests that need it are skipped there.
+Tests that need the Vyper compiler are skipped until `make programs` has installed it.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ import pytest
 from hypothesis import settings
 
 import tests.closed_port  # noqa: F401 - before the workers, which share its port
-from tests.programs import require
+from tests.programs import lacking, require
 from tests.session import (
     MUST_RUN,
     end_leftovers,
@@ -135,9 +135,7 @@ def pytest_collection_finish(session: pytest.Session) -> None:
 
 
 @pytest.hookimpl(optionalhook=True)
-def pytest_xdist_make_scheduler(
-    config: pytest.Config, log: Any
-) -> "LoadScopeScheduling":
+def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> LoadScopeScheduling:
     """Return a scheduler that distributes groups in collection order."""
     from xdist.scheduler import LoadScopeScheduling
 
@@ -190,4 +188,4 @@ def pytest_runtest_call() -> Generator[None]:
     except ModuleNotFoundError as error:
         if error.name != "vyper":
             raise
-        pytest.skip("there is no Vyper compiler for this Python")
+        lacking("the Vyper compiler")

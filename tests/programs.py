@@ -71,6 +71,10 @@ PYPI = {
     "ape": ("eth-ape==0.8.51", "ape-foundry==0.8.12"),
 }
 """PyPI clients. Each gets its own environment, because their dependencies conflict."""
+VYPER = "vyper==0.4.3"
+"""The compiler is in no lock file, because one of its dependencies has no wheels, and
+`make test` needs no C compiler.
+"""
 CONDA = {
     "judges": ("kubernetes-server=1.34.3", "etcd=3.4.16", "docker-compose=5.5.1"),
     "firefox": ("firefox=157.0", "geckodriver=0.37.1"),
@@ -93,7 +97,7 @@ GO = {
 """Go programs for long tests. They take minutes to build, so they are installed only by
 name: `python -m tests.programs geth`. For `geth`, a copy on PATH also works.
 """
-RUST_VERSION = "1.95.0"
+RUST_VERSION = "1.100.1"
 """The Rust release whose clippy is used, because each release adds lints. If the
 default toolchain is another one, rustup installs this release next to it.
 """
@@ -180,7 +184,7 @@ def cargo_with_clippy() -> tuple[str, ...]:
 
 
 def _find_clippy() -> tuple[str, ...] | None:
-    # The clippy of Rust 1.95.0 calls itself 0.1.95.
+    # The clippy of Rust 1.100.1 calls itself 0.1.100.
     expected = f"clippy 0.{RUST_VERSION.rpartition('.')[0]} "
     for cargo in (("cargo",), ("rustup", "run", RUST_VERSION, "cargo")):
         if shutil.which(cargo[0]):
@@ -268,7 +272,7 @@ def main(names: Sequence[str] = ()) -> int:
         faults = run_steps([partial(_install, name) for name in names], workers=1)
         sys.stderr.writelines(f"{fault}\n" for fault in faults)
         return int(any(faults))
-    steps: list[Callable[[], None]] = [_all_of_debian, _install_clippy]
+    steps: list[Callable[[], None]] = [_all_of_debian, _install_clippy, _install_vyper]
     steps += [lambda name=name: _from_npm(name) for name in NPM]
     steps += [lambda name=name: _from_pypi(name) for name in PYPI]
     steps += [lambda name=name: _from_conda(name) for name in CONDA]
@@ -284,6 +288,11 @@ def _install(name: str) -> None:
         _from_go(name)
     else:
         _from_npm(name)
+
+
+def _install_vyper() -> None:
+    pip = (sys.executable, "-m", "pip", "install", "--disable-pip-version-check")
+    run_installer(*pip, VYPER)
 
 
 def _install_clippy() -> None:

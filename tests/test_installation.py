@@ -6,7 +6,6 @@ import shlex
 import shutil
 import subprocess
 import sys
-import tarfile
 import tomllib
 from importlib.metadata import version
 from pathlib import Path
@@ -97,9 +96,7 @@ def test_editable_build_makes_every_shipped_file_available_under_src(
     sources, form, tmp_path
 ):
     if form == "sdist":
-        # Python before 3.11.4, such as that of Debian 12, has no extraction filters.
-        safely = {"filter": "data"} if hasattr(tarfile, "data_filter") else {}
-        shutil.unpack_archive(sources[form], tmp_path, **safely)
+        shutil.unpack_archive(sources[form], tmp_path)
     else:
         shutil.copytree(sources[form], tmp_path / "clone")
     (folder,) = tmp_path.iterdir()

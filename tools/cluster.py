@@ -29,7 +29,7 @@ call_rpc = partial(jsonrpc.call, timeout_s=NODE_OPERATION_TIMEOUT_S)
 """The tools' blocking JSON-RPC call, which allows for a busy machine."""
 
 
-def run_chandlery(*args: str, check: bool = True) -> "subprocess.CompletedProcess[str]":
+def run_chandlery(*args: str, check: bool = True) -> subprocess.CompletedProcess[str]:
     """Run a `chandlery` command and capture its output."""
     command = [*CHANDLERY_COMMAND, *args]
     return subprocess.run(command, capture_output=True, text=True, check=check)

@@ -19,7 +19,7 @@ from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from operator import methodcaller
 from pathlib import Path
-from typing import Any, NamedTuple, TypeAlias, TypeVar
+from typing import Any, NamedTuple, TypeAlias
 
 from chandlery.bench.errors import BenchError
 from chandlery.bench.report.page import machine_label, release_label
@@ -49,7 +49,6 @@ SOLC_FOLDER = PROGRAMS / "foundry/node_modules/.bin"
 MAX_SUITE_GROWTH = 11
 """Ten times as many tests may cost at most this many times as much."""
 
-SubjectT = TypeVar("SubjectT")
 Figures: TypeAlias = dict[str, dict[str, float]]
 """CPU milliseconds by the description of the work, and then by tool."""
 
@@ -64,7 +63,7 @@ class Sizes(NamedTuple):
     turns: int = 10
 
 
-def in_turns(
+def in_turns[SubjectT](
     subjects: Mapping[str, SubjectT], turns: int, measure: Callable[[SubjectT], float]
 ) -> dict[str, float]:
     """Return each tool's median CPU milliseconds, given a function of CPU seconds."""

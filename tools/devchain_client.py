@@ -41,7 +41,7 @@ class BlockingRpcClient:
         self._socket = socket.create_connection(address, RESPONSE_TIMEOUT_S)
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
-    def __enter__(self) -> "BlockingRpcClient":
+    def __enter__(self) -> BlockingRpcClient:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -125,7 +125,7 @@ class DevChainProcess:
         )
         self._output_reader_thread.start()
 
-    def __enter__(self) -> "DevChainProcess":
+    def __enter__(self) -> DevChainProcess:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -130,7 +130,7 @@ class ProfiledPyEvmExecutor:
 
     def _make_phase_cpu_timer(
         self, phase: str, outer_phase: str = ""
-    ) -> "_PhaseCpuTimer":
+    ) -> _PhaseCpuTimer:
         return _PhaseCpuTimer(self._cpu_ns_by_phase, phase, outer_phase)
 
 

@@ -310,7 +310,7 @@ class SteadyTransferSender:
 
 async def start_flooder(
     directory: Path, kind: str, seconds: float
-) -> "asyncio.Task[ConnectionStats]":
+) -> asyncio.Task[ConnectionStats]:
     """Start the flooding process and wait until it runs. Return a task whose result is
     that process's connection statistics.
     """

@@ -164,7 +164,7 @@ class Flooder:
             return response.status, await response.read(), hello
 
     async def flood_after_authenticating(
-        self, behaviour: "WebSocketFloodFunction"
+        self, behaviour: WebSocketFloodFunction
     ) -> None:
         """Authenticate, then run `behaviour` until the node closes the connection."""
         async with self.http_session() as session:

@@ -439,7 +439,7 @@ async def run(directory: Path, kind: str, seconds: float) -> ConnectionStats:
         while time.monotonic() < deadline_s:
             try:
                 await flood.attack(flooder)
-            except (OSError, ssl.SSLError, EOFError, aiohttp.ClientError):
+            except OSError, ssl.SSLError, EOFError, aiohttp.ClientError:
                 stats.refused += 1
                 await asyncio.sleep(RETRY_DELAY_S)
 

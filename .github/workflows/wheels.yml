@@ -41,7 +41,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version: "3.14"
       # [tool.cibuildwheel] in the package's pyproject.toml selects the platforms. Its
       # test-command runs in a clean environment with the new wheel installed.
       - run: python -m pip install cibuildwheel==4.3.5
@@ -64,7 +64,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version: "3.14"
       - if: startsWith(github.ref, 'refs/tags/v')
         run: echo "CHANDLERY_RELEASE=${GITHUB_REF_NAME#v}" >> "$GITHUB_ENV"
       - run: python -m pip install build

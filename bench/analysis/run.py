@@ -320,12 +320,12 @@ class RunResult:
         return workload_wording(self.workload)
 
     @property
-    def metrics(self) -> "dict[str, Metric]":
+    def metrics(self) -> dict[str, Metric]:
         """All metrics of this run's workload, by name."""
         return {metric.name: metric for metric in workload_metrics(self.workload)}
 
     @property
-    def compared_metrics(self) -> "list[Metric]":
+    def compared_metrics(self) -> list[Metric]:
         """The metrics by which targets and runs are compared."""
         return [
             metric

@@ -183,7 +183,7 @@ def logout_warning() -> str:
             return ""
         command = ["loginctl", "show-user", str(os.geteuid()), "--property=Linger"]
         reply = subprocess.run(command, capture_output=True, text=True, check=False)
-    except (QuotaUnavailable, OSError):  # This system has no logind to stop the run.
+    except QuotaUnavailable, OSError:  # This system has no logind to stop the run.
         return ""
     if "Linger=no" not in reply.stdout:
         return ""

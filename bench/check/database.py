@@ -11,7 +11,7 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontext
 from dataclasses import dataclass
 from pathlib import Path
 from time import monotonic
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import urlsplit
 
 from chandlery.bench.clients.superuser import database_addresses, superuser_session
@@ -47,7 +47,6 @@ FROM pg_stat_database WHERE datname = current_database()
 SCANS_QUERY = """
 SELECT coalesce(sum(seq_scan + coalesce(idx_scan, 0)), 0) FROM pg_stat_user_tables
 """
-T = TypeVar("T")
 
 
 def database_session(
@@ -111,12 +110,12 @@ async def locked_tables(
             try:
                 await connection.execute("; ".join(statements))
                 break
-            except (asyncpg.LockNotAvailableError, asyncpg.UndefinedTableError):
+            except asyncpg.LockNotAvailableError, asyncpg.UndefinedTableError:
                 await connection.execute("ROLLBACK")
         yield TableLocks(connection)
 
 
-async def collide(folder: Path, writes: Sequence[Coroutine[Any, Any, T]]) -> list[T]:
+async def collide[T](folder: Path, writes: Sequence[Coroutine[Any, Any, T]]) -> list[T]:
     """Run writes so that each has read before any has written."""
     async with locked_tables(folder) as locks:
         results = asyncio.gather(*writes)

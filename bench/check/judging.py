@@ -129,7 +129,7 @@ class Outcome:
     data: object = None
     """A measurement for later steps."""
 
-    def __add__(self, later: "Outcome") -> "Outcome":
+    def __add__(self, later: Outcome) -> Outcome:
         reason = max(self, later, key=lambda o: (o.is_undecided, bool(o.not_tested)))
         return Outcome(
             situation=later.situation or self.situation,
@@ -143,7 +143,7 @@ class Outcome:
             data=self.data if later.data is None else later.data,
         )
 
-    def followed_by(self, later: "Outcome") -> "Outcome":
+    def followed_by(self, later: Outcome) -> Outcome:
         """Like `+`, but without further errors of operations that have failed."""
         known = self.failing_operations
         problems = [

@@ -482,7 +482,7 @@ class CheckSession:
 
 
 @asynccontextmanager
-async def background(work: Coroutine[Any, Any, T]) -> AsyncIterator[asyncio.Task[T]]:
+async def background[T](work: Coroutine[Any, Any, T]) -> AsyncIterator[asyncio.Task[T]]:
     """Run `work` during the block, and wait for it afterwards. An error cancels it."""
     task = asyncio.create_task(work)
     try:

@@ -77,7 +77,7 @@ def make_primary_db_lookup(
 def _read_agents(folder: Path) -> dict[str, str]:
     try:
         return read_json(folder / "admin.json").get("agents") or {}
-    except (UnreadableInputError, AttributeError):
+    except UnreadableInputError, AttributeError:
         return {}
 
 
@@ -109,7 +109,7 @@ async def has_all_standbys(folder: Path) -> bool:
         url = f"{agents[primary]}/patroni"
         async with aiohttp.request("GET", url, timeout=timeout) as response:
             status = parse_json(await response.read(), url)
-    except (aiohttp.ClientError, TimeoutError):
+    except aiohttp.ClientError, TimeoutError:
         return False
     standbys = {
         row["application_name"]
@@ -148,7 +148,7 @@ async def _node_name_if_primary(
     try:
         async with session.get(f"{url}/primary") as response:
             return name if response.status == 200 else None
-    except (aiohttp.ClientError, TimeoutError):
+    except aiohttp.ClientError, TimeoutError:
         return None
 
 

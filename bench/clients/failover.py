@@ -213,7 +213,7 @@ class HealthChecker:
         try:
             async with asyncio.timeout(timeout_s):
                 is_healthy = await self._nodes.is_healthy(node)
-        except (RequestFailed, TimeoutError):
+        except RequestFailed, TimeoutError:
             return False
         rtt_s = time.monotonic() - began_s
         if not is_healthy or rtt_s > HEALTH_CHECK_TIMEOUT_S:

@@ -118,7 +118,7 @@ async def _node_sources(
 async def _ask_node(nodes: NodeClient, index: int, name: str) -> _Report:
     try:
         return _node_report(name, await nodes.call(index, "qbft_status"))
-    except (RequestFailed, RpcRefusal):
+    except RequestFailed, RpcRefusal:
         return _Report(is_degraded=True)
 
 

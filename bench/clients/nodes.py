@@ -115,7 +115,7 @@ class NodeClient(FailoverEndpoints):
         self._http = HttpClient(list(urls), transport_name)
         self._allowed_nodes: Sequence[int] = range(len(self.urls))
 
-    def restricted_to_node_groups(self, *groups: Sequence[int]) -> "NodeClient":
+    def restricted_to_node_groups(self, *groups: Sequence[int]) -> NodeClient:
         """Return a copy of this client that sends customers only to the nodes in
         `groups`, and prefers earlier groups. The copy shares this client's connections
         and the nodes' health status.
@@ -124,7 +124,7 @@ class NodeClient(FailoverEndpoints):
         client._node_groups = [group for group in groups if group]
         return client
 
-    def restricted_to(self, numbers: Sequence[int]) -> "NodeClient":
+    def restricted_to(self, numbers: Sequence[int]) -> NodeClient:
         """Return a copy of this client whose `call_any_node` method uses only the nodes
         in `numbers`. The copy shares this client's connections.
         """
@@ -132,7 +132,7 @@ class NodeClient(FailoverEndpoints):
         client._allowed_nodes = numbers
         return client
 
-    def with_retry_on_limits(self, is_measured: bool = False) -> "NodeClient":
+    def with_retry_on_limits(self, is_measured: bool = False) -> NodeClient:
         """Return a copy of this client that waits out rate limits and full transaction
         pools. The copy shares this client's connections. Its requests count in this
         client's `limit_hits` only if `is_measured` is set.
@@ -154,7 +154,7 @@ class NodeClient(FailoverEndpoints):
             else HEIGHT_POLL_INTERVAL_S
         )
 
-    def with_separate_connection_pool(self) -> "NodeClient":
+    def with_separate_connection_pool(self) -> NodeClient:
         """Return a copy of this client with a separate connection pool.
 
         Requests of the copy do not queue behind requests of the original. Both clients
@@ -176,7 +176,7 @@ class NodeClient(FailoverEndpoints):
         """Return whether a node reports its height, and is not behind the others."""
         try:
             height = int(await self.call(node, "eth_blockNumber"), 16)
-        except (RpcRefusal, TypeError, ValueError):
+        except RpcRefusal, TypeError, ValueError:
             return False
         self.heights.record(node, height)
         return not self.heights.is_behind(node)

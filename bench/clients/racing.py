@@ -2,14 +2,14 @@
 
 import asyncio
 from collections.abc import Coroutine, Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 from chandlery.bench.errors import BenchError
 
-ResultT = TypeVar("ResultT")
 
-
-async def first_success(requests: Iterable[Coroutine[Any, Any, ResultT]]) -> ResultT:
+async def first_success[ResultT](
+    requests: Iterable[Coroutine[Any, Any, ResultT]],
+) -> ResultT:
     """Return the first result, and cancel the other requests. Raises BenchError if all
     of them raise it.
     """

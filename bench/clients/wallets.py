@@ -69,7 +69,7 @@ class Account:
         self.address = "0x" + self.address_bytes.hex()
 
     @classmethod
-    def from_seed(cls, seed: str, number: int) -> "Account":
+    def from_seed(cls, seed: str, number: int) -> Account:
         """Derive the account with this number from a seed."""
         return cls(keccak256(f"{seed}/{number}".encode()))
 
@@ -82,7 +82,7 @@ class Account:
         return {"address": self.address, "private_key": "0x" + self._private_key.hex()}
 
     def sign(
-        self, fees: Fees, nonce: int, call: "UnsignedTransaction"
+        self, fees: Fees, nonce: int, call: UnsignedTransaction
     ) -> SignedTransaction:
         """Sign one transaction. Raises BenchError if the node's price exceeds the fee
         cap. The headroom for rising prices ends at that cap.

@@ -253,7 +253,7 @@ class BlockWatcher:
             head = heads[0]
             try:
                 await self._read_blocks_up_to(node, head)
-            except (OSError, RequestFailed, RpcRefusal):
+            except OSError, RequestFailed, RpcRefusal:
                 await self._wait_until_node_responds(node)
                 continue
             if heads[0] is head:

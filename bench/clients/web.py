@@ -214,7 +214,7 @@ class WebClient:
             target = current.join(URL(response.headers["Location"]))
             origins = [(url.scheme, url.host, url.port) for url in self._urls]
             is_own = (target.scheme, target.host, target.port) in origins
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             return None
         if is_own or (host and target.raw_authority == host):
             return target.raw_path_qs

@@ -20,7 +20,7 @@ from collections.abc import AsyncIterator, Awaitable, Collection, Iterable, Mapp
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import tomlkit
 
@@ -77,7 +77,6 @@ CHAIN_ID_REQUEST = {"jsonrpc": "2.0", "id": 1, "method": "eth_chainId", "params"
 CENTRALIZED_TARGET_OUTPUT_FILES = ("descriptor.json", "admin.json", "secrets.json")
 # Every password of a target is 40 hexadecimal digits; account addresses start with 0x.
 PASSWORD_PATTERN = re.compile(r"(?<![0-9a-fx])[0-9a-f]{40}(?![0-9a-f])")
-ResultT = TypeVar("ResultT")
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +106,7 @@ async def open_cluster(plan: ClusterPlan, count: int | None) -> AsyncIterator[Cl
         yield Cluster(plan, dict(zip(plan.hosts, agents, strict=True)), pool)
 
 
-async def _call_host(
+async def _call_host[ResultT](
     host: str, call: Awaitable[ResultT], timeout_s: float = HOST_CALL_TIMEOUT_S
 ) -> ResultT:
     """Await a call to a host's agent. Raises TargetError, which names the host."""
@@ -119,7 +118,7 @@ async def _call_host(
         raise TargetError(f"{host}: {text}") from None
 
 
-async def _call_hosts(
+async def _call_hosts[ResultT](
     calls: Iterable[tuple[str, Awaitable[ResultT]]],
     timeout_s: float = HOST_CALL_TIMEOUT_S,
 ) -> list[ResultT]:

@@ -331,7 +331,7 @@ def _stored_scenario(run: Path) -> Scenario:
     return parse_scenario(read_scenario_text(RunFolder.open(run).path), SCENARIO_FILE)
 
 
-def add_cluster_plan(request: "RunRequest", terminal: Terminal) -> "RunRequest":
+def add_cluster_plan(request: RunRequest, terminal: Terminal) -> RunRequest:
     """Check the cluster, if the run has one, and add its plan to the request."""
     scenario = request.scenario
     workers = request.workers

@@ -251,7 +251,7 @@ def detach_program(cgroup: int, program: int, way: PacketDirection) -> None:
 def _bpf_syscall(
     command: int,
     attributes: bytes,
-    log: "ctypes.Array[ctypes.c_char] | None" = None,
+    log: ctypes.Array[ctypes.c_char] | None = None,
 ) -> int:
     if SYS_BPF is None:
         raise BpfError(errno.ENOSYS, f"no bpf(2) known for {platform.machine()}")
@@ -315,7 +315,7 @@ class Cgroups:
         self._exit_stack = ExitStack()
 
     @classmethod
-    def with_unique_folder(cls, parent: Path | None = None) -> "Cgroups":
+    def with_unique_folder(cls, parent: Path | None = None) -> Cgroups:
         """Return an instance for a new, uniquely named cgroup2 folder, by default below
         this process's cgroup. Raises BenchError if this machine does not support cgroup
         packet filters.
@@ -327,7 +327,7 @@ class Cgroups:
         assert root is not None
         return cls(root / f"chandlery-{secrets.token_hex(4)}")
 
-    def __enter__(self) -> "Cgroups":
+    def __enter__(self) -> Cgroups:
         self._exit_stack.enter_context(temporary_cgroup(self.folder))
         os.environ[CGROUP_ENV_VAR] = str(self.folder)
         return self
@@ -339,7 +339,7 @@ class Cgroups:
         with self._exit_stack:
             self.close()
 
-    def copy_with_separate_filters(self) -> "Cgroups":
+    def copy_with_separate_filters(self) -> Cgroups:
         """Return a view of the same cgroups whose filters can be removed separately.
         It is closed together with this object at the latest.
         """

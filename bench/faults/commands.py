@@ -62,7 +62,7 @@ class DeferredShellCommand:
     """
 
     def __init__(
-        self, name: str, command: str, before: "DeferredShellCommand | None" = None
+        self, name: str, command: str, before: DeferredShellCommand | None = None
     ) -> None:
         self._command_name = name
         self._command = command

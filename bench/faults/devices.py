@@ -64,7 +64,7 @@ class FsyncErrorInjector:
         self._output_drain_task: asyncio.Task[bytes] | None = None
 
     @classmethod
-    async def attach(cls, roots: Sequence[int]) -> "FsyncErrorInjector":
+    async def attach(cls, roots: Sequence[int]) -> FsyncErrorInjector:
         """Make every fsync fail in the processes `roots` and their descendants. Returns
         once strace has attached to them, and raises BenchError if it cannot.
         """
@@ -164,7 +164,7 @@ class FillableTmpfsDisk:
         self.folder = folder
 
     @classmethod
-    def mount_at(cls, folder: Path) -> "FillableTmpfsDisk":
+    def mount_at(cls, folder: Path) -> FillableTmpfsDisk:
         """Mount a small tmpfs at `folder`, keeping the folder's content. Raises
         BenchError on failure.
         """

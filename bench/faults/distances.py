@@ -118,7 +118,7 @@ class SiteNetwork:
         site_of: Mapping[str, int],
         *,
         tries_wires: bool = True,
-    ) -> "SiteNetwork":
+    ) -> SiteNetwork:
         """Start a delaying TCP proxy for every pair of sites, and write their routing
         table into `folder`, which the target must be able to read. Raises BenchError on
         failure.

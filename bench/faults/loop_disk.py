@@ -93,7 +93,7 @@ class LoopDisk:
                 (self.folder / "lost+found").rmdir()
                 self._run("cp", "-a", f"{original}/.", self.folder)
                 self._run("sync", "--file-system", self.folder)
-            except (BenchError, OSError):
+            except BenchError, OSError:
                 self._remove()
                 rename_durably(original, self.folder)
                 raise

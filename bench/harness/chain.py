@@ -129,7 +129,7 @@ class Chain:
     Those that are started together, as with `asyncio.gather`, can share a block.
     """
 
-    def __init__(self, adapter: "ChainWorkloadAdapter", owner: Account) -> None:
+    def __init__(self, adapter: ChainWorkloadAdapter, owner: Account) -> None:
         self._adapter = adapter
         self._owner_account = owner
         self._sender = OwnerTransactions(adapter.client, owner)
@@ -207,7 +207,7 @@ class Chain:
 class ChainUser(User):
     """A simulated user of the chain, with a funded account."""
 
-    _adapter: "ChainWorkloadAdapter"
+    _adapter: ChainWorkloadAdapter
     _transaction_count = 0
 
     @property

@@ -4,7 +4,7 @@ import inspect
 import math
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, Generic, TypeVar, overload
+from typing import Any, TypeVar, overload
 
 from chandlery.bench.workload.profile import READ_OPERATION_KIND, WRITE_OPERATION_KIND
 
@@ -12,12 +12,10 @@ OPERATION_WEIGHT_MIN = 1e-6
 OPERATION_MARKER_ATTRIBUTE = "_chandlery_operation"
 Function = Callable[..., Awaitable[Any]]
 FunctionT = TypeVar("FunctionT", bound=Function)
-TargetT = TypeVar("TargetT")
-UserT = TypeVar("UserT")
 IdempotencyKey = str | bytes | int
 
 
-class Workload(Generic[TargetT, UserT]):
+class Workload[TargetT, UserT]:
     """An application's operations on one backend. Subclass `ChainWorkload` or
     `ServiceWorkload`, and mark methods with `@read` and `@write`.
 
@@ -57,7 +55,7 @@ class OperationDefinition:
 
 
 @overload
-def read(function: FunctionT, /) -> FunctionT: ...
+def read[FunctionT: Function](function: FunctionT, /) -> FunctionT: ...
 @overload
 def read(weight: float = 1) -> Callable[[FunctionT], FunctionT]: ...
 def read(weight: Any = 1) -> Any:
@@ -68,7 +66,7 @@ def read(weight: Any = 1) -> Any:
 
 
 @overload
-def write(function: FunctionT, /) -> FunctionT: ...
+def write[FunctionT: Function](function: FunctionT, /) -> FunctionT: ...
 @overload
 def write(
     weight: float = 1, *, audit: bool = True, idempotent: bool = True

@@ -14,7 +14,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from types import ModuleType
-from typing import Any, TypeVar
+from typing import Any
 
 from chandlery.bench.errors import BenchError, read_errors_as_bench_errors
 from chandlery.bench.harness.chain import ChainWorkload
@@ -53,7 +53,6 @@ CHECK_BY_WORKLOAD_ATTRIBUTE: dict[str, tuple[str, Callable[[Any], bool]]] = {
     "headers": (EXPECTED_HEADERS_FORMAT, are_valid_headers),
 }
 """What each class attribute of a workload must be, and the test for that."""
-WorkloadT = TypeVar("WorkloadT", bound=Workload[Any, Any])
 # The modules that the last workload imported from its folder.
 _workload_helper_modules: list[str] = []
 
@@ -286,7 +285,7 @@ def _workload_helper_files() -> list[Path]:
 # Checking the classes
 
 
-def _find_workload_class(
+def _find_workload_class[WorkloadT: Workload[Any, Any]](
     module: ModuleType, base: type[WorkloadT], code: UserCode
 ) -> type[WorkloadT] | None:
     """Return the module's subclass of `base`, ignoring the bases of other classes."""

@@ -49,7 +49,7 @@ class KeyCarrier(NamedTuple):
     is_header: bool
     suffix: str
 
-    def without_numbers(self) -> "KeyCarrier":
+    def without_numbers(self) -> KeyCarrier:
         """Return what the rounds of a loop over such requests have in common."""
         return self._replace(suffix=mask_numbers(self.suffix))
 

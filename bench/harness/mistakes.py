@@ -41,7 +41,7 @@ class UserCode:
     """Texts that no message may contain."""
     shows_directory_in_errors: bool = True
 
-    def copy_with_directories_hidden(self) -> "UserCode":
+    def copy_with_directories_hidden(self) -> UserCode:
         """Return a copy that names only files, for messages that are published."""
         return replace(self, shows_directory_in_errors=False)
 

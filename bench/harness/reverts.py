@@ -59,7 +59,7 @@ async def explain_revert(
             if not replayed.retryable:
                 result = replayed
                 break
-        except (RequestFailed, TimeoutError):
+        except RequestFailed, TimeoutError:
             break  # The revert is reported without its reason.
     result = replace(result, acknowledged_at_ns=final.final_at_ns)
     return RequestError(result, f"{name}: {result.error}")

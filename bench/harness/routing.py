@@ -84,7 +84,7 @@ class RoutedRun:
     plan: Plan | None = None
     request_count: int = 0
     write_count: int = 0
-    latest: "Exchange | None" = None
+    latest: Exchange | None = None
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -216,7 +216,7 @@ class RequestRouter:
         try:
             async with asyncio.timeout(REPLAY_TIMEOUT_S):
                 await self._send(exchange, copy(read.state), 0)
-        except (RequestFailed, TimeoutError):
+        except RequestFailed, TimeoutError:
             pass  # The exchange has no status, and its text says why.
         return exchange
 

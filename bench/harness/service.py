@@ -106,7 +106,7 @@ REFUSED_HOST_STATUSES = (
 class _ServiceRequests(Requests):
     """Sends requests to the entrances of the adapter's service."""
 
-    _adapter: "ServiceWorkloadAdapter"
+    _adapter: ServiceWorkloadAdapter
     _entrance: int | None = None
     _has_ended = False
 
@@ -196,7 +196,7 @@ class _ServiceRequests(Requests):
 class Service(_ServiceRequests):
     """The service, as `setup` and `read_back` see it. Its requests are not measured."""
 
-    def __init__(self, adapter: "ServiceWorkloadAdapter") -> None:
+    def __init__(self, adapter: ServiceWorkloadAdapter) -> None:
         self._adapter = adapter
 
     @property
@@ -266,7 +266,7 @@ class ServiceUser(User, _ServiceRequests):
     so on after the first one.
     """
 
-    _adapter: "ServiceWorkloadAdapter"
+    _adapter: ServiceWorkloadAdapter
     _used_key_count = 0
     _names_to_delete: Sequence[str] = ()
 
@@ -434,7 +434,7 @@ class ServiceUser(User, _ServiceRequests):
         try:
             async with asyncio.timeout(SETUP_TIMEOUT_S):
                 response = await send(1)
-        except (RequestError, TimeoutError):
+        except RequestError, TimeoutError:
             return []  # Refusing a repeat is safe if the read-back shows no new record.
         name = self.operation.step.operation
         if name not in self._adapter.audit_rules.id_operations:

@@ -57,7 +57,7 @@ class ServiceFiles:
         write_json(target_folder / PATHS_FILE, document)
 
     @classmethod
-    def recorded_in(cls, target_folder: Path) -> "ServiceFiles | None":
+    def recorded_in(cls, target_folder: Path) -> ServiceFiles | None:
         """Return the recorded paths, or None if the service runs in no copy here."""
         if not (target_folder / PATHS_FILE).exists():
             return None

@@ -152,7 +152,7 @@ class DeploymentObserver:
         self.components: list[ComponentState] = []
         """The components' states, as the supervisor last reported them."""
 
-    async def __aenter__(self) -> "DeploymentObserver":
+    async def __aenter__(self) -> DeploymentObserver:
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -391,7 +391,7 @@ class DeploymentObserver:
         try:
             async with self._http.post(url, json=LATEST_BLOCK_REQUEST) as response:
                 return dict((await response.json())["result"])
-        except (aiohttp.ClientError, TimeoutError, ValueError, LookupError, TypeError):
+        except aiohttp.ClientError, TimeoutError, ValueError, LookupError, TypeError:
             return {}
 
     def _component_links(
@@ -405,7 +405,7 @@ class DeploymentObserver:
         """
         leader = self._leader_status.leader
         copies = [c.name for c in components if c.role in ("database", BACKUP)]
-        replication_links = [
+        replication_links: list[dict[str, Any]] = [
             {"from": leader, "to": name} for name in copies if name != leader
         ]
         rates = self._traffic_meter.measure_message_rates(

@@ -422,7 +422,7 @@ class ArrivalRate:
         )
 
     @classmethod
-    def read(cls, folder: Path) -> "ArrivalRate":
+    def read(cls, folder: Path) -> ArrivalRate:
         """Read the current rate from a run's folder."""
         return cls(float(read_json(folder / ARRIVAL_RATE_FILE)["per_s"]))
 
@@ -458,7 +458,7 @@ def make_app(folder: Path) -> web.Application:
                 run.set_arrival_rate(float(body["rate"]))
             else:
                 await run.apply_action(body["target"], body["part"], body["action"])
-        except (ValueError, LookupError, TypeError):
+        except ValueError, LookupError, TypeError:
             return json_response({"error": "that is not an action"}, 400)
         except BenchError as error:
             return json_response({"error": str(error)}, 409)

@@ -127,7 +127,7 @@ class ActorGroup:
             await self.dask_client.wait_for_workers(
                 count, timeout=DASK_CONNECT_TIMEOUT_S
             )
-        except (TimeoutError, OSError):
+        except TimeoutError, OSError:
             raise BenchError(
                 f"the scheduler has fewer than {count} worker(s) after "
                 f"{DASK_CONNECT_TIMEOUT_S} s; start them with 'dask worker ADDRESS', "

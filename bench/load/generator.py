@@ -169,7 +169,7 @@ class DeadlineQueue:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due_at_s = math.inf
 
-    def timeout(self, timeout_s: float) -> "_Deadline":
+    def timeout(self, timeout_s: float) -> _Deadline:
         """Return a context manager that times out the current task."""
         deadline = _Deadline()
         due_s = time.monotonic() + timeout_s
@@ -244,7 +244,7 @@ class LoadClock:
     timer: PreciseTimer
 
     @classmethod
-    def with_start_delay(cls, delay_s: float, timer: PreciseTimer) -> "LoadClock":
+    def with_start_delay(cls, delay_s: float, timer: PreciseTimer) -> LoadClock:
         """Return a clock that starts `delay_s` seconds from now."""
         # Collect garbage now, so that it does not delay the start of the load.
         gc.collect()
@@ -780,7 +780,7 @@ async def calibrate_http_client(client: str) -> HttpClientCalibration:
         async with asyncio.timeout(CALIBRATION_START_TIMEOUT_S):
             port = int(await server.stdout.readline())
         return await _measure_http_client_overhead(f"http://127.0.0.1:{port}", client)
-    except (ValueError, TimeoutError):
+    except ValueError, TimeoutError:
         raise BenchError("the null server for the calibration did not start") from None
     finally:
         server.stdin.close()

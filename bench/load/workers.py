@@ -718,7 +718,7 @@ def max_load_duration_s(scenario: Scenario) -> float:
 # Remote calls to the load generators
 
 
-async def _call_all_workers(
+async def _call_all_workers[ResultT](
     calls: Sequence[Awaitable[ResultT]], timeout_s: float = WORKER_RESPONSE_TIMEOUT_S
 ) -> list[ResultT]:
     """Await one call per load generator, and return the results in order. The first
@@ -742,7 +742,7 @@ async def _clean_up_workers(calls: Sequence[Awaitable[None]]) -> None:
     await asyncio.gather(*waits, return_exceptions=True)
 
 
-async def _call_worker(
+async def _call_worker[ResultT](
     call: Awaitable[ResultT], number: int, timeout_s: float = WORKER_RESPONSE_TIMEOUT_S
 ) -> ResultT:
     """Await a call to a load generator. Raises BenchError on failure or timeout."""

@@ -26,7 +26,7 @@ class InheritedQuota:
 
     cores: float
     cgroup: Path
-    hierarchy: "CgroupHierarchy"
+    hierarchy: CgroupHierarchy
 
     def read_used_cpu_s(self) -> float | None:
         """Return the CPU seconds used under the quota, or None if none are counted."""
@@ -129,5 +129,5 @@ def find_inherited_quota() -> InheritedQuota | None:
     """Return the CPU quota of this process's container or service, if it has one."""
     try:
         return find_hierarchy().inherited_quota()
-    except (QuotaUnavailable, OSError):
+    except QuotaUnavailable, OSError:
         return None

@@ -111,7 +111,7 @@ class _Rating:
     capacity: int
     max_frequency_khz: int
 
-    def is_same_kind(self, other: "_Rating") -> bool:
+    def is_same_kind(self, other: _Rating) -> bool:
         return (
             self.type_rank == other.type_rank
             and math.isclose(self.capacity, other.capacity, rel_tol=SAME_KIND_TOLERANCE)

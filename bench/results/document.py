@@ -77,7 +77,7 @@ class GroupHeading(tuple[str]):
 
     __slots__ = ()
 
-    def __new__(cls, title: str) -> "GroupHeading":
+    def __new__(cls, title: str) -> GroupHeading:
         return super().__new__(cls, (title,))
 
 
@@ -173,7 +173,7 @@ class CollapsedDetails:
     """A collapsed group of details that appears only in HTML."""
 
     summary: str
-    blocks: "Sequence[ReportBlock]"
+    blocks: Sequence[ReportBlock]
 
 
 ReportBlock: TypeAlias = (
@@ -220,7 +220,7 @@ def render_template(name: str, **values: object) -> str:
 
 
 @cache
-def _template_environment() -> "Environment":
+def _template_environment() -> Environment:
     # Load generators import this module too, and never render a page.
     from jinja2 import Environment, FileSystemLoader, StrictUndefined
 

@@ -52,7 +52,7 @@ from enum import Enum
 from functools import cache
 from pathlib import Path
 from types import NoneType, UnionType
-from typing import Any, TypeVar, Union, get_args, get_origin
+from typing import Any, Union, get_args, get_origin
 
 import orjson
 
@@ -119,7 +119,7 @@ class RunFolder:
         self.path = path
 
     @classmethod
-    def create(cls, root: Path, name: str) -> "RunFolder":
+    def create(cls, root: Path, name: str) -> RunFolder:
         """Create a run folder in `root`, and point `latest` to it."""
         path = root / f"{_folder_name_timestamp()}-{name}-{secrets.token_hex(2)}"
         try:
@@ -134,7 +134,7 @@ class RunFolder:
         return cls(path)
 
     @classmethod
-    def open(cls, path: Path) -> "RunFolder":
+    def open(cls, path: Path) -> RunFolder:
         """Open an existing run, or raise BenchError if the path is not a run."""
         if not (path / MANIFEST_FILE).is_file():
             raise BenchError(
@@ -308,10 +308,9 @@ def from_json_data(kind: Any, data: Any) -> Any:
     return kind() if data is None and is_class else data
 
 
-ValueT = TypeVar("ValueT")
-
-
-def convert_json_or_raise(data: Any, value_type: type[ValueT], problem: str) -> ValueT:
+def convert_json_or_raise[ValueT](
+    data: Any, value_type: type[ValueT], problem: str
+) -> ValueT:
     """Convert JSON data to type `value_type`. If it does not fit, raise BenchError with
     a message that begins with `problem`.
     """

@@ -216,14 +216,14 @@ class History(Sequence[OperationRecord]):
         self._row_indices = row_indices
 
     @classmethod
-    def from_records(cls, records: Iterator[OperationRecord]) -> "History":
+    def from_records(cls, records: Iterator[OperationRecord]) -> History:
         """Store the records in columns, in their given order."""
         columns = _RecordColumns()
         for record in records:
             columns.append(record)
         return cls(columns, range(len(columns)))
 
-    def where(self, keep: Callable[[OperationRecord], bool]) -> "History":
+    def where(self, keep: Callable[[OperationRecord], bool]) -> History:
         """Return a view of the records that satisfy `keep`."""
         columns = self._columns
         indices = (
@@ -244,9 +244,9 @@ class History(Sequence[OperationRecord]):
     def __getitem__(self, at: int) -> OperationRecord: ...
 
     @overload
-    def __getitem__(self, at: slice) -> "History": ...
+    def __getitem__(self, at: slice) -> History: ...
 
-    def __getitem__(self, at: int | slice) -> "OperationRecord | History":
+    def __getitem__(self, at: int | slice) -> OperationRecord | History:
         if isinstance(at, slice):
             return History(self._columns, self._row_indices[at])
         return _ColumnBackedRecord(self._columns, self._row_indices[at])

@@ -349,7 +349,7 @@ class AuditSnapshot:
     @classmethod
     def from_idempotency_keys(
         cls, keys: Iterable[str], replica_states: Iterable[ReplicaState] = ()
-    ) -> "AuditSnapshot":
+    ) -> AuditSnapshot:
         """Return the audit of a read-back that gave one idempotency key for each time
         that a write was applied.
         """

@@ -120,7 +120,7 @@ async def _vacuum(folder: Path) -> None:
         addresses = database_addresses(folder)
         if "superuser" not in read_json(folder / "secrets.json"):
             return
-    except (UnreadableInputError, LookupError, TypeError):
+    except UnreadableInputError, LookupError, TypeError:
         return  # the target is a chain or uses an external database
     try:
         async with superuser_session(folder, addresses, to_primary=True) as primary:

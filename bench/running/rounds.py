@@ -221,7 +221,7 @@ class SweepRounds:
         """
         try:
             yield
-        except (BenchError, OSError):
+        except BenchError, OSError:
             self._open_sweeps.pop(target, None)
             raise
 

@@ -37,7 +37,7 @@ from dataclasses import dataclass
 from functools import partial
 from importlib.resources import files
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 from chandlery.bench.clients.control import (
     SupervisorClient,
@@ -123,7 +123,6 @@ LOAD_START_DELAY_S = 0.1
 AUDITS_TO_CONFIRM_LOSS = 4
 AUDIT_ATTEMPTS = 20
 AUDIT_RETRY_PAUSE_S = 1.0
-ResultT = TypeVar("ResultT")
 
 
 class HistoryWriterWithCache(LineWriter):
@@ -164,7 +163,7 @@ class LoadSession:
         scenario: Scenario,
         folder: Path,
         progress: ProgressCallback,
-        workload: "WorkloadFile | None" = None,
+        workload: WorkloadFile | None = None,
     ) -> None:
         """`workload` is the user's workload; the default is the built-in shop."""
         self._workload = workload
@@ -276,7 +275,7 @@ class LoadSession:
             yield
 
     def _connect_sites_to_live_page(
-        self, network: "SiteNetwork"
+        self, network: SiteNetwork
     ) -> AbstractAsyncContextManager[None]:
         """Tell the live web page which geographic site each component is at, and inject
         the site outages that the user requests on that page.
@@ -372,7 +371,7 @@ class LoadSession:
                 return await self.adapter.audit()
             except InconclusiveAudit:
                 raise
-            except (BenchError, OSError):
+            except BenchError, OSError:
                 if attempt == AUDIT_ATTEMPTS - 1:
                     raise
                 self.report_progress(
@@ -394,7 +393,7 @@ async def _make_multi_site_adapter(
     auditor: TargetAdapter,
     target: RunningTarget,
     scenario: Scenario,
-    workload: "WorkloadFile | None",
+    workload: WorkloadFile | None,
 ) -> TargetAdapter:
     """Return a client that sends each customer's requests from that customer's site."""
     assert target.site_network is not None, "the target stands in several places"
@@ -417,7 +416,7 @@ class UserLoad:
     """A user's workload on one target, whose `spec` carries the application."""
 
     spec: TargetSpec
-    workload: "WorkloadFile"
+    workload: WorkloadFile
     sessions: tuple[SessionKind, ...]
     customers: int | None = None
 
@@ -746,7 +745,7 @@ def steady_scenario(plan: SteadyLoadPlan) -> Scenario:
     )
 
 
-def run_event_loop(main: Coroutine[Any, Any, ResultT]) -> ResultT:
+def run_event_loop[ResultT](main: Coroutine[Any, Any, ResultT]) -> ResultT:
     """Run a coroutine on uvloop if it is installed, and otherwise on asyncio.
 
     SIGTERM and SIGHUP cancel the coroutine, as Ctrl-C does, so that it can stop the
@@ -762,7 +761,7 @@ def run_event_loop(main: Coroutine[Any, Any, ResultT]) -> ResultT:
             raise
 
 
-async def _run_until_signal(
+async def _run_until_signal[ResultT](
     main: Coroutine[Any, Any, ResultT], signals: list[int]
 ) -> ResultT:
     task = asyncio.current_task()

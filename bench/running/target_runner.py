@@ -91,9 +91,9 @@ class TargetRunner:
         run: RunProgress,
         terminal: Terminal,
         install: BackgroundPackageInstall,
-        worker_pool: "WorkerPool | None",
+        worker_pool: WorkerPool | None,
         cluster: Cluster | None,
-        workload: "WorkloadFile | None",
+        workload: WorkloadFile | None,
     ) -> None:
         self.time_estimator = RunTimeEstimator()
         self.exit_stack = ExitStack()

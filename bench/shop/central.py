@@ -681,7 +681,7 @@ class CentralAdapter(ServiceWorkloadAdapter):
                         "GET", f"{patroni_url}/health"
                     )
                 ).status == 503
-        except (RequestFailed, TimeoutError):
+        except RequestFailed, TimeoutError:
             return False
 
     async def _wait_for_fresh_catalogue(self) -> Any:
@@ -819,7 +819,7 @@ def _read_shop_admin_config(folder: Path) -> dict[str, Any]:
         }
     except UnreadableInputError as error:
         raise BenchError(str(error)) from None
-    except (LookupError, TypeError, AttributeError):
+    except LookupError, TypeError, AttributeError:
         raise BenchError(
             f"{path} holds no token and addresses: `chandlery central up` writes it "
             "for provisioning and audits"

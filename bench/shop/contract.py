@@ -187,7 +187,7 @@ def total_of_tracked_order(result: Any) -> int | None:
     """
     try:
         return int(result[ORDER_TOTAL_POSITION_IN_RESULT], 16) or None
-    except (TypeError, ValueError, KeyError):
+    except TypeError, ValueError, KeyError:
         return None
 
 

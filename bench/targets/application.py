@@ -237,9 +237,7 @@ def unpack_service(content: bytes, folder: Path) -> None:
     """Extract an archive from `pack_service` into a new private folder."""
     folder.mkdir(mode=0o700)
     with tarfile.open(fileobj=io.BytesIO(content)) as archive:
-        # Python has had extraction filters since 3.11.4.
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)
-        archive.extractall(folder)
+        archive.extractall(folder, filter="data")
 
 
 def executables_required_by_service(application: UserApplication) -> set[str]:

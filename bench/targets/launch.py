@@ -155,7 +155,7 @@ class RunningTarget:
     descriptor: TargetDescriptor
     folder: Path
     fault_tools: FaultTools = field(default_factory=FaultTools)
-    site_network: "SiteNetwork | None" = None
+    site_network: SiteNetwork | None = None
     make_trial_funding_context: Callable[
         [Scenario], AbstractAsyncContextManager[None]
     ] = lambda scenario: nullcontext()
@@ -181,7 +181,7 @@ class Launcher:
         synthetic_settings: str | None = None,
         faults: Collection[str] = (),
         has_cgroups: bool | None = None,
-        sites: "Sequence[Site]" = (),
+        sites: Sequence[Site] = (),
         cores: float | None = None,
         has_own_disks: bool = False,
     ) -> None:
@@ -349,9 +349,7 @@ class Launcher:
         self._environment = self._environment | disks_environment(disks.disk_by_server)
         return str(disks.first_folder)
 
-    async def _wait_until_serving(
-        self, child: "ChildProcess", target_dir: Path
-    ) -> None:
+    async def _wait_until_serving(self, child: ChildProcess, target_dir: Path) -> None:
         """Wait until the target serves. Raises TargetError if it exits or times out."""
         timeout_s = target_start_timeout_s(self.spec)
         try:
@@ -764,7 +762,7 @@ async def accepts_connection(url: str) -> bool:
     try:
         async with asyncio.timeout(TCP_CONNECT_TIMEOUT_S):
             _, writer = await asyncio.open_connection(parts.hostname, port)
-    except (OSError, TimeoutError):
+    except OSError, TimeoutError:
         return False
     writer.close()
     return True
@@ -943,5 +941,5 @@ def read_round_timeout_s(descriptor: TargetDescriptor) -> float | None:
     try:
         genesis = read_json(Path(descriptor.chain.genesis))
         return float(genesis["config"]["qbft"]["round_timeout_ms"]) / 1000
-    except (ValueError, LookupError, TypeError):
+    except ValueError, LookupError, TypeError:
         return None

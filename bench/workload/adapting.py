@@ -31,7 +31,7 @@ def adapt_scenario_to_workload(
             f"{where}.past_orders: no effect with --workload; fill the target in the "
             "workload's setup"
         )
-    tables = fill_in_scenario_defaults(own, where) | {"past_orders": 0}
+    tables: TomlTables = fill_in_scenario_defaults(own, where) | {"past_orders": 0}
     if "customers" not in user_tables:
         tables["customers"] = min(tables["customers"], INHERITED_USERS_MAX)
     if "session" not in user_tables:

@@ -117,7 +117,7 @@ def read_abi(abi: Sequence[Any] | str | Path, folder: Path) -> Abi:
         raise BenchError(problem)
     try:
         AbiDecoder(entries)
-    except (AttributeError, LookupError, TypeError):
+    except AttributeError, LookupError, TypeError:
         raise BenchError(problem) from None
     return list(entries)
 

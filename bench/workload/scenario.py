@@ -210,13 +210,13 @@ class PhaseDurations:
         """The start of the fault phase, in seconds since the start of the load."""
         return self.warmup_s + self.baseline_s + self.guard_s
 
-    def with_after_fault_duration(self, after_fault_s: float) -> "PhaseDurations":
+    def with_after_fault_duration(self, after_fault_s: float) -> PhaseDurations:
         """Return these phases with a different `after_fault_s`."""
         return PhaseDurations(
             self.warmup_s, self.baseline_s, self.guard_s, after_fault_s
         )
 
-    def truncated_at(self, end_s: float) -> "PhaseDurations":
+    def truncated_at(self, end_s: float) -> PhaseDurations:
         """Return these phases, shortened so that they end at second `end_s`."""
         remaining_s = end_s
         durations = []
@@ -676,7 +676,7 @@ class Scenario:
     source: str
     past_orders: int = 0
     backups: bool = False
-    sites: "tuple[Site, ...]" = ()
+    sites: tuple[Site, ...] = ()
     site_arrivals: tuple[tuple[ArrivalRatePoint, ...], ...] = ()
     """Each site's arrival rate curve, shifted to the site's time zone. Empty unless the
     scenario uses a daily curve.
@@ -721,7 +721,7 @@ class Scenario:
             return []
         return [self.knee.mix, *(mix.name for mix in self.mixes)]
 
-    def with_mixes_for(self, target: str, run_targets: Iterable[str]) -> "Scenario":
+    def with_mixes_for(self, target: str, run_targets: Iterable[str]) -> Scenario:
         """Return this scenario without the mixes that a target of a run skips, and
         without the load sweep if the target skips all of it.
         """
@@ -732,7 +732,7 @@ class Scenario:
         mixes = (m for m in self.mixes if not m.targets or target in m.targets)
         return replace(self, mixes=tuple(mixes))
 
-    def with_mix(self, name: str) -> "Scenario":
+    def with_mix(self, name: str) -> Scenario:
         """Return this scenario with the sessions of one of `mix_names`."""
         for mix in self.mixes:
             if mix.name == name:

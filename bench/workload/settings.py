@@ -38,7 +38,7 @@ IGNORED_KNEE_KEYS = (
 def fill_in_scenario_defaults(own: TomlTables, where: str) -> TomlTables:
     """Return the tables with inherited and default settings filled in."""
     tables = _merge_inherited_settings(own, where)
-    defaults = _read_toml_tables(DEFAULTS_PATH) | {"name": Path(where).stem}
+    defaults: TomlTables = _read_toml_tables(DEFAULTS_PATH) | {"name": Path(where).stem}
     if not tables.get("fault"):
         defaults["phases"] |= {"guard_s": 0, "after_fault_s": 0}
     arrivals = tables.get("arrivals")

@@ -61,7 +61,7 @@ class Archive:
     generations: list[Generation] = field(default_factory=list)
 
     @classmethod
-    def load(cls, folder: Path) -> "Archive":
+    def load(cls, folder: Path) -> Archive:
         """Read the index. Raises StorageError."""
         path = folder / INDEX_FILE
         if not path.exists():
@@ -76,7 +76,7 @@ class Archive:
             raise StorageError(f"{path} is damaged: {error}") from None
 
     @classmethod
-    def claim(cls, folder: Path, topology: str, shop: str) -> "Archive":
+    def claim(cls, folder: Path, topology: str, shop: str) -> Archive:
         """Open a backup directory, or begin one in an empty or missing directory."""
         make_folder(folder, 0o700)
         names = set(os.listdir(folder)) - {"lost+found", f".{INDEX_FILE}.new"}

@@ -68,7 +68,7 @@ def parse_time(text: str | None) -> float | None:
     """Return the Unix time of the option --time. Raises UsageError."""
     try:
         return None if text is None else datetime.fromisoformat(text).timestamp()
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise UsageError(
             "--time must be like 2027-01-31T14:05:00Z, or without Z for local time"
         ) from None

@@ -186,7 +186,7 @@ def _build_admin_config(tier: WebTier, edges: EdgeTier, dcs: str) -> dict[str, o
 
 
 def _add_edges_and_name_servers(
-    graph: "_ServerGraph", tier: WebTier, port: int
+    graph: _ServerGraph, tier: WebTier, port: int
 ) -> EdgeTier:
     """Add the topology's edge caches and name servers, if any, to the start order."""
     topology = tier.topology

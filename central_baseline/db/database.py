@@ -49,7 +49,7 @@ from collections.abc import (
 from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from functools import wraps
-from typing import Any, Generic, ParamSpec, Protocol, TypeAlias, TypeVar
+from typing import Any, Protocol, TypeAlias, TypeVar
 
 import asyncpg
 from cachetools import FIFOCache
@@ -71,8 +71,6 @@ class ClosableConnection(Protocol):
     async def close(self) -> None: ...
 
 
-ConnectionT = TypeVar("ConnectionT", bound=ClosableConnection)
-
 _HAS_CONNECTION_PRIORITY = ContextVar("is_urgent", default=False)
 
 
@@ -93,7 +91,7 @@ def prioritize_database_queries() -> Iterator[None]:
         _HAS_CONNECTION_PRIORITY.reset(token)
 
 
-class ConnectionPool(Generic[ConnectionT]):
+class ConnectionPool[ConnectionT: ClosableConnection]:
     """A bounded connection pool that reuses the most recently returned connection
     first.
 
@@ -381,7 +379,6 @@ TCP_KEEPALIVE_OPTIONS = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 3, "TCP_KEEPCNT": 
 
 Row: TypeAlias = Any  # This is asyncpg.Record, which has no type annotations.
 ResultT = TypeVar("ResultT")
-P = ParamSpec("P")
 
 MAX_TRANSACTION_ATTEMPTS = 5
 """Maximum number of attempts at a transaction that conflicts with concurrent ones."""
@@ -391,7 +388,7 @@ _TRANSACTION_CONFLICT_ERRORS = (
 )
 
 
-def retry_on_conflict(
+def retry_on_conflict[**P, ResultT](
     transact: Callable[P, Awaitable[ResultT]],
 ) -> Callable[P, Coroutine[Any, Any, ResultT]]:
     """Decorate a transaction so that it is retried after a serialization failure or a
@@ -861,7 +858,7 @@ class DatabaseReaderWithFallback:
     async def read(self, sql: str, *values: Any) -> list[Row]:
         try:
             return await self.preferred_database.read(sql, *values)
-        except (DatabaseUnavailable, DatabaseOverloaded):
+        except DatabaseUnavailable, DatabaseOverloaded:
             return await self.fallback_database.read(sql, *values)
 
     async def read_row(self, sql: str, *values: Any) -> Row | None:
@@ -1125,7 +1122,7 @@ class ReadRouter:
         try:
             with prioritize_database_queries():
                 row = await database.read_row(sql)
-        except (DatabaseUnavailable, DatabaseOverloaded):
+        except DatabaseUnavailable, DatabaseOverloaded:
             return None
         self._latency_samples_s[database].append(time.monotonic() - started_s)
         return row

@@ -140,7 +140,7 @@ async def migrate(
     for _ in range(MAX_MIGRATION_ATTEMPTS):
         try:
             return await _try_to_migrate(Dsn.parse(dsn), catalogue, names)
-        except (asyncpg.LockNotAvailableError, asyncpg.DeadlockDetectedError):
+        except asyncpg.LockNotAvailableError, asyncpg.DeadlockDetectedError:
             await asyncio.sleep(MIGRATION_RETRY_DELAY_S)
         except asyncpg.QueryCanceledError as error:
             raise UnsafeOperationError(_BLOCKED_ADVICE.format(error)) from None
@@ -243,7 +243,7 @@ async def is_shop_installed(
                 *names.roles,
             )
         )
-    except (asyncpg.UndefinedTableError, asyncpg.UndefinedColumnError):
+    except asyncpg.UndefinedTableError, asyncpg.UndefinedColumnError:
         return False
 
 

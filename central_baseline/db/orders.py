@@ -575,7 +575,7 @@ async def read_orders_table_digest(database: Database) -> dict[str, object] | No
     """
     try:
         row = (await database.read_with_long_timeout(_ORDERS_TABLE_DIGEST_SQL))[0]
-    except (DatabaseUnavailable, DatabaseOverloaded):
+    except DatabaseUnavailable, DatabaseOverloaded:
         return None
     return {
         "position": str(row["position"]),

@@ -389,7 +389,7 @@ class ManifestSecrets:
     cache: str
 
     @classmethod
-    def generate(cls) -> "ManifestSecrets":
+    def generate(cls) -> ManifestSecrets:
         return cls(DeploymentSecrets.generate(), secrets.token_urlsafe(24))
 
 

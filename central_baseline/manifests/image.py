@@ -41,14 +41,14 @@ DOCKERFILE_LINE_TO_INSTALL_ETCD = (
 )
 DOCKERFILE_TEMPLATE = f"""\
 # docker build -t {{image}} -f Dockerfile PATH-TO-A-CHECKOUT
-FROM rust:1.91-slim-bookworm AS rust
+FROM rust:1.96-slim-bookworm AS rust
 
 # Without the Python scripts, a change to one of them does not compile the crates again.
-FROM python:3.11-slim-bookworm AS crates
+FROM python:3.14-slim-bookworm AS crates
 COPY node/execution/rust /rust
 RUN rm /rust/*.py
 
-FROM python:3.11-bookworm AS native
+FROM python:3.14-bookworm AS native
 COPY --from=rust /usr/local/cargo /usr/local/cargo
 COPY --from=rust /usr/local/rustup /usr/local/rustup
 ENV CARGO_HOME=/usr/local/cargo RUSTUP_HOME=/usr/local/rustup \\
@@ -56,7 +56,7 @@ ENV CARGO_HOME=/usr/local/cargo RUSTUP_HOME=/usr/local/rustup \\
 COPY --from=crates /rust /rust
 RUN pip wheel --no-cache-dir --no-deps --wheel-dir /wheels /rust
 
-FROM python:3.11-slim-bookworm
+FROM python:3.14-slim-bookworm
 RUN apt-get update \\
  && apt-get install --yes --no-install-recommends haproxy nginx tini \\
  && rm -rf /var/lib/apt/lists

@@ -82,6 +82,6 @@ def _read_patroni_config(form: str, folder: Path) -> Any:
                         return yaml.safe_load(b64decode(encoded))
                     case {"scope": _}:
                         return document
-        except (UnreadableInputError, yaml.YAMLError, ValueError):
+        except UnreadableInputError, yaml.YAMLError, ValueError:
             return None  # The parser's message could quote a password.
     return None

@@ -265,7 +265,7 @@ def _read_major_version_from_data_dirs(data_dirs: Iterable[Path]) -> int | None:
         file = folder / "PG_VERSION"
         try:
             text = file.read_text().strip()
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             continue
         except OSError as error:
             raise UsageError(f"cannot read {file}: {error.strerror}") from None
@@ -368,7 +368,7 @@ def _can_account_run_program(account: SystemAccount, program: Path) -> bool:
             check=False,
             cwd="/",
         )
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return False
     return probe.returncode == 0
 

@@ -40,7 +40,7 @@ class WalSample(NamedTuple):
     flushed_position: str | None
     is_waiting_for_disk: bool
 
-    def hangs_since(self, earlier: "WalSample | None") -> bool:
+    def hangs_since(self, earlier: WalSample | None) -> bool:
         """Return whether a write has been hanging since an earlier sample."""
         return self.is_waiting_for_disk and self == earlier
 

@@ -85,7 +85,7 @@ class HealthCheckTiming:
     @classmethod
     def from_failure_detection_time(
         cls, seconds: float, parts: int
-    ) -> "HealthCheckTiming":
+    ) -> HealthCheckTiming:
         """Return health check timings that detect an unresponsive server after the
         given number of seconds.
 

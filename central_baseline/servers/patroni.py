@@ -545,7 +545,7 @@ async def fetch_replication_status(
         for url in agents.values():
             try:
                 members = await fetch_running_members(http, url)
-            except (aiohttp.ClientError, TimeoutError, UnreadableInputError):
+            except aiohttp.ClientError, TimeoutError, UnreadableInputError:
                 continue
             standbys = tuple(
                 str(m["name"]) for m in members if m["role"] in SYNC_STANDBY_ROLES

@@ -62,7 +62,7 @@ def _is_replaying(server: Any) -> bool:
         return False
     try:
         return not server.query(HAS_REPLAYED_OWN_WAL_SQL)[0][0]
-    except (patroni.psycopg.Error, PostgresConnectionException):
+    except patroni.psycopg.Error, PostgresConnectionException:
         return True  # The server is still starting.
 
 

@@ -71,7 +71,7 @@ def _peek_request(client: socket.socket) -> bytes:
     """Return the request without consuming it, or b"" unless it has fully arrived."""
     try:
         request = client.recv(MAX_CHECK_BYTES, socket.MSG_PEEK | socket.MSG_DONTWAIT)
-    except (OSError, ValueError):  # Nothing has arrived, or the socket uses TLS.
+    except OSError, ValueError:  # Nothing has arrived, or the socket uses TLS.
         return b""
     return request if request.endswith(b"\r\n\r\n") else b""
 

@@ -34,7 +34,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from valkey.asyncio import Valkey
 from valkey.exceptions import ValkeyError
@@ -56,7 +56,6 @@ from chandlery.central_baseline.db.database import (
 )
 from chandlery.shop_contract.rules import Catalogue, Design
 
-ResultT = TypeVar("ResultT")
 CACHE_TIMEOUT_S = 0.1
 CACHE_BYPASS_DURATION_S = 1.0
 CACHE_KEY_PREFIX = "shop:"
@@ -95,7 +94,7 @@ class ReadThroughCache:
         """Return True if the cache server responds to a ping."""
         try:
             return self._client is not None and bool(await self._client.ping())
-        except (ValkeyError, OSError, TimeoutError):
+        except ValkeyError, OSError, TimeoutError:
             return False
 
     async def close(self) -> None:
@@ -189,7 +188,7 @@ class ReadThroughCache:
         LOG.warning("cache bypassed for %s s: %s", CACHE_BYPASS_DURATION_S, error)
 
 
-class ReadCoalescer(Generic[ResultT]):
+class ReadCoalescer[ResultT]:
     """Lets concurrent callers share one read operation, and caches its result briefly.
 
     At most one read runs at a time. Its result is reused for `length_s` seconds. A
@@ -459,7 +458,7 @@ class CachingCatalogueReader:
         while True:
             try:
                 return CatalogueResponse(await read_fresh())
-            except (DatabaseUnavailable, DatabaseOverloaded):
+            except DatabaseUnavailable, DatabaseOverloaded:
                 if not self._read_router.has_replicas:
                     raise
                 with suppress(DatabaseUnavailable):

@@ -15,7 +15,7 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from chandlery.central_baseline.db import orders
 from chandlery.central_baseline.db.accounts import Account
@@ -70,21 +70,18 @@ GROUP_COMMIT_LINGER_S = 0.01
 # the timeout for getting a database connection.
 COMMIT_QUEUE_TIMEOUT_S = 2.0
 
-WriteT = TypeVar("WriteT")
-ResultT = TypeVar("ResultT")
-
 
 def _is_never_abandoned() -> bool:
     return False
 
 
-class _QueuedWrite(NamedTuple, Generic[WriteT]):
+class _QueuedWrite[WriteT](NamedTuple):
     entry: WriteT
     queued_at_s: float
     is_abandoned: Callable[[], bool]
 
 
-class GroupCommit(Generic[WriteT, ResultT]):
+class GroupCommit[WriteT, ResultT]:
     """Batches the writes that arrive during one commit into the next commit.
 
     A commit costs more than inserting an order, because the commit flushes to disk and

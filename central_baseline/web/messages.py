@@ -208,7 +208,7 @@ class FieldType:
     is_optional: bool = False
     default: Any = None
 
-    def optional(self, default: Any = None) -> "FieldType":
+    def optional(self, default: Any = None) -> FieldType:
         return replace(self, is_optional=True, default=default)
 
 

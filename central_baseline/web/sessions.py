@@ -86,7 +86,7 @@ class SessionStore:
                 change_count, recent_ids = await accounts.read_recent_account_changes(
                     self._read_router.primary
                 )
-        except (DatabaseUnavailable, DatabaseOverloaded):
+        except DatabaseUnavailable, DatabaseOverloaded:
             # Skip this poll. Sessions and roles cannot change while the primary
             # database is unavailable.
             return
@@ -328,5 +328,5 @@ class PasswordVerifier:
     def _password_bytes_match_hash(self, password_hash: str, password: bytes) -> bool:
         try:
             return self._hasher.verify(password_hash, password)
-        except (VerificationError, InvalidHashError):
+        except VerificationError, InvalidHashError:
             return False

@@ -6,10 +6,3 @@ A `ComponentSupervisor` restarts failed components according to a policy. The su
 also listens on a Unix socket (see the module `control`), through which clients monitor
 components and inject faults.
 """
-
-import sys
-
-if sys.version_info < (3, 11, 3):
-    from chandlery.common.processes import timeout_backport
-
-    timeout_backport.patch_asyncio_timeout()

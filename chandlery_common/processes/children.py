@@ -135,7 +135,7 @@ class ProcessManager:
         self._children: dict[int, ChildProcess] = {}
         self._on_child_exit = on_death
 
-    def __enter__(self) -> "ProcessManager":
+    def __enter__(self) -> ProcessManager:
         if IS_LINUX:
             _LIBC.prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
         asyncio.get_running_loop().add_signal_handler(

@@ -167,7 +167,7 @@ class SharedMemorySegments:
         self.sysv_ids.clear()
 
 
-def _ignore_component_failure(_: "Component") -> None:
+def _ignore_component_failure(_: Component) -> None:
     """Do nothing. This is the default `on_failure` callback."""
 
 

@@ -108,7 +108,7 @@ class ControlServer:
                     json.dumps(await self.handle_request_line(line)).encode() + b"\n"
                 )
                 await writer.drain()
-        except (ValueError, ConnectionError):
+        except ValueError, ConnectionError:
             pass  # The request was too long or the client disconnected.
         finally:
             del self._clients[writer]

@@ -54,7 +54,7 @@ def wait_for_earlier_start(folder: Path) -> None:
 @contextmanager
 def launch_supervisor(
     argv: Sequence[str], log_path: Path, lock: int, pass_fds: Sequence[int] = ()
-) -> Iterator["subprocess.Popen[bytes]"]:
+) -> Iterator[subprocess.Popen[bytes]]:
     """Run a supervisor in its own session, and stop it unless the block completes."""
     with log_path.open("ab") as log:
         supervisor = subprocess.Popen(

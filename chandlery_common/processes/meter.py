@@ -52,7 +52,7 @@ class ResourceUsage:
     read_bytes: int = 0
     write_bytes: int = 0
 
-    def __add__(self, other: "ResourceUsage") -> "ResourceUsage":
+    def __add__(self, other: ResourceUsage) -> ResourceUsage:
         return ResourceUsage(
             self.cpu_seconds + other.cpu_seconds,
             self.rss_bytes + other.rss_bytes,
@@ -106,7 +106,7 @@ class ResourceMeter:
             usage.ru_utime + usage.ru_stime, 0, last.read_bytes, last.write_bytes
         )
 
-    def sample_processes(self) -> dict[int, "ProcStat"]:
+    def sample_processes(self) -> dict[int, ProcStat]:
         """Read /proc once, to discover new descendants and update all counters."""
         table = read_process_table()
         children: dict[int, list[int]] = defaultdict(list)

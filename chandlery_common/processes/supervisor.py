@@ -223,7 +223,7 @@ class ComponentSupervisor:
             self.format_start_message(component, time.monotonic() - started_s)
         )
 
-    def stop(self) -> "asyncio.Future[list[str]]":
+    def stop(self) -> asyncio.Future[list[str]]:
         """Begin stopping all components, unless a stop is already in progress. The
         returned future resolves to their names.
         """

@@ -85,7 +85,7 @@ class Sidecar(NamedTuple):
     proofs: Sequence[bytes]
 
     @classmethod
-    def from_request(cls, request: Mapping[str, Any]) -> "Sidecar":
+    def from_request(cls, request: Mapping[str, Any]) -> Sidecar:
         """Parse the sidecar of an `eth_sendTransaction` request. Raises RpcError.
 
         Commitments and proofs are computed if the request omits them, as viem does.
@@ -109,7 +109,7 @@ class Sidecar(NamedTuple):
         return sidecar
 
     @classmethod
-    def from_blobs(cls, blobs: Sequence[bytes]) -> "Sidecar":
+    def from_blobs(cls, blobs: Sequence[bytes]) -> Sidecar:
         """Compute the commitments and proofs of `blobs`.
 
         Raises BlobVerificationError.

@@ -60,7 +60,7 @@ class SealedBlock(BlockAndReceipts):
         block: Block,
         result: ExecutionResult,
         mark: int,
-    ) -> "SealedBlock":
+    ) -> SealedBlock:
         """Create the record of an executed block.
 
         `mark` is the id of the executor's state snapshot from just before the block.
@@ -311,7 +311,7 @@ class ChainStartingPoint(NamedTuple):
         executor: DevExecutor,
         forked: Header | None = None,
         replayed: SealedBlock | None = None,
-    ) -> "ChainStartingPoint":
+    ) -> ChainStartingPoint:
         """Create a ChainStartingPoint that starts at the `forked` block, or else at the
         genesis.
 

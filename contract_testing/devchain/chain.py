@@ -1083,7 +1083,7 @@ class TransactionBatcher:
         except Exception as error:  # Pass the error to the batch's senders.
             self._finish_batch(batch, error)
 
-    def _try_mine_batch_synchronously(self, batch: "_SubmissionBatch") -> bool:
+    def _try_mine_batch_synchronously(self, batch: _SubmissionBatch) -> bool:
         """Mine the batch synchronously; return False if it needs the worker thread."""
         while self._can_mine_batch(batch):
             if not self._chain.try_mine_block_synchronously():
@@ -1092,7 +1092,7 @@ class TransactionBatcher:
                 break
         return True
 
-    async def _mine_batch(self, batch: "_SubmissionBatch") -> None:
+    async def _mine_batch(self, batch: _SubmissionBatch) -> None:
         try:
             while self._can_mine_batch(batch):
                 await self._chain.seal_block()
@@ -1102,7 +1102,7 @@ class TransactionBatcher:
         except Exception as error:  # Pass the error to the batch's senders.
             self._finish_batch(batch, error)
 
-    def _can_mine_batch(self, batch: "_SubmissionBatch") -> bool:
+    def _can_mine_batch(self, batch: _SubmissionBatch) -> bool:
         # Mine only if one of this batch's transactions is still in the pool, and the
         # pool has an executable transaction. A nonce gap or a low fee can prevent that.
         pool = self._chain.pool
@@ -1118,7 +1118,7 @@ class TransactionBatcher:
             batch.results = [error if r == error.hash else r for r in batch.results]
 
     def _finish_batch(
-        self, batch: "_SubmissionBatch", error: Exception | None = None
+        self, batch: _SubmissionBatch, error: Exception | None = None
     ) -> None:
         self._batches_being_mined.remove(batch)
         batch.results = list(map(self._transaction_hash_or_error, batch.results))

@@ -133,7 +133,7 @@ class _StateForGasEstimate:
         self._state_overrides = overrides
         self.max_gas = max_gas
 
-    def copy(self) -> "_StateForGasEstimate":
+    def copy(self) -> _StateForGasEstimate:
         return self
 
     def run(self, call: Call) -> CallResult:

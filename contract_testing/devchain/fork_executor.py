@@ -17,7 +17,7 @@ from chandlery.node.execution.executor import (
     ExecutionResult,
 )
 from chandlery.node.primitives.types import Address
-from chandlery.node.upstream.state import LazyExecutor, SourceT
+from chandlery.node.upstream.state import LazyExecutor, RemoteStateSource
 
 EIP7685_REQUEST_CONTRACTS = (
     WITHDRAWAL_REQUEST_CONTRACT,
@@ -26,7 +26,7 @@ EIP7685_REQUEST_CONTRACTS = (
 EIP7685_CONTRACT_STORAGE_SLOTS = range(4)
 
 
-class LazyForkExecutor(LazyExecutor[SourceT]):
+class LazyForkExecutor[SourceT: RemoteStateSource](LazyExecutor[SourceT]):
     """A `DevExecutor` that fetches missing state and retries."""
 
     def prefetch_accounts(self, accounts: Sequence[Address]) -> None:

@@ -425,7 +425,7 @@ class UpstreamChain:
         self.fork_block_header = header_from_json({"hash": "0x" + "00" * 32})
 
     @classmethod
-    def open(cls, client: ForkClient) -> "UpstreamChain":
+    def open(cls, client: ForkClient) -> UpstreamChain:
         """Look up the block to fork and return its chain. Raises RemoteChainError."""
         settings = client.settings
         cache = ForkCache(cache_file_path(settings.url) if settings.caches else None)
@@ -716,7 +716,7 @@ class UpstreamChain:
     def _translate_parse_errors(self, method: str, result: object) -> Iterator[None]:
         try:
             yield
-        except (KeyError, TypeError, ValueError, AttributeError, OverflowError):
+        except KeyError, TypeError, ValueError, AttributeError, OverflowError:
             raise self._bad_response_error(method, result) from None
 
 

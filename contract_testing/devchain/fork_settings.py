@@ -67,13 +67,14 @@ class ForkSettings:
             )
         object.__setattr__(self, "transaction_hash", self.transaction_hash.lower())
 
-    def with_fork_point(self, start: Mapping[str, Any]) -> "ForkSettings":
+    def with_fork_point(self, start: Mapping[str, Any]) -> ForkSettings:
         """Return a copy of these settings with a different fork point.
 
         `start` may have the key "block" or "transaction_hash". With neither, the fork
         starts at the latest block. Raises InvalidForkSettings.
         """
-        return replace(self, **{"block": None, "transaction_hash": None, **start})
+        changes: dict[str, Any] = {"block": None, "transaction_hash": None, **start}
+        return replace(self, **changes)
 
     @property
     def parsed_http_headers(self) -> dict[str, str]:

@@ -41,7 +41,7 @@ class FailedCall(NamedTuple):
         call_tree: CallFrame,
         steps: OpcodeSteps,
         code_of: Callable[[Address], bytes],
-    ) -> "FailedCall":
+    ) -> FailedCall:
         """Read the code of the called contracts with `code_of`."""
         mark_own_failures(call_tree, steps)
         codes: dict[Address, bytes] = {}

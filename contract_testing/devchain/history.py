@@ -214,7 +214,7 @@ class _HistoryEntry(NamedTuple):
     after the change.
     """
 
-    previous_entry: "_HistoryEntry | None"
+    previous_entry: _HistoryEntry | None
     step: ChainChange
     resulting_restore_point: ChainRestorePoint
     history_length: int

@@ -92,7 +92,7 @@ class ChainJournal:
                 ) from None
 
     @classmethod
-    def open(cls, directory: Path) -> "ChainJournal":
+    def open(cls, directory: Path) -> ChainJournal:
         """Read the journal in `directory`, if there is one. Raises JournalError."""
         path = directory / JOURNAL_FILE_NAME
         try:

@@ -345,7 +345,7 @@ class DevNode:
             self._has_upstream_rpc_handlers = True
 
     @classmethod
-    async def open(cls, settings: DevSettings) -> "DevNode":
+    async def open(cls, settings: DevSettings) -> DevNode:
         """Start a chain at its genesis, or restore it from its directory.
 
         Raises JournalError or ExecutorUnavailable.

@@ -179,7 +179,7 @@ class ExecutionExplainer:
                 steps = await chain.run_blocking(
                     lambda: self._trace_block_steps(view, encoded, traces)
                 )
-        except (UnknownState, ValueError):
+        except UnknownState, ValueError:
             return []
         return [
             self._build_explanation(block.digest, trace, tx_steps, is_transaction=True)

@@ -93,7 +93,7 @@ def _balance_of(holder: Address) -> bytes:
 
 
 def _slots_of_other_holders(
-    state: "_TokenState", holder: Address, others: Collection[Address]
+    state: _TokenState, holder: Address, others: Collection[Address]
 ) -> set[Slot]:
     """Return the slots that other balances depend on, such as the price of a share.
 
@@ -157,12 +157,12 @@ class _TokenState:
         _, touched = self.view.access_list(call, self.env, self.overrides())
         return [(address, slot) for address, slots in touched for slot in slots]
 
-    def with_words(self, words: Mapping[Slot, int]) -> "_TokenState":
+    def with_words(self, words: Mapping[Slot, int]) -> _TokenState:
         return replace(self, words={**self.words, **words})
 
     def with_result(
         self, calldata: bytes, value: int, protected: Collection[Slot]
-    ) -> "_TokenState | None":
+    ) -> _TokenState | None:
         """Change one unprotected slot so that a getter returns `value`, if possible."""
         current = self.read(calldata)
         if current is None or not 0 <= value < 2**WORD_BITS:

@@ -78,7 +78,7 @@ def format_console_call(data: bytes) -> str:
             if components is None:
                 raise DecodingError
             values = decode([kind.to_type_str() for kind in components], encoded)
-    except (DecodingError, ParseError, ValueError, UnicodeDecodeError, OverflowError):
+    except DecodingError, ParseError, ValueError, UnicodeDecodeError, OverflowError:
         return "0x" + data.hex()
     return _format_arguments(values)
 

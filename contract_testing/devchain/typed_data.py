@@ -88,7 +88,7 @@ def _parse_types(declared: Any, domain: object) -> Types:
             name: [{"name": str(f["name"]), "type": str(f["type"])} for f in fields]
             for name, fields in declared.items()
         }
-    except (AttributeError, KeyError, TypeError):
+    except AttributeError, KeyError, TypeError:
         raise ValueError("its types are not lists of {name, type}") from None
     if DOMAIN_TYPE not in types:
         types[DOMAIN_TYPE] = [

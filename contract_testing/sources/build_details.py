@@ -22,7 +22,7 @@ class VyperSource(NamedTuple):
 
     path: Path
     text: str
-    imports: "dict[tuple[int, str], VyperSource]"
+    imports: dict[tuple[int, str], VyperSource]
     """The imported files, by the import's number of leading dots and module name."""
 
 

@@ -147,5 +147,5 @@ def _record_path(tool: BuildTool) -> Path:
 def _load_record(tool: BuildTool) -> _BuildRecord | None:
     try:
         return _BuildRecord(**read_json(_record_path(tool), MAX_ARTIFACT_FILE_BYTES))
-    except (UnreadableInputError, TypeError):  # The build replaces a damaged record.
+    except UnreadableInputError, TypeError:  # The build replaces a damaged record.
         return None

@@ -49,7 +49,7 @@ class FileIndex:
         """Return the files with a suffix, as of the latest `rescan_if_changed`."""
         return self._files_by_suffix.get(suffix, [])
 
-    def rescan_if_changed(self) -> "FileIndex":
+    def rescan_if_changed(self) -> FileIndex:
         """List the files again if any was added or removed. Return the index."""
         cached_folders = self._folder_revisions.items()
         if cached_folders and all(
@@ -117,7 +117,7 @@ def _both_match_last_commit_of_output(
 ) -> bool:
     """Return whether both files are as they were in the last commit of `output`."""
 
-    def git(*git_args: str | Path) -> "subprocess.CompletedProcess[str]":
+    def git(*git_args: str | Path) -> subprocess.CompletedProcess[str]:
         command = ["git", "-C", output.parent, *git_args]
         return subprocess.run(list(map(str, command)), capture_output=True, text=True)
 

@@ -28,7 +28,7 @@ class AbiParameter(NamedTuple):
 
     canonical_type: str
     name: str
-    components: "tuple[AbiParameter, ...]"
+    components: tuple[AbiParameter, ...]
     is_indexed: bool = False
 
 
@@ -40,7 +40,7 @@ class AbiEntry(NamedTuple):
     outputs: tuple[AbiParameter, ...]
 
     @classmethod
-    def from_json(cls, item: Mapping[str, Any]) -> "AbiEntry":
+    def from_json(cls, item: Mapping[str, Any]) -> AbiEntry:
         """Parse one item of a JSON ABI."""
         inputs, outputs = (
             _parse_parameters(item.get(key) or ()) for key in ("inputs", "outputs")
@@ -238,7 +238,7 @@ def _try_decode_abi_values(
 
     try:
         return decode(kinds, data)
-    except (DecodingError, ParseError, ValueError, OverflowError):
+    except DecodingError, ParseError, ValueError, OverflowError:
         return None
 
 

@@ -379,7 +379,7 @@ class SmartContractProject:
             return self._select_only_build(built[paths[0]])
         return self._compile_without_build_tool(paths[0], contract_name, tools)
 
-    def _nested_project(self, source: Path) -> "SmartContractProject | None":
+    def _nested_project(self, source: Path) -> SmartContractProject | None:
         """Return the Foundry or Hardhat project in a subfolder that has `source`."""
         for folder in source.parents[: source.parents.index(self.root)]:
             if detect_build_tools(folder):
@@ -1011,5 +1011,5 @@ def _read_artifact_at_revision(
         return (
             read_contracts(path) if ABI_OR_BYTECODE_KEY_PATTERN.search(content) else []
         )
-    except (UnreadableInputError, SourcesError):  # The file is not compiler output.
+    except UnreadableInputError, SourcesError:  # The file is not compiler output.
         return []

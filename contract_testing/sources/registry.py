@@ -73,7 +73,7 @@ class ContractRegistry:
         return bool(self._contracts)
 
     @classmethod
-    def from_artifact_paths(cls, paths: Sequence[Path]) -> "ContractRegistry":
+    def from_artifact_paths(cls, paths: Sequence[Path]) -> ContractRegistry:
         """Read compiler output from files and folders. Raises SourcesError."""
         registry = cls()
         for path in paths:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import lru_cache, partial
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from chandlery.common.documents import (
     UnreadableInputError,
@@ -55,7 +55,6 @@ OPTIMIZER_SETTINGS: dict[str, Any] = {"optimizer": {"enabled": True, "runs": 200
 SOLC_VERSION_MISMATCH_MESSAGE = "requires different compiler version"
 OPTIMIZER_NEEDED_ERROR_PATTERN = re.compile("Stack too deep|Contract code size")
 MAX_LOADED_BUILDS = 200
-ResultT = TypeVar("ResultT")
 
 
 class _SolcBuildResult(NamedTuple):
@@ -234,7 +233,7 @@ def _run_solc_build(
     )
 
 
-def _run_solc(
+def _run_solc[ResultT](
     name: str, root: Path, program: str, request: str, parse: Callable[[Any], ResultT]
 ) -> ResultT:
     """Parse the output for a request, which is cached on disk."""

@@ -443,7 +443,7 @@ class SourceRange(NamedTuple):
     length: int
     file_index: int
 
-    def contains(self, other: "SourceRange") -> bool:
+    def contains(self, other: SourceRange) -> bool:
         """Return whether this range contains `other`."""
         rest = self.start + self.length - other.start - other.length
         return (
@@ -1471,5 +1471,5 @@ def _read_foundry_source_paths(path: Path, _mtime_ns: int) -> Mapping[int, str]:
     try:
         document = read_json(path, MAX_ARTIFACT_FILE_BYTES, MAX_JSON_DEPTH)
         return {int(n): file for n, file in document["source_id_to_path"].items()}
-    except (UnreadableInputError, LookupError, TypeError, AttributeError, ValueError):
+    except UnreadableInputError, LookupError, TypeError, AttributeError, ValueError:
         return {}

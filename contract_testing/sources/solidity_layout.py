@@ -90,13 +90,13 @@ def _shorten_unique_names(variables: Mapping[str, Variable]) -> dict[str, Variab
     }
 
 
-def _variable(entry: Node, layout: Node, declarations: "_Declarations") -> Variable:
+def _variable(entry: Node, layout: Node, declarations: _Declarations) -> Variable:
     kind = _layout_type(entry["type"], layout, declarations)
     return Variable(kind, int(entry["slot"]), entry["offset"])
 
 
 def _layout_type(
-    identifier: str, layout: Node, declarations: "_Declarations"
+    identifier: str, layout: Node, declarations: _Declarations
 ) -> StorageType:
     entry = layout["types"][identifier]
 

@@ -158,11 +158,11 @@ class SourceMap:
     """Maps the program counter of each conditional jump to (source column, jump
     destination). The column is that of the `if`, loop or check that contains the jump.
     """
-    find_failing_line: "FailingLineFinder | None" = None
+    find_failing_line: FailingLineFinder | None = None
     """An optional function that finds the failing source line. It is used for Solidity,
     where the program counters alone are not enough.
     """
-    creation_source_map: "SourceMap | None" = None
+    creation_source_map: SourceMap | None = None
     """The source map of the contract's creation code, if it is known."""
 
     def matches_code(self, code: bytes) -> bool:
@@ -344,7 +344,7 @@ class CompiledContract:
     """
     artifact_path: Path | None = field(default=None, compare=False)
     """The file that the contract was read from; None if it was compiled on demand."""
-    contracts_in_same_build: "Sequence[CompiledContract]" = field(
+    contracts_in_same_build: Sequence[CompiledContract] = field(
         default=(), repr=False, compare=False
     )
     """All contracts in the same compiler output."""
@@ -358,7 +358,7 @@ class CompiledContract:
     """Returns what the build records about the contract's variables."""
 
     @classmethod
-    def from_source_map(cls, known: SourceMap) -> "CompiledContract":
+    def from_source_map(cls, known: SourceMap) -> CompiledContract:
         """Return the contract for an already built source map."""
         creation = (
             known.creation_source_map.bytecode.hex()

@@ -33,7 +33,7 @@ class BytesType:
 class ArrayType:
     """An array with a fixed `length`, or a dynamic one. Vyper's has a `max_length`."""
 
-    item: "StorageType"
+    item: StorageType
     length: int | None = None
     max_length: int | None = None
 
@@ -42,8 +42,8 @@ class ArrayType:
 class MappingType:
     """A mapping. The two languages hash a key and a slot in opposite order."""
 
-    key: "StorageType"
-    value: "StorageType"
+    key: StorageType
+    value: StorageType
     is_vyper: bool = False
 
 
@@ -51,10 +51,10 @@ class MappingType:
 class StructType:
     """Named variables: those of a struct, a Vyper module or a whole contract."""
 
-    load_members: "Callable[[], Mapping[str, Variable]]"
+    load_members: Callable[[], Mapping[str, Variable]]
 
     @cached_property
-    def members(self) -> "Mapping[str, Variable]":
+    def members(self) -> Mapping[str, Variable]:
         """The members, which are loaded late because a struct may refer to itself."""
         return self.load_members()
 

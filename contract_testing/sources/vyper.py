@@ -503,6 +503,6 @@ def _read_cached_compiler_output(
         cached = read_json(path, MAX_COMPILER_OUTPUT_BYTES, MAX_JSON_DEPTH)
         if cached["compiler"] == version and cached["files"] == hashes:
             return dict(cached["told"])
-    except (UnreadableInputError, LookupError, TypeError, AttributeError):
+    except UnreadableInputError, LookupError, TypeError, AttributeError:
         pass
     return None

@@ -91,7 +91,7 @@ class VyperModule:
             key = dots, f"{package}.{alias.name}".lstrip(".")
             self.imports[alias.asname or alias.name] = self.source.imports.get(key)
 
-    def imported_module(self, alias: str) -> "VyperModule":
+    def imported_module(self, alias: str) -> VyperModule:
         """Return the module that is imported as `alias`. Raises SourcesError."""
         if alias not in self._modules:
             if (source := self.imports.get(alias)) is None:
@@ -99,7 +99,7 @@ class VyperModule:
             self._modules[alias] = VyperModule(source)
         return self._modules[alias]
 
-    def resolve(self, reference: ast.expr) -> "tuple[VyperModule, str]":
+    def resolve(self, reference: ast.expr) -> tuple[VyperModule, str]:
         """Return the module and the name to which `name` or `module.name` refers."""
         *aliases, name = ast.unparse(reference).split(".")
         module = self

@@ -108,7 +108,7 @@ ACCEPTED_TYPES_BY_ANNOTATION: dict[object, tuple[type, ...]] = {
 ETHER_AMOUNT_SETTINGS = ("balance", "base_fee", "gas_price")
 """The settings that take an amount such as "1 gwei"."""
 FORK_SETTING_PREFIX = "fork_"
-OPEN_CHAINS: list["InProcessChain"] = []
+OPEN_CHAINS: list[InProcessChain] = []
 """All open dev chains in this process. The pytest plugin restores their state after
 each test.
 """
@@ -277,7 +277,7 @@ class InProcessChain(ContractApiMixin):
         return KnownSuccess(hex_data(mined.last_output), format_receipt)
 
     @property
-    def w3(self) -> "InProcessWeb3":
+    def w3(self) -> InProcessWeb3:
         """A web3.py client for this chain that sends from the first account.
 
         It needs no socket. Call it, as in `chain.w3()`, to get an independent client.
@@ -291,10 +291,10 @@ class InProcessChain(ContractApiMixin):
             )
         return self._web3_client
 
-    def client(self) -> "InProcessWeb3":
+    def client(self) -> InProcessWeb3:
         return self.w3
 
-    def async_w3(self) -> "AsyncWeb3[Any]":
+    def async_w3(self) -> AsyncWeb3[Any]:
         """Return a new AsyncWeb3 client that sends from the first account."""
         import_web3()
         from web3 import AsyncWeb3, Web3
@@ -330,7 +330,7 @@ class InProcessChain(ContractApiMixin):
         return self._node.chain.executor.name
 
     @property
-    def accounts(self) -> "list[LocalAccount]":
+    def accounts(self) -> list[LocalAccount]:
         """The funded accounts, as eth_account LocalAccounts that equal their address.
 
         By default there are ten, with 10,000 ether each.

@@ -130,7 +130,7 @@ class Contract(HasAddress):
 
     def __init__(
         self,
-        chain: "ContractApiMixin",
+        chain: ContractApiMixin,
         address: str,
         made: CompiledContract,
         first: int = 0,
@@ -150,7 +150,7 @@ class Contract(HasAddress):
         self.abi = made.abi
 
     @cached_property
-    def w3(self) -> "Web3Contract":
+    def w3(self) -> Web3Contract:
         """The web3.py contract object for the same address and ABI."""
         return self.__chain.client().eth.contract(address=self.address, abi=self.abi)  # type: ignore[call-overload,no-any-return]
 
@@ -175,14 +175,14 @@ class Contract(HasAddress):
     def __repr__(self) -> str:
         return f"<{self.__name} at {self.address}>"
 
-    def __getitem__(self, name: str) -> "Function":
+    def __getitem__(self, name: str) -> Function:
         if not isinstance(name, str):
             raise TypeError(f"a function of {self.__name} is selected by its name")
         if name not in self.__found:
             self.__found[name] = self.__function(name.replace(" ", ""))
         return self.__found[name]
 
-    def __function(self, name: str) -> "Function":
+    def __function(self, name: str) -> Function:
         functions = self.__functions()
         same_name = [
             item for item in functions if item["name"] == name.partition("(")[0]
@@ -250,7 +250,7 @@ class Function:
 
     def __init__(
         self,
-        chain: "ContractApiMixin",
+        chain: ContractApiMixin,
         contract: Contract,
         title: str,
         overloads: Entries,
@@ -281,7 +281,7 @@ class Function:
             bind_arguments(self._display_name, self._overloads, arguments, kwargs)
         )
 
-    def transact(self, /, *arguments: Any, **kwargs: Any) -> "Receipt":
+    def transact(self, /, *arguments: Any, **kwargs: Any) -> Receipt:
         """Send a transaction, even for a view function, and return its Receipt."""
         return self._transact(
             bind_arguments(self._display_name, self._overloads, arguments, kwargs)
@@ -345,7 +345,7 @@ class Function:
             chain.require_contract_deployed(self._contract, block)
         return decode_return_data(bound.item.get("outputs") or (), output)
 
-    def _transact(self, bound: BoundContractCall) -> "Receipt":
+    def _transact(self, bound: BoundContractCall) -> Receipt:
         request = self._build_transaction_request(bound)
         self._chain.require_contract_deployed(self._contract, "pending")
         with self._decode_contract_errors():
@@ -383,7 +383,7 @@ class _InternalFunction(Function):
 
     def __init__(
         self,
-        chain: "ContractApiMixin",
+        chain: ContractApiMixin,
         contract: Contract,
         compiled: CompiledContract,
         title: str,
@@ -400,7 +400,7 @@ class _InternalFunction(Function):
         with self._install_wrapper():
             return super()._eth_call_and_decode(bound)
 
-    def _transact(self, bound: BoundContractCall) -> "Receipt":
+    def _transact(self, bound: BoundContractCall) -> Receipt:
         if not self._chain._call_cheat_method("anvil_getAutomine"):
             raise make_client_side_error(
                 f"a transaction to {self._display_name} needs automine"
@@ -437,7 +437,7 @@ class Receipt:
 
     def __init__(
         self,
-        chain: "ContractApiMixin",
+        chain: ContractApiMixin,
         digest: str,
         outputs: Entries,
         compiled_contract: CompiledContract,
@@ -575,7 +575,7 @@ class ContractApiMixin(ABC):
         return self._explain_last_failure() if self._explain_last_failure else None
 
     @abstractmethod
-    def client(self) -> "Web3":
+    def client(self) -> Web3:
         """Return the web3.py client that a contract's `w3` attribute uses."""
 
     @property

@@ -292,7 +292,7 @@ class DishonestRpc:
     async def _submit(self, honest: RpcMethodHandler, params: Any) -> Any:
         try:
             raw = _from_hex(params[0])
-        except (LookupError, TypeError, ValueError, AttributeError):
+        except LookupError, TypeError, ValueError, AttributeError:
             return await honest(params)  # It words the error.
         if not self._censor.drops(raw):
             return await honest(params)

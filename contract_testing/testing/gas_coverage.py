@@ -229,7 +229,7 @@ class GasCoverageRecorder:
             self._paths_by_code[maps.executed_code(frame.call_trace)][path] += 1
 
     def _record_call_gas(
-        self, call: Mapping[str, Any], maps: "_SourceMapLookup", call_kind: str
+        self, call: Mapping[str, Any], maps: _SourceMapLookup, call_kind: str
     ) -> None:
         """Record the gas of a call and its subcalls, except for those that failed."""
         stack = [(call, call_kind)]
@@ -689,7 +689,7 @@ class GasCoveragePlugin:
             self._recorder.merge_worker_data(data)
 
     def pytest_terminal_summary(
-        self, terminalreporter: "pytest.TerminalReporter"
+        self, terminalreporter: pytest.TerminalReporter
     ) -> None:
         """Print the reports and write the lcov file."""
         if self._config.option.collectonly:

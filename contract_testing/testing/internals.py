@@ -215,7 +215,7 @@ class ContractInternals:
 
         return StorageStruct(Location(read_word, refuse_write, path, kind), kind)
 
-    def internal(self) -> "InternalFunctions":
+    def internal(self) -> InternalFunctions:
         """Return the internal functions."""
         module = self._build.vyper_module
         # Only Vyper 0.4 and later have a source map of the creation code.

@@ -175,7 +175,7 @@ class Isolated:
         self._state_to_restore: SavedChainState | None = None
         self._permanent_changes: list[ChainChangesByFixture] = []
 
-    def __enter__(self) -> "Isolated":
+    def __enter__(self) -> Isolated:
         self._state_to_restore = self._chain.save_state()
         return self
 

@@ -122,7 +122,7 @@ class NetworkContractApiMixin(ContractApiMixin):
         self._last_transaction_height = int(mined_receipt["blockNumber"], 16)
         return tx_hash
 
-    def _sufficient_gas_limit(self, simulation: "_TransactionSimulation") -> int:
+    def _sufficient_gas_limit(self, simulation: _TransactionSimulation) -> int:
         """Return a gas limit with which the transaction runs as with ample gas."""
         max_gas_outcome = self._trace_simulated_transaction(
             simulation, simulation.gas_limit
@@ -138,7 +138,7 @@ class NetworkContractApiMixin(ContractApiMixin):
         return simulation.gas_limit
 
     def _trace_simulated_transaction(
-        self, simulation: "_TransactionSimulation", gas: int
+        self, simulation: _TransactionSimulation, gas: int
     ) -> Mapping[str, Any]:
         """Return the call tree of a simulation. Raises Reverted if it fails."""
         trace: Mapping[str, Any] = simulation.trace(gas, CALL_TRACER_OPTIONS)

@@ -113,7 +113,7 @@ class Reverted(DevChainError):
         line: str | None,
         hints: Sequence[str] = (),
         format_tree: Callable[[], str] = str,
-        trace_later: "Callable[[], Reverted] | None" = None,
+        trace_later: Callable[[], Reverted] | None = None,
     ) -> None:
         """`trace_later` returns the same failure with its trace. It is called when the
         source line, the emitter, the call tree or the parameter names of a custom
@@ -136,10 +136,10 @@ class Reverted(DevChainError):
         )
 
     @cached_property
-    def _traced(self) -> "Reverted | None":
+    def _traced(self) -> Reverted | None:
         return self._trace_later() if self._trace_later else None
 
-    def _when_traced(self, action: "Callable[[Reverted], None]") -> None:
+    def _when_traced(self, action: Callable[[Reverted], None]) -> None:
         """Apply `action` to the traced failure, without causing it to be traced."""
         trace = self._trace_later
         if trace is None or "_traced" in vars(self):

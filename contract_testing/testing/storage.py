@@ -6,7 +6,7 @@ Values are converted as the arguments and results of functions are.
 """
 
 import operator
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, NoReturn
 
@@ -47,7 +47,7 @@ class Location:
     slot: int = 0
     offset: int = 0
 
-    def part(self, suffix: str, variable: Variable, base_slot: int) -> "Location":
+    def part(self, suffix: str, variable: Variable, base_slot: int) -> Location:
         """Return the location of a member or an item. Raises SourcesError."""
         path = self.path + suffix
         if isinstance(variable.type, UnknownType):
@@ -123,7 +123,8 @@ class StorageStruct:
         return list(self.__type.members)
 
     def __iter__(self) -> Iterator[Any]:
-        return iter(self.__copy__())
+        members: Iterable[Any] = self.__copy__()
+        return iter(members)
 
     def __copy__(self, _memo: object = None) -> Any:
         return _read(self.__location)

@@ -72,7 +72,7 @@ class InProcessWeb3(Web3):
         self._constructor_arguments = answer, sender
         self.eth.default_account = Web3.to_checksum_address(sender)
 
-    def __call__(self) -> "InProcessWeb3":
+    def __call__(self) -> InProcessWeb3:
         """Return a new client with its own default account and middleware."""
         return InProcessWeb3(*self._constructor_arguments)
 
@@ -106,7 +106,7 @@ class AccountSigner:
     clients and nodes.
     """
 
-    def __init__(self, accounts: "Sequence[LocalAccount]") -> None:
+    def __init__(self, accounts: Sequence[LocalAccount]) -> None:
         self._accounts = list(accounts)
         self._thread_pools_by_account = {
             account.address: ThreadPoolExecutor(1, "signer") for account in accounts
@@ -116,9 +116,7 @@ class AccountSigner:
         latest transaction, and the account's next nonce.
         """
 
-    def middleware(
-        self, url: str
-    ) -> "Callable[[Web3 | AsyncWeb3[Any]], Web3Middleware]":
+    def middleware(self, url: str) -> Callable[[Web3 | AsyncWeb3[Any]], Web3Middleware]:
         """Return web3.py middleware that signs transactions for the node at `url`.
 
         Add it as the innermost middleware, with `inject(..., layer=0)`.
@@ -132,7 +130,7 @@ class AccountSigner:
         build: Any = SignAndSendRawMiddlewareBuilder.build(self._accounts)
         send = partial(self._sign_and_send_transaction, url, node, build(node))
 
-        def submit(fields: Any) -> "Future[Any] | None":
+        def submit(fields: Any) -> Future[Any] | None:
             thread = self._thread_pools_by_account.get(fields.get("from"))
             return None if thread is None else thread.submit(send, fields)
 
@@ -178,7 +176,7 @@ class _SigningMiddleware(Web3Middleware):
     """Middleware that routes eth_sendTransaction for known accounts to `submit`."""
 
     def __init__(
-        self, client: "Web3 | AsyncWeb3[Any]", submit: TransactionSubmitter
+        self, client: Web3 | AsyncWeb3[Any], submit: TransactionSubmitter
     ) -> None:
         super().__init__(client)
         self._submit_transaction = submit

@@ -510,7 +510,7 @@ class NodeChain(Chain):
         return super().validators(number)
 
 
-def _run_translating_state_errors(work: Callable[[], ResultT]) -> ResultT:
+def _run_translating_state_errors[ResultT](work: Callable[[], ResultT]) -> ResultT:
     try:
         return work()
     except StateTooOldToRebuild as error:

@@ -249,7 +249,7 @@ def tls_certificate_days_left(directory: Path, public: PublicRpcConfig) -> float
         certificate = x509.load_pem_x509_certificate(
             (directory / public.certificate).read_bytes()
         )
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return (
         certificate.not_valid_after_utc - datetime.now(UTC)

@@ -76,7 +76,7 @@ class Header:
         object.__setattr__(self, "digest", keccak256(encoded))
 
     @classmethod
-    def decode(cls, data: bytes) -> "Header":
+    def decode(cls, data: bytes) -> Header:
         """Decode a header from canonical RLP with 21 fields. Raises RlpError."""
         if len(data) > MAX_HEADER_BYTES:
             raise rlp.RlpError(f"a header of more than {MAX_HEADER_BYTES} bytes")
@@ -310,7 +310,7 @@ class Block:
         )
 
     @classmethod
-    def decode(cls, data: bytes) -> "Block":
+    def decode(cls, data: bytes) -> Block:
         """Decode a block from its RLP encoding. Raises RlpError."""
         parts = rlp.split_list(data, BLOCK_RLP_ITEM_COUNT + 1)
         header, transactions, ommers, withdrawals = _require_block_rlp_item_count(parts)

@@ -84,7 +84,7 @@ class ChainSettingsChange(NamedTuple):
     @classmethod
     def from_consensus_config(
         cls, consensus: ConsensusConfig, height: int
-    ) -> "ChainSettingsChange":
+    ) -> ChainSettingsChange:
         """Return a `ChainSettingsChange` that takes effect at block `height`. Its
         values are copied from the settings in `consensus`.
         """
@@ -98,7 +98,7 @@ class ChainSettingsChange(NamedTuple):
         )
 
     @classmethod
-    def decode(cls, word: int) -> "ChainSettingsChange":
+    def decode(cls, word: int) -> ChainSettingsChange:
         """Unpack a change from the contract's storage word."""
         return cls(
             *(
@@ -108,7 +108,7 @@ class ChainSettingsChange(NamedTuple):
         )
 
     @classmethod
-    def from_json(cls, told: Mapping[str, Any]) -> "ChainSettingsChange":
+    def from_json(cls, told: Mapping[str, Any]) -> ChainSettingsChange:
         """Parse the output of `to_json`."""
         fork_numbers = {fork.lowercase_name: int(fork) for fork in Hardfork}
         name = str(told["fork"])

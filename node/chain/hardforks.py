@@ -48,7 +48,7 @@ class BlobRules(NamedTuple):
     base_fee_update_fraction: int
 
     @classmethod
-    def for_fork(cls, fork: Hardfork) -> "BlobRules":
+    def for_fork(cls, fork: Hardfork) -> BlobRules:
         """Return the blob parameters of EIP-4844, or of EIP-7691 from Prague on."""
         if fork < Hardfork.PRAGUE:
             return cls(3, 6, 3_338_477)

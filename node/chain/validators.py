@@ -60,8 +60,8 @@ class ValidatorSet:
 
     @classmethod
     def from_addresses(
-        cls, addresses: "list[Address] | tuple[Address, ...]"
-    ) -> "ValidatorSet":
+        cls, addresses: list[Address] | tuple[Address, ...]
+    ) -> ValidatorSet:
         """Return the set of `addresses`. Raises ValueError if empty or duplicated."""
         return cls(tuple(sorted(addresses)))
 
@@ -225,7 +225,7 @@ class CommitCertificate:
         )
 
     @classmethod
-    def decode(cls, data: bytes) -> "CommitCertificate":
+    def decode(cls, data: bytes) -> CommitCertificate:
         """Decode a certificate without verifying its signatures. Raises RlpError."""
         if len(data) > MAX_CERTIFICATE_BYTES:
             raise rlp.RlpError(f"longer than {MAX_CERTIFICATE_BYTES} bytes")

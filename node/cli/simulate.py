@@ -92,9 +92,7 @@ def run(arguments: argparse.Namespace) -> int:
     return int(ExitCode.CHECK_FAILED if failures else ExitCode.OK)
 
 
-def _build_simulation_plan(
-    arguments: argparse.Namespace, seed: int
-) -> "SimulationPlan":
+def _build_simulation_plan(arguments: argparse.Namespace, seed: int) -> SimulationPlan:
     from chandlery.node.simulation.plan import plan_from_seed
 
     if arguments.size is not None and not 1 <= arguments.size <= 13:
@@ -115,8 +113,8 @@ def _build_simulation_plan(
 
 
 def _simulate_with_optional_log(
-    plan: "SimulationPlan", log_path: str | None
-) -> "SimulationResult":
+    plan: SimulationPlan, log_path: str | None
+) -> SimulationResult:
     from chandlery.node.simulation.run import TraceWriter, simulate
 
     if log_path is None:
@@ -129,7 +127,7 @@ def _simulate_with_optional_log(
     return outcome
 
 
-def _print_simulation_result(outcome: "SimulationResult", is_single_run: bool) -> None:
+def _print_simulation_result(outcome: SimulationResult, is_single_run: bool) -> None:
     verdict = "clean" if outcome.verdict.is_clean else "FAILS"
     plan = outcome.plan
     print(
@@ -145,7 +143,7 @@ def _print_simulation_result(outcome: "SimulationResult", is_single_run: bool) -
             print(f"  !   {finding}")
 
 
-def _print_minimized_plan(outcome: "SimulationResult") -> None:
+def _print_minimized_plan(outcome: SimulationResult) -> None:
     from chandlery.node.simulation.run import find_minimal_failing_faults
 
     kept_indexes = find_minimal_failing_faults(outcome.plan)
@@ -155,7 +153,7 @@ def _print_minimized_plan(outcome: "SimulationResult") -> None:
     )
 
 
-def _simulation_result_json(outcome: "SimulationResult") -> dict[str, Any]:
+def _simulation_result_json(outcome: SimulationResult) -> dict[str, Any]:
     plan = outcome.plan
     return {
         "seed": plan.seed,

@@ -145,7 +145,7 @@ def _refuse_overwriting_key_backup(path: Path) -> None:
 
     try:
         files = unpack_node_files(read_manifest(path).packed_node_files)
-    except (FileNotFoundError, SnapshotInvalid):
+    except FileNotFoundError, SnapshotInvalid:
         return
     if KEY_FILE in files.contents_by_path:
         raise CommandError(f"{path} contains keys: add --keys, or name another file")

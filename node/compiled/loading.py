@@ -141,7 +141,7 @@ def enable_compiled_modules() -> bool:
         if COMPILED_BUILDS_DIRECTORY.is_dir():
             load(get_build_directory(read_build_sources()))
     # The build is missing, unreadable or for another machine.
-    except (OSError, ImportError):
+    except OSError, ImportError:
         return False
     return is_running_compiled_modules()
 

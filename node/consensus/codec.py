@@ -38,7 +38,6 @@ from chandlery.node.consensus.messages import (
     Evidence,
     Message,
     MessageDraft,
-    PayloadT,
     Prepare,
     PreparedCertificate,
     PrepareDraft,
@@ -321,7 +320,7 @@ def verify_evidence(
             raise EvidenceInvalid(f"signed by 0x{author.hex()}, not by the accused")
 
 
-def _sign_payload(
+def _sign_payload[PayloadT: (Proposal, Prepare, Commit, RoundChange)](
     payload: PayloadT, domain: SigningDomain, signer: Signer
 ) -> Signed[PayloadT]:
     digest = domain.hash_to_sign(payload.code, encode_payload(payload))
@@ -342,7 +341,9 @@ def _wrap_signed_payload(
             return Signed(payload, author, signature)
 
 
-def _encode_signed_payloads(pairs: Iterable[Signed[PayloadT]]) -> bytes:
+def _encode_signed_payloads[PayloadT: (Proposal, Prepare, Commit, RoundChange)](
+    pairs: Iterable[Signed[PayloadT]],
+) -> bytes:
     return rlp.encode_list(
         rlp.encode_list((encode_payload(s.payload), rlp.encode(s.signature)))
         for s in pairs
@@ -412,7 +413,7 @@ class _MessageDecoder:
         prepares = self._decode_signed_payloads(_decode_prepare_payload, parts[6])
         return ProposalMessage(signed, block, round_changes, prepares)
 
-    def _decode_signed_payload(
+    def _decode_signed_payload[PayloadT: (Proposal, Prepare, Commit, RoundChange)](
         self,
         decode_payload: Callable[[rlp.DecodedItem], PayloadT],
         payload: bytes,
@@ -428,7 +429,7 @@ class _MessageDecoder:
             parsed, self._signature_verifier.recover_signer(signed_digest, seal), seal
         )
 
-    def _decode_signed_payloads(
+    def _decode_signed_payloads[PayloadT: (Proposal, Prepare, Commit, RoundChange)](
         self, decode_payload: Callable[[rlp.DecodedItem], PayloadT], data: bytes
     ) -> tuple[Signed[PayloadT], ...]:
         encoded = rlp.split_list(data, MAX_JUSTIFICATION_MESSAGES + 1)

@@ -17,7 +17,7 @@ A ROUND_CHANGE also carries the PREPAREs of its prepared round.
 """
 
 from dataclasses import dataclass
-from typing import ClassVar, Generic, TypeAlias, TypeVar
+from typing import ClassVar, TypeAlias
 
 from chandlery.node.chain.block import Header
 from chandlery.node.chain.validators import MessageCode
@@ -70,11 +70,10 @@ class RoundChange:
 
 
 ConsensusPayload: TypeAlias = Proposal | Prepare | Commit | RoundChange
-PayloadT = TypeVar("PayloadT", Proposal, Prepare, Commit, RoundChange)
 
 
 @dataclass(frozen=True, slots=True)
-class Signed(Generic[PayloadT]):
+class Signed[PayloadT: (Proposal, Prepare, Commit, RoundChange)]:
     """A message payload with its signature and the address of its signer."""
 
     payload: PayloadT

@@ -15,7 +15,6 @@ message logged to disk before it is signed.
 from collections import deque
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import TypeVar
 
 from chandlery.node.chain.block import Header
 from chandlery.node.chain.validators import CommitCertificate, MessageCode, ValidatorSet
@@ -36,7 +35,6 @@ from chandlery.node.consensus.messages import (
     Evidence,
     Message,
     MessageDraft,
-    PayloadT,
     Prepare,
     PreparedCertificate,
     PrepareMessage,
@@ -57,8 +55,6 @@ MAX_RETAINED_ROUNDS = 8
 MAX_FUTURE_MESSAGES_PER_PEER = 64
 MAX_FUTURE_PROPOSALS_PER_PEER = 4
 MAX_PEERS_WITH_BUFFERED_MESSAGES = 256
-
-VoteT = TypeVar("VoteT", Prepare, Commit)
 
 
 class ConsensusMessageStore:
@@ -216,7 +212,9 @@ class ConsensusMessageStore:
         )
 
 
-def _store_message_unless_conflicting(
+def _store_message_unless_conflicting[
+    PayloadT: (Proposal, Prepare, Commit, RoundChange)
+](
     rounds: dict[int, Signed[PayloadT]], signed: Signed[PayloadT]
 ) -> Signed[PayloadT] | None:
     """Store the message `signed` under its round and return None. If a different
@@ -234,7 +232,7 @@ def _store_message_unless_conflicting(
     return None
 
 
-def _votes_for_round_and_block(
+def _votes_for_round_and_block[VoteT: (Prepare, Commit)](
     by_author: dict[Address, dict[int, Signed[VoteT]]],
     validators: ValidatorSet,
     round_: int,

@@ -73,7 +73,7 @@ class EngineConfig:
     @classmethod
     def from_consensus_config(
         cls, own: Address | None, consensus: ConsensusConfig
-    ) -> "EngineConfig":
+    ) -> EngineConfig:
         """Return the engine settings for a chain's consensus configuration."""
         return cls(
             own=own,
@@ -89,7 +89,7 @@ class EngineConfig:
     @lru_cache(16)
     def for_on_demand_blocks(
         cls, own: Address | None, consensus: ConsensusConfig
-    ) -> "EngineConfig":
+    ) -> EngineConfig:
         """Return the engine settings for a chain, adjusted for on-demand block
         production.
 

@@ -344,7 +344,7 @@ class BodyFetcher:
         peer: Address,
         height: int,
         digest: Hash32,
-        block_future: "asyncio.Future[Block]",
+        block_future: asyncio.Future[Block],
     ) -> None:
         """Request a block from one peer, and set `block_future` if the peer
         sends it.
@@ -535,7 +535,7 @@ def _to_verified_block(block: Block) -> VerifiedBlock:
 
 
 async def _wait_for_any_future(
-    futures: "Sequence[asyncio.Future[Any]]", timeout_ms: int
+    futures: Sequence[asyncio.Future[Any]], timeout_ms: int
 ) -> None:
     """Wait until one of the futures is done, but at most `timeout_ms`."""
     await asyncio.wait(

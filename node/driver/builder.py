@@ -155,7 +155,7 @@ class BlockBuilder:
             work = partial(context.ports.executor.build, parent, env, raw_txs, limits)
             try:
                 built = await context.executor_lock(work, gas)
-            except (ExecutorFailed, UnknownState):
+            except ExecutorFailed, UnknownState:
                 raise
             # A hostile transaction may raise any exception, which must not stop
             # consensus.

@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from chandlery.node.chain.binding import validate_body
 from chandlery.node.chain.block import Block, HeaderRules
@@ -62,7 +62,7 @@ class DriverTasks:
 
     def spawn(
         self, work: Coroutine[Any, Any, None], height: int = -1
-    ) -> "asyncio.Task[None]":
+    ) -> asyncio.Task[None]:
         """Start a task. If `height` is given, the task is cancelled when the block at
         that height becomes final.
         """
@@ -77,7 +77,7 @@ class DriverTasks:
             if 0 <= task_height <= height:
                 task.cancel()
 
-    def create_timer(self, clock: Clock, on_due: Callable[[], None]) -> "Timer":
+    def create_timer(self, clock: Clock, on_due: Callable[[], None]) -> Timer:
         """Create a timer that is disabled by `close`."""
         self._timers.append(Timer(clock, on_due))
         return self._timers[-1]
@@ -238,7 +238,7 @@ class PeerResponse(Protocol):
 ResponseT = TypeVar("ResponseT", bound=PeerResponse)
 
 
-class PendingRequests(Generic[ResponseT]):
+class PendingRequests[ResponseT: PeerResponse]:
     """Up to MAX_PENDING_REQUESTS open requests to peers, matched with responses by peer
     and id.
 
@@ -300,7 +300,7 @@ class PendingRequests(Generic[ResponseT]):
                 _abandon_request(future)
 
 
-def _abandon_request(future: "asyncio.Future[ResponseT | None]") -> None:
+def _abandon_request[ResponseT](future: asyncio.Future[ResponseT | None]) -> None:
     if not future.done():
         future.set_result(None)
 

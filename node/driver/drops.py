@@ -13,7 +13,6 @@ validator could then use up the rate limits of honest peers.
 
 from dataclasses import dataclass
 from itertools import islice
-from typing import TypeVar
 
 from chandlery.node.chain.validators import ValidatorSet
 from chandlery.node.driver.context import DriverContext
@@ -36,8 +35,6 @@ MAX_REMEMBERED_TRANSACTIONS = 1_024
 """Maximum number of notices per validator, and of drops. The oldest is evicted."""
 MAX_SLOW_TRANSACTIONS = 16
 """Maximum number of slow transactions that the node's status lists."""
-
-ValueT = TypeVar("ValueT")
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +69,9 @@ def _describe_cause(cause: DropCause, budget_ms: int) -> str:
     return "blocks that held only this transaction kept failing"
 
 
-def _remember(table: dict[Hash32, ValueT], tx_hash: Hash32, value: ValueT) -> None:
+def _remember[ValueT](
+    table: dict[Hash32, ValueT], tx_hash: Hash32, value: ValueT
+) -> None:
     table.pop(tx_hash, None)
     table[tx_hash] = value
     if len(table) > MAX_REMEMBERED_TRANSACTIONS:

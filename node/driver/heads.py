@@ -3,14 +3,11 @@
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Generic, TypeVar
 
 from chandlery.node.chain.block import Block, Header
 from chandlery.node.chain.genesis import Genesis
 from chandlery.node.chain.validators import ValidatorSet
 from chandlery.node.primitives.types import Hash32
-
-MessageT = TypeVar("MessageT")
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,12 +42,12 @@ class FinalBlock(BlockAndReceipts):
     """The encoded commit certificate, which is empty for the genesis block."""
 
     @classmethod
-    def from_genesis(cls, genesis: Genesis) -> "FinalBlock":
+    def from_genesis(cls, genesis: Genesis) -> FinalBlock:
         """Return the genesis block."""
         return cls(Block(genesis.header, ()), (), genesis.validators)
 
 
-class PubSubTopic(Generic[MessageT]):
+class PubSubTopic[MessageT]:
     """A stream of events of one kind. Its subscribers run on the event loop and must
     not block it.
     """

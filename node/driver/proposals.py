@@ -349,7 +349,7 @@ class ProposalHandler:
             result = await self._execute_within_limit(encoded, reference)
         except BlockInvalid as error:
             return str(error) or "its header does not match the result of executing it"
-        except (ExecutorFailed, ExecutionTimeout):
+        except ExecutorFailed, ExecutionTimeout:
             raise
         # A malicious block may make the executor raise any exception. Treat the block
         # as invalid, so that this node does not vote for it. If a quorum commits the

@@ -139,7 +139,7 @@ class BlockEnv:
     excess_blob_gas: int = 0
 
     @classmethod
-    def from_header(cls, header: Header) -> "BlockEnv":
+    def from_header(cls, header: Header) -> BlockEnv:
         """Return the environment (number, timestamp, fees and so on) of an existing
         block.
         """
@@ -156,7 +156,7 @@ class BlockEnv:
     @classmethod
     def for_next_block(
         cls, parent: Header, rules: HeaderRules, *, timestamp: int, coinbase: Address
-    ) -> "BlockEnv":
+    ) -> BlockEnv:
         """Return the environment of the block after `parent`."""
         number = parent.number + 1
         return cls(
@@ -393,7 +393,7 @@ class WritableStateCopy(Protocol):
         """
         ...
 
-    def run(self, call: "Call", tracer: "TracerConfig | None" = None) -> "CallResult":
+    def run(self, call: Call, tracer: TracerConfig | None = None) -> CallResult:
         """Run a call and keep its state changes.
 
         A call that cannot start or times out changes nothing and has no trace; `error`
@@ -418,7 +418,7 @@ class WritableStateCopy(Protocol):
         """
         ...
 
-    def copy(self) -> "WritableStateCopy":
+    def copy(self) -> WritableStateCopy:
         """Return an independent, writable copy of this state."""
         ...
 
@@ -449,7 +449,7 @@ class StateView(Protocol):
 
     def build(
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
-    ) -> "tuple[BuiltBlock, StateView]":
+    ) -> tuple[BuiltBlock, StateView]:
         """Build a block like `Executor.build`, and also return a view of the state
         after it. The executor does not retain the block, so it cannot be committed.
         """
@@ -472,12 +472,12 @@ class StateView(Protocol):
         call: Call,
         env: BlockEnv,
         overrides: StateOverrides,
-        tracer: "TracerConfig",
+        tracer: TracerConfig,
     ) -> Any: ...
     def root(self, overrides: StateOverrides) -> Hash32: ...
 
     def trace_block(
-        self, block: bytes, tracer: "TracerConfig", only: int | None = None
+        self, block: bytes, tracer: TracerConfig, only: int | None = None
     ) -> list[Any]:
         """Trace the transactions of `block`, which must be the child of this view's
         block. If an index is passed as `only`, trace just that transaction. Raises

@@ -37,7 +37,7 @@ class InstructionFault(NamedTuple):
     max_initcode_bytes: int
 
     @classmethod
-    def from_json(cls, record: Mapping[str, Any]) -> "InstructionFault":
+    def from_json(cls, record: Mapping[str, Any]) -> InstructionFault:
         """Parse the record of the native executor, in which words are hex strings."""
         parsed = {
             "operands": tuple(int(word, 16) for word in record["operands"]),

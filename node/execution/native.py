@@ -12,7 +12,7 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache, partial, wraps
 from pathlib import Path
-from typing import Any, ParamSpec, TypeVar, cast
+from typing import Any, cast
 
 import chandlery_native
 
@@ -56,9 +56,6 @@ from chandlery.node.execution.faults import (
 )
 from chandlery.node.primitives.types import ZERO_HASH, Address, Hash32
 
-ResultT = TypeVar("ResultT")
-Parameters = ParamSpec("Parameters")
-
 log = logging.getLogger("chandlery")
 
 MAX_WORD = 2**256 - 1
@@ -95,7 +92,7 @@ def _to_read_failure(error: Exception) -> ExecutorFailed:
     return _to_executor_failure(error)
 
 
-def _reads_state(
+def _reads_state[**Parameters, ResultT](
     method: Callable[Parameters, ResultT],
 ) -> Callable[Parameters, ResultT]:
     """Make a method raise StateDamaged or ExecutorFailed if the state is unreadable."""
@@ -232,7 +229,7 @@ class NativeExecutor:
     def discard(self, digest: Hash32) -> None:
         self._native_executor.discard(digest)
 
-    def view(self, digest: Hash32) -> "NativeStateView":
+    def view(self, digest: Hash32) -> NativeStateView:
         """Return a view of a committed block's state.
 
         An archive node reads old accounts and slots from an index. A proof must first
@@ -365,14 +362,14 @@ class NativeStateView(BaseStateView):
         return indexed_root or super().storage_root(account)
 
     @_reads_state
-    def scratch(self, env: BlockEnv) -> "NativeWritableStateCopy":
+    def scratch(self, env: BlockEnv) -> NativeWritableStateCopy:
         return NativeWritableStateCopy(
             self._native.scratch(_to_native_block_env(env)), self._open_recent_trie_view
         )
 
     def build(
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
-    ) -> tuple[BuiltBlock, "NativeStateView"]:
+    ) -> tuple[BuiltBlock, NativeStateView]:
         build_args = _native_build_arguments(parent, env, raws, limits)
         native_result, post_view = _call_native(
             lambda: self._native_view_with_trie().build(*build_args)
@@ -489,7 +486,7 @@ class NativeWritableStateCopy:
             Hash32(self._native_state_copy.root(trie_view)) if trie_view else ZERO_HASH
         )
 
-    def copy(self) -> "NativeWritableStateCopy":
+    def copy(self) -> NativeWritableStateCopy:
         return NativeWritableStateCopy(
             self._native_state_copy.copy(), self._open_recent_trie_view
         )
@@ -542,7 +539,7 @@ def _native_build_arguments(
     return parent.encoded, _to_native_block_env(env), raw_txs, native_limits
 
 
-def _call_native(function: Callable[[], ResultT]) -> ResultT:
+def _call_native[ResultT](function: Callable[[], ResultT]) -> ResultT:
     """Call a function of the Rust package, and convert its exceptions to UnknownState
     or ExecutorFailed.
     """

@@ -10,7 +10,6 @@ executor that does not have it yet.
 
 from collections.abc import Callable, Sequence
 from dataclasses import fields
-from typing import TypeVar
 
 from chandlery.common.ethereum.rlp import RlpError
 from chandlery.node.chain.block import Block, Header
@@ -33,8 +32,6 @@ VERIFICATION_TIMEOUT_MULTIPLIER = 2
 """One executor builds a block, and a second executor verifies it. The time limit for
 verifying is this multiple of the time limit for building.
 """
-
-ResultT = TypeVar("ResultT")
 
 
 class ExecutorsDisagree(ExecutorFailed):
@@ -171,7 +168,9 @@ class VerifyingExecutor:
         )
 
 
-def _catch_invalid_block_error(run: Callable[[], ResultT]) -> ResultT | BlockInvalid:
+def _catch_invalid_block_error[ResultT](
+    run: Callable[[], ResultT],
+) -> ResultT | BlockInvalid:
     try:
         return run()
     except BlockInvalid as error:

@@ -11,7 +11,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from itertools import islice
-from typing import Any, TypeVar
+from typing import Any
 
 from cachetools import FIFOCache
 
@@ -48,16 +48,13 @@ from chandlery.node.primitives.trie import EMPTY_TRIE_ROOT
 from chandlery.node.primitives.types import Hash32
 from chandlery.node.upstream.client import RpcRequest
 
-KeyT = TypeVar("KeyT")
-ValueT = TypeVar("ValueT")
-
 MAX_CACHED_BLOCKS = 1_024
 MAX_CACHED_BLOCK_BYTES = 32_000_000
 """Maximum total size of the cached transactions and receipts."""
 MAX_INDEXED_TRANSACTIONS = 16_384
 
 
-def peek(cache: Mapping[KeyT, ValueT], key: KeyT) -> ValueT | None:
+def peek[KeyT, ValueT](cache: Mapping[KeyT, ValueT], key: KeyT) -> ValueT | None:
     """Look up a key in a FIFOCache that another thread changes. The cache's own `get`
     looks twice, and fails if the entry is evicted in between.
     """

@@ -133,6 +133,6 @@ class ChannelRpcClient(UpstreamClient):
             except TimeoutError:
                 self.channel = None
                 raise self._timeout_error() from None
-            except (aiohttp.ClientError, OSError):
+            except aiohttp.ClientError, OSError:
                 self.channel = None
         return await super()._exchange(request)

@@ -104,7 +104,7 @@ class Gateway:
     @classmethod
     async def open(
         cls, genesis: Genesis, urls: Sequence[str], config: RpcConfig
-    ) -> "Gateway":
+    ) -> Gateway:
         """Verify the latest block and start listening.
 
         Raises RemoteChainError or RpcPortUnavailableError.

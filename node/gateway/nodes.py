@@ -25,7 +25,7 @@ from collections.abc import (
 from concurrent.futures import CancelledError
 from contextlib import suppress
 from functools import partial
-from typing import Any, Generic, TypeAlias, TypeVar
+from typing import Any, TypeAlias, TypeVar
 
 from chandlery.common.ethereum.rlp import RlpError
 from chandlery.node.chain.proofs import ProofInvalid, UntrustedChainRestart
@@ -39,7 +39,6 @@ from chandlery.node.rpc.errors import (
 )
 from chandlery.node.upstream.client import RpcFailure, RpcRequest
 
-KeyT = TypeVar("KeyT", bound=Hashable)
 ResultT = TypeVar("ResultT")
 Attempt: TypeAlias = Callable[["UpstreamNode"], Coroutine[Any, Any, ResultT]]
 """Fetches something from one node, and raises if the node fails or lies."""
@@ -244,7 +243,7 @@ class UpstreamNodes:
         for node in self.all:
             await node.client.disconnect()
 
-    def start(self, work: Coroutine[Any, Any, ResultT]) -> "asyncio.Task[ResultT]":
+    def start(self, work: Coroutine[Any, Any, ResultT]) -> asyncio.Task[ResultT]:
         """Start a task that `close` cancels. The caller need not await it."""
         task = self.loop.create_task(work)
         self._tasks.add(task)
@@ -253,7 +252,7 @@ class UpstreamNodes:
             task.cancel()
         return task
 
-    def _on_task_done(self, task: "asyncio.Task[Any]") -> None:
+    def _on_task_done(self, task: asyncio.Task[Any]) -> None:
         self._tasks.discard(task)
         error = None if task.cancelled() else task.exception()
         if error is not None and not isinstance(error, ATTEMPT_ERRORS):
@@ -441,7 +440,7 @@ def describe_failure(node: UpstreamNode, error: Exception) -> str:
     return f"{node.masked_url} sent a false response"
 
 
-class SharedFetches(Generic[KeyT, ResultT]):
+class SharedFetches[KeyT: Hashable, ResultT]:
     """Lets concurrent requests for the same keys share one call of `fetch`.
 
     With `gathers`, keys that arrive during a fetch wait for its end, and are then
@@ -478,7 +477,7 @@ class SharedFetches(Generic[KeyT, ResultT]):
         return [await asyncio.shield(t) for t in {self._tasks[key] for key in keys}]
 
     async def _run(
-        self, keys: list[KeyT], previous: "asyncio.Task[ResultT] | None"
+        self, keys: list[KeyT], previous: asyncio.Task[ResultT] | None
     ) -> ResultT:
         if self._gathers and previous is not None and not previous.done():
             await asyncio.wait([previous], timeout=self._nodes.slow_after_s)
@@ -486,7 +485,7 @@ class SharedFetches(Generic[KeyT, ResultT]):
             self._gathered = []
         return await self._fetch(keys)
 
-    def _forget(self, keys: list[KeyT], task: "asyncio.Task[ResultT]") -> None:
+    def _forget(self, keys: list[KeyT], task: asyncio.Task[ResultT]) -> None:
         for key in keys:
             del self._tasks[key]
         if self._latest_task is task:

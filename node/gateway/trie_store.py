@@ -53,7 +53,7 @@ class Account(NamedTuple):
     code_hash: Hash32 = EMPTY_CODE_HASH
 
     @classmethod
-    def decode(cls, raw: bytes) -> "Account":
+    def decode(cls, raw: bytes) -> Account:
         """Decode a leaf of the state trie, which may be empty. Raises RlpError."""
         if not raw:
             return cls()

@@ -42,7 +42,7 @@ class DropNotice:
     """
     signature: Signature = UNSIGNED
 
-    def signed_by(self, signer: Signer, domain: SigningDomain) -> "DropNotice":
+    def signed_by(self, signer: Signer, domain: SigningDomain) -> DropNotice:
         """Return this notice with a signature."""
         return replace(self, signature=signer.sign(self._digest(domain)))
 

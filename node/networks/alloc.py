@@ -178,7 +178,7 @@ def restart_warning(state: ImportedState) -> str:
 def _format_timestamp(timestamp: int) -> str:
     try:
         return f"{datetime.fromtimestamp(timestamp, UTC):%Y-%m-%d %H:%M:%S} UTC"
-    except (OverflowError, OSError, ValueError):  # A test may have skipped millennia.
+    except OverflowError, OSError, ValueError:  # A test may have skipped millennia.
         return f"Unix time {timestamp}"
 
 

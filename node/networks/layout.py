@@ -490,7 +490,7 @@ def nodes_from_descriptor(directory: Path) -> dict[str, LocalNode]:
             )
             for row in table["components"]
         }
-    except (ValueError, LookupError, TypeError):  # Includes UnreadableInputError.
+    except ValueError, LookupError, TypeError:  # Includes UnreadableInputError.
         return {}
 
 
@@ -562,7 +562,7 @@ def rewrite_descriptor_if_moved(directory: Path, places: Sequence[LocalNode]) ->
     """Rewrite descriptor.json if the network directory has been moved."""
     try:
         control = read_json(directory / "descriptor.json")["control"]
-    except (UnreadableInputError, LookupError, TypeError):
+    except UnreadableInputError, LookupError, TypeError:
         control = None
     if control != str((directory / CONTROL_SOCKET_FILE).resolve()):
         write_descriptor(

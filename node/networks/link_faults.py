@@ -47,7 +47,7 @@ class LinkFaults:
 
     def with_partition(
         self, groups: Sequence[Sequence[str]], names: Sequence[str]
-    ) -> "LinkFaults":
+    ) -> LinkFaults:
         """Replace the partition. The unlisted ones of `names` form one more group."""
         listed_names = [name for group in groups for name in group]
         require_known_node_names(listed_names, names)
@@ -63,7 +63,7 @@ class LinkFaults:
             )
         return replace(self, partition=partition)
 
-    def with_delay(self, ms: int, nodes: Sequence[str]) -> "LinkFaults":
+    def with_delay(self, ms: int, nodes: Sequence[str]) -> LinkFaults:
         """Set the delay of `nodes`, or of all nodes if none is given."""
         if not 0 <= ms <= MAX_LINK_DELAY_MS:
             raise InvalidNodeOrFault(
@@ -79,7 +79,7 @@ class LinkFaults:
 
     def apply_fault_request(
         self, op: str, request: Mapping[str, Any], names: Sequence[str]
-    ) -> "LinkFaults":
+    ) -> LinkFaults:
         """Return the faults after a `partition`, `delay` or `heal` request."""
         if op == "partition":
             return self.with_partition(request["groups"], names)
@@ -88,7 +88,7 @@ class LinkFaults:
             return self.with_delay(request["delay_ms"], request["nodes"])
         return LinkFaults()
 
-    def with_node_added_to_partition(self, name: str, neighbor: str) -> "LinkFaults":
+    def with_node_added_to_partition(self, name: str, neighbor: str) -> LinkFaults:
         """Put a node that is in no group into the group of the node `neighbor`."""
         if not self.partition or self._partition_group_index(name) is not None:
             return self
@@ -97,7 +97,7 @@ class LinkFaults:
         groups[group_index].append(name)
         return replace(self, partition=groups)
 
-    def without_node(self, name: str) -> "LinkFaults":
+    def without_node(self, name: str) -> LinkFaults:
         """Forget a node. A partition ends if only one of its groups is left."""
         groups = [[n for n in group if n != name] for group in self.partition]
         groups = [group for group in groups if group]

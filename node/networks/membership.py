@@ -63,7 +63,7 @@ ProgressReporter = Callable[[str], None]
 @contextmanager
 def lock_membership(
     directory: Path, report_progress: ProgressReporter
-) -> Iterator["RunningNetwork"]:
+) -> Iterator[RunningNetwork]:
     """Lock a network against other changes of its nodes. `report_progress` reports
     progress.
     """

@@ -30,7 +30,7 @@ class _ExtendedKey:
     secret: bytes
     chain_code: bytes
 
-    def child(self, index: int) -> "_ExtendedKey":
+    def child(self, index: int) -> _ExtendedKey:
         """Derive the child private key at `index` (CKDpriv in BIP-32)."""
         is_hardened = index >= HARDENED_INDEX_OFFSET
         if is_hardened:

@@ -468,7 +468,7 @@ def node_exit_reason(path: Path) -> str:
         last_entry = json.loads(tail.rpartition("\n")[2])
         if last_entry["level"] == "error" and "traceback" not in last_entry:
             return str(last_entry["message"])
-    except (ValueError, LookupError, TypeError):
+    except ValueError, LookupError, TypeError:
         pass
     return f"it ended:\n{tail}"
 

@@ -151,5 +151,5 @@ def _read_descriptor(
             raise refusal
         urls = {row["component"]: row["url"] for row in descriptor["endpoints"]}
         return urls, {row["name"]: row for row in descriptor["components"]}
-    except (ValueError, LookupError, TypeError):
+    except ValueError, LookupError, TypeError:
         raise refusal from None

@@ -36,7 +36,7 @@ class PrivateKey:
         self.secret = secret
 
     @classmethod
-    def generate(cls) -> "PrivateKey":
+    def generate(cls) -> PrivateKey:
         """Return a new key from the operating system's random number generator."""
         while True:
             secret = secrets.token_bytes(32)

@@ -58,7 +58,7 @@ class ChainVerifier:
         and the first height after the range.
         """
 
-    def independent_copy(self) -> "ChainVerifier":
+    def independent_copy(self) -> ChainVerifier:
         """Return an independent verifier that continues from the same block."""
         clone = ChainVerifier(self.genesis, self._signature_verifier)
         clone.last_verified_header, clone._next_block_validators = (

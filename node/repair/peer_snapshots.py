@@ -183,7 +183,7 @@ class SnapshotServer:
         await asyncio.sleep(min(max(worked_s, MIN_UPLOAD_PAUSE_S), PART_TIMEOUT_S / 10))
         return data
 
-    def _parts(self, head: Header, first_block: int) -> Generator[bytes, None, None]:
+    def _parts(self, head: Header, first_block: int) -> Generator[bytes]:
         manifest = SnapshotManifest(self._genesis.digest, head.number, head.digest)
         unsent = bytearray()
         with contextlib.closing(self._chunks(head, first_block)) as chunks:
@@ -194,9 +194,7 @@ class SnapshotServer:
                     del unsent[:SNAPSHOT_PART_BYTES]
         yield bytes(unsent)
 
-    def _chunks(
-        self, head: Header, first_block: int
-    ) -> Generator[SnapshotChunk, None, None]:
+    def _chunks(self, head: Header, first_block: int) -> Generator[SnapshotChunk]:
         view = self._driver.executor.view(head.digest)
         assert isinstance(view, ExportableState)
         with open_block_export(self._directory / "blocks", self._genesis) as blocks:

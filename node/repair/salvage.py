@@ -109,7 +109,7 @@ class _BlockSalvager:
         """Record damage to `description`, and continue after the `with` statement."""
         try:
             yield
-        except (StorageFileCorrupt, ValueError):
+        except StorageFileCorrupt, ValueError:
             self.damage_descriptions.append(description)
 
     def copy_blocks(
@@ -167,7 +167,7 @@ class _BlockSalvager:
                 if height in (start + 1, end - 1):
                     self._check_block_agrees_with_snapshot(record)
                 final_block = verifier.verify_next_block(record)
-            except (StorageFileCorrupt, SnapshotInvalid, ValueError):
+            except StorageFileCorrupt, SnapshotInvalid, ValueError:
                 first_damaged = first_damaged or height
                 continue
             self.copied_block_count += 1
@@ -230,7 +230,7 @@ def find_height_of_reusable_state(
                     open_snapshot_importer(kind, temp_dir, genesis)
                 ) as importer:
                     _validate_state_root(executor, importer, header, progress)
-        except (KeyboardInterrupt, SystemExit, MemoryError):
+        except KeyboardInterrupt, SystemExit, MemoryError:
             raise
         except BaseException as error:  # A corrupt page can even cause a Rust panic.
             if any(phrase in str(error) for phrase in DISK_FULL_MESSAGES):

@@ -139,7 +139,7 @@ def _generate_snapshot_contents(
     start: int,
     heights: range,
     progress: ProgressCallback,
-) -> Generator[SnapshotChunk, None, None]:
+) -> Generator[SnapshotChunk]:
     cursor: bytes | None = EXPORT_START_CURSOR
     size = 0
     while cursor is not None:

@@ -123,7 +123,8 @@ def _parse_ip_address(text: str) -> IPv4Address | IPv6Address | None:
         address = ip_address(normalize_host_name(text))
     except ValueError:
         return None
-    return address.ipv4_mapped or address if address.version == 6 else address
+    mapped = address.ipv4_mapped if isinstance(address, IPv6Address) else None
+    return mapped or address
 
 
 class OriginPolicy:
@@ -501,6 +502,6 @@ class FallbackNodesForWebPages:
             matches = [
                 _ORIGIN_PATTERN.fullmatch(str(node["url"]).lower()) for node in nodes
             ]
-        except (UnreadableInputError, LookupError, TypeError):
+        except UnreadableInputError, LookupError, TypeError:
             return []  # The file is missing or invalid, so no other nodes are known.
         return [match for match in matches if match is not None]

@@ -456,7 +456,7 @@ def _parse_access_list(raw: Any) -> tuple[tuple[Address, tuple[int, ...]], ...]:
             )
             for entry in raw
         )
-    except (TypeError, KeyError):
+    except TypeError, KeyError:
         raise invalid_params("invalid accessList") from None
 
 
@@ -475,7 +475,7 @@ def _parse_authorizations(raw: Any) -> tuple[bytes, ...]:
             )
             for entry in raw
         ]
-    except (TypeError, KeyError, AttributeError):
+    except TypeError, KeyError, AttributeError:
         raise invalid_params("invalid authorizationList") from None
     return tuple(
         rlp.encode(

@@ -55,7 +55,7 @@ class PendingBlock:
     state_view: StateView
 
     @classmethod
-    def from_built_block(cls, built: BuiltBlock, view: StateView) -> "PendingBlock":
+    def from_built_block(cls, built: BuiltBlock, view: StateView) -> PendingBlock:
         """Create the pending block from the result of `StateView.build`."""
         decoded = Block.decode(built.block)
         return cls(BlockAndReceipts(decoded, built.execution_result.receipts), view)

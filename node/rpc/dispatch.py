@@ -233,7 +233,7 @@ class Dispatcher:
         await self._handle_batch(batch)
         return batch.responses
 
-    async def _handle_batch(self, batch: "_RequestBatch") -> None:
+    async def _handle_batch(self, batch: _RequestBatch) -> None:
         groups: dict[str | int, list[int]] = {}
         for index, request in enumerate(batch.requests):
             await batch.yield_to_event_loop()
@@ -268,7 +268,7 @@ class Dispatcher:
         return GROUP_KEY_FOR_SLOW_REQUESTS if _is_slow_method(name) else ""
 
     async def _handle_request_group(
-        self, name: str | int, group: list[int], batch: "_RequestBatch"
+        self, name: str | int, group: list[int], batch: _RequestBatch
     ) -> None:
         """Answer the batch's requests whose indices are in `group`, a few at a time.
         Once the batch exceeds its time or size limit, the remaining requests get
@@ -304,7 +304,7 @@ class Dispatcher:
                 )
 
     async def _handle_requests_in_bulk(
-        self, name: str, indices: list[int], batch: "_RequestBatch"
+        self, name: str, indices: list[int], batch: _RequestBatch
     ) -> None:
         """Answer several valid requests for method `name` with a single call of its
         handler. `indices` holds the requests' indices in the batch.

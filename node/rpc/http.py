@@ -136,7 +136,7 @@ class HttpServer(web.Server):
         self.loop = asyncio.get_running_loop()
         self.open_connections: set[HttpConnection] = set()
 
-    def __call__(self) -> "HttpConnection":
+    def __call__(self) -> HttpConnection:
         return HttpConnection(self)
 
     async def close(self, timeout_s: float) -> None:

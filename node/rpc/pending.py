@@ -80,7 +80,7 @@ class ReceiptPolls:
             _wake(waiter)
 
 
-def _wake(waiter: "asyncio.Future[None]") -> None:
+def _wake(waiter: asyncio.Future[None]) -> None:
     if not waiter.done():
         waiter.set_result(None)
 
@@ -103,7 +103,7 @@ def is_transaction_refused(chain: Chain, params: Any, is_queue_full: bool) -> bo
             if chain.pool.outbids_backlog(transaction.priority_fee):
                 return False
             tx_hash = transaction.hash
-    except (RpcError, ValueError):
+    except RpcError, ValueError:
         return is_queue_full  # Otherwise the handler names the fault.
     try:
         return not chain.may_have_accepted(tx_hash)

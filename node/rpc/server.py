@@ -164,7 +164,7 @@ class _TlsHandshakeLimiter(asyncio.Protocol):
         self._unserved_connections[connection] = None
         application = self._protocol_factory()
 
-        def on_end(done: "asyncio.Future[None]") -> None:
+        def on_end(done: asyncio.Future[None]) -> None:
             # Stop tracking the connection, unless it was refused at the connection
             # limit. A refused client may never disconnect, so the server may have to
             # abort its connection later.

@@ -148,8 +148,8 @@ class RpcService:
         return [node["url"] for node in self._chain.public_nodes()]
 
     def _build_public_server(
-        self, public: PublicRpcConfig, pages: "WebPageRouter"
-    ) -> "RpcServer":
+        self, public: PublicRpcConfig, pages: WebPageRouter
+    ) -> RpcServer:
         from chandlery.node.rpc.access import (
             AutoReloadingCertificate,
             public_port_settings,

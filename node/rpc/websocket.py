@@ -42,7 +42,7 @@ stopped reading altogether.
 """
 
 
-def new_websocket(request: web.BaseRequest, max_bytes: int) -> "ServerWebSocket | None":
+def new_websocket(request: web.BaseRequest, max_bytes: int) -> ServerWebSocket | None:
     """Return the WebSocket for a handshake, or None if the handshake is invalid."""
     # Accept the first subprotocol that the client offers. Otherwise aiohttp would log a
     # warning about an unknown subprotocol.
@@ -480,7 +480,7 @@ class WebSocketSession:
                 ).body
             )
 
-    def _spawn_task(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
+    def _spawn_task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)

@@ -264,7 +264,7 @@ class Host:
         self._environment.history.log_event(self.name, f"start {self.node_start_count}")
         try:
             await self._start_node()
-        except (PowerLost, asyncio.CancelledError):
+        except PowerLost, asyncio.CancelledError:
             pass  # The host crashed during startup.
         except SafetyLogCorrupt as error:
             self._refuse_restart(error)
@@ -489,7 +489,7 @@ class Host:
         self._persisted_states = PersistedLedgerStates()
         excuse_evidence_lost_in_crash(self._environment.history, self.name, ())
 
-    def copy_disk_from(self, other: "Host") -> None:
+    def copy_disk_from(self, other: Host) -> None:
         """Copy another host's whole disk, like a wrongly restored backup."""
         self.overwrite_safety_log(other.disk.durable_content(SAFETY_LOG_PATH.name))
         self.block_store.copy_from(other.block_store)

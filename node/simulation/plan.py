@@ -329,7 +329,7 @@ class SimulationPlan:
         values = (f.numeric_parameter for f in self.faults if f.kind is kind)
         return next(values, default)
 
-    def with_faults(self, kept: tuple[int, ...]) -> "SimulationPlan":
+    def with_faults(self, kept: tuple[int, ...]) -> SimulationPlan:
         """Return a copy of the plan with only the faults whose indices are in `kept`.
 
         The indices refer to the concatenation of the fields `misbehaviours_by_host`,

@@ -159,7 +159,7 @@ class StorageRepairCommands:
 
     def _open_block_store(
         self, path: Path, store_id: bytes
-    ) -> "closing[SqliteBlockStore]":
+    ) -> closing[SqliteBlockStore]:
         SqliteBlockStore.create(path / "blocks", self.genesis.digest, store_id)
         return closing(SqliteBlockStore(path / "blocks"))
 

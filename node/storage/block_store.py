@@ -811,7 +811,7 @@ class SqliteBlockStore:
                 connection.executemany("INSERT INTO meta VALUES (?, ?)", rows)
 
     @classmethod
-    def open(cls, folder: Path, genesis_hash: Hash32) -> "SqliteBlockStore":
+    def open(cls, folder: Path, genesis_hash: Hash32) -> SqliteBlockStore:
         """Open the store of this chain. Raises StorageFailed."""
         store = cls(folder)
         if store.genesis_hash != genesis_hash:

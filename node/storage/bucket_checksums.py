@@ -144,7 +144,7 @@ class _BucketTable:
     write therefore copies only the pages that it touches, however long the chain is.
     """
 
-    def __init__(self, other: "_BucketTable | None" = None) -> None:
+    def __init__(self, other: _BucketTable | None = None) -> None:
         self._pages: list[list[array[int]]] = (
             other._pages.copy() if other else [[array("q", [0])] * 3]
         )

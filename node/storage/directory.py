@@ -152,7 +152,7 @@ class StateDirectory:
         path: Path,
         version: int = DIRECTORY_FORMAT_VERSION,
         migrations: Mapping[int, Callable[[Path], None]] = MIGRATIONS,
-    ) -> "StateDirectory":
+    ) -> StateDirectory:
         """Lock the directory and migrate it to the current format. Raises StorageFailed
         or DirectoryInUse.
         """
@@ -348,7 +348,7 @@ class StateDirectory:
         log_path = self.path / SAFETY_LOG_FILE
         try:
             owner = scan_safety_log(log_path.read_bytes(), str(log_path)).owner
-        except (FileNotFoundError, SafetyLogCorrupt):
+        except FileNotFoundError, SafetyLogCorrupt:
             return None
         # The error may be transient, so only an operator may give up the log's votes.
         except OSError as error:

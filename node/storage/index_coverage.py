@@ -41,7 +41,7 @@ class IndexedBlockRange(NamedTuple):
     last_block_hash: Hash32 = ZERO_HASH
 
     @classmethod
-    def load(cls, connection: Connection) -> "IndexedBlockRange":
+    def load(cls, connection: Connection) -> IndexedBlockRange:
         """Read an index's coverage. Raises sqlite3.Error."""
         query = "SELECT first, last, digest FROM coverage"
         match connection.execute(query).fetchall():

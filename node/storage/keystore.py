@@ -96,7 +96,7 @@ def read_node_key_address(directory: Path) -> Address:
             "address"
         ]
         return address_from_bytes(bytes.fromhex(stored_address.removeprefix("0x")))
-    except (ValueError, KeyError, TypeError, AttributeError):
+    except ValueError, KeyError, TypeError, AttributeError:
         return load_node_key(directory).address
 
 

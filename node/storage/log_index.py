@@ -174,7 +174,7 @@ class LogIndex:
                 matched_heights, searched_to = self._next_page_of_heights(
                     groups, first, indexed
                 )
-            except (StorageFileCorrupt, EntryLost):
+            except StorageFileCorrupt, EntryLost:
                 self._mark_damaged()
                 break
             if (

@@ -184,7 +184,7 @@ def read_safety_state(
     """
     try:
         parsed_log = scan_safety_log(files.read(path), str(path))
-    except (FileNotFoundError, SafetyLogCorrupt):
+    except FileNotFoundError, SafetyLogCorrupt:
         return SafetyLogContents(can_sign=False)
     owner = parsed_log.owner.validator_address, parsed_log.owner.genesis_hash
     if owner != (validator, genesis_hash):

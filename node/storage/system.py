@@ -88,7 +88,7 @@ class BlockingWorkThread:
             del job, work, loop, future, return_value, error
 
 
-def _capture_result_or_exception(
+def _capture_result_or_exception[ResultT](
     work: Callable[[], ResultT],
 ) -> tuple[ResultT | None, BaseException | None]:
     """Run the work and return (result, None) or (None, exception)."""
@@ -99,7 +99,7 @@ def _capture_result_or_exception(
 
 
 def _resolve_future(
-    future: "asyncio.Future[Any]", return_value: object, error: BaseException | None
+    future: asyncio.Future[Any], return_value: object, error: BaseException | None
 ) -> None:
     if future.done():  # The caller has cancelled the future.
         return

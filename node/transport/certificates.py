@@ -51,7 +51,7 @@ def renew_certificate_if_damaged(directory: Path) -> bool:
         ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(
             directory / CERTIFICATE_FILE, directory / KEY_FILE
         )
-    except (FileNotFoundError, ssl.SSLError):
+    except FileNotFoundError, ssl.SSLError:
         # An operator may have put a certificate or key of their own here.
         for path in (directory / CERTIFICATE_FILE, directory / KEY_FILE):
             if path.exists():

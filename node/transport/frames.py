@@ -356,7 +356,7 @@ def _decode_leading_status(data: bytes) -> ReceivedFrame | None:
     unpacker.feed(data[:MAX_STATUS_BYTES])
     try:
         fields = unpacker.unpack()
-    except (ValueError, msgpack.UnpackException):
+    except ValueError, msgpack.UnpackException:
         return None
     if [type(field) for field in fields] != [int, int, bytes, int, int]:
         return None

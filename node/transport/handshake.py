@@ -116,7 +116,7 @@ class ChainIdentity:
     wire_version: int = WIRE_VERSION
 
     @classmethod
-    def from_genesis(cls, genesis: Genesis, tls: bool = True) -> "ChainIdentity":
+    def from_genesis(cls, genesis: Genesis, tls: bool = True) -> ChainIdentity:
         """Return the identity of the network that a genesis defines."""
         schedule = [
             [rlp.from_int(entry.height), entry.fork.encode()]

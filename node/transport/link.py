@@ -92,7 +92,7 @@ class WebSocketLink(asyncio.Protocol):
         self.disconnected_event = asyncio.Event()
 
     @staticmethod
-    def accept(request: web.BaseRequest, server_name: str) -> "WebSocketLink":
+    def accept(request: web.BaseRequest, server_name: str) -> WebSocketLink:
         """Answer an upgrade request and take its connection over from aiohttp. Raises
         HandshakeRefused."""
         request_headers = request.headers
@@ -100,7 +100,7 @@ class WebSocketLink(asyncio.Protocol):
             headers = Headers(
                 [(name, request_headers.get(name, "")) for name in UPGRADE_HEADERS]
             )
-        except (InvalidHeader, ValueError):
+        except InvalidHeader, ValueError:
             headers = Headers()
         response = ServerProtocol(logger=_websockets_logger).accept(
             Request("/peer", headers)
@@ -124,7 +124,7 @@ class WebSocketLink(asyncio.Protocol):
         context: ssl.SSLContext | None,
         fingerprint: bytes,
         headers: Mapping[str, str],
-    ) -> "tuple[WebSocketLink, Response]":
+    ) -> tuple[WebSocketLink, Response]:
         """Connect and request the WebSocket upgrade. The link is open if the response
         has status 101, and closed otherwise. Raises OSError.
         """

@@ -347,7 +347,7 @@ class Listener:
             if request.method == "GET" and request.path == "/peer":
                 return await self._handle_upgrade(request, connection)
             raise HandshakeRefused("this port is for peers; JSON-RPC has its own")
-        except (ConnectionError, asyncio.IncompleteReadError):
+        except ConnectionError, asyncio.IncompleteReadError:
             disconnect_error = HandshakeRefused(
                 "it hung up in the middle", is_permanent=False
             )

@@ -52,7 +52,7 @@ class MeshSettings:
     max_followers: int
 
     @classmethod
-    def from_config(cls, config: P2pConfig, own: Address) -> "MeshSettings":
+    def from_config(cls, config: P2pConfig, own: Address) -> MeshSettings:
         """Parse the `[p2p]` configuration. A peer entry with this node's own address is
         skipped. Raises MeshError.
         """

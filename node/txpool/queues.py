@@ -109,14 +109,14 @@ class DroppedTransaction:
     @classmethod
     def from_entry(
         cls, entry: PoolEntry, reason: DropReason, detail: str = ""
-    ) -> "DroppedTransaction":
+    ) -> DroppedTransaction:
         """Return a `DroppedTransaction` record for a transaction removed from
         the pool.
         """
         return cls(entry.info.hash, reason, detail, entry.raw)
 
     @classmethod
-    def from_evicted_entry(cls, entry: PoolEntry) -> "DroppedTransaction":
+    def from_evicted_entry(cls, entry: PoolEntry) -> DroppedTransaction:
         """Return a `DroppedTransaction` record for a transaction that was evicted from
         a full pool.
         """

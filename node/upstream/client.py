@@ -194,7 +194,7 @@ class UpstreamClient:
                 f"no node answers at {self.masked_url} ({reason}): is it running, and "
                 "is this its JSON-RPC address?"
             ) from None
-        except (aiohttp.ClientError, OSError):
+        except aiohttp.ClientError, OSError:
             raise NoResponse(f"{self.masked_url} closes the connection") from None
         try:
             return reply.status, orjson.loads(body), _retry_after_s(reply)

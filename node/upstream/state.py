@@ -16,7 +16,7 @@ import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import count
-from typing import Any, Generic, Protocol, TypeVar, cast
+from typing import Any, Protocol, TypeVar, cast
 
 from chandlery.node.chain.block import Header
 from chandlery.node.chain.transaction import TxSummary, decode_transaction
@@ -85,10 +85,7 @@ class RemoteStateSource(Protocol):
         """Release the connections and caches that this source owns."""
 
 
-SourceT = TypeVar("SourceT", bound=RemoteStateSource)
-
-
-class LazyExecutor(Generic[SourceT]):
+class LazyExecutor[SourceT: RemoteStateSource]:
     """An executor whose views fetch missing state and retry.
 
     Attributes that are not defined here are delegated to the inner executor.
@@ -288,7 +285,7 @@ class LazyStateView:
             "a fork has no proofs of its own blocks, only of earlier ones"
         )
 
-    def scratch(self, env: BlockEnv) -> "LazyScratchState":
+    def scratch(self, env: BlockEnv) -> LazyScratchState:
         return LazyScratchState(self._executor, self._wrapped_view.scratch(env))
 
     def build(
@@ -331,7 +328,7 @@ class LazyScratchState:
         self._executor.prefill_system_contract_slots(env.number, env.timestamp)
         self.__getattr__("begin_block")(env, *others)
 
-    def copy(self) -> "LazyScratchState":
+    def copy(self) -> LazyScratchState:
         return LazyScratchState(self._executor, self._wrapped_state.copy())
 
 

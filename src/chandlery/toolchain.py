@@ -27,8 +27,10 @@ from chandlery.central_baseline.servers.builds import (
 )
 from chandlery.common.documents import user_cache_subfolder
 
-MINIMUM_RUST_VERSION = "1.91"
-"""The `rust-version` of the executor's Cargo.toml, which no wheel contains."""
+MINIMUM_RUST_VERSION = "1.96"
+"""The `rust-version` of the executor's Cargo.toml, which no wheel contains. Machines
+without Rust download this version, so conda-forge must have it.
+"""
 RUST_SPEC = f"rust {MINIMUM_RUST_VERSION}.*"
 C_COMPILER_SPEC = "c-compiler 1.*"
 PERL_SPEC = "perl 5.*"

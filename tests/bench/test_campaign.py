@@ -369,7 +369,7 @@ class StopUnderLoad(Terminal):
     the warm-up.
     """
 
-    stop: "Callable[[], object] | None" = None
+    stop: Callable[[], object] | None = None
 
     def __call__(self, text: str) -> None:
         done = re.match(r"baseline .* ([0-9]+) done", text)

@@ -46,7 +46,7 @@ class Shoppers:
         self._stop = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
 
-    async def __aenter__(self) -> "Shoppers":
+    async def __aenter__(self) -> Shoppers:
         price = await self._client.price()
         self._tasks = [
             asyncio.create_task(self._shop(token, price)) for token in self._tokens

@@ -119,7 +119,7 @@ class Shop:
         now_s = time.time()
         await until(lambda: self.generations[-1].until_s > now_s)
 
-    def copy_to(self, root: Path) -> "Shop":
+    def copy_to(self, root: Path) -> Shop:
         for path in (self.folder, self.backup):
             shutil.copytree(path, root / path.name)
         (root / "shop/backup-to.json").unlink()

@@ -37,7 +37,7 @@ async def answered(
                 answer = await ask()
             if answer.status < 500:
                 return answer
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             patience_s = min(2 * patience_s, PATIENCE_S)
         await asyncio.sleep(PAUSE_S)
 

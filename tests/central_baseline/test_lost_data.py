@@ -48,7 +48,7 @@ async def place_order(rung: UpRung) -> int:
             try:
                 [token] = await client.provision()
                 break
-            except (AssertionError, aiohttp.ClientError):
+            except AssertionError, aiohttp.ClientError:
                 await asyncio.sleep(0.5)
         assert (await client.buy(token)).status == 201
         return len(await client.all_orders())

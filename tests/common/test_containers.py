@@ -36,7 +36,7 @@ def port() -> Iterator[int]:
         yield server.server_port
 
 
-def probe(kind: str, port: int, subject: str) -> "subprocess.Popen[str]":
+def probe(kind: str, port: int, subject: str) -> subprocess.Popen[str]:
     """Start a probe that lists its imports on stderr."""
     options = probe_command(kind, port, subject)[1:]
     command = [sys.executable, "-X", "importtime", *options]

@@ -14,7 +14,7 @@ from tests.programs import javascript
 pytestmark = pytest.mark.lint
 
 
-def biome(root: Path, files: Sequence[Path]) -> "subprocess.CompletedProcess[str]":
+def biome(root: Path, files: Sequence[Path]) -> subprocess.CompletedProcess[str]:
     """Lint the files, whose paths are relative to `root`. Warnings count as errors."""
     node, packages = javascript("biome")
     command = [node, packages / "@biomejs/biome/bin/biome", "lint", "--colors=off"]

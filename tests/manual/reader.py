@@ -124,7 +124,7 @@ class Reader:
         assert "Traceback" not in said
         return said
 
-    def in_folder(self, name: str) -> "Reader":
+    def in_folder(self, name: str) -> Reader:
         """Return another user on the same machine, working in a subfolder."""
         (self.folder / name).mkdir(exist_ok=True)
         return Reader(self.folder / name, self._machine)

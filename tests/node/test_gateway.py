@@ -172,7 +172,7 @@ class Server:
         self.url = ""
         self._runner: web.AppRunner | None = None
 
-    async def __aenter__(self) -> "Server":
+    async def __aenter__(self) -> Server:
         app = web.Application()
         app.router.add_post("/", self._answer)
         self._runner = web.AppRunner(app, shutdown_timeout=0.1)

@@ -30,13 +30,13 @@ def _deployed(bytecode: bytes) -> tuple[Evm, bytes]:
 
 
 @cache
-def _opened(bytecode: bytes) -> "HostileShop":
+def _opened(bytecode: bytes) -> HostileShop:
     shop = HostileShop()
     run_setup_steps(ContractAdapter(shop))
     return shop
 
 
-def opened_shop() -> "HostileShop":
+def opened_shop() -> HostileShop:
     """Return a copy of a cached shop in the state that every vector starts from."""
     return _opened(load_artifact().bytecode).copy()
 
@@ -83,7 +83,7 @@ class HostileShop(EvmShop):
         super().__init__()
         self.hostile = Hostile(self.evm, self.address("puppeteer"))
 
-    def copy(self) -> "HostileShop":
+    def copy(self) -> HostileShop:
         """Return an independent copy of the shop's current state."""
         twin = copy(self)
         twin.evm = self.evm.copy()

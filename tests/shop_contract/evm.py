@@ -58,7 +58,7 @@ class Evm:
         self._now_s = now_s
         self._state.execution_context = self._context()
 
-    def copy(self) -> "Evm":
+    def copy(self) -> Evm:
         """Return an independent copy, including the clock."""
         self._state.persist()
         return Evm(dict(self._records), self._state.state_root, self._now_s, self._vm)

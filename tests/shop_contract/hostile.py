@@ -55,7 +55,7 @@ class Hostile:
         self._puppeteer = puppeteer
         self.address = evm.transact(puppeteer, b"", _creation()).created
 
-    def on(self, evm: Evm) -> "Hostile":
+    def on(self, evm: Evm) -> Hostile:
         """Return a handle on the same account in a copy of its EVM."""
         twin = copy(self)
         twin._evm = evm

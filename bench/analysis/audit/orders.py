@@ -129,7 +129,7 @@ class Harm:
     is_shop_taken_over: bool = False
 
     @classmethod
-    def of(cls, verdicts: Iterable[OrderVerdict]) -> "Harm":
+    def of(cls, verdicts: Iterable[OrderVerdict]) -> Harm:
         """Add up the verdicts."""
         audits = list(verdicts)
         return cls(

@@ -50,7 +50,7 @@ class LatencyHistogram:
         self._total_us = 0
 
     @classmethod
-    def from_latencies(cls, latencies_ns: Iterable[int]) -> "LatencyHistogram":
+    def from_latencies(cls, latencies_ns: Iterable[int]) -> LatencyHistogram:
         """Return a histogram of the given latencies."""
         histogram = cls()
         for latency_ns in latencies_ns:
@@ -64,7 +64,7 @@ class LatencyHistogram:
         self._counts_by_bucket[value_us | low_mask] += 1
         self._total_us += value_us
 
-    def merge(self, other: "LatencyHistogram") -> None:
+    def merge(self, other: LatencyHistogram) -> None:
         """Add another distribution, without loss."""
         self._counts_by_bucket.update(other._counts_by_bucket)
         self._total_us += other._total_us

@@ -125,7 +125,7 @@ class ResourceUsage:
         """Return the CPU seconds per order multiplied by `units` (1000 gives ms)."""
         return self.cpu_s * units / orders
 
-    def scaled_to(self, seconds: float) -> "ResourceUsage":
+    def scaled_to(self, seconds: float) -> ResourceUsage:
         """Return this usage extrapolated to a period of `seconds`."""
         factor = seconds / self.duration_s
         return ResourceUsage(

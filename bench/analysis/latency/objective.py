@@ -284,7 +284,7 @@ def _judge_steps(
     objective: ServiceLevelObjective,
     records: Sequence[OperationRecord],
     workload: WorkloadProfile,
-    result_of: Callable[[OperationRecord], "_StepResult"],
+    result_of: Callable[[OperationRecord], _StepResult],
 ) -> SloVerdict:
     orders = []
     session_results: dict[int, _StepResult] = {}
@@ -320,7 +320,7 @@ class _StepResult(NamedTuple):
     is_ok: bool
     is_refused: bool
 
-    def merged_with(self, other: "_StepResult") -> "_StepResult":
+    def merged_with(self, other: _StepResult) -> _StepResult:
         """Merge this result with the result of another step of the same session."""
         return _StepResult(
             max(self.max_latency_ns, other.max_latency_ns),

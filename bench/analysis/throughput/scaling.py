@@ -44,7 +44,7 @@ class ScalingStep:
     name: str
     peak: Peak | None
     servers: Sequence[ServerLoad]
-    base: "ScalingStep | None" = None
+    base: ScalingStep | None = None
     margin: float = DIFFERENCE_RATIO_MIN
     """The scenario's `equivalence_ratio`."""
     read_latency_ms: float | None = None
@@ -139,7 +139,7 @@ class ScalingStep:
             return after["validator"] // 3 > before["validator"] // 3
         return any(before[role] <= 1 < count for role, count in after.items())
 
-    def extends(self, other: "ScalingStep") -> bool:
+    def extends(self, other: ScalingStep) -> bool:
         """Return whether this step has the other's backend, and neither fewer nor
         smaller servers.
         """

@@ -60,7 +60,7 @@ class Customer:
     nonce: int = 0
     orders: deque[SignedTransaction] = field(default_factory=deque)
 
-    def sign_next_order(self, terms: "OrderParameters") -> None:
+    def sign_next_order(self, terms: OrderParameters) -> None:
         """Sign one more order."""
         order = sign_order(
             self.account, terms.fees, self.nonce, terms.shop_address, terms.price_wei
@@ -160,7 +160,7 @@ class CustomerPool:
     @classmethod
     async def create_customers(
         cls, plan: MeasurementPlan, nodes: NodeClient
-    ) -> "CustomerPool":
+    ) -> CustomerPool:
         """Create and fund the customers. Raises BenchError."""
         funders = read_funders(plan.network_directory / "accounts.json")[1:]
         fees = await read_fees(nodes)

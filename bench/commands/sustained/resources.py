@@ -25,14 +25,14 @@ class ThreadUsage:
     minor_page_faults: int = 0
     """The number of minor page faults."""
 
-    def __add__(self, other: "ThreadUsage") -> "ThreadUsage":
+    def __add__(self, other: ThreadUsage) -> ThreadUsage:
         return ThreadUsage(
             self.cpu_s + other.cpu_s,
             self.kernel_cpu_s + other.kernel_cpu_s,
             self.minor_page_faults + other.minor_page_faults,
         )
 
-    def __sub__(self, other: "ThreadUsage") -> "ThreadUsage":
+    def __sub__(self, other: ThreadUsage) -> ThreadUsage:
         return self + ThreadUsage(
             -other.cpu_s, -other.kernel_cpu_s, -other.minor_page_faults
         )

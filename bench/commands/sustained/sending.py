@@ -280,7 +280,7 @@ async def read_candle_price(nodes: NodeClient, shop: str) -> int:
     response = await nodes.call_any_node("eth_call", view, "latest")
     try:
         return int(decode_return_value("sku", bytes.fromhex(response[2:]))["price"])
-    except (DecodingError, ValueError, KeyError, TypeError):
+    except DecodingError, ValueError, KeyError, TypeError:
         raise BenchError(
             f"no shop answers at {shop}: `chandlery shop deploy` prints its address"
         ) from None

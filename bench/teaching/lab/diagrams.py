@@ -385,7 +385,7 @@ def _decode_wire_message(wire: str) -> tuple[str, int, int, str] | None:
         code = int.from_bytes(parts[0], "big")
         height, round_number = (int.from_bytes(part, "big") for part in parts[1][:2])
         digest = parts[1][2]
-    except (ValueError, TypeError, IndexError):
+    except ValueError, TypeError, IndexError:
         return None
     digest_hex = digest.hex() if isinstance(digest, bytes) else ""
     return (

@@ -108,7 +108,7 @@ class ClassroomProxy:
                     return await _relay_response(request.path, response)
             except aiohttp.ClientConnectorError:
                 continue
-            except (aiohttp.ClientError, TimeoutError):
+            except aiohttp.ClientError, TimeoutError:
                 break
         return _shop_unavailable_response()
 
@@ -132,7 +132,7 @@ def _is_storefront_rpc(body: bytes) -> bool:
         parsed = orjson.loads(body)
         calls = parsed if isinstance(parsed, list) else [parsed]
         return all(ALLOWED_RPC_METHODS.fullmatch(call["method"]) for call in calls)
-    except (ValueError, LookupError, TypeError):
+    except ValueError, LookupError, TypeError:
         return False
 
 

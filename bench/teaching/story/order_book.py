@@ -76,7 +76,7 @@ class OrderBook:
             record_count = len(history)
             try:
                 stored = await self._shop.read_stored_orders()
-            except (BenchError, OSError):
+            except BenchError, OSError:
                 failures += 1
                 if failures == AUDIT_ATTEMPTS:
                     raise

@@ -117,7 +117,7 @@ class StoryPageServer:
                 return json_response({})
             wish = int(body["shop"]), str(body["part"]), str(body["action"])
             event = await self._story.apply_action(*wish, view)
-        except (ValueError, LookupError, TypeError):
+        except ValueError, LookupError, TypeError:
             return json_response({"error": "that is not an action"}, 400)
         except BenchError as error:
             return json_response({"error": str(error)}, 409)

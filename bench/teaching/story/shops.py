@@ -567,7 +567,7 @@ class RunningChapter:
             return ()
         return self.shops
 
-    async def open(self, before: "RunningChapter | None" = None) -> None:
+    async def open(self, before: RunningChapter | None = None) -> None:
         """Wait until all of the chapter's shops have started, and then let customers
         in.
 

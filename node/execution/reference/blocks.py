@@ -439,7 +439,7 @@ class BlockExecution:
 
     def finish(
         self, parent_extra: bytes
-    ) -> tuple[ExecutionRoots, StateTrieUpdate, "BlockOutcome"]:
+    ) -> tuple[ExecutionRoots, StateTrieUpdate, BlockOutcome]:
         """Run the system calls that end a block, and compute the header's
         trie roots.
         """

@@ -171,7 +171,7 @@ class BytecodeStream:
         return position in self.jump_targets
 
     @contextmanager
-    def seek(self, program_counter: int) -> Iterator["BytecodeStream"]:
+    def seek(self, program_counter: int) -> Iterator[BytecodeStream]:
         """Move the program counter for the duration of a `with` block. py-evm's
         CODECOPY uses this to read the code.
         """
@@ -354,7 +354,7 @@ def _is_valid_p256_signature(data: bytes) -> bool:
     try:
         key = EllipticCurvePublicNumbers(x, y, SECP256R1()).public_key()
         key.verify(encode_dss_signature(r, s), digest, ECDSA(Prehashed(SHA256())))
-    except (ValueError, InvalidSignature):
+    except ValueError, InvalidSignature:
         return False
     return True
 

@@ -283,7 +283,7 @@ class StructLogger(TracerWithoutPrestate):
         child_count = len(frame.children)
         try:
             execute(frame)
-        except (Halt, Revert):
+        except Halt, Revert:
             if entry is not None:
                 entry |= _step_gas_cost_and_refund(frame, refund)
             raise

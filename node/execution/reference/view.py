@@ -216,7 +216,7 @@ class PyEvmWritableState:
             self.world_state, self.world_state.compute_root_and_new_nodes()
         )
 
-    def copy(self) -> "PyEvmWritableState":
+    def copy(self) -> PyEvmWritableState:
         return replace(self, world_state=self.world_state.copy())
 
 
@@ -424,7 +424,7 @@ class PyEvmStateView(BaseStateView):
 
     def build(
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
-    ) -> tuple[BuiltBlock, "PyEvmStateView"]:
+    ) -> tuple[BuiltBlock, PyEvmStateView]:
         built, post_state = self._build_block(
             self._block_record, parent, env, raws, limits
         )

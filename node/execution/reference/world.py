@@ -63,7 +63,7 @@ class AccountStorage:
         self.values_before_transaction: dict[int, int] = {}
         """The slot values before the current transaction (EIP-2200)."""
 
-    def copy(self) -> "AccountStorage":
+    def copy(self) -> AccountStorage:
         """Return a copy of this storage. Only call this between transactions."""
         other = AccountStorage(self.root)
         other.values, other.values_before_block = (
@@ -283,7 +283,7 @@ class WorldState:
 
     # -- computing the state root at the end of a block
 
-    def compute_root_and_new_nodes(self) -> "StateTrieUpdate":
+    def compute_root_and_new_nodes(self) -> StateTrieUpdate:
         """Compute the new state root, and return it with the new trie nodes and
         bytecode. This method has no side effects, so it may be called again after more
         transactions.

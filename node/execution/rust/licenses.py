@@ -115,6 +115,15 @@ def main() -> int:
         texts = read_license_texts(folder)
         if not texts and expression == "MIT" and package["authors"]:
             texts = [MIT_LICENSE_TEXT.format(authors=", ".join(package["authors"]))]
+        if not texts and package["repository"]:
+            # The crates of one repository may ship its licence only once.
+            origin = package["repository"], expression
+            texts = [
+                text
+                for other in packages.values()
+                if (other["repository"], other["license"]) == origin
+                for text in read_license_texts(Path(other["manifest_path"]).parent)
+            ]
         if not texts and expression not in LICENSES_NOT_REQUIRING_TEXT:
             missing.append(f"{name} ({expression})")
         for text in texts or [f"{expression}: no text to be passed on"]:

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from itertools import accumulate
 from threading import Lock
-from typing import Any, Generic, TypeAlias, TypeVar
+from typing import Any, TypeAlias
 
 import orjson
 
@@ -49,10 +49,8 @@ so few signatures, that is faster than using a worker thread.
 """
 MAX_CACHED_BLOCKS = 64
 
-ValueT = TypeVar("ValueT")
 
-
-class PerBlockCache(Generic[ValueT]):
+class PerBlockCache[ValueT]:
     """A thread-safe cache of one value per block, for at most MAX_CACHED_BLOCKS
     blocks.
     """

@@ -399,7 +399,7 @@ class SimulatedBlockStore(MemoryBlockStore):
         for final in kept:
             MemoryBlockStore.append(self, final)
 
-    def copy_from(self, other: "SimulatedBlockStore") -> None:
+    def copy_from(self, other: SimulatedBlockStore) -> None:
         """Become a copy of another store's files."""
         self.identity = other.identity
         self._final_blocks, self._heights_by_hash = (

@@ -156,21 +156,19 @@ class SimulatedNetwork:
         Otherwise None, and every host knows how to reach every other host.
         """
 
-    def attach_host(self, port: "HostNetworkInterface") -> None:
+    def attach_host(self, port: HostNetworkInterface) -> None:
         """Connect a host that has just started to all reachable hosts."""
         self.ports_by_host[port.name] = port
         for other in list(self.ports_by_host.values()):
             self.connect(port, other)
 
-    def detach_host(self, port: "HostNetworkInterface") -> None:
+    def detach_host(self, port: HostNetworkInterface) -> None:
         """Break the connections of a host that has stopped."""
         self.ports_by_host.pop(port.name, None)
         for other in list(self.ports_by_host.values()):
             other.drop_connection(port)
 
-    def connect(
-        self, one: "HostNetworkInterface", other: "HostNetworkInterface"
-    ) -> None:
+    def connect(self, one: HostNetworkInterface, other: HostNetworkInterface) -> None:
         """Connect two hosts, unless a fault blocks their link or they share a key."""
         if one.address == other.address or self.severed_links.get(
             (one.name, other.name)
@@ -194,7 +192,7 @@ class SimulatedNetwork:
                 )
 
     def disconnect(
-        self, port: "HostNetworkInterface", peer: Address, redial_s: float
+        self, port: HostNetworkInterface, peer: Address, redial_s: float
     ) -> None:
         """Close a host's connections to `peer`, and dial again after `redial_s`."""
         for other in port.connected_ports_for_peer(peer):
@@ -205,7 +203,7 @@ class SimulatedNetwork:
         self._loop.call_later(redial_s, self.redial_all, context=Context())
 
     def _try_dial_in_both_directions(
-        self, port: "HostNetworkInterface", other: "HostNetworkInterface"
+        self, port: HostNetworkInterface, other: HostNetworkInterface
     ) -> bool:
         """Return whether either host can dial the other, and record which one did."""
         if self.ip_reachability is None:
@@ -293,7 +291,7 @@ class SimulatedNetwork:
             losses.remove(loss)
 
     def notify_host_of_disconnect(
-        self, port: "HostNetworkInterface", gone: Address
+        self, port: HostNetworkInterface, gone: Address
     ) -> None:
         """Notify a host's process that a connection broke."""
         self._loop.call_soon(
@@ -310,8 +308,8 @@ class SimulatedNetwork:
 
     def deliver_with_faults(
         self,
-        source: "HostNetworkInterface",
-        targets: Iterable["HostNetworkInterface"],
+        source: HostNetworkInterface,
+        targets: Iterable[HostNetworkInterface],
         message: WireMessage,
     ) -> None:
         """Deliver a message to each target, subject to delay, loss and duplication."""
@@ -361,8 +359,8 @@ class SimulatedNetwork:
 
     def deliver_reliably(
         self,
-        source: "HostNetworkInterface",
-        targets: Iterable["HostNetworkInterface"],
+        source: HostNetworkInterface,
+        targets: Iterable[HostNetworkInterface],
         message: WireMessage,
     ) -> None:
         """Deliver a message reliably for as long as the connection lasts.
@@ -396,8 +394,8 @@ class SimulatedNetwork:
 
     def encode_and_deliver(
         self,
-        source: "HostNetworkInterface",
-        targets: list["HostNetworkInterface"],
+        source: HostNetworkInterface,
+        targets: list[HostNetworkInterface],
         message: WireMessage,
     ) -> None:
         """Encode, decode and carry a message. The targets reject a malformed one."""
@@ -527,7 +525,7 @@ class HostNetworkInterface:
 
     # --- called by SimulatedNetwork ---
 
-    def connected_ports_for_peer(self, peer: Address) -> list["HostNetworkInterface"]:
+    def connected_ports_for_peer(self, peer: Address) -> list[HostNetworkInterface]:
         """Return the connected hosts that have the key of `peer`."""
         return [
             port
@@ -539,9 +537,7 @@ class HostNetworkInterface:
         """Return whether this host currently refuses connections with `peer`."""
         return self._peer_admission.ban_remaining_ms(peer, self._history.now_ms()) > 0
 
-    def reject_malformed_frame(
-        self, source: "HostNetworkInterface", reason: str
-    ) -> None:
+    def reject_malformed_frame(self, source: HostNetworkInterface, reason: str) -> None:
         """Penalize and disconnect the sender of a malformed frame."""
         if (
             self.inbox is not None
@@ -566,7 +562,7 @@ class HostNetworkInterface:
             )
 
     def receive_message(
-        self, source: "HostNetworkInterface", message: WireMessage
+        self, source: HostNetworkInterface, message: WireMessage
     ) -> None:
         """Deliver the message if both ends are still connected."""
         if (
@@ -591,7 +587,7 @@ class HostNetworkInterface:
         )
         self.inbox.on_message(peer, message)
 
-    def notify_connected(self, other: "HostNetworkInterface") -> None:
+    def notify_connected(self, other: HostNetworkInterface) -> None:
         """Notify the node of a new connection, if that connection still exists."""
         if (
             self.inbox is not None
@@ -599,7 +595,7 @@ class HostNetworkInterface:
         ):
             self.inbox.on_connected(other.address)
 
-    def drop_connection(self, other: "HostNetworkInterface") -> None:
+    def drop_connection(self, other: HostNetworkInterface) -> None:
         """Drop the connection to `other`, and notify the node when it next runs."""
         if (
             self.connected_ports_by_host.pop(other.name, None)
@@ -614,13 +610,13 @@ class HostNetworkInterface:
             self.inbox.on_disconnected(peer)
 
     def send_untampered(
-        self, targets: list["HostNetworkInterface"], message: WireMessage
+        self, targets: list[HostNetworkInterface], message: WireMessage
     ) -> None:
         """Send a message to `targets` without tampering with it."""
         self._network.encode_and_deliver(self, targets, message)
 
     def _send_with_tampering(
-        self, targets: list["HostNetworkInterface"], message: WireMessage
+        self, targets: list[HostNetworkInterface], message: WireMessage
     ) -> None:
         if self.message_tamperer is None and self.fuzzer is None:
             self.send_untampered(targets, message)
@@ -673,9 +669,7 @@ class IpReachabilityModel:
         """Return the host's current IP address."""
         return _derive_host_ip(name, self._ip_change_counts.get(name, 0))
 
-    def can_dial(
-        self, one: "HostNetworkInterface", other: "HostNetworkInterface"
-    ) -> bool:
+    def can_dial(self, one: HostNetworkInterface, other: HostNetworkInterface) -> bool:
         """Return whether the host `one` knows a current address of the host `other`."""
         record = one.address_book.get_record(other.address, RecordKind.PEER_ENDPOINTS)
         advertised = record.endpoints if record else ()
@@ -687,7 +681,7 @@ class IpReachabilityModel:
         )
 
     def peer_info(
-        self, one: "HostNetworkInterface", other: "HostNetworkInterface"
+        self, one: HostNetworkInterface, other: HostNetworkInterface
     ) -> PeerInfo:
         """Return how the host `one` sees its connection to the host `other`."""
         ip = self.current_host_ip(other.name)

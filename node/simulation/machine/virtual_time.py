@@ -166,7 +166,7 @@ class VirtualLoop(base_events.BaseEventLoop):
                     continue
                 try:
                     call()
-                except (SystemExit, KeyboardInterrupt):
+                except SystemExit, KeyboardInterrupt:
                     raise
                 # Like asyncio's own loop, catch every other exception. That includes
                 # PowerLost, which a simulated power cut raises.

@@ -110,7 +110,7 @@ class Server:
                 await writer.drain()
                 if path in CLOSED:
                     break
-        except (ConnectionError, asyncio.IncompleteReadError):
+        except ConnectionError, asyncio.IncompleteReadError:
             pass
         finally:
             self.open -= 1

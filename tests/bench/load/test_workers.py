@@ -460,7 +460,7 @@ def wait_for(path: Path) -> None:
     while time.monotonic() < end_s:
         try:
             json.loads(path.read_text())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             time.sleep(0.05)
         else:
             return

@@ -29,7 +29,7 @@ class Presenter(Guest):
         self.story = story
         self._loop = loop
 
-    def second_tab(self) -> "Presenter":
+    def second_tab(self) -> Presenter:
         return Presenter(self._chromium, self.url, self.story, self._loop)
 
     def call(self, work: Coroutine[Any, Any, T]) -> T:

@@ -76,7 +76,7 @@ def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 @contextmanager
 def benchmark(
     folder: Path, url: str, *more: object, **load: object
-) -> Iterator["subprocess.Popen[str]"]:
+) -> Iterator[subprocess.Popen[str]]:
     """Run a benchmark of the chain, with its output in `folder`/output."""
     settings = {"customers": 6, "seconds": 2, "rate": 5, "more": BUYERS, **load}
     (folder / "own.toml").write_text(SCENARIO.format(**settings))

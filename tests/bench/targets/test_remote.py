@@ -41,7 +41,7 @@ reruns_max = 0
 """
 
 
-def chandlery(*words: object) -> "subprocess.CompletedProcess[str]":
+def chandlery(*words: object) -> subprocess.CompletedProcess[str]:
     argv = [*find_chandlery_executable(), *map(str, words)]
     return subprocess.run(argv, capture_output=True, text=True, check=False)
 

@@ -47,7 +47,7 @@ def processes_of(folder: Path) -> list[psutil.Process]:
         try:
             if str(folder) in " ".join(process.cmdline()):
                 found.append(process)
-        except (psutil.NoSuchProcess, psutil.AccessDenied):
+        except psutil.NoSuchProcess, psutil.AccessDenied:
             continue
     return found
 

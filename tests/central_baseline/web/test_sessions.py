@@ -21,7 +21,7 @@ class OneSession:
         self.sessions = [{"id": 1, "name": "anna", "roles": []}]
         self.primary = self
 
-    def choose_reader(self, account_id: int) -> "OneSession":
+    def choose_reader(self, account_id: int) -> OneSession:
         return self
 
     async def read(self, sql: str) -> list[Any]:

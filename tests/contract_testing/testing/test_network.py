@@ -40,7 +40,7 @@ SERVES = ("http.server", "--bind", "127.0.0.1", "0")
 TIMEOUT_S = 60
 
 
-def tied(*command: str) -> "subprocess.Popen[bytes]":
+def tied(*command: str) -> subprocess.Popen[bytes]:
     return subprocess.Popen(
         [
             sys.executable,

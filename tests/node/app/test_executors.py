@@ -70,7 +70,7 @@ class OneNode:
         # The node serves RPC shortly before it logs its executor and handles SIGTERM.
         wait_until(lambda: len(self.ready_at) > starts, "the node is ready", START_S)
 
-    def run(self, *words: str, before: str = "") -> "subprocess.CompletedProcess[str]":
+    def run(self, *words: str, before: str = "") -> subprocess.CompletedProcess[str]:
         """Run the node until it exits, with stderr merged into `stdout`."""
         return subprocess.run(
             self._command(words, before),

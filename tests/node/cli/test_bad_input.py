@@ -72,13 +72,13 @@ def test_help_lists_every_command_in_a_consistent_style() -> None:
         assert not summary.endswith("."), line
 
 
-def start(node: Path, *words: str) -> "subprocess.CompletedProcess[str]":
+def start(node: Path, *words: str) -> subprocess.CompletedProcess[str]:
     """Run a node that is expected to refuse to start."""
     return called("start", str(node), *words)
 
 
 @contextlib.contextmanager
-def running(node: Path) -> "Iterator[subprocess.Popen[str]]":
+def running(node: Path) -> Iterator[subprocess.Popen[str]]:
     """Yield a running node, and check afterwards that Ctrl-C stops it cleanly."""
     command = [sys.executable, "-m", "chandlery", "start", str(node)]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
@@ -96,7 +96,7 @@ def running(node: Path) -> "Iterator[subprocess.Popen[str]]":
 
 
 def assert_refused(
-    answer: "subprocess.CompletedProcess[str]", code: int, *words: str
+    answer: subprocess.CompletedProcess[str], code: int, *words: str
 ) -> None:
     output = answer.stdout + answer.stderr
     assert answer.returncode == code, output

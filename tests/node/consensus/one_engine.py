@@ -260,19 +260,19 @@ class Stage:
         pending: bool = False,
         set_: ValidatorSet | None = None,
         coinbases: str = "",
-    ) -> "Stage":
+    ) -> Stage:
         """Begin a new height on top of `parent`."""
         self.set = set_ or self.set
         recent = tuple(who(n) for n in coinbases) or (parent.coinbase,)
         self.step(NewHeight(self.now_ms, parent, self.set, recent, pending))
         return self
 
-    def start(self) -> "Stage":
+    def start(self) -> Stage:
         """Begin height 1 and its round 0."""
         self.begin(pending=True)
         return self.fire(TimerKind.FIRST_ROUND_START)
 
-    def receive(self, *messages: Message, via: str | None = None) -> "Stage":
+    def receive(self, *messages: Message, via: str | None = None) -> Stage:
         """Encode, decode and deliver the messages, by default each from its author."""
         for message in messages:
             wire = encode_message(message)
@@ -282,37 +282,37 @@ class Stage:
             self.step(MessageReceived(self.now_ms, peer, decoded))
         return self
 
-    def fire(self, kind: TimerKind) -> "Stage":
+    def fire(self, kind: TimerKind) -> Stage:
         """Advance the clock to the timer's deadline and fire it."""
         timer = self.timers.pop(kind)
         self.now_ms = max(self.now_ms, timer.deadline_ms)
         self.step(TimerFired(self.now_ms, kind, timer.height, timer.round))
         return self
 
-    def pending(self) -> "Stage":
+    def pending(self) -> Stage:
         """Report a pending transaction to the engine."""
         return self.step(TransactionsPending(self.now_ms))
 
-    def connect(self, name: str) -> "Stage":
+    def connect(self, name: str) -> Stage:
         """Report that the named peer has connected."""
         return self.step(PeerConnected(self.now_ms, who(name)))
 
-    def validated(self, digest: Hash32, valid: bool = True, **flags: bool) -> "Stage":
+    def validated(self, digest: Hash32, valid: bool = True, **flags: bool) -> Stage:
         """Deliver the validation result for a block of the current height."""
         height = self.height
         return self.step(
             BlockValidated(self.now_ms, height, digest, valid, "said so", **flags)
         )
 
-    def built(self, found: BlockReference | None, round_: int = 0) -> "Stage":
+    def built(self, found: BlockReference | None, round_: int = 0) -> Stage:
         """Deliver the driver's response to BuildBlock."""
         return self.step(BlockBuilt(self.now_ms, self.height, round_, found))
 
-    def obtained(self, found: BlockReference) -> "Stage":
+    def obtained(self, found: BlockReference) -> Stage:
         """Deliver the driver's response to ObtainBlock."""
         return self.step(BlockObtained(self.now_ms, found.header.number, found))
 
-    def restart(self) -> "Stage":
+    def restart(self) -> Stage:
         """Simulate a crash and a restart from disk."""
         newest = max((r.height for r in self.records), default=0)
         kept = tuple(r for r in self.records if r.height == newest)
@@ -322,13 +322,13 @@ class Stage:
         self.clear()
         return self
 
-    def clear(self) -> "Stage":
+    def clear(self) -> Stage:
         """Discard the recorded effects and messages."""
         self.effects.clear()
         self.sent.clear()
         return self
 
-    def step(self, event: Event) -> "Stage":
+    def step(self, event: Event) -> Stage:
         """Process an event, its effects and any events that they cause."""
         self._perform(self.engine.step(event))
         while self._inbox:

@@ -11,7 +11,6 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from pathlib import Path
-from typing import TypeVar
 
 from eth_account import Account
 from eth_utils.address import to_checksum_address
@@ -47,8 +46,6 @@ from chandlery.node.storage.journals import POOL_JOURNAL_FILE, TxPoolJournalFile
 from chandlery.node.storage.system import SystemClock
 from chandlery.node.txpool.pool import TxPool
 from chandlery.node.txpool.queues import PoolLimits
-
-T = TypeVar("T")
 
 CONSENSUS_MESSAGES = (
     ProposalMessage,
@@ -134,7 +131,7 @@ class Hub:
         self.round_trips_ms: dict[Address, int] = {}
         """The round-trip time to each node, where known."""
 
-    def attach_host(self, mesh: "Mesh") -> None:
+    def attach_host(self, mesh: Mesh) -> None:
         """Connect the mesh to all others, except over cut links."""
         self.meshes[mesh.own] = mesh
         for other in list(self.meshes.values()):
@@ -178,13 +175,13 @@ class Mesh:
         self.reports: list[tuple[Address, str]] = []
         self.admitted: list[tuple[Address, ...]] = []
 
-    def connect(self, other: "Mesh") -> None:
+    def connect(self, other: Mesh) -> None:
         """Open this end of a connection. The hub calls this on both ends."""
         if other.own not in self.connected:
             self.connected[other.own] = other
             asyncio.get_running_loop().call_soon(self._on_connected, other.own)
 
-    def disconnect(self, other: "Mesh") -> None:
+    def disconnect(self, other: Mesh) -> None:
         """Close this end of a connection. The hub calls this on both ends."""
         if self.connected.pop(other.own, None) and self.inbox:
             self.inbox.on_disconnected(other.own)
@@ -325,7 +322,7 @@ def kind_of(answer: Hash32 | TxError) -> StrEnum | None:
     return answer.kind if isinstance(answer, TxError) else None
 
 
-def news_of(topic: PubSubTopic[T]) -> "asyncio.Queue[T]":
+def news_of[T](topic: PubSubTopic[T]) -> asyncio.Queue[T]:
     """Return a queue that receives everything published on the topic from now on."""
     news: asyncio.Queue[T] = asyncio.Queue()
     topic.subscribe(news.put_nowait)
@@ -349,7 +346,7 @@ class Cluster:
             for n in range(validators)
         ]
 
-    async def __aenter__(self) -> "Cluster":
+    async def __aenter__(self) -> Cluster:
         for node in self.nodes:
             await node.start()
         return self

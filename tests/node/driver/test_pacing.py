@@ -115,7 +115,7 @@ Scenario = Callable[[Ground], Awaitable[None]]
 
 
 @pytest.fixture
-def play(tmp_path: Path) -> "Play":
+def play(tmp_path: Path) -> Play:
     """Return a function that runs a scenario and returns the notification times
     in ms.
     """

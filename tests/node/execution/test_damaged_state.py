@@ -110,7 +110,7 @@ def read_history(executor, headers: list[Header], contract: Address) -> list[obj
     for header, read in product(headers, reads):
         try:
             answers.append(read(executor.view(header.digest)))
-        except (StateDamaged, UnknownState):
+        except StateDamaged, UnknownState:
             answers.append(None)
     return answers
 

@@ -135,8 +135,8 @@ def test_osaka_rules_activate_at_the_scheduled_height() -> None:
             answer = 1 if has_begun else int.from_bytes(DIGEST, "big")
             assert view.slot(CONTRACTS[1], 2) == answer
             prices.append(view.slot(CONTRACTS[2], 1))
-            for given in data:
-                pair.calls(given)
+            for call_data in data:
+                pair.calls(call_data)
     assert prices[0] == prices[1] < prices[2] == prices[3]
 
 

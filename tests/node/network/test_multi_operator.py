@@ -36,7 +36,7 @@ class Machine:
     def prefix(self) -> tuple[str, ...]:
         return "ip", "netns", "exec", self.name
 
-    def link(self, other: "Machine", is_there: bool) -> None:
+    def link(self, other: Machine, is_there: bool) -> None:
         """Deliver or silently drop the packets sent to the other machine."""
         route = ("replace", other.address, "dev", "eth0")
         if not is_there:

@@ -54,7 +54,7 @@ class Port:
         self.retry_after_s = reply.retry_after_s
         return json.loads(reply.body or b"")
 
-    async def start_held_poll(self, message: Any) -> "asyncio.Task[Any]":
+    async def start_held_poll(self, message: Any) -> asyncio.Task[Any]:
         polling = asyncio.create_task(self.ask(message))
         while not self.service.has_block_listeners:
             assert not polling.done()

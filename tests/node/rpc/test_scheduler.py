@@ -48,7 +48,7 @@ class Loop:
 
     def burst(
         self, count: int, priority: RequestPriority
-    ) -> "asyncio.Future[list[bool]]":
+    ) -> asyncio.Future[list[bool]]:
         return asyncio.gather(*(self.request("r", priority) for _ in range(count)))
 
     async def consensus(self, each_s: float, until: asyncio.Future) -> None:

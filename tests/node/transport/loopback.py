@@ -105,7 +105,7 @@ class TestNode:
         self.address = key.address
         self.inbox = Recorder()
 
-    def sees(self, *others: "TestNode") -> bool:
+    def sees(self, *others: TestNode) -> bool:
         connected = [info.address for info in self.mesh.peers()]
         return all(other.address in connected for other in others)
 

@@ -86,7 +86,7 @@ class Node:
         self.targets = settings.dial_targets
         self.rests_until_s = dict.fromkeys(crowd.validators, 0.0)
 
-    def introduce(self, other: "Node") -> None:
+    def introduce(self, other: Node) -> None:
         """Copy the other node's address and address book."""
         own = (
             other.address,

@@ -33,7 +33,7 @@ SIBLINGS: set[str] = set()
 Visit = Callable[..., Shopper]
 
 
-def chandlery(*words: str | int | Path) -> "subprocess.CompletedProcess[str]":
+def chandlery(*words: str | int | Path) -> subprocess.CompletedProcess[str]:
     """Run a command and return the finished process without checking its exit code."""
     command = [sys.executable, "-m", "chandlery", *map(str, words)]
     return subprocess.run(command, capture_output=True, text=True, check=False)

@@ -61,7 +61,7 @@ class Server:
     def _is_back(self) -> bool:
         try:
             self.sku((0, 0, 0))
-        except (OSError, ShopError):
+        except OSError, ShopError:
             return False
         return True
 

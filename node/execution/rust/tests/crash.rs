@@ -13,7 +13,7 @@ use chandlery_native::propose::Chain as _;
 use chandlery_native::store::Store;
 use chandlery_native::trie::Source as _;
 use common::{Chain, STORE, genesis_with, header_of, sample_blocks_on, settings};
-use redb::StorageBackend;
+use redb::{BackendError, StorageBackend};
 use serde_json::Value;
 
 /// The writes that a simulated disk loses in a power failure.
@@ -79,25 +79,25 @@ impl std::fmt::Debug for Shared {
 }
 
 impl StorageBackend for Shared {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.0.lock().unwrap().bytes.len() as u64)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let disk = self.0.lock().unwrap();
         let start = offset as usize;
         out.copy_from_slice(&disk.bytes[start..start + out.len()]);
         Ok(())
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         let mut disk = self.0.lock().unwrap();
         disk.step()?;
         disk.bytes.resize(len as usize, 0);
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         let mut disk = self.0.lock().unwrap();
         disk.step()?;
         disk.synced = disk.bytes.clone();
@@ -105,7 +105,7 @@ impl StorageBackend for Shared {
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         let mut disk = self.0.lock().unwrap();
         disk.step()?;
         let start = offset as usize;

@@ -8,7 +8,7 @@
 //! memory per gigabyte of file, and adds nothing to the file's format.
 
 use std::hash::{BuildHasher, Hasher};
-use std::io::{Error, ErrorKind, Result};
+use std::io::{self, Error, ErrorKind};
 use std::num::NonZeroU32;
 use std::ops::{Bound, Range};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -59,7 +59,7 @@ impl Checksums {
 
     /// Compares the whole pages in `data` with their checksums. A page that has no
     /// checksum yet gets one.
-    fn check_or_record(&self, offset: u64, data: &[u8]) -> Result<()> {
+    fn check_or_record(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         let start = offset as usize;
         let first = start.div_ceil(PAGE_BYTES).max(1);
         let whole = data.get(first * PAGE_BYTES - start..).unwrap_or_default();
@@ -88,8 +88,8 @@ impl Checksums {
     pub fn verify(
         &self,
         numbers: Range<usize>,
-        read: impl Fn(u64, &mut [u8]) -> Result<()>,
-    ) -> Result<bool> {
+        read: impl Fn(u64, &mut [u8]) -> io::Result<()>,
+    ) -> io::Result<bool> {
         let mut page = [0; PAGE_BYTES];
         for number in numbers {
             // Holding the lock keeps a write of this page from starting.
@@ -115,32 +115,32 @@ pub struct Checked<B> {
 }
 
 impl<B: StorageBackend> StorageBackend for Checked<B> {
-    fn len(&self) -> Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         self.inner.len()
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let read = self.inner.read(offset, out);
-        read.map_err(|error| self.checksums.note_truncation(error))?;
-        self.checksums.check_or_record(offset, out)
+        read.map_err(|error| self.checksums.note_truncation(error.into()))?;
+        Ok(self.checksums.check_or_record(offset, out)?)
     }
 
-    fn set_len(&self, len: u64) -> Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         self.checksums.lock().truncate(len as usize / PAGE_BYTES);
         self.inner.set_len(len)
     }
 
-    fn sync_data(&self) -> Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         self.inner.sync_data()
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.checksums.forget(offset, data.len());
         self.inner.write(offset, data)?;
-        self.checksums.check_or_record(offset, data)
+        Ok(self.checksums.check_or_record(offset, data)?)
     }
 
-    fn close(&self) -> Result<()> {
+    fn close(&self) -> Result<(), BackendError> {
         self.inner.close()
     }
 

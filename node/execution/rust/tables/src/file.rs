@@ -46,7 +46,7 @@ impl StateFile {
         let path = folder.join("state.redb");
         let mut options = File::options();
         options.read(true).write(true).create(true).truncate(false);
-        let backend = FileBackend::new(options.open(&path)?)?;
+        let backend = FileBackend::new(options.open(&path)?);
         let file = Self::opened_on(backend, cache_bytes)?;
         Ok(Self { place: Some((path, cache_bytes)), ..file })
     }
@@ -143,7 +143,7 @@ impl StateFile {
         let mut database =
             self.database.write().unwrap_or_else(PoisonError::into_inner);
         if database.take().is_some() {
-            let backend = FileBackend::new(self.existing_file(path)?)?;
+            let backend = FileBackend::new(self.existing_file(path)?);
             *database = Some(self.database_on(backend, *cache_bytes, false)?);
         }
         Ok(())
@@ -163,5 +163,5 @@ fn clear_unfinished(backend: &impl StorageBackend) -> std::io::Result<()> {
             return Ok(());
         }
     }
-    if length == 0 { Ok(()) } else { backend.set_len(0) }
+    if length == 0 { Ok(()) } else { Ok(backend.set_len(0)?) }
 }

@@ -5,7 +5,7 @@
 //! Opening does not wait, so that a node can report why it cannot start. Closing does
 //! not wait either.
 
-use std::io::{Error, ErrorKind, Result};
+use std::io::ErrorKind::{QuotaExceeded, StorageFull};
 use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,7 +23,7 @@ macro_rules! hand_on {
             &self,
             start: Bound<u64>,
             end: Bound<u64>,
-        ) -> std::result::Result<$answer, BackendError> {
+        ) -> Result<$answer, BackendError> {
             self.inner.$name(start, end)
         })*
     };
@@ -42,7 +42,10 @@ impl<B> Patient<B> {
         Self { inner, waits }
     }
 
-    fn until_room<T>(&self, attempt: impl Fn() -> Result<T>) -> Result<T> {
+    fn until_room<T>(
+        &self,
+        attempt: impl Fn() -> Result<T, BackendError>,
+    ) -> Result<T, BackendError> {
         loop {
             match attempt() {
                 Err(error) if is_full(&error) && self.waits.load(Ordering::Relaxed) => {
@@ -54,32 +57,32 @@ impl<B> Patient<B> {
     }
 }
 
-fn is_full(error: &Error) -> bool {
-    matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
+fn is_full(error: &BackendError) -> bool {
+    matches!(error, BackendError::Io(e) if matches!(e.kind(), StorageFull | QuotaExceeded))
 }
 
 impl<B: StorageBackend> StorageBackend for Patient<B> {
-    fn len(&self) -> Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         self.inner.len()
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         self.inner.read(offset, out)
     }
 
-    fn set_len(&self, len: u64) -> Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         self.until_room(|| self.inner.set_len(len))
     }
 
-    fn sync_data(&self) -> Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         self.inner.sync_data()
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.until_room(|| self.inner.write(offset, data))
     }
 
-    fn close(&self) -> Result<()> {
+    fn close(&self) -> Result<(), BackendError> {
         self.inner.close()
     }
 
