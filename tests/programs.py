@@ -372,7 +372,11 @@ def _from_pypi(name: str) -> None:
         interpreter = str(FOLDER / name / "bin/python")
         pip = (interpreter, "-m", "pip", "install", "--disable-pip-version-check")
         run_installer(*pip, "uv")  # pip takes half an hour to resolve ape.
-        run_installer(interpreter, "-m", "uv", "pip", "install", *PYPI[name])
+        # ape asks for numpy 1, which has no wheels for this Python.
+        overrides = FOLDER / name / "overrides.txt"
+        overrides.write_text("numpy>=2\n")
+        uv = (interpreter, "-m", "uv", "pip", "install", "--override", str(overrides))
+        run_installer(*uv, *PYPI[name])
 
     _once(name, PYPI[name], install)
 
