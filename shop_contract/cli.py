@@ -372,7 +372,7 @@ def _rpc_url_from_arguments(arguments: argparse.Namespace) -> str:
     return str(endpoint)
 
 
-def _load_catalogue(arguments: argparse.Namespace) -> Catalogue:
+def _load_catalogue(arguments: argparse.Namespace) -> "Catalogue":
     from chandlery.shop_contract.rules.catalogue import (
         default_catalogue,
         parse_catalogue,

@@ -185,9 +185,9 @@ def _deploy_demo_shop(directory: Path) -> None:
 
 
 def _place_sample_orders(
-    rpc: JsonRpcClient,
+    rpc: "JsonRpcClient",
     shop: bytes,
-    accounts: tuple[LocalAccount, list[LocalAccount]],
+    accounts: "tuple[LocalAccount, list[LocalAccount]]",
     key: bytes,
 ) -> None:
     """Place a few orders as sample data."""
@@ -218,7 +218,7 @@ def _place_sample_orders(
             owner_sender.wait_for_receipt(tx_hash)
 
 
-def fund_faucet(rpc: JsonRpcClient, giver: LocalAccount) -> None:
+def fund_faucet(rpc: "JsonRpcClient", giver: "LocalAccount") -> None:
     """Fund the demo's faucet account, from which the storefront gives play money to new
     visitors.
     """

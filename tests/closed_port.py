@@ -4,6 +4,7 @@ The tests reserve the port without listening on it, so no other program can rece
 their requests. All processes of a test run share the same port.
 """
 
+import atexit
 import os
 import socket
 
@@ -11,6 +12,7 @@ _PORT = "TESTS_CLOSED_PORT"
 
 if _PORT not in os.environ:
     _held = socket.socket()
+    atexit.register(_held.close)
     _held.bind(("127.0.0.1", 0))
     os.environ[_PORT] = str(_held.getsockname()[1])
 

@@ -135,7 +135,9 @@ def pytest_collection_finish(session: pytest.Session) -> None:
 
 
 @pytest.hookimpl(optionalhook=True)
-def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> LoadScopeScheduling:
+def pytest_xdist_make_scheduler(
+    config: pytest.Config, log: Any
+) -> "LoadScopeScheduling":
     """Return a scheduler that distributes groups in collection order."""
     from xdist.scheduler import LoadScopeScheduling
 

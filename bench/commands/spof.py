@@ -254,7 +254,7 @@ class ResultsSinceTargetStart:
     fault_free_spans: list[TimeSpan] = field(default_factory=list)
     lost_order_references: set[str] = field(default_factory=set)
     duplicated_order_references: set[str] = field(default_factory=set)
-    browser_load_generator: SimulatedBrowserUsers | None = None
+    browser_load_generator: "SimulatedBrowserUsers | None" = None
     operation_by_reference: dict[str, str] = field(default_factory=dict)
     violated_invariant: str | None = None
     """The first violation, which ends the test because it would outlast its cause."""

@@ -49,7 +49,7 @@ class LinkRelays:
 
     delay_method = LINKS_DELAYED_BY_RELAY
 
-    def __init__(self, emulated_packet_links: EmulatedNetwork | None = None) -> None:
+    def __init__(self, emulated_packet_links: "EmulatedNetwork | None" = None) -> None:
         self._emulated_packet_links = emulated_packet_links
         if emulated_packet_links is not None:
             self.delay_method = LINKS_DELAYED_PER_PACKET

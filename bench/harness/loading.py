@@ -9,6 +9,7 @@ import hashlib
 import inspect
 import shlex
 import sys
+from annotationlib import Format
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
@@ -350,7 +351,7 @@ def _why_workload_method_is_invalid(
     if not inspect.iscoroutinefunction(function):
         return f"{name} must be an `async def` method without `yield`"
     try:
-        inspect.signature(function).bind(None, None)
+        inspect.signature(function, annotation_format=Format.STRING).bind(None, None)
     except TypeError:
         is_target = is_hook and name != "setup_user"
         argument = "the chain or the service" if is_target else "the user"

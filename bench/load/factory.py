@@ -23,7 +23,7 @@ def make_adapter(
     folder: Path,
     client: str = HTTP_CLIENT_LIBRARIES[0],
     asks_first: bool = False,
-    workload: WorkloadFile | None = None,
+    workload: "WorkloadFile | None" = None,
 ) -> TargetAdapter:
     """Return an unopened adapter for a user's workload, or by default for the shop.
 
@@ -62,7 +62,7 @@ def _chain_adapter(
     folder: Path,
     client: str,
     prefers_first: bool,
-    workload: WorkloadFile,
+    workload: "WorkloadFile",
 ) -> TargetAdapter:
     # These imports are deferred because the signing libraries load slowly.
     from chandlery.bench.clients.chain import ChainClient, read_gateway_file

@@ -92,7 +92,7 @@ def placement_lines(run: RunSetup) -> list[str]:
 
 def _target_placements(
     run: RunSetup,
-) -> Iterator[tuple[Deployment, TargetDescriptor, ComponentToSiteAssignment]]:
+) -> "Iterator[tuple[Deployment, TargetDescriptor, ComponentToSiteAssignment]]":
     from chandlery.bench.workload.sites import assign_components_to_sites
 
     for target in run.measured:

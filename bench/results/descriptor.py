@@ -462,7 +462,7 @@ def topology_diagram(descriptor: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def site_diagram_entries(
-    descriptor: Mapping[str, Any], sites: Sequence[Site], site_of: Mapping[str, int]
+    descriptor: Mapping[str, Any], sites: "Sequence[Site]", site_of: Mapping[str, int]
 ) -> list[dict[str, Any]]:
     """Return each site's coordinates, if known, and its components, for
     `bench/live/static/map.js`.

@@ -220,7 +220,7 @@ def render_template(name: str, **values: object) -> str:
 
 
 @cache
-def _template_environment() -> Environment:
+def _template_environment() -> "Environment":
     # Load generators import this module too, and never render a page.
     from jinja2 import Environment, FileSystemLoader, StrictUndefined
 

@@ -107,9 +107,9 @@ class Campaign:
         terminal: Terminal,
     ) -> None:
         self.background_install = BackgroundPackageInstall()
-        self.worker_pool: WorkerPool | None = None
-        self.cluster: Cluster | None = None
-        self.workload: WorkloadFile | None = None
+        self.worker_pool: "WorkerPool | None" = None
+        self.cluster: "Cluster | None" = None
+        self.workload: "WorkloadFile | None" = None
         self.is_early_report_wanted = False
         self._run = RunProgress(scenario, specs, folder, manifest)
         self._terminal = terminal

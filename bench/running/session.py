@@ -163,7 +163,7 @@ class LoadSession:
         scenario: Scenario,
         folder: Path,
         progress: ProgressCallback,
-        workload: WorkloadFile | None = None,
+        workload: "WorkloadFile | None" = None,
     ) -> None:
         """`workload` is the user's workload; the default is the built-in shop."""
         self._workload = workload
@@ -275,7 +275,7 @@ class LoadSession:
             yield
 
     def _connect_sites_to_live_page(
-        self, network: SiteNetwork
+        self, network: "SiteNetwork"
     ) -> AbstractAsyncContextManager[None]:
         """Tell the live web page which geographic site each component is at, and inject
         the site outages that the user requests on that page.
@@ -393,7 +393,7 @@ async def _make_multi_site_adapter(
     auditor: TargetAdapter,
     target: RunningTarget,
     scenario: Scenario,
-    workload: WorkloadFile | None,
+    workload: "WorkloadFile | None",
 ) -> TargetAdapter:
     """Return a client that sends each customer's requests from that customer's site."""
     assert target.site_network is not None, "the target stands in several places"
@@ -416,7 +416,7 @@ class UserLoad:
     """A user's workload on one target, whose `spec` carries the application."""
 
     spec: TargetSpec
-    workload: WorkloadFile
+    workload: "WorkloadFile"
     sessions: tuple[SessionKind, ...]
     customers: int | None = None
 

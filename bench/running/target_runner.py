@@ -91,9 +91,9 @@ class TargetRunner:
         run: RunProgress,
         terminal: Terminal,
         install: BackgroundPackageInstall,
-        worker_pool: WorkerPool | None,
+        worker_pool: "WorkerPool | None",
         cluster: Cluster | None,
-        workload: WorkloadFile | None,
+        workload: "WorkloadFile | None",
     ) -> None:
         self.time_estimator = RunTimeEstimator()
         self.exit_stack = ExitStack()
@@ -110,7 +110,7 @@ class TargetRunner:
         self._cpu_allowance = cpu_allowance_from_manifest(run.manifest)
         self._last_started_target = ""
         raise_open_file_limit()  # Do it now, so that all targets inherit the same.
-        self._unfinished_measurement_folder: Path | None = None
+        self._unfinished_measurement_folder: "Path | None" = None
 
     @property
     def has_quota(self) -> bool:
@@ -127,7 +127,7 @@ class TargetRunner:
         self, state: TargetProgress, scenario: Scenario, faults: Sequence[Fault] = ()
     ) -> AsyncIterator[StartedTarget]:
         """Start a target for `scenario` and for injecting `faults`; stop it on exit."""
-        log_folder: Path = self._run.folder.target_folder(state.spec.name)
+        log_folder: "Path" = self._run.folder.target_folder(state.spec.name)
         kinds = {fault.kind for fault in faults}
         # Decide from the whole scenario whether network faults are needed. All trials
         # then use the same cgroup setup, even those without network faults.

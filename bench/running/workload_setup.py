@@ -28,7 +28,7 @@ class WorkloadSetup:
 
     def __init__(
         self,
-        workload: WorkloadFile | None,
+        workload: "WorkloadFile | None",
         run: RunProgress,
         runner: TargetRunner,
         terminal: Terminal,

@@ -155,7 +155,7 @@ class RunningTarget:
     descriptor: TargetDescriptor
     folder: Path
     fault_tools: FaultTools = field(default_factory=FaultTools)
-    site_network: SiteNetwork | None = None
+    site_network: "SiteNetwork | None" = None
     make_trial_funding_context: Callable[
         [Scenario], AbstractAsyncContextManager[None]
     ] = lambda scenario: nullcontext()
@@ -181,14 +181,14 @@ class Launcher:
         synthetic_settings: str | None = None,
         faults: Collection[str] = (),
         has_cgroups: bool | None = None,
-        sites: Sequence[Site] = (),
+        sites: "Sequence[Site]" = (),
         cores: float | None = None,
         has_own_disks: bool = False,
     ) -> None:
         self.spec = parse_target(name) if isinstance(name, str) else name
         self._cpu_allowance_cores = None if cores is None else cores * self.spec.size
         self._sites = sites
-        self._site_network: SiteNetwork | None = None
+        self._site_network: "SiteNetwork | None" = None
         # The configuration of a synthetic target, as JSON.
         self._synthetic_settings = synthetic_settings
         self._temp_folder = make_temp_folder_for_sockets(

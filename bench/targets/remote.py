@@ -288,7 +288,7 @@ def make_launcher(
     log_folder: Path,
     faults: Collection[str] = (),
     has_cgroups: bool | None = None,
-    sites: Sequence[Site] = (),
+    sites: "Sequence[Site]" = (),
     cores: float | None = None,
 ) -> Launcher | RemoteTarget | RemoteService:
     """Return the launcher for a local target, or the connector for a remote one."""

@@ -488,7 +488,7 @@ def _scale_components_of_role(
 
 
 def describe_site_placements(
-    sites: Sequence[Site], specs: Iterable[TargetSpec]
+    sites: "Sequence[Site]", specs: Iterable[TargetSpec]
 ) -> list[str]:
     """Return one line per target that explains its placement over the sites. Raises
     BenchError if a target cannot span several sites.

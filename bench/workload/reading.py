@@ -340,7 +340,7 @@ def _mean_steps_per_session(sessions: Sequence[SessionKind]) -> float:
     return sum(kind.weight * len(kind.steps) for kind in sessions) / total_weight
 
 
-def _read_sites(tables: dict[str, Any], source: str) -> tuple[Site, ...]:
+def _read_sites(tables: dict[str, Any], source: str) -> "tuple[Site, ...]":
     fields = BenchFieldReader(tables, source)
     if not fields.has_field("site"):
         return ()
@@ -354,7 +354,7 @@ def _read_external_chain(fields: ErrorCollectingTomlReader) -> ExternalChain:
 
 
 def _read_arrivals(
-    fields: BenchFieldReader, requests_per_session: float, sites: Sequence[Site]
+    fields: BenchFieldReader, requests_per_session: float, sites: "Sequence[Site]"
 ) -> tuple[tuple[ArrivalRatePoint, ...], tuple[tuple[ArrivalRatePoint, ...], ...]]:
     """Return the total arrival rate as points, and each site's rate if it follows a
     daily curve.

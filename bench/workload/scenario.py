@@ -676,7 +676,7 @@ class Scenario:
     source: str
     past_orders: int = 0
     backups: bool = False
-    sites: tuple[Site, ...] = ()
+    sites: "tuple[Site, ...]" = ()
     site_arrivals: tuple[tuple[ArrivalRatePoint, ...], ...] = ()
     """Each site's arrival rate curve, shifted to the site's time zone. Empty unless the
     scenario uses a daily curve.

@@ -83,7 +83,7 @@ def run_restore(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def _restore_manifest_keys(archive: Archive, arguments: argparse.Namespace) -> int:
+def _restore_manifest_keys(archive: "Archive", arguments: argparse.Namespace) -> int:
     """Only a container reaches the volumes of a Compose deployment."""
     from chandlery.central_baseline.backup.restore import restore_manifest_keys
 

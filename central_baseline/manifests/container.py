@@ -77,7 +77,7 @@ def exec_etcd(config: dict[str, Any], identity_dir: Path) -> int:
     os.execvpe(argv[0], argv, {**os.environ, **etcd.ENVIRONMENT})
 
 
-def load_postgres_server(path: Path) -> PostgresServer:
+def load_postgres_server(path: Path) -> "PostgresServer":
     """Build the PostgreSQL server that a settings file describes."""
     from chandlery.central_baseline.config import DatabasePasswords
     from chandlery.central_baseline.rungs import DatabaseServerSizing
@@ -98,7 +98,7 @@ def load_postgres_server(path: Path) -> PostgresServer:
     return PostgresServer(location, DatabasePasswords(**config["passwords"]), size)
 
 
-async def prepare_data_directory(server: PostgresServer) -> Command:
+async def prepare_data_directory(server: "PostgresServer") -> "Command":
     """Prepare the data directory, and return the command that starts PostgreSQL."""
     from chandlery.common.processes.children import ProcessManager
 

@@ -62,6 +62,6 @@ def _become_signer(account: _AccountBeforeSigning) -> None:
 
 
 @lru_cache(MAX_CACHED_ACCOUNTS)
-def account_from_key(secret: bytes) -> LocalAccount:
+def account_from_key(secret: bytes) -> "LocalAccount":
     """Return the account of a 32-byte private key."""
     return cast("LocalAccount", _AccountBeforeSigning(secret))

@@ -143,7 +143,7 @@ class BackgroundLoop:
                 return cast("T", finished.value)
         return future.result()
 
-    def _start_directly(self, work: Coroutine[Any, Any, T]) -> Future[T]:
+    def _start_directly(self, work: Coroutine[Any, Any, T]) -> "Future[T]":
         """Start a coroutine. Raises StopIteration if it finishes without waiting."""
         loop = self._loop
         if not (loop.is_running() and loop.lock.acquire(timeout=IDLE_LOOP_TIMEOUT_S)):
@@ -168,7 +168,7 @@ class BackgroundLoop:
         """Run a coroutine on the loop, and await its result from another event loop."""
         return await asyncio.wrap_future(self._submit_coroutine(work))
 
-    def _submit_coroutine(self, work: Coroutine[Any, Any, T]) -> Future[T]:
+    def _submit_coroutine(self, work: Coroutine[Any, Any, T]) -> "Future[T]":
         return asyncio.run_coroutine_threadsafe(work, self._loop)
 
     def stop(self) -> None:

@@ -157,7 +157,7 @@ class InProcessChain(ContractApiMixin):
             self._record_execution_diagnostics
         )
         self._url: str | None = None
-        self._web3_client: InProcessWeb3 | None = None
+        self._web3_client: "InProcessWeb3 | None" = None
         self._queued_warnings: deque[str] = deque()
         self._node.activity_logger.should_log_hints = False
         self._node.eth_call_methods.serves_tests = True
@@ -277,7 +277,7 @@ class InProcessChain(ContractApiMixin):
         return KnownSuccess(hex_data(mined.last_output), format_receipt)
 
     @property
-    def w3(self) -> InProcessWeb3:
+    def w3(self) -> "InProcessWeb3":
         """A web3.py client for this chain that sends from the first account.
 
         It needs no socket. Call it, as in `chain.w3()`, to get an independent client.
@@ -291,10 +291,10 @@ class InProcessChain(ContractApiMixin):
             )
         return self._web3_client
 
-    def client(self) -> InProcessWeb3:
+    def client(self) -> "InProcessWeb3":
         return self.w3
 
-    def async_w3(self) -> AsyncWeb3[Any]:
+    def async_w3(self) -> "AsyncWeb3[Any]":
         """Return a new AsyncWeb3 client that sends from the first account."""
         import_web3()
         from web3 import AsyncWeb3, Web3
@@ -303,7 +303,7 @@ class InProcessChain(ContractApiMixin):
             AsyncInProcessProvider,
         )
 
-        client: AsyncWeb3[Any] = AsyncWeb3(
+        client: "AsyncWeb3[Any]" = AsyncWeb3(
             AsyncInProcessProvider(self._handle_rpc_request_async)
         )
         client.eth.default_account = Web3.to_checksum_address(
@@ -330,7 +330,7 @@ class InProcessChain(ContractApiMixin):
         return self._node.chain.executor.name
 
     @property
-    def accounts(self) -> list[LocalAccount]:
+    def accounts(self) -> "list[LocalAccount]":
         """The funded accounts, as eth_account LocalAccounts that equal their address.
 
         By default there are ten, with 10,000 ether each.

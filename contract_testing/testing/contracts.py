@@ -150,7 +150,7 @@ class Contract(HasAddress):
         self.abi = made.abi
 
     @cached_property
-    def w3(self) -> Web3Contract:
+    def w3(self) -> "Web3Contract":
         """The web3.py contract object for the same address and ABI."""
         return self.__chain.client().eth.contract(address=self.address, abi=self.abi)  # type: ignore[call-overload,no-any-return]
 
@@ -575,7 +575,7 @@ class ContractApiMixin(ABC):
         return self._explain_last_failure() if self._explain_last_failure else None
 
     @abstractmethod
-    def client(self) -> Web3:
+    def client(self) -> "Web3":
         """Return the web3.py client that a contract's `w3` attribute uses."""
 
     @property

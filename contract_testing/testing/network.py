@@ -333,11 +333,11 @@ def _build_network_plan(
 class _Web3ClientDescriptor:
     """Lets `network.w3` be used as a client, as on a dev chain, and as a method."""
 
-    def __init__(self, method: Callable[..., Web3]) -> None:
+    def __init__(self, method: "Callable[..., Web3]") -> None:
         self._client_factory = method
         update_wrapper(self, method)
 
-    def __call__(self, *arguments: Any, **kwargs: Any) -> Web3:
+    def __call__(self, *arguments: Any, **kwargs: Any) -> "Web3":
         return self._client_factory(*arguments, **kwargs)
 
     def __get__(self, network: QbftNetwork | None, owner: type | None = None) -> Any:
@@ -349,11 +349,11 @@ class _Web3ClientDescriptor:
 
 
 class _CallableWeb3Client:
-    def __init__(self, method: Callable[..., Web3], network: QbftNetwork) -> None:
+    def __init__(self, method: "Callable[..., Web3]", network: QbftNetwork) -> None:
         self._client_factory = method
         self._network = network
 
-    def __call__(self, node: int = 0) -> Web3:
+    def __call__(self, node: int = 0) -> "Web3":
         return self._client_factory(self._network, node)
 
     def __getattr__(self, name: str) -> Any:
@@ -387,7 +387,7 @@ class QbftNetwork(NetworkContractApiMixin):
         self._selected_node_index = 0
         """The index of the node that the contract methods use."""
         self._partition_groups: list[set[int]] = []
-        self._web3_clients_by_url: dict[str, Web3] = {}
+        self._web3_clients_by_url: "dict[str, Web3]" = {}
         self.seed = random.randrange(2**32) if seed is None else seed
         self.random = random.Random(self.seed)
         """A seeded random generator for the test's own use. If the test fails, its
@@ -396,7 +396,7 @@ class QbftNetwork(NetworkContractApiMixin):
         self.nodes: list[Validator] = []
         self._tcp_relay_mesh = RelayMesh()
         self._background_loop: BackgroundLoop | None = None
-        self._signer: AccountSigner | None = None
+        self._signer: "AccountSigner | None" = None
 
     # -- lifecycle
 
@@ -455,7 +455,7 @@ class QbftNetwork(NetworkContractApiMixin):
     # -- clients
 
     @_Web3ClientDescriptor
-    def w3(self, node: int = 0) -> Web3:
+    def w3(self, node: int = 0) -> "Web3":
         """Return a web3.py client for a node, which signs for `accounts` locally.
 
         The first account is the default sender. Without a call, as in
@@ -468,7 +468,7 @@ class QbftNetwork(NetworkContractApiMixin):
         self._add_signing_middleware(client, node)
         return client
 
-    def async_w3(self, node: int = 0) -> AsyncWeb3[Any]:
+    def async_w3(self, node: int = 0) -> "AsyncWeb3[Any]":
         """Return an AsyncWeb3 client like `w3`. Disconnect its provider after use."""
         from web3 import AsyncHTTPProvider, AsyncWeb3
 
@@ -476,18 +476,20 @@ class QbftNetwork(NetworkContractApiMixin):
         self._add_signing_middleware(client, node)
         return client
 
-    def client(self) -> Web3:
+    def client(self) -> "Web3":
         if (url := self._select_node_url()) not in self._web3_clients_by_url:
             self._web3_clients_by_url[url] = self.w3(self._selected_node_index)
         return self._web3_clients_by_url[url]
 
-    def _add_signing_middleware(self, client: Web3 | AsyncWeb3[Any], node: int) -> None:
+    def _add_signing_middleware(
+        self, client: "Web3 | AsyncWeb3[Any]", node: int
+    ) -> None:
         middleware: Any = self._account_signer().middleware(self.nodes[node].url)
         client.middleware_onion.inject(middleware, layer=0)
         if accounts := self.accounts:
             client.eth.default_account = accounts[0].address
 
-    def _account_signer(self) -> AccountSigner:
+    def _account_signer(self) -> "AccountSigner":
         import_web3()
         from chandlery.contract_testing.testing.web3_clients import AccountSigner
 
@@ -496,7 +498,7 @@ class QbftNetwork(NetworkContractApiMixin):
         return self._signer
 
     @property
-    def accounts(self) -> list[LocalAccount]:
+    def accounts(self) -> "list[LocalAccount]":
         """The funded accounts: by default the dev chain's ten, with 10,000 ether."""
         import_eth_account()
         from chandlery.contract_testing.testing.accounts import account_from_key

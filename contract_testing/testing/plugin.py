@@ -53,7 +53,7 @@ TEST_SCOPE_DEPTH = 4
 """
 
 
-def _open_chains() -> Sequence[InProcessChain]:
+def _open_chains() -> "Sequence[InProcessChain]":
     """Return the open dev chains, without importing anything if there are none."""
     module = sys.modules.get("chandlery.contract_testing.testing.chain")
     return module.OPEN_CHAINS if module else ()
@@ -67,7 +67,7 @@ class _SavedChainsForScope:
 
     def __init__(self, depth: int) -> None:
         self.depth = depth
-        self.isolation_by_chain: dict[InProcessChain, Isolated] = {}
+        self.isolation_by_chain: "dict[InProcessChain, Isolated]" = {}
         self.is_isolation_suspended = False
         """True while pytest sets up a fixture that outlives this scope."""
 
@@ -114,7 +114,7 @@ class IsolationPlugin:
         ] = {}
 
     @property
-    def chains(self) -> list[InProcessChain]:
+    def chains(self) -> "list[InProcessChain]":
         """The chains that the current test may have changed."""
         scopes = [
             scope
@@ -188,10 +188,10 @@ MODULES_HIDDEN_FROM_TRACEBACKS = (
     "cytoolz.",
     "toolz.",
 )
-NETWORKS_STASH_KEY: pytest.StashKey[list[QbftNetwork | QbftSimulation]] = (
+NETWORKS_STASH_KEY: "pytest.StashKey[list[QbftNetwork | QbftSimulation]]" = (
     pytest.StashKey()
 )
-PROJECTS_STASH_KEY: pytest.StashKey[ProjectCache] = pytest.StashKey()
+PROJECTS_STASH_KEY: "pytest.StashKey[ProjectCache]" = pytest.StashKey()
 TEST_FOLDER_STASH_KEY: pytest.StashKey[Path] = pytest.StashKey()
 INI_SETTINGS_HELP = {
     "executor": ("The EVM implementation: auto (default), native or pyevm"),
@@ -506,7 +506,7 @@ def hide_library_traceback_frames() -> Iterator[None]:
 
 
 @pytest.fixture(scope="session")
-def _devchains(pytestconfig: pytest.Config) -> Iterator[ChainCache]:
+def _devchains(pytestconfig: pytest.Config) -> "Iterator[ChainCache]":
     from chandlery.contract_testing.testing.lazy_imports import gc_paused
 
     with gc_paused():
@@ -522,8 +522,8 @@ def _devchains(pytestconfig: pytest.Config) -> Iterator[ChainCache]:
 
 
 def _open_project(
-    config: pytest.Config, sources: ContractRegistry
-) -> SmartContractProject:
+    config: pytest.Config, sources: "ContractRegistry"
+) -> "SmartContractProject":
     """Return the project of the current test."""
     from chandlery.contract_testing.testing.projects import ProjectCache
 
@@ -603,8 +603,8 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 @pytest.fixture(scope="session")
 def devchain_session(
-    request: pytest.FixtureRequest, _devchains: ChainCache
-) -> InProcessChain:
+    request: pytest.FixtureRequest, _devchains: "ChainCache"
+) -> "InProcessChain":
     """The dev chain (InProcessChain), for use in class, module or session fixtures.
 
     A fixture's changes to the chain last until that fixture's scope ends. The chain's
@@ -675,7 +675,9 @@ def _default_chain_settings(config: pytest.Config) -> dict[str, Any]:
 
 
 @pytest.fixture
-def devchain(request: pytest.FixtureRequest, _devchains: ChainCache) -> InProcessChain:
+def devchain(
+    request: pytest.FixtureRequest, _devchains: "ChainCache"
+) -> "InProcessChain":
     """An in-process dev chain (InProcessChain), restored after each test.
 
     The initial state includes the changes made by class, module and session fixtures.
@@ -690,19 +692,19 @@ def devchain(request: pytest.FixtureRequest, _devchains: ChainCache) -> InProces
 
 
 @pytest.fixture
-def devchain_w3(devchain: InProcessChain) -> Web3:
+def devchain_w3(devchain: "InProcessChain") -> "Web3":
     """A web3.py client for `devchain` that sends from the first account."""
     return devchain.w3()
 
 
 @pytest.fixture
-def devchain_async_w3(devchain: InProcessChain) -> AsyncWeb3[Any]:
+def devchain_async_w3(devchain: "InProcessChain") -> "AsyncWeb3[Any]":
     """An AsyncWeb3 client for `devchain`, which any event loop may use."""
     return devchain.async_w3()
 
 
 @pytest.fixture
-def devchain_accounts(devchain: InProcessChain) -> list[LocalAccount]:
+def devchain_accounts(devchain: "InProcessChain") -> "list[LocalAccount]":
     """The funded accounts of `devchain`: by default ten, with 10,000 ether each.
 
     Each is an eth_account LocalAccount that compares equal to its address.
@@ -713,7 +715,7 @@ def devchain_accounts(devchain: InProcessChain) -> list[LocalAccount]:
 @pytest.fixture
 def make_qbft_network(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[Callable[..., QbftNetwork]]:
+) -> "Iterator[Callable[..., QbftNetwork]]":
     """A function that starts a network of real validators and returns a QbftNetwork.
 
     Call it as `make_qbft_network(validators=4, seed=None, **settings)`. The settings
@@ -722,12 +724,12 @@ def make_qbft_network(
     setting, and NetworkFailed if a node does not start. All networks are stopped after
     the test.
     """
-    networks: list[QbftNetwork] = []
+    networks: "list[QbftNetwork]" = []
     stashed = request.node.stash.setdefault(NETWORKS_STASH_KEY, [])
 
     def make(
         validators: int = 4, seed: int | None = None, **settings: Any
-    ) -> QbftNetwork:
+    ) -> "QbftNetwork":
         from chandlery.contract_testing.testing.network import QbftNetwork
 
         directory = tmp_path_factory.mktemp("qbft")
@@ -748,8 +750,8 @@ def make_qbft_network(
 
 @pytest.fixture
 def qbft_network(
-    request: pytest.FixtureRequest, make_qbft_network: Callable[..., QbftNetwork]
-) -> QbftNetwork:
+    request: pytest.FixtureRequest, make_qbft_network: "Callable[..., QbftNetwork]"
+) -> "QbftNetwork":
     """A running network of real validators (QbftNetwork), stopped after the test.
 
     It has four validators by default. The `qbft` mark takes the arguments of
@@ -759,7 +761,7 @@ def qbft_network(
 
 
 @pytest.fixture
-def qbft_simulation(request: pytest.FixtureRequest) -> QbftSimulation:
+def qbft_simulation(request: pytest.FixtureRequest) -> "QbftSimulation":
     """A simulated network in virtual time (QbftSimulation).
 
     Schedule its faults, then call `run`. The `qbft` mark sets `validators` and `seed`.

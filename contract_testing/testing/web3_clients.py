@@ -106,7 +106,7 @@ class AccountSigner:
     clients and nodes.
     """
 
-    def __init__(self, accounts: Sequence[LocalAccount]) -> None:
+    def __init__(self, accounts: "Sequence[LocalAccount]") -> None:
         self._accounts = list(accounts)
         self._thread_pools_by_account = {
             account.address: ThreadPoolExecutor(1, "signer") for account in accounts
@@ -116,7 +116,9 @@ class AccountSigner:
         latest transaction, and the account's next nonce.
         """
 
-    def middleware(self, url: str) -> Callable[[Web3 | AsyncWeb3[Any]], Web3Middleware]:
+    def middleware(
+        self, url: str
+    ) -> "Callable[[Web3 | AsyncWeb3[Any]], Web3Middleware]":
         """Return web3.py middleware that signs transactions for the node at `url`.
 
         Add it as the innermost middleware, with `inject(..., layer=0)`.
@@ -176,7 +178,7 @@ class _SigningMiddleware(Web3Middleware):
     """Middleware that routes eth_sendTransaction for known accounts to `submit`."""
 
     def __init__(
-        self, client: Web3 | AsyncWeb3[Any], submit: TransactionSubmitter
+        self, client: "Web3 | AsyncWeb3[Any]", submit: TransactionSubmitter
     ) -> None:
         super().__init__(client)
         self._submit_transaction = submit

@@ -62,7 +62,7 @@ def add_trusted_genesis_arguments(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def load_trusted_genesis(arguments: argparse.Namespace) -> Genesis:
+def load_trusted_genesis(arguments: argparse.Namespace) -> "Genesis":
     """Load the genesis file named by `--trust`, and attach the `--continued` hashes.
 
     Each hash identifies a record from `chandlery genesis continue`. Such a record
@@ -80,7 +80,7 @@ def load_trusted_genesis(arguments: argparse.Namespace) -> Genesis:
     return replace(genesis, trusted_chain_restart_hashes=trusted_hashes)
 
 
-def _parse_chain_restart_hash(text: str) -> Hash32:
+def _parse_chain_restart_hash(text: str) -> "Hash32":
     """Parse a `--continued` value: a 32-byte hex hash, which may contain spaces."""
     from chandlery.node.primitives.types import Hash32
 
@@ -92,7 +92,7 @@ def _parse_chain_restart_hash(text: str) -> Hash32:
     return Hash32(bytes.fromhex(digits))
 
 
-def parse_account_address(text: str) -> Address:
+def parse_account_address(text: str) -> "Address":
     """Parse an account address that a user typed. Raises CommandError if the address is
     malformed or has a wrong checksum.
     """

@@ -372,7 +372,7 @@ def _check_machine_speed(
 
 
 def machine_too_slow_message(
-    change: ChainSettingsChange, factor: int, speed: ExecutorCalibration
+    change: ChainSettingsChange, factor: int, speed: "ExecutorCalibration"
 ) -> str:
     """Return an error message if this machine is too slow for the new chain settings,
     or "" if it is fast enough.

@@ -179,8 +179,8 @@ def run_derive_shared_genesis(arguments: argparse.Namespace) -> int:
 
 
 def _print_genesis_summary(
-    genesis: Genesis,
-    founders: list[FoundingValidator],
+    genesis: "Genesis",
+    founders: "list[FoundingValidator]",
     node_dir: Path | None,
     out_path: Path | None,
 ) -> None:
@@ -247,7 +247,7 @@ def _consensus_config_from_arguments(arguments: argparse.Namespace) -> Any:
     )
 
 
-def _parse_fund_argument(text: str) -> tuple[Address, int]:
+def _parse_fund_argument(text: str) -> "tuple[Address, int]":
     address, _, ether = text.partition("=")
     match = re.fullmatch(r"([0-9]{1,15})(?:\.([0-9]{1,18}))?", ether.strip())
     if match is None:
@@ -256,7 +256,7 @@ def _parse_fund_argument(text: str) -> tuple[Address, int]:
     return parse_account_address(address), int(match[1]) * WEI_PER_ETHER + int(fraction)
 
 
-def _find_local_node_directory(founders: list[FoundingValidator]) -> Path | None:
+def _find_local_node_directory(founders: "list[FoundingValidator]") -> Path | None:
     """Find the user's node: a directory that holds the key of one of `founders`.
 
     The working directory and its direct subdirectories are searched. Return None if
@@ -283,7 +283,7 @@ def _find_local_node_directory(founders: list[FoundingValidator]) -> Path | None
 
 
 def _check_node_is_genesis_validator(
-    node_dir: Path, founders: list[FoundingValidator]
+    node_dir: Path, founders: "list[FoundingValidator]"
 ) -> None:
     from chandlery.node.storage.keystore import read_node_key_address
 

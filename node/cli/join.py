@@ -157,9 +157,9 @@ def _save_shop_config(path: Path, shop_config: dict[str, Any]) -> None:
 def _set_up_node_directory(
     arguments: argparse.Namespace,
     directory: Path,
-    addresses: NewNodePeersAndPorts | None,
-    peers: list[FoundingValidator],
-    genesis: Genesis,
+    addresses: "NewNodePeersAndPorts | None",
+    peers: "list[FoundingValidator]",
+    genesis: "Genesis",
 ) -> None:
     """Create whatever the node's directory lacks."""
     from chandlery.node.cli.snapshots import progress_printer
@@ -209,7 +209,7 @@ def _set_up_node_directory(
         write_durably(directory / shop_file.name, shop_file.read_bytes())
 
 
-def _load_backup_key(path: Path | None, directory: Path) -> PrivateKey | None:
+def _load_backup_key(path: Path | None, directory: Path) -> "PrivateKey | None":
     """Load the key of `--key`, and refuse it if the directory has a different one."""
     from chandlery.node.storage.keystore import (
         KEY_FILE,
@@ -229,9 +229,9 @@ def _load_backup_key(path: Path | None, directory: Path) -> PrivateKey | None:
 def _select_files_to_restore(
     snapshot: Path | None,
     directory: Path,
-    key: PrivateKey | None,
-    peers: list[FoundingValidator],
-) -> FileRestorePlan:
+    key: "PrivateKey | None",
+    peers: "list[FoundingValidator]",
+) -> "FileRestorePlan":
     """Select the files that the node takes from the snapshot: its own settings if it
     made the snapshot, or the shop's address if one of its peers did.
     """
@@ -275,9 +275,9 @@ def _delegate_to_supervisor_if_managed(network_dir: Path, directory: Path) -> bo
 def _create_node(
     arguments: argparse.Namespace,
     directory: Path,
-    addresses: NewNodePeersAndPorts | None,
-    peers: list[FoundingValidator],
-    key: PrivateKey | None,
+    addresses: "NewNodePeersAndPorts | None",
+    peers: "list[FoundingValidator]",
+    key: "PrivateKey | None",
 ) -> None:
     """Create the node, choosing free ports where the default ones are unavailable."""
     from chandlery.common.ports import find_free_ports, is_port_in_use
@@ -305,7 +305,7 @@ def _create_node(
     create_node(directory, endpoint, settings, key)
 
 
-def _default_p2p_endpoint(peers: list[FoundingValidator]) -> str:
+def _default_p2p_endpoint(peers: "list[FoundingValidator]") -> str:
     """Return the new node's default peer-to-peer endpoint. It is a loopback address if
     all peers run on this machine. Otherwise it is `AUTO_DETECT_P2P_ADDRESS`, which
     means the address at which the peers see this node.
@@ -319,7 +319,7 @@ def _default_p2p_endpoint(peers: list[FoundingValidator]) -> str:
 
 def _load_genesis_and_shop_config(
     source: str,
-) -> tuple[Genesis, dict[str, Any] | None]:
+) -> "tuple[Genesis, dict[str, Any] | None]":
     """Load the genesis from a file or from a node's URL, and return (genesis, shop).
 
     `shop` holds the shop contract's address and deployment block. It is None if the
@@ -370,7 +370,7 @@ def _download_with_size_limit(url: str, max_bytes: int) -> bytes:
 
 
 def _confirm_genesis(
-    genesis: Genesis, expected_hash: str | None, is_file: bool
+    genesis: "Genesis", expected_hash: str | None, is_file: bool
 ) -> None:
     """Check that the genesis is the one that the user expects. Raises CommandError.
 

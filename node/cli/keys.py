@@ -106,7 +106,7 @@ def _read_password() -> Sequence[bytes]:
     )
 
 
-def _save_key_file(arguments: argparse.Namespace, key: PrivateKey) -> int:
+def _save_key_file(arguments: argparse.Namespace, key: "PrivateKey") -> int:
     from chandlery.common.passwords import PASSWORD_ENV_VAR, prompt_password
     from chandlery.node.storage.keystore import STRONG_SCRYPT_N, save_key
 
@@ -132,7 +132,7 @@ def _save_key_file(arguments: argparse.Namespace, key: PrivateKey) -> int:
     return _print_key_address(arguments, key.address)
 
 
-def _print_key_address(arguments: argparse.Namespace, address: Address) -> int:
+def _print_key_address(arguments: argparse.Namespace, address: "Address") -> int:
     from chandlery.node.primitives.keccak import to_checksum_address
 
     text = to_checksum_address(address)

@@ -155,7 +155,7 @@ def parse_delay_ms(text: str) -> int:
 
 def _wait_until_links_reflect_faults(
     directory: Path,
-    faults: LinkFaults,
+    faults: "LinkFaults",
     routes: dict[str, list[str]],
     stopped: set[str],
 ) -> None:

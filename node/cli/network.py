@@ -209,7 +209,9 @@ def _print_next_steps(directory: Path, rows: list[dict[str, Any]]) -> None:
     )
 
 
-def _quorum_status_lines(directory: Path, rows: list[dict[str, Any]]) -> Iterator[str]:
+def _quorum_status_lines(
+    directory: Path, rows: list[dict[str, Any]]
+) -> "Iterator[str]":
     """Yield messages about whether the running validators form a quorum.
 
     A running validator does not count if it cannot sign, for example because it lost
@@ -238,7 +240,7 @@ def _validator_rows(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
     return [row for row in rows if row.get("role") != "follower"]
 
 
-def _warn_if_slow_executor(node: LocalNode) -> None:
+def _warn_if_slow_executor(node: "LocalNode") -> None:
     from chandlery.node.config import load_config
     from chandlery.node.execution.select import slow_executor_hint
 
@@ -270,7 +272,9 @@ def run_status(arguments: argparse.Namespace) -> int:
     return int(ExitCode.CHECK_FAILED if diagnosis.has_outage else ExitCode.OK)
 
 
-def _print_network_status(directory: Path, diagnosis: Diagnosis, as_json: bool) -> None:
+def _print_network_status(
+    directory: Path, diagnosis: "Diagnosis", as_json: bool
+) -> None:
     from chandlery.node.networks.roster import read_roles_of_partly_added_nodes
 
     rows = list(map(_node_row, diagnosis.observations))
@@ -306,7 +310,7 @@ def _print_network_status(directory: Path, diagnosis: Diagnosis, as_json: bool) 
         print(note)
 
 
-def _node_row(seen: NodeObservation) -> dict[str, Any]:
+def _node_row(seen: "NodeObservation") -> dict[str, Any]:
     """Return a node's row, whose height is None if the node did not respond."""
     from chandlery.node.networks.layout import FOLLOWER_ROLE, VALIDATOR_ROLE
 

@@ -155,7 +155,7 @@ def run_print_node_logs(arguments: argparse.Namespace) -> int:
     return int(ExitCode.OK)
 
 
-def _print_log_entries(entries: list[LogEntry], as_json: bool) -> None:
+def _print_log_entries(entries: "list[LogEntry]", as_json: bool) -> None:
     from chandlery.node.networks.logs import format_entry
 
     for entry in entries:

@@ -154,7 +154,7 @@ def _add_chain_arguments(parser: argparse.ArgumentParser) -> None:
 
 def network_settings_from_arguments(
     arguments: argparse.Namespace,
-) -> NetworkSettingsWithSources:
+) -> "NetworkSettingsWithSources":
     """Read the network file, if one was given, and apply the flags."""
     from chandlery.node.networks.settings import NetworkSettings, read_network_settings
 
@@ -166,7 +166,7 @@ def network_settings_from_arguments(
     )
 
 
-def network_plan_from_arguments(arguments: argparse.Namespace) -> NetworkPlan:
+def network_plan_from_arguments(arguments: argparse.Namespace) -> "NetworkPlan":
     """Return the plan of a new network. Unless they were given, its gas limit and round
     timeout suit the speed of its slowest executor on this machine. Print what the plan
     takes from an `--alloc` file.

@@ -221,8 +221,8 @@ def _move_stored_blocks_aside(arguments: argparse.Namespace) -> int:
 
 
 def _next_block_validators(
-    store: SqliteBlockStore, genesis: Genesis
-) -> Sequence[Address]:
+    store: "SqliteBlockStore", genesis: "Genesis"
+) -> "Sequence[Address]":
     """Return the validators that must sign the block after the node's newest one."""
     from chandlery.node.chain.validators import validators_after_chain_restart
     from chandlery.node.primitives.types import Hash32
@@ -239,8 +239,8 @@ def _next_block_validators(
 
 
 def _nodes_in_sibling_directories(
-    directory: Path, genesis: Genesis
-) -> list[NodeRecoveryInfo]:
+    directory: Path, genesis: "Genesis"
+) -> "list[NodeRecoveryInfo]":
     """Return the nodes of this chain that have the same parent directory."""
     from chandlery.node.chain.genesis import GenesisError, load_genesis
     from chandlery.node.storage.keystore import KeyFileError
@@ -256,7 +256,7 @@ def _nodes_in_sibling_directories(
     return siblings
 
 
-def _read_node_recovery_info(directory: Path, genesis: Genesis) -> NodeRecoveryInfo:
+def _read_node_recovery_info(directory: Path, genesis: "Genesis") -> "NodeRecoveryInfo":
     """Read the directory of a node, which may be running."""
     from chandlery.node.consensus.safety import SafetyLogContents
     from chandlery.node.driver.ports import StorageFailed

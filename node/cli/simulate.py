@@ -92,7 +92,9 @@ def run(arguments: argparse.Namespace) -> int:
     return int(ExitCode.CHECK_FAILED if failures else ExitCode.OK)
 
 
-def _build_simulation_plan(arguments: argparse.Namespace, seed: int) -> SimulationPlan:
+def _build_simulation_plan(
+    arguments: argparse.Namespace, seed: int
+) -> "SimulationPlan":
     from chandlery.node.simulation.plan import plan_from_seed
 
     if arguments.size is not None and not 1 <= arguments.size <= 13:
@@ -113,8 +115,8 @@ def _build_simulation_plan(arguments: argparse.Namespace, seed: int) -> Simulati
 
 
 def _simulate_with_optional_log(
-    plan: SimulationPlan, log_path: str | None
-) -> SimulationResult:
+    plan: "SimulationPlan", log_path: str | None
+) -> "SimulationResult":
     from chandlery.node.simulation.run import TraceWriter, simulate
 
     if log_path is None:
@@ -127,7 +129,7 @@ def _simulate_with_optional_log(
     return outcome
 
 
-def _print_simulation_result(outcome: SimulationResult, is_single_run: bool) -> None:
+def _print_simulation_result(outcome: "SimulationResult", is_single_run: bool) -> None:
     verdict = "clean" if outcome.verdict.is_clean else "FAILS"
     plan = outcome.plan
     print(
@@ -143,7 +145,7 @@ def _print_simulation_result(outcome: SimulationResult, is_single_run: bool) -> 
             print(f"  !   {finding}")
 
 
-def _print_minimized_plan(outcome: SimulationResult) -> None:
+def _print_minimized_plan(outcome: "SimulationResult") -> None:
     from chandlery.node.simulation.run import find_minimal_failing_faults
 
     kept_indexes = find_minimal_failing_faults(outcome.plan)
@@ -153,7 +155,7 @@ def _print_minimized_plan(outcome: SimulationResult) -> None:
     )
 
 
-def _simulation_result_json(outcome: SimulationResult) -> dict[str, Any]:
+def _simulation_result_json(outcome: "SimulationResult") -> dict[str, Any]:
     plan = outcome.plan
     return {
         "seed": plan.seed,

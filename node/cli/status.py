@@ -90,7 +90,7 @@ def run(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def read_nodes_in_directory(folder: Path) -> list[LocalNode]:
+def read_nodes_in_directory(folder: Path) -> "list[LocalNode]":
     """Return the nodes in `folder`, which holds either a local network or a single
     node.
     """

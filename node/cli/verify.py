@@ -97,7 +97,7 @@ def _shop_beside(genesis: Path) -> bytes:
     return parse_account_address(str(config["address"]))
 
 
-def _proven_order_json(order: ProvenOrder) -> dict[str, Any]:
+def _proven_order_json(order: "ProvenOrder") -> dict[str, Any]:
     signer_count, validators = order.signer_and_validator_counts
     return {
         "shop": "0x" + order.shop_address.hex(),
@@ -110,7 +110,7 @@ def _proven_order_json(order: ProvenOrder) -> dict[str, Any]:
     }
 
 
-def _print_proven_order(order: ProvenOrder, genesis_hash: bytes) -> None:
+def _print_proven_order(order: "ProvenOrder", genesis_hash: bytes) -> None:
     signers, validators = order.signer_and_validator_counts
     placed_event = order.events[0]
     print(
@@ -173,7 +173,7 @@ def run_gateway(arguments: argparse.Namespace) -> int:
     return 0
 
 
-async def _serve_gateway(genesis: Genesis, urls: list[str], port: int) -> None:
+async def _serve_gateway(genesis: "Genesis", urls: list[str], port: int) -> None:
     from chandlery.node.config import RpcConfig
     from chandlery.node.gateway.gateway import Gateway
 

@@ -93,7 +93,7 @@ class _MypycSourceRewriter:
             # create its own slots, which would hide the compiled fields.
             slots = tuple(_annotated_fields(item, is_shared=False))
             self.lines_to_compile.append(f"setattr({item.name}, '__slots__', {slots})")
-        elif bases - {"Generic"}:
+        elif bases:
             if not decorator:
                 self.replace_blank_line(item.lineno - 1, NON_NATIVE_CLASS_DECORATOR)
         elif decorator in DATACLASS_DECORATOR_REPLACEMENTS and _is_simple_dataclass(
@@ -114,10 +114,11 @@ class _MypycSourceRewriter:
             _line_number_after_statement(item),
             f"    def __init__({parameters}) -> None: {body}",
         )
-        self.lines_to_compile[item.lineno - 1] = "" if item.bases else f"@{decorator}"
-        # For a Generic class, apply `dataclass` at run time, because mypyc's own
+        is_generic = bool(item.type_params)
+        self.lines_to_compile[item.lineno - 1] = "" if is_generic else f"@{decorator}"
+        # For a generic class, apply `dataclass` at run time, because mypyc's own
         # dataclass support fails on such classes.
-        if item.bases:
+        if is_generic:
             names = dict.fromkeys(fields)
             self.lines_to_compile.append(f"setattr({name}, '__annotations__', {names})")
             self.lines_to_compile.append(f"{decorator}({name})")

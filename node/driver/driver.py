@@ -383,7 +383,7 @@ class Driver:
         self._engine = QbftEngine(
             EngineConfig.for_on_demand_blocks(own_address, consensus), safety
         )
-        handlers: dict[type[Effect], Callable[[Any], None]] = {
+        handlers: "dict[type[Effect], Callable[[Any], None]]" = {
             BuildBlock: self._proposal_handler.on_build_block,
             ValidateBlock: self._on_validate_block,
             ObtainBlock: self._proposal_handler.on_obtain_block,

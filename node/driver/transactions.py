@@ -59,7 +59,7 @@ class GossipRunner:
     MAX_BLOCK_ANNOUNCE_DELAY_MS.
     """
 
-    def __init__(self, context: DriverContext, gossip: TransactionGossip) -> None:
+    def __init__(self, context: "DriverContext", gossip: TransactionGossip) -> None:
         self.gossip = gossip
         self._context = context
         self._gossip_timer = context.create_timer(self._on_gossip_timer)
@@ -249,10 +249,10 @@ class IncomingTransactionQueue:
 
     def __init__(
         self,
-        context: DriverContext,
+        context: "DriverContext",
         gossip: GossipRunner,
-        fetching: BodyFetcher,
-        block_pacer: BlockPacer,
+        fetching: "BodyFetcher",
+        block_pacer: "BlockPacer",
     ) -> None:
         self._context = context
         self._block_pacer = block_pacer

@@ -91,7 +91,7 @@ class RpcService:
         self._chain = chain
         self._config = config
         self._directory = directory
-        self._servers: list[RpcServer] = []
+        self._servers: "list[RpcServer]" = []
         self.port = config.port
         self.public_port = 0
 
@@ -148,8 +148,8 @@ class RpcService:
         return [node["url"] for node in self._chain.public_nodes()]
 
     def _build_public_server(
-        self, public: PublicRpcConfig, pages: WebPageRouter
-    ) -> RpcServer:
+        self, public: PublicRpcConfig, pages: "WebPageRouter"
+    ) -> "RpcServer":
         from chandlery.node.rpc.access import (
             AutoReloadingCertificate,
             public_port_settings,

@@ -86,7 +86,7 @@ class _StepGenerator:
         # The reference (buyer-chosen id) of each order placed so far.
         self._order_names: list[str] = []
         self._request_count = 0
-        generators: list[tuple[int, Callable[[], VectorStep]]] = [
+        generators: "list[tuple[int, Callable[[], VectorStep]]]" = [
             (9, self._make_place_order_step),
             (2, self._make_order_batch_step),
             (12, self._make_permitted_action_step),

@@ -355,7 +355,7 @@ class StopAt(Terminal):
         super().__init__(stream)
         self._words = words
         self.lines: list[str] = []
-        self.stop: Callable[[], object] | None = None
+        self.stop: "Callable[[], object] | None" = None
 
     def print_line(self, text: str) -> None:
         self.lines.append(text)
@@ -369,7 +369,7 @@ class StopUnderLoad(Terminal):
     the warm-up.
     """
 
-    stop: Callable[[], object] | None = None
+    stop: "Callable[[], object] | None" = None
 
     def __call__(self, text: str) -> None:
         done = re.match(r"baseline .* ([0-9]+) done", text)

@@ -159,6 +159,6 @@ def test_javascript_client_workflows_pass_on_the_dev_chain(
 def test_javascript_client_workflows_pass_on_a_validator_network(
     client: Callable[[str, str], str], request: pytest.FixtureRequest
 ) -> None:
-    network: QbftNetwork = request.getfixturevalue("qbft_network")
+    network: "QbftNetwork" = request.getfixturevalue("qbft_network")
     said = client(network.nodes[0].url, "network")
     assert said.strip().endswith("checks")

@@ -39,7 +39,7 @@ def probe(
     **facts: Any,
 ) -> ProbeResult:
     """Return a probe whose order latency is a given function of time."""
-    records: list[OperationRecord] = []
+    records: "list[OperationRecord]" = []
     for number in range(ORDERS):
         at_s = number / 40
         made = record(number, wait_ms(at_s), outcome(number))

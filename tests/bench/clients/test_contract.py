@@ -91,7 +91,7 @@ class Catching(NodeClient):
     height. Each block holds one order.
     """
 
-    def __init__(self, now: Sequence[int], last: Sequence[int]) -> None:
+    def __init__(self, now: "Sequence[int]", last: "Sequence[int]") -> None:
         super().__init__([f"http://node{number}" for number in range(len(now))])
         self.now, self.last = list(now), list(last)
         self.forked: set[int] = set()

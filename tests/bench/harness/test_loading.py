@@ -57,6 +57,15 @@ def test_loaded_workload_lists_the_name_kind_and_weight_of_each_operation(
     assert profile.main_read == "count_notes"
 
 
+def test_operation_may_name_a_type_that_only_a_type_checker_imports(
+    tmp_path: Path,
+) -> None:
+    text = NOTES.replace("count_notes(self, user)", "count_notes(self, user: Absent)")
+    assert "Absent" in text
+    profile = load_workload(saved(tmp_path, text)).workload_profile
+    assert profile.main_read == "count_notes"
+
+
 def test_workload_without_a_read_back_method_has_no_audited_operations(
     tmp_path: Path,
 ) -> None:

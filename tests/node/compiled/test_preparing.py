@@ -24,13 +24,10 @@ from chandlery.node.compiled.preparing import (
 SOURCE = '''"""A module."""
 
 from dataclasses import dataclass
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
-class Box(Generic[T]):
+class Box[T]:
     content: T
     count: int = 1
 
@@ -94,7 +91,7 @@ def test_compiled_classes_with_interpreted_subclasses_are_marked_subclassable() 
             own = {ast.unparse(base).partition("[")[0] for base in item.bases}
             if f"chandlery.{name[:-3].replace('/', '.')}" not in MODULES:
                 bases |= own - {other.name for other in classes}
-            elif item.decorator_list or own <= {"Generic"}:
+            elif item.decorator_list or not own:
                 structs.add(item.name)
     assert structs & bases == set(CLASSES_WITH_PYTHON_SUBCLASSES)
 

@@ -33,7 +33,7 @@ def test_callback_subscribed_twice_and_unsubscribed_once_is_called_once() -> Non
 
 def test_unsubscribing_during_publish_does_not_skip_other_subscribers() -> None:
     topic, heard = PubSubTopic[int](), list[int]()
-    stops: list[Callable[[], None]] = []
+    stops: "list[Callable[[], None]]" = []
 
     def once(news: int) -> None:
         heard.append(news)

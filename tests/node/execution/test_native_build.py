@@ -167,6 +167,7 @@ SOURCES_BY_VERSION = {
     "0.6.0": "8dd3309c4fb7ce7f",
     "0.7.0": "b3a0ef5365e22f06",
     "0.8.0": "a04dcdff44edcc7d",
+    "0.9.0": "875bfdc087c5bba5",
 }
 
 
