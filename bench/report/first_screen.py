@@ -93,6 +93,10 @@ def _price_rows(findings: RunFindings) -> list[ReportRow]:
     peaks = (_peak(throughput, t.name) or t.no_figure_reason or None for t in targets)
     rows += figure_row(label, peaks)
     rows += figure_row(per_core_label, map(_peak_per_core, targets))
+    for load in findings.latency.loads.values():
+        if (load.level.of_peak or 0) > 1:
+            label = f"{capitalized(unit)} served {_load_text(load)}"
+            rows += figure_row(label, (_goodput(load, name) for name in names))
     gateway_ms = (t.peak and t.peak.gateway_cpu_ms_per_order for t in targets)
     costs = [format_milliseconds(ms) if ms else "" for ms in gateway_ms]
     if any(costs):
@@ -139,6 +143,11 @@ def _median_latency(findings: RunFindings, target: str) -> str | None:
 def _latency(load: LoadResults, target: str, metric_name: str) -> str | None:
     measured = load.targets[target].medians[metric_name]
     return format_milliseconds(measured.value) if measured.is_complete else None
+
+
+def _goodput(load: LoadResults, target: str) -> str | None:
+    measured = load.targets[target].medians["goodput_orders_per_s"]
+    return format_number(measured.value) if measured.is_complete else None
 
 
 def _peak(throughput: Throughput, target: str) -> str | None:

@@ -31,3 +31,13 @@ def test_no_published_trial_without_a_disaster_lost_an_order(runs):
         headline_figures(r, t)["lost"].figure.value for r in others for t in r.targets
     }
     assert lost == {0}
+
+
+def test_first_table_shows_the_goodput_of_a_load_above_the_peak(runs):
+    findings = findings_of(runs["overload"])
+    rows = {row[0]: row[1:] for row in comparison_table(findings).rows}
+    targets = findings.latency.loads["twice the peak"].targets.values()
+    goodputs = [target.medians["goodput_orders_per_s"].value for target in targets]
+    cells = rows["Orders/s served at 200 % of the peak"]
+    assert [*map(float, cells)] == pytest.approx(goodputs, rel=0.01)
+    assert "Orders/s served at 50 % of the peak" not in rows
