@@ -61,7 +61,8 @@ class Api:
                     warnings = answer.headers.get_all("Warning", [])
                     found += [f"{name}: {warning}" for warning in warnings]
             except urllib.error.HTTPError as error:
-                found.append(f"{name}: {json.load(error)['message']}")
+                with error:
+                    found.append(f"{name}: {json.load(error)['message']}")
         return found
 
     def ask(self, path: str, body: object = None) -> Any:
@@ -145,7 +146,9 @@ def _until_ready(api: Api, running: list[subprocess.Popen[bytes]], log: Path) ->
         try:
             with api.ask("readyz"):
                 return
-        except OSError:
+        except OSError as error:
+            if isinstance(error, urllib.error.HTTPError):
+                error.close()
             ended = [process for process in running if process.poll() is not None]
             assert not ended, log.read_text()[-2000:]
             assert time.monotonic() < deadline, log.read_text()[-2000:]

@@ -16,6 +16,7 @@ import asyncio
 import time
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from importlib import import_module
 from importlib.metadata import version
 from ipaddress import ip_address
 from typing import Any, TypeVar, cast
@@ -25,6 +26,8 @@ from chandlery.common.commands import ExitCode
 from chandlery.common.install_info import extras_install_hint
 from chandlery.common.redaction import redact_urls_in_text
 
+DASK_PRELOAD_MODULE = "chandlery.bench.load.dask_tls"
+"""The module that every Dask process must import before it uses TLS."""
 DASK_CONNECT_TIMEOUT_S = 30
 PING_TIMEOUT_S = 30.0
 """A worker that does not answer a ping for this many seconds counts as lost."""
@@ -271,4 +274,5 @@ def import_distributed() -> Any:
             "load from several processes or machines needs dask.distributed: "
             + extras_install_hint("bench-dask")
         ) from None
+    import_module(DASK_PRELOAD_MODULE)
     return distributed

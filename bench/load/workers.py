@@ -65,6 +65,7 @@ from chandlery.bench.clients.interface import (
 from chandlery.bench.errors import BenchError
 from chandlery.bench.harness.loading import WorkloadSource, load_workload_from_source
 from chandlery.bench.load.actors import (
+    DASK_PRELOAD_MODULE,
     Actor,
     ActorGroup,
     connect_scheduler,
@@ -940,6 +941,7 @@ async def open_worker_pool(settings: WorkerSettings) -> AsyncIterator[WorkerPool
             memory_limit=0,
             local_directory=temp_dir,
             env={"TMPDIR": temp_dir},
+            preload=[DASK_PRELOAD_MODULE],
             asynchronous=True,
         )
         async with AsyncExitStack() as stack:

@@ -14,7 +14,8 @@ from tests.commands import called
 MACOS = """
 import builtins, fcntl, os, socket, sys, time, types
 
-del os.sched_getaffinity, os.sched_setaffinity, os.fdatasync, os.pidfd_open
+del os.sched_getaffinity, os.sched_setaffinity, os.fdatasync
+vars(os).pop("pidfd_open", None)  # Some builds for Linux lack it too.
 del socket.TCP_KEEPIDLE, socket.AF_NETLINK, time.CLOCK_BOOTTIME
 fcntl.F_FULLFSYNC = fcntl.F_GETFD
 

@@ -30,6 +30,11 @@ class InFirefox(Shopper):
         field.send_keys(text)
 
 
+class GeckoService(Service):
+    def send_remote_shutdown_command(self) -> None:
+        """Send nothing. geckodriver refuses it, and Selenium leaks the response."""
+
+
 @pytest.fixture(scope="module")
 def driver() -> Iterator[Any]:
     browser, driver = firefox()
@@ -37,7 +42,7 @@ def driver() -> Iterator[Any]:
     options.binary_location = browser
     options.add_argument("-headless")
     options.set_preference("network.cookie.cookieBehavior", BLOCK_ALL)
-    opened = webdriver.Firefox(options, Service(driver))
+    opened = webdriver.Firefox(options, GeckoService(driver))
     yield opened
     opened.quit()
 
