@@ -140,6 +140,7 @@ def test_failure_in_imported_module_names_its_file_and_line(
 def test_compiler_timeout_raises_sources_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    pytest.importorskip("vyper", reason="the compiler is not installed")
     monkeypatch.setattr("chandlery.contract_testing.sources.vyper.COMPILE_TIMEOUT_S", 0)
     source = tmp_path / "Slow.vy"
     source.write_text("count: public(uint256)\n")

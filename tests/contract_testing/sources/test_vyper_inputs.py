@@ -37,6 +37,7 @@ def test_inputs_are_the_files_that_an_import_could_mean(tmp_path, statement, fil
 
 
 def test_edit_beside_the_target_of_a_link_reaches_the_contract(tmp_path, monkeypatch):
+    pytest.importorskip("vyper", reason="the compiler is not installed")
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / ".cache"))
     getter = "@external\ndef fee() -> uint256:\n    return rates.FEE\n"
     write(tmp_path, "shared/Pool.vy", f"from . import rates\n{getter}")
@@ -54,6 +55,7 @@ def test_edit_beside_the_target_of_a_link_reaches_the_contract(tmp_path, monkeyp
 def test_only_a_change_of_its_inputs_recompiles_a_contract(
     tmp_path, monkeypatch, is_new_process
 ):
+    pytest.importorskip("vyper", reason="the compiler is not installed")
     compiled = []
 
     def run_vyper(compiler, name, root):
