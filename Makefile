@@ -126,14 +126,15 @@ flood: $(VENV)/.tools .provided ## flood real nodes with bad frames, SECONDS per
 soak: $(VENV)/.tools .provided ## measure the growth of memory, disk and logs per block over HOURS
 	$(BIN)/python -m tools.soak $(HOURS) --blocks $(BLOCKS)
 
-# Recreate the virtual environment if it is incomplete or its Python has been removed.
-ifneq ($(shell $(BIN)/python -c 'import pip; print("works")' 2>/dev/null),works)
+# Recreate the virtual environment if it is incomplete, or its Python is too old or gone.
+VENV_WORKS = $(BIN)/python -c 'import pip, sys; sys.exit(sys.version_info < (3, 14))' 2>/dev/null
+ifneq ($(shell $(VENV_WORKS) && echo works),works)
 $(shell rm -f $(VENV)/.made $(VENV)/.installed $(VENV)/.tools)
 endif
 
 $(VENV)/.made:
-	@$(BIN)/python -c 'import pip' 2>/dev/null || { \
-	  $(PYTHON) -c 'import sys; v = sys.version_info; v >= (3, 14) or sys.exit("Python 3.14 or newer is needed, this is %d.%d; name another with: make PYTHON=/path/to/python" % v[:2])' && \
+	@$(VENV_WORKS) || { \
+	  $(PYTHON) -c 'import sys; v = sys.version_info; v >= (3, 14) or sys.exit("Python 3.14 or newer is needed, this is %d.%d; get it with `uv python install 3.14`, or name it with: make PYTHON=/path/to/python" % v[:2])' && \
 	  $(PYTHON) -c 'import sys; v = sys.version_info; v < (3, 15) or print("Python %d.%d: pip builds what has no wheels for it yet, with C and Rust compilers; Python 3.14 needs none" % v[:2])' && \
 	  echo creating $(VENV) with $(PYTHON) && \
 	  $(PYTHON) -m venv --clear --upgrade-deps $(VENV); } # pip is upgraded because old versions are half as fast

@@ -4,8 +4,8 @@
 
 installs what is missing: a browser and Debian tools with apt-get where permitted,
 Ethereum clients from npm and PyPI, and manifest validators from conda-forge. They go
-into `programs/` in the virtual environment. Versions are pinned, so that a new failure
-comes from a change to this project.
+into `programs/` in the virtual environment, and Vyper into the environment itself.
+Versions are pinned, so that a new failure comes from a change to this project.
 """
 
 import json

@@ -26,7 +26,8 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: ${{ matrix.python }}
-      - run: make check
+      - run: make check PYTHON=python
+      - run: .venv/bin/pip install vyper==0.4.3
       - run: make native
       - run: make test
 

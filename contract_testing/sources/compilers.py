@@ -12,7 +12,6 @@ import importlib
 import importlib.metadata
 import importlib.util
 import operator
-import os
 import re
 import shutil
 import sys
@@ -48,6 +47,10 @@ INSTALLABLE_VYPER_RELEASES = (
 )
 """The releases whose source maps are tested, the oldest first. A user's own compiler
 may be newer, but not older.
+"""
+VYPER_PYTHON = "3.11"
+"""Each downloaded Vyper gets an environment with this Python, which uv finds or
+downloads. Older releases use parts of the module `ast` that Python has since removed.
 """
 VERSION_CONDITION_PATTERN = re.compile(r"([<>]=?|[=^~]?)\s*v?(\d+(?:\.\d+){0,2})")
 VERSION_COMPARISONS = {
@@ -117,16 +120,6 @@ class VyperCompiler(NamedTuple):
 
     version: Version
     command: Sequence[str]
-    package_folder: Path | None = None
-    """The folder of its Python packages, if they are outside this environment."""
-
-    @property
-    def environment(self) -> dict[str, str]:
-        """The environment variables with which the command runs."""
-        if self.package_folder is None:
-            return dict(os.environ)
-        folders = filter(None, [str(self.package_folder), os.environ.get("PYTHONPATH")])
-        return {**os.environ, "PYTHONPATH": os.pathsep.join(folders)}
 
 
 def select_vyper(name: str, text: str, root: Path, may_install: bool) -> VyperCompiler:
@@ -204,13 +197,13 @@ def _vyper_program(program: str, _revision: FileRevision) -> VyperCompiler:
 def _downloaded_vyper(path: Path) -> VyperCompiler:
     version = Version(path.name.removeprefix("vyper-"))
     if path.is_dir():
-        return VyperCompiler(version, [sys.executable, "-m", "vyper"], path)
+        return VyperCompiler(version, [str(path / "bin/python"), "-E", "-m", "vyper"])
     return VyperCompiler(version, [str(path)])
 
 
 def _vyper_folder() -> Path:
-    """Return the folder of the compilers that were installed for this Python."""
-    return user_cache_subfolder("compilers") / sys.implementation.cache_tag
+    """Return the folder of the compilers that chandlery has installed."""
+    return user_cache_subfolder("compilers") / f"python{VYPER_PYTHON}"
 
 
 def _install_vyper(requirement: str, root: Path) -> VyperCompiler:
@@ -224,14 +217,15 @@ def _install_vyper(requirement: str, root: Path) -> VyperCompiler:
     try:
         folder.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=folder) as temporary:
-            packages = Path(temporary, "packages")
-            options = ["--python", sys.executable, "--target", str(packages)]
+            venv = Path(temporary, "venv")
+            options = ["--no-project", "--python", VYPER_PYTHON]
+            run_compiler([uv, "venv", *options, str(venv)], root)
+            options = ["--python", str(venv)]
             run_compiler([uv, "pip", "install", *options, requirement], root)
-            [metadata] = packages.glob("vyper-*.dist-info")
-            target = folder / metadata.stem
-            flush_tree(packages)
+            target = folder / requirement.replace("==", "-")
+            flush_tree(venv)
             try:
-                rename_durably(packages, target)
+                rename_durably(venv, target)
             except OSError:
                 # Another pytest-xdist worker may have installed it meanwhile.
                 if not target.is_dir():

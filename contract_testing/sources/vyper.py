@@ -469,7 +469,6 @@ def run_vyper(
         completed = subprocess.run(
             command,
             cwd=root,
-            env=compiler.environment,
             capture_output=True,
             text=True,
             timeout=COMPILE_TIMEOUT_S,

@@ -470,8 +470,8 @@ def unoptimized_python_notices(statuses: Mapping[str, NodeStatusJson]) -> list[s
         return []
     return [
         f"the Python of {', '.join(names)} is an unoptimized build, which needs more "
-        "CPU time: reinstall chandlery with an optimized one, such as that of Debian "
-        "or conda-forge"
+        "CPU time: reinstall chandlery with an optimized one, such as that of uv or "
+        "conda-forge"
     ]
 
 

@@ -140,7 +140,8 @@ def _find_c_compiler() -> list[str]:
         )
     headers = sysconfig.get_path("include")
     if not Path(headers, "Python.h").exists():
-        raise CompilationFailed("Python.h is needed (apt install python3-dev)")
+        package = f"python{sysconfig.get_python_version()}-dev"
+        raise CompilationFailed(f"Python.h is needed (apt install {package})")
     return [*cc_command, f"-I{headers}"]
 
 

@@ -100,7 +100,7 @@ def test_up_to_date_build_is_not_recompiled(place, monkeypatch, capsys):
     ("lack", "why"),
     [
         (lambda m: m.setenv("CC", "no-compiler"), "no-compiler was not found"),
-        (lambda m: m.setattr(sysconfig, "get_path", str), "python3-dev"),
+        (lambda m: m.setattr(sysconfig, "get_path", str), "apt install python3."),
         (lambda m: m.setattr(building, "find_spec", {}.get), "install mypy=="),
         (lambda m: m.setattr(building, "version", lambda _: "1.18"), "not tested"),
     ],
