@@ -133,7 +133,9 @@ def findings_blocks(run: RunResult) -> list[ReportBlock]:
     source = (
         f"This is the table of `make compare` on {machine_label(run.manifest)}, with "
         f"{format_count(run.scenario.trials.count, 'trial')} for each price and "
-        f"{run.scenario.faults[0].repeats} for each fault. Its [report]"
+        f"{run.scenario.faults[0].repeats} for each fault. Orders and false answers "
+        "are summed over the trials, while downtime and buyers come from the worst "
+        "one. The [report]"
         f"(docs/results/{run.scenario.name}/README.md) has the evidence, and "
         "[longer runs](docs/results/README.md) add more disasters and overload."
     )

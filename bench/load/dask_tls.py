@@ -22,4 +22,4 @@ def _close_socket_and_clear_errors(self: SSLIOStream) -> None:
         _CONTEXT.set_ciphers("no such cipher")
 
 
-SSLIOStream.close_fd = _close_socket_and_clear_errors  # type: ignore[method-assign]
+SSLIOStream.close_fd = _close_socket_and_clear_errors  # type: ignore[method-assign, assignment]
