@@ -255,8 +255,17 @@ def test_gate_that_compared_nothing_does_not_pass(generate):
 
 
 def test_published_run_passes_against_itself():
-    run = read_run_result(PUBLISHED / "choose")
+    run = read_run_result(PUBLISHED / "disasters")
     assert code(run, run) is ExitCode.OK
+
+
+def test_published_run_of_six_trials_can_lack_only_more_trials_against_itself():
+    """With six trials, a wide confidence interval leaves a primary metric undecided."""
+    run = read_run_result(PUBLISHED / "choose")
+    conditions = evaluate_gate_conditions(run, run)
+    assert any(one.holds for one in conditions)
+    assert all(one.needs_more_trials for one in conditions if not one.holds)
+    assert code(run, run) is not ExitCode.CHECK_FAILED
 
 
 def test_results_of_an_earlier_release_serve_as_a_baseline(tmp_path):
