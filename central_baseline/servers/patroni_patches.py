@@ -22,12 +22,17 @@ renews its lease nor steps down. The patch gives Patroni a clock that never jump
 Patroni also recognizes PostgreSQL by its start time, which a jump invalidates, so the
 patch recognizes it by its working directory too.
 
+New etcd: Until its leader has reached every member, a new etcd reports a placeholder as
+its cluster version. Patroni then chooses an API that the server does not have, and
+crashes. The patch replaces the placeholder with the version of the server.
+
 Health checks: The proxies' checks are answered without a query (see `patroni_health`).
 
 The patch `lift_minimum_timeouts` is applied only in experiments with a short lease.
 
 Source: patroni/postgresql/rewind.py (execute), patroni/ha.py (shutdown), PostgreSQL
-manual, pg_rewind ("Warning").
+manual, pg_rewind ("Warning"); patroni/dcs/etcd3.py (_ensure_version_prefix), etcd's
+etcdserver/server.go (monitorVersions).
 """
 
 import logging
@@ -42,6 +47,7 @@ from typing import Any
 import patroni.postgresql.rewind  # Must precede patroni.ha to avoid a circular import.
 import psutil
 from patroni.config import Config
+from patroni.dcs.etcd3 import Etcd3Client
 from patroni.ha import Ha
 from patroni.postgresql.postmaster import PostmasterProcess
 from patroni.postgresql.sync import SyncHandler
@@ -54,6 +60,8 @@ _ORIGINAL_PG_REWIND = PatroniRewind.pg_rewind
 _ORIGINAL_SET_STANDBY_NAMES = SyncHandler.set_synchronous_standby_names
 _ORIGINAL_FROM_PIDFILE = PostmasterProcess.from_pidfile
 _ORIGINAL_RAISE_TO_MINIMUM = Config._Config__get_and_maybe_adjust_int_value
+_ORIGINAL_READ_ETCD_RESPONSE = Etcd3Client._handle_server_response
+NEW_ETCD_CLUSTER_VERSIONS = ("not_decided", "3.0.0")
 PATRONI_MIN_TTL_S = 20
 LIFTED_MINIMUMS_S = {"ttl": 3, "retry_timeout": 1}
 
@@ -120,6 +128,14 @@ def find_postmaster(data_dir: str) -> Any:
     return None
 
 
+def read_etcd_response(client: Any, response: Any) -> Any:
+    """Return the body of etcd's response, with a usable cluster version."""
+    body = _ORIGINAL_READ_ETCD_RESPONSE(client, response)
+    if body.get("etcdcluster") in NEW_ETCD_CLUSTER_VERSIONS:
+        body["etcdcluster"] = body["etcdserver"]
+    return body
+
+
 def use_steady_clock() -> None:
     """Make `time.time` advance steadily from now on, except in the log."""
     logging.time = SimpleNamespace(**vars(time))  # type: ignore[attr-defined]
@@ -150,5 +166,6 @@ def apply_patches(lease_s: int = PATRONI_MIN_TTL_S) -> None:
     PatroniRewind.pg_rewind = run_pg_rewind
     SyncHandler.set_synchronous_standby_names = set_synchronous_standbys
     PostmasterProcess.from_pidfile = staticmethod(find_postmaster)
+    Etcd3Client._handle_server_response = read_etcd_response
     use_steady_clock()
     answer_checks_from_lease()
