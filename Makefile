@@ -36,14 +36,14 @@ help: ## show this list
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 17
 
 # The native executor is built in the background, so the first results do not wait for it.
-compare: $(VENV)/.installed ## install, measure four setups of the shop, and say which to choose
+compare: $(VENV)/.installed ## install, measure the shop on four targets, and say which to choose
 	@MAKEFLAGS= $(NATIVE) --beside $(BIN)/chandlery compare
 
 install: .provided ## install into .venv
 	@printf '%s\n' '' 'chandlery is installed. Activate it in this shell:' '' \
 	  '    . $(BIN)/activate' '' 'Then try one of these:' '' \
 	  '    chandlery compare --scenario intro    # a first comparison of both backends; under 2 minutes' \
-	  '    chandlery compare                     # which setup to choose, and why; about 15 minutes' \
+	  '    chandlery compare                     # which architecture to choose, and why; about 15 minutes' \
 	  '    chandlery shop demo                   # four validators and a candle shop to click through'
 
 tools: $(VENV)/.tools ## install the Python packages for tests and checks

@@ -107,7 +107,7 @@ def _data_loss_sentence(audit: AuditFindings) -> str:
     if len(audited) < len(audit.targets):
         text += f" on {join_with_and(audited)}"
     if audit.unpromised_trial_count:
-        text += " within the setups' promises"
+        text += " within the targets' promises"
     for kind, phrase in ANOMALY_PHRASES.items():
         if count := sum(len(getattr(verdict, kind)) for verdict in verdicts):
             text += f"; {count:,} {'was' if count == 1 else 'were'} {phrase}"
@@ -198,7 +198,7 @@ def _unpromised_blocks(audit: AuditFindings) -> list[ReportBlock]:
         for trial, harm in target.unpromised.items()
     ]
     table = ReportTable(("target", "trial", "lost", "altered"), rows)
-    return [Heading("Faults beyond a setup's promise"), table] if rows else []
+    return [Heading("Faults beyond a target's promise"), table] if rows else []
 
 
 def warnings_before_load(audit: AuditFindings, are_urgent: bool) -> list[str]:

@@ -20,8 +20,8 @@ from chandlery.bench.results.document import (
 from chandlery.bench.workload.wording import WorkloadWording, capitalized
 
 DISASTERS_NOTE = (
-    "Harm fails the run only if the setup promises to survive the fault. A target has "
-    "noticed a fault when its own status shows it. The time until it is healthy "
+    "Harm fails the run only if the target promises to survive the fault. A target "
+    "has noticed a fault when its own status shows it. The time until it is healthy "
     "includes the fault's duration, after which the benchmark takes the steps that the "
     "manual gives an operator."
 )

@@ -195,7 +195,7 @@ def _choice_line(findings: RunFindings, choices: Sequence[Choice]) -> str:
     subject = capitalized("; ".join(needs)) or "No fault"
     choice = choices[0]
     if not choice.chosen:
-        return f"{subject}: no setup qualifies."
+        return f"{subject}: no target qualifies."
     titles = setup_names(findings.run)
     first = choice.chosen[0]
     line = f"{subject}: {' or '.join(titles[option.name] for option in choice.chosen)}"

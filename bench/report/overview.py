@@ -86,8 +86,8 @@ def report_title(findings: RunFindings) -> str:
     if len(setups) == 1:
         return f"{setups[0].title}: {workload}"
     if run.is_scaling_run:
-        return f"{subject}: scaling {workload} across {len(setups)} setups"
-    title = f"{subject}: {workload} on {len(setups)} setups"
+        return f"{subject}: scaling {workload} across {len(setups)} targets"
+    title = f"{subject}: {workload} on {len(setups)} targets"
     if sites := run.scenario.sites:
         title += f" in {format_count(len(sites), 'region')}"
     return title

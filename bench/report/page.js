@@ -24,7 +24,7 @@ function showChoice(table) {
       row.cells[cell.cellIndex]?.classList.toggle("chosen", isChosen);
     }
   });
-  table.querySelector("output").value = best < Infinity ? "" : "No setup fits.";
+  table.querySelector("output").value = best < Infinity ? "" : "No target fits.";
 }
 
 const comparison = document.querySelector("#comparison:has(tfoot)");

@@ -245,7 +245,7 @@ def markdown_report(findings: RunFindings, shared: Collection[str] = ()) -> str:
     sections = [
         _escaped(Section("", [status, BulletList(overview.problems), *opening])),
         _markdown_findings(findings, overview),
-        _escaped(Section("Setups", [BulletList(setups)])),
+        _escaped(Section("Targets", [BulletList(setups)])),
         _escaped(_key_figures_section(findings)),
         Section("Limits", [BulletList(limits)]),
         *(_escaped(section) for section in details if section.appears_in_markdown),

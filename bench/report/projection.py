@@ -27,7 +27,7 @@ PROJECTION_NOTE = (
     "This is a projection, not a measurement. It gives the servers that the peak of "
     "the holiday curve needs, with no reserve for failures. Only web servers and "
     "followers are added. It is computed from CPU demand at saturation, and ignores "
-    "disk, network and locks. The error is the largest one on setups that the model "
+    "disk, network and locks. The error is the largest one on targets that the model "
     "was not fitted on."
 )
 
@@ -63,7 +63,7 @@ def capacity_projection_section(throughput: Throughput) -> Section:
         blocks.append(
             Paragraph(
                 f"There is no projection for {join_with_and(refuted)}, because the "
-                "model missed a measured setup by more than "
+                "model missed a measured target by more than "
                 f"{PROJECTION_ERROR_MAX * 100:.0f} %."
             )
         )

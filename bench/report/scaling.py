@@ -206,7 +206,7 @@ def scaling_finding(throughput: Throughput) -> Finding | None:
         notes.append(f'This is in the mix "{throughput.mixes[0]}".')
     if any(growth.omits_larger_servers for growth in growths):
         notes.append("Only one backend got larger servers, so that step is left out.")
-    text = f"From the first setup to the best, the peak {', and '.join(clauses)}."
+    text = f"From the first target to the best, the peak {', and '.join(clauses)}."
     return Finding("throughput", "Throughput", text, note=" ".join(notes))
 
 
@@ -235,7 +235,7 @@ def scaling_chart(throughput: Throughput) -> Chart | None:
     else:
         caption = "Bars: the highest sustained rate. Lines reach the first missed rate."
     size = format_core_count(throughput.run.allowance.cores)
-    title = "Throughput of each setup"
+    title = "Throughput of each target"
     return Chart(
         title,
         f"{caption} A standard server has {size}. The limit is the server that ran out "

@@ -11,7 +11,7 @@ from chandlery.bench.results.document import join_with_and
 from chandlery.bench.workload.wording import capitalized
 
 SENTENCE_WORDS_MAX = 25
-UNEQUAL_LOADS = "the setups had different loads"
+UNEQUAL_LOADS = "the targets had different loads"
 ONE_TRIAL = "one trial is too few"
 
 
@@ -224,7 +224,7 @@ def _names(entries: Sequence[Entry]) -> str:
 
 
 def _names_or_count(entries: Sequence[Entry]) -> str:
-    return _names(entries) if len(entries) == 1 else f"{len(entries)} setups"
+    return _names(entries) if len(entries) == 1 else f"{len(entries)} targets"
 
 
 def _placed_bars(entries: Sequence[Entry], place: int, is_tie: bool) -> list[Bar]:

@@ -318,7 +318,7 @@ def _served_share_finding(
         title = fault_experiment_title(fault) if faults[1:] else ""
         bars += [replace(bar, group=title) for bar in standings.bars()]
         if reason := standings.why_not_ranked:
-            caveats.append(f"The setups are not ranked, because {reason}.")
+            caveats.append(f"The targets are not ranked, because {reason}.")
         caveats += _unjudged_trial_sentences(run, fault)
         if slow := [
             setup_phrase(setup)

@@ -117,7 +117,7 @@ def test_page_makes_the_same_choice_as_the_analysis_for_any_ticks_and_load(
                 assert chosen == [o.name for o in choose(fast_enough, ticked).chosen]
                 fit = {o.name for o in fast_enough if choose([o], ticked).chosen}
                 assert out == sorted({one.name for one in options} - fit)
-                assert ("No setup fits" in text) is (not fit)
+                assert ("No target fits" in text) is (not fit)
                 reasons += text
     chromium.close_window(window)
     assert "node failure: did not recover" in reasons

@@ -79,7 +79,7 @@ def test_fault_without_evidence_is_not_shown_as_survived(tmp_path):
     events = fault_events("power-loss", "server1")[:1]
     report = markdown_report(findings_of(disaster_run(tmp_path, "single", events)))
     assert "| Power loss | not measured |" in report
-    assert "Power loss: no setup" in report
+    assert "Power loss: no target" in report
 
 
 @pytest.mark.slow
