@@ -771,17 +771,6 @@ def _conflicting_setting_errors(
             yield f"{source}.load[{number}]: set {rates[0]} or {rates[1]}, not both"
     if file_value("mix", []) and "knee" not in invalid_keys and scenario.knee is None:
         yield f"{source}.mix: no effect without a load sweep; add [knee]"
-    if (
-        "sessions_per_s" in file_value("arrivals", {})
-        and "load" not in file_tables
-        and invalid_keys.isdisjoint(("load", "fault"))
-        and scenario.loads
-        and not any(fault.trial and not fault.of_peak for fault in scenario.faults)
-    ):
-        yield (
-            f"{source}.arrivals: no effect, because each inherited [[load]] sets a "
-            "rate; add a [[load]] of your own, or `load = []`"
-        )
     timeout_ms = file_value("retry", {}).get("attempt_timeout_ms", 0)
     if "patience_ms" not in invalid_keys and timeout_ms > scenario.patience_ms:
         yield f"{source}.retry.attempt_timeout_ms: no effect above patience_ms"

@@ -4,7 +4,8 @@ A scenario is a TOML file. With `extends = "NAME"`, it inherits omitted keys fro
 shipped scenario. Keys that are still missing get their defaults. Tables are merged key
 by key, lists are replaced, and `false` removes an inherited table. An inherited setting
 that would defeat one of the file's own is dropped, such as a fault's `hold_s` if the
-file sets `phases.after_fault_s`. Unknown keys are errors. A run stores the completed
+file sets `phases.after_fault_s`, or the `[[load]]` tables if they would leave the
+file's rate or a fault unused. Unknown keys are errors. A run stores the completed
 scenario, so changing a default never changes what a stored run means.
 """
 
@@ -77,8 +78,11 @@ def _drop_conflicting_settings(parent: TomlTables, own: TomlTables) -> None:
     """Remove the settings of `parent` that would defeat the file's own."""
     # A shortened observation suits only the parent's load, clients and distances.
     has_own_timing = not own.keys().isdisjoint(("arrivals", "retry", "site"))
+    has_own_hold = bool(_values_in_tables(own.get("phases"), "after_fault_s"))
+    phases = _read_toml_tables(DEFAULTS_PATH)["phases"] | parent.get("phases", {})
     for fault in parent.get("fault", ()):
-        if has_own_timing or _values_in_tables(own.get("phases"), "after_fault_s"):
+        is_shortened = fault.get("hold_s", 0) < phases["after_fault_s"]
+        if has_own_hold or (has_own_timing and is_shortened):
             fault.pop("hold_s", None)
         if "targets" in own:
             fault.pop("skip_targets", None)
@@ -94,6 +98,8 @@ def _drop_conflicting_settings(parent: TomlTables, own: TomlTables) -> None:
         parent["knee"].pop("step_s", None)
     if "knee" in parent and _values_in_tables(own.get("objective"), "order_quantile"):
         parent["knee"].pop("order_quantile", None)
+    if _needs_default_load(own, own.get("fault", parent.get("fault"))):
+        parent.pop("load", None)
     for count in _values_in_tables(own.get("trials"), "count"):
         for load in parent.get("load", ()):
             if type(count) is int and load.get("trials", 0) > count:
@@ -103,12 +109,30 @@ def _drop_conflicting_settings(parent: TomlTables, own: TomlTables) -> None:
         del parent["knee"]["steps"]
 
 
-def _values_in_tables(tables: object, key: str) -> list[Any]:
-    """Return the values of a key in a table, or in a list of tables. The input has not
-    been validated yet, so it may have any type.
+def _needs_default_load(own: TomlTables, fault_tables: object) -> bool:
+    """Return whether the file's rate or one of its faults would be unused in a scenario
+    with `[[load]]` tables. There, only a fault's own trial runs at the file's rate, and
+    only if that is constant.
     """
-    items = tables if isinstance(tables, list) else [tables]
-    return [item[key] for item in items if isinstance(item, dict) and key in item]
+    faults = _as_tables(fault_tables)
+    if not all(fault.get("trial") for fault in faults):
+        return True
+    is_constant = bool(_values_in_tables(own.get("arrivals"), "sessions_per_s"))
+    is_used = is_constant and not all(fault.get("of_peak") for fault in faults)
+    return "arrivals" in own and not is_used
+
+
+def _as_tables(value: object) -> list[TomlTables]:
+    """Return a table, or the tables of a list. The input has not been validated yet, so
+    it may have any type.
+    """
+    items = value if isinstance(value, list) else [value]
+    return [item for item in items if isinstance(item, dict)]
+
+
+def _values_in_tables(tables: object, key: str) -> list[Any]:
+    """Return the values of a key in a table, or in a list of tables."""
+    return [table[key] for table in _as_tables(tables) if key in table]
 
 
 def _read_toml_tables(path: Path) -> TomlTables:

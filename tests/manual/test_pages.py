@@ -60,9 +60,13 @@ def test_each_documented_scenario_loads(page: str, tmp_path: Path) -> None:
 def test_first_scenario_extends_the_shipped_ones_as_its_page_says(tmp_path: Path):
     text = (ROOT / "docs/benchmarking.md").read_text(encoding="utf-8")
     example = dict(FILE_TO_SAVE.findall(text.replace("my-scenario.toml", "it")))["it"]
-    for base, addition in (("quick", ""), ("standard", 'trial = "mine"\n')):
-        (tmp_path / "it.toml").write_text(f'extends = "{base}"\n{example}{addition}')
-        assert load_scenario(tmp_path / "it.toml").knee is not None
+    [extension] = re.findall(r'With `(extends = "\w+")`', text)
+    (tmp_path / "it.toml").write_text(f"{extension}\n{example}")
+    scenario = load_scenario(tmp_path / "it.toml")
+    assert scenario.knee is not None
+    assert [point.sessions_per_s for point in scenario.arrivals] == [50]
+    assert [fault.kind for fault in scenario.faults] == ["machine-loss"]
+    assert not scenario.loads
 
 
 def command_lines() -> list[str]:

@@ -2,12 +2,12 @@
 
 import pytest
 
-from chandlery.bench.errors import BenchError
 from chandlery.bench.workload.reading import (
     find_scenario,
     load_scenario,
     without_unrequested_sweep,
 )
+from chandlery.bench.workload.settings import SHIPPED_SCENARIOS_DIR
 from tests.commands import called
 
 
@@ -36,12 +36,40 @@ def test_no_inherited_load_gets_more_trials_than_the_file_asks_for(tmp_path):
     assert {load.trials or own.trials.count for load in own.loads} == {1}
 
 
-def test_rate_that_inherited_loads_would_override_is_refused(tmp_path):
-    settings = "arrivals.sessions_per_s = 7\nfault = []"
-    with pytest.raises(BenchError, match="each inherited"):
-        load_scenario(saved(tmp_path, "standard", settings))
-    own = load_scenario(saved(tmp_path, "standard", f"{settings}\nload = []"))
-    assert [point.sessions_per_s for point in own.arrivals] == [7]
+@pytest.mark.parametrize(
+    "parent", sorted(path.stem for path in SHIPPED_SCENARIOS_DIR.glob("*.toml"))
+)
+@pytest.mark.parametrize(
+    "settings",
+    [
+        "arrivals.sessions_per_s = 7\nfault = []",
+        "arrivals.points = [{at_s=0, sessions_per_s=7}, {at_s=1, sessions_per_s=9}]",
+        'arrivals.sessions_per_s = 7\nfault = [{kind = "kill"}]',
+    ],
+)
+def test_own_rate_and_fault_apply_whatever_the_file_extends(tmp_path, parent, settings):
+    own = load_scenario(saved(tmp_path, parent, settings))
+    assert not own.loads
+    assert own.arrivals[0].sessions_per_s == 7
+
+
+@pytest.mark.parametrize(
+    "settings",
+    ["arrivals.sessions_per_s = 7", 'fault = [{kind = "kill", trial = "mine"}]'],
+)
+def test_inherited_loads_stay_if_fault_trials_use_the_own_settings(tmp_path, settings):
+    inherited = load_scenario(find_scenario("standard")).loads
+    assert load_scenario(saved(tmp_path, "standard", settings)).loads == inherited
+
+
+@pytest.mark.parametrize("parent", ["choose", "disasters", "standard"])
+def test_own_rate_never_shortens_the_observation_of_a_fault(tmp_path, parent):
+    inherited = load_scenario(find_scenario(parent))
+    own = load_scenario(saved(tmp_path, parent, "arrivals.sessions_per_s = 7"))
+    usual_s = inherited.phases.after_fault_s
+    assert [fault.hold_s or usual_s for fault in own.faults] == [
+        max(fault.hold_s or 0, usual_s) for fault in inherited.faults
+    ]
 
 
 @pytest.mark.parametrize(
