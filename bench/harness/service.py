@@ -518,6 +518,8 @@ class ServiceWorkload(Workload[Service, ServiceUser]):
     write_delay_s: float = 30.0
     """Seconds that the audit waits for a write that was answered with 202, or for any
     write if there is a `worker`. The wait starts anew whenever a missing write arrives.
+    The check lets web servers disagree for ten seconds, or for this long if that is
+    longer and the workload sets this attribute or has a `worker`.
     """
 
 
