@@ -196,11 +196,6 @@ def _observed_effect(
     # Faults that begin together share one impact.
     impacts = [{outage.impact for outage in group} for group in judged or valid]
     shares = [one.served_share for one in outages if one.served_share is not None]
-    false_answer_count = sum(one.false_answer_count for one in outcomes)
-    served_share = min(shares, default=None)
-    # False answers count as failed requests, but the service has not stopped for that.
-    only_lies = false_answer_count > 0 and served_share == 1
-    has_recovered = all(group[-1].has_recovered for group in groups)
     failing = {name for one in groups for name in one[-1].impact.failing_operations}
     is_partial = failing.isdisjoint(result.workload.counted) and not any(
         map(_ends_in_downtime, groups)
@@ -223,13 +218,13 @@ def _observed_effect(
         money_lost_share=min(1.0, harm.money_lost / max(1.0, harm.money_paid)),
         is_shop_taken_over=harm.is_shop_taken_over,
         conflicting_block_count=harm.conflicting_block_count,
-        false_answer_count=false_answer_count,
+        false_answer_count=sum(one.false_answer_count for one in outcomes),
         censored_order_count=sum(one.censored_order_count for one in outcomes),
         censored_arrived_count=sum(one.censored_arrived_count for one in outcomes),
-        has_stopped=not (has_recovered or only_lies),
+        has_stopped=any(map(_has_stopped, groups)),
         failing_operations=tuple(sorted(failing)) if is_partial else (),
         observed_s=min((one.observation_duration_s for one in outages), default=None),
-        served_share=served_share,
+        served_share=min(shares, default=None),
         noticed_after_s=_longest(one.noticed_after_s for one in outcomes),
         redundant_after_s=_longest(one.redundant_after_s for one in outcomes),
         evidence=next((one.evidence for one in outcomes), ""),
@@ -247,6 +242,21 @@ def _observed_effect(
         doubt="" if has_buyers else TOO_FEW_CLIENTS if valid else INVALID_TRIAL,
         not_judged_reason="" if judged else max(reasons, default=""),
     )
+
+
+def _has_stopped(outages: Sequence[Outage]) -> bool:
+    """Return whether a trial ended without recovery. False answers and censored orders
+    are failed requests too, but a target that served all other buyers has not stopped.
+    """
+    last = outages[-1]
+    outcomes = [fault.disaster for fault in last.trial.faults if fault.disaster]
+    censored = sum(o.censored_order_count - o.censored_arrived_count for o in outcomes)
+    is_dishonest = censored > 0 or any(one.false_answer_count for one in outcomes)
+    serves_others = all(
+        one.impact.served_buyer_count and one.impact.unserved_buyer_count <= censored
+        for one in outages
+    )
+    return not (last.has_recovered or (is_dishonest and serves_others))
 
 
 def _ends_in_downtime(outages: Sequence[Outage]) -> bool:

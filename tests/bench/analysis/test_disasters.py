@@ -249,6 +249,30 @@ def test_acknowledged_order_of_a_censored_customer_arrives_only_if_it_is_stored(
     assert not unharmed.is_survived
 
 
+@pytest.mark.parametrize(
+    ("refused", "has_stopped"), [({0}, False), (set(range(7)), True)]
+)
+def test_target_that_refuses_only_the_censored_customer_has_not_stopped(
+    tmp_path, refused, has_stopped
+):
+    events = fault_events("compromise", "validator1", censored_customer=0)[:3]
+    events[-1]["at_ns"] = at_ns(50)  # The operator is dishonest until the load ends.
+    disaster_run(tmp_path, "validators-4", events)
+    [path] = tmp_path.glob("*-made*/targets/*/trial-1/history.jsonl")
+    records = [json.loads(line) for line in path.read_text().splitlines()]
+    for record in records:
+        is_refused = record["customer"] in refused and record["sent_ns"] > at_ns(30)
+        if is_refused and record["operation"] == "place_order":
+            end_ns = record["sent_ns"] + 10 * 10**9
+            record.update(outcome="unknown", order=None, amount=None, final_ns=end_ns)
+            record["attempts"][0].update(outcome="unknown", ended_ns=end_ns)
+    path.write_text("".join(json.dumps(record) + "\n" for record in records))
+    effect = effect_of(analyse_run(RunFolder.open(path.parents[3])))
+    assert effect.turned_away_count > 0
+    assert effect.has_stopped is has_stopped
+    assert not effect.is_survived
+
+
 @pytest.mark.slow
 def test_published_run_keeps_the_outcomes_of_its_disasters(tmp_path):
     events = fault_events("disk-loss", "server1")
