@@ -60,7 +60,9 @@ def test_html_reports_show_no_raw_markup_and_no_absurd_figure(runs) -> None:
     for run in runs.values():
         page = html_report(findings_of(run))
         text = re.sub(r"(?s)<(script|style)\b.*?</\1>|<[^>]*>", " ", page)
-        assert not re.findall(r"`|\s(?:0 blocks|-\d{4,}|nan|inf)\b", text)
+        assert not re.findall(r"`|\s(?:-\d{4,}|nan|inf)\b", text)
+        # A chain always makes blocks, but a dishonest validator may propose none.
+        assert not re.findall(r"(?<!proposed)\s0 blocks\b", text)
 
 
 @pytest.mark.lint
