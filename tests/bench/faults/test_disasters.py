@@ -281,7 +281,8 @@ async def test_operator_restores_earlier_orders_from_the_backup(
     assert not outcome.earlier_orders & set(outcome.verdict.lost)
     usage = baseline_resource_usage(outcome.trial)
     (backup,) = (one for one in usage.components if one.role == "backup")
-    assert backup.cpu_s > 0
+    # The kernel counts CPU time in ticks of 10 ms, and a short baseline may need less.
+    assert backup.cpu_s > 0 or backup.written_bytes > 0
 
 
 @long
