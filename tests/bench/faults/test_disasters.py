@@ -276,13 +276,13 @@ async def test_second_lost_disk_of_a_single_server_is_that_of_its_backup(tmp_pat
 async def test_operator_restores_earlier_orders_from_the_backup(
     target, kind, settings, tmp_path
 ):
-    outcome = await measure(target, kind, tmp_path, settings, backup=True)
+    # The kernel counts CPU time in ticks of 10 ms. The backup needs seconds for each.
+    outcome = await measure(target, kind, tmp_path, settings, backup=True, before_s=20)
     assert outcome.steps.startswith("restored")
     assert not outcome.earlier_orders & set(outcome.verdict.lost)
     usage = baseline_resource_usage(outcome.trial)
     (backup,) = (one for one in usage.components if one.role == "backup")
-    # The kernel counts CPU time in ticks of 10 ms, and a short baseline may need less.
-    assert backup.cpu_s > 0 or backup.written_bytes > 0
+    assert backup.cpu_s > 0
 
 
 @long
