@@ -9,7 +9,7 @@ interrupts service for at most one leader election. A database node is restarted
 after the previously restarted node is a synchronous standby again. If the database
 cluster is unhealthy, the operation is refused with an error that says why.
 
-Source: Patroni 4.1 documentation, "REST API" (/cluster, /switchover).
+Source: Patroni 5.0 documentation, "REST API" (/cluster, /switchover).
 """
 
 import asyncio

@@ -14,7 +14,7 @@ A failover takes longer than the lease, especially between regions. Patroni firs
 is promoted and the other reconnects and fetches the current WAL segment twice. Finally,
 the clients' queued retries drain.
 
-Source: Patroni 4.1 documentation, "YAML configuration", "Replication modes", "REST API"
+Source: Patroni 5.0 documentation, "YAML configuration", "Replication modes", "REST API"
 (/cluster), "DCS Failsafe Mode".
 """
 

@@ -58,7 +58,7 @@ def _can_answer_from_lease(server: Any) -> bool:
     # In these two modes, the lease does not say which node is the primary.
     if global_config.is_paused or global_config.is_standby_cluster:
         return False
-    return bool(time.time() < server.patroni.next_run + MAX_LOOP_DELAY_S)
+    return bool(time.monotonic() < server.patroni.next_run + MAX_LOOP_DELAY_S)
 
 
 def _is_running_standby(patroni: Any) -> bool:

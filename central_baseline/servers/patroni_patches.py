@@ -16,12 +16,6 @@ waits until another node can take over. Both waits need a majority of running no
 they always time out when the whole cluster stops. For that case, the patch adds a
 SIGQUIT handler that stops PostgreSQL without waiting and lets the leader lease expire.
 
-Clock: Patroni times its main loop, its retries and its own lease with the wall clock.
-If that clock is set back by an hour, the loop sleeps for an hour, and a primary neither
-renews its lease nor steps down. The patch gives Patroni a clock that never jumps.
-Patroni also recognizes PostgreSQL by its start time, which a jump invalidates, so the
-patch recognizes it by its working directory too.
-
 New etcd: Until its leader has reached every member, a new etcd reports a placeholder as
 its cluster version. Patroni then chooses an API that the server does not have, and
 crashes. The patch replaces the placeholder with the version of the server.
@@ -35,21 +29,15 @@ manual, pg_rewind ("Warning"); patroni/dcs/etcd3.py (_ensure_version_prefix), et
 etcdserver/server.go (monitorVersions).
 """
 
-import logging
 import os
 import signal
-import time
-from contextlib import suppress
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import patroni.postgresql.rewind  # Must precede patroni.ha to avoid a circular import.
-import psutil
 from patroni.config import Config
 from patroni.dcs.etcd3 import Etcd3Client
 from patroni.ha import Ha
-from patroni.postgresql.postmaster import PostmasterProcess
 from patroni.postgresql.sync import SyncHandler
 
 from chandlery.central_baseline.servers.patroni_health import answer_checks_from_lease
@@ -58,7 +46,6 @@ PatroniRewind = patroni.postgresql.rewind.Rewind
 
 _ORIGINAL_PG_REWIND = PatroniRewind.pg_rewind
 _ORIGINAL_SET_STANDBY_NAMES = SyncHandler.set_synchronous_standby_names
-_ORIGINAL_FROM_PIDFILE = PostmasterProcess.from_pidfile
 _ORIGINAL_RAISE_TO_MINIMUM = Config._Config__get_and_maybe_adjust_int_value
 _ORIGINAL_READ_ETCD_RESPONSE = Etcd3Client._handle_server_response
 NEW_ETCD_CLUSTER_VERSIONS = ("not_decided", "3.0.0")
@@ -113,35 +100,12 @@ def shutdown_without_failover(ha: Any) -> None:
     ha.state_handler.stop(checkpoint=False, stop_timeout=ha.primary_stop_timeout())
 
 
-def find_postmaster(data_dir: str) -> Any:
-    """Return the PostgreSQL server that runs in a data directory, or None."""
-    if postmaster := _ORIGINAL_FROM_PIDFILE(data_dir):
-        return postmaster
-    with suppress(psutil.Error, OSError):  # The pid is gone, or is another user's.
-        process = PostmasterProcess._from_pidfile(data_dir)
-        if (
-            process
-            and process.name() == "postgres"
-            and os.path.samefile(process.cwd(), data_dir)
-        ):
-            return process
-    return None
-
-
 def read_etcd_response(client: Any, response: Any) -> Any:
     """Return the body of etcd's response, with a usable cluster version."""
     body = _ORIGINAL_READ_ETCD_RESPONSE(client, response)
     if body.get("etcdcluster") in NEW_ETCD_CLUSTER_VERSIONS:
         body["etcdcluster"] = body["etcdserver"]
     return body
-
-
-def use_steady_clock() -> None:
-    """Make `time.time` advance steadily from now on, except in the log."""
-    logging.time = SimpleNamespace(**vars(time))  # type: ignore[attr-defined]
-    # CLOCK_BOOTTIME includes the time of a suspension, during which leases expire.
-    offset_s = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)
-    time.time = lambda: offset_s + time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
 def lift_minimum_timeouts() -> None:
@@ -165,7 +129,5 @@ def apply_patches(lease_s: int = PATRONI_MIN_TTL_S) -> None:
     signal.signal(signal.SIGQUIT, on_sigquit)
     PatroniRewind.pg_rewind = run_pg_rewind
     SyncHandler.set_synchronous_standby_names = set_synchronous_standbys
-    PostmasterProcess.from_pidfile = staticmethod(find_postmaster)
     Etcd3Client._handle_server_response = read_etcd_response
-    use_steady_clock()
     answer_checks_from_lease()

@@ -169,38 +169,3 @@ def test_patroni_minimum_is_lifted_only_on_a_node_with_a_short_lease(
 ) -> None:
     command = [sys.executable, "-c", TIMEOUTS_IN_EFFECT, lease_s]
     assert subprocess.check_output(command, text=True).strip() == expected
-
-
-NAP_AFTER_CLOCK_STEP = """
-import logging, time, types
-wall = [1e9]
-time.time = lambda: wall[0]
-from chandlery.central_baseline.servers.patroni_patches import apply_patches
-from patroni import __main__ as program
-apply_patches()
-loop = types.SimpleNamespace(next_run=time.time(), loop_wait=600, watch=print)
-loop.dcs = loop.ha = loop
-wall[0] -= 3600
-program.Patroni.schedule_next_run(loop)
-"""
-
-
-def test_main_loop_does_not_sleep_longer_after_the_clock_is_set_back() -> None:
-    nap_s = subprocess.check_output([sys.executable, "-c", NAP_AFTER_CLOCK_STEP])
-    assert float(nap_s) <= 600
-
-
-@pytest.mark.parametrize("is_in_data", [True, False])
-def test_postmaster_with_a_wrong_start_time_is_recognized_by_its_directory(
-    tmp_path, is_in_data
-):
-    (tmp_path / "postgres").symlink_to("/bin/sh")
-    with subprocess.Popen(
-        [tmp_path / "postgres", "-c", "echo; read line"],
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        cwd=tmp_path if is_in_data else "/",
-    ) as server:
-        server.stdout.readline()
-        (tmp_path / "postmaster.pid").write_text(f"{server.pid}\n{tmp_path}\n1000\n")
-        assert bool(patroni_patches.find_postmaster(str(tmp_path))) == is_in_data
