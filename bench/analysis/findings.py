@@ -7,12 +7,14 @@ Each part covers one topic. It is computed once, and is all that the topic's mod
 `bench.report` gets to see.
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from chandlery.bench.analysis.audit.findings import AuditFindings, analyse_audit
 from chandlery.bench.analysis.costs.findings import CostFindings, analyse_cost
 from chandlery.bench.analysis.failures.disasters import (
     DisasterFindings,
+    FaultTrial,
     analyse_disasters,
 )
 from chandlery.bench.analysis.failures.findings import FailureFindings, analyse_failures
@@ -48,6 +50,11 @@ class RunFindings:
     method: Method
     conditions: RunConditions
     measurements: Measurements
+
+    @property
+    def faults(self) -> Sequence[FaultTrial]:
+        """The run's faults, in the order of its scenario."""
+        return self.disasters.faults
 
 
 def findings_of(result: RunResult) -> RunFindings:

@@ -17,6 +17,7 @@ from chandlery.bench.analysis.audit.promises import validator_count
 from chandlery.bench.analysis.failures.downtime import total_s
 from chandlery.bench.analysis.failures.failover import Outage, outages_in_trial
 from chandlery.bench.analysis.failures.faults import CustomerImpact, FaultTimeline
+from chandlery.bench.analysis.failures.outcome import FaultHarm, FaultOutcome, Grade
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.trial import TrialResult
 from chandlery.bench.results.descriptor import ROLE_FOR_WHOLE_SITE, TargetDescriptor
@@ -107,6 +108,28 @@ class FaultTrial:
     effect_by_target: Mapping[str, DisasterEffect]
     is_disaster: bool = False
     """Whether one of the faults attacks stored data."""
+
+    def worst(self, target: str) -> FaultOutcome | None:
+        """Return a target's worst outcome, or None if no trial shows one."""
+        effect = self.effect_by_target.get(target)
+        if effect is None or effect.not_measured_reason or effect.doubt:
+            return None
+        total = max(1, effect.acknowledged_count)
+        harm = FaultHarm(
+            effect.lost_count / total,
+            effect.changed_count / total,
+            0.0 if effect.lost_count else effect.money_lost_share,
+            effect.false_answer_count,
+            effect.censored_order_count - effect.censored_arrived_count,
+            bool(effect.conflicting_block_count),
+            effect.is_shop_taken_over,
+        )
+        grade = Grade.NO_EFFECT if effect.is_unnoticed else Grade.RECOVERED
+        if not effect.is_survived:
+            grade = Grade.NEEDED_OPERATOR if effect.keeps_data else Grade.HARMED
+        unserved = 1 - (1.0 if effect.served_share is None else effect.served_share)
+        downtime_s = effect.downtime_s or 0.0
+        return FaultOutcome(grade, downtime_s, not effect.has_stopped, unserved, harm)
 
 
 @dataclass(frozen=True, slots=True)
