@@ -56,7 +56,7 @@ def _add_up_command(commands: Subparsers) -> None:
         "rung",
         metavar="RUNG",
         help="the topology: single, database, vertical, horizontal, replicated, "
-        "cached, cdn, redundant or multi-region",
+        "cached, cdn, redundant, multi-region or three-servers",
     )
     add_dir_and_json_options(up)
     _add_server_count_options(up)

@@ -38,8 +38,6 @@ from chandlery.common.processes.placement import MultiHostPlacement
 from chandlery.common.service_variables import are_valid_variables
 from chandlery.common.user_files import add_to_gitignore
 
-MAX_APP_SERVERS = 8
-MAX_DATABASE_REPLICAS = 4
 MAX_CORES = 256
 PREPARE_TIMEOUT_S = 600.0
 # Maximum length of a Unix socket path, in bytes. The kernel allows 107, but HAProxy
@@ -120,34 +118,13 @@ class DeploymentSettings:
         topology would ignore.
         """
         topology = find_topology(self.rung).with_balancers(self.balancers)
-        min_servers = (
-            self.servers if self.servers is not None else topology.app_server_count
-        )
-        replica_range = (2, MAX_DATABASE_REPLICAS) if topology.replica_count else (0, 0)
-        for flag, value, (low, high) in (
-            ("--port", self.port, (1, 65_535)),
-            (
-                "--servers",
-                self.servers,
-                (1, MAX_APP_SERVERS if topology.has_load_balancer else 1),
-            ),
-            ("--replicas", self.replicas, replica_range),
-            ("--autoscale", self.autoscale, (min_servers, MAX_APP_SERVERS)),
-        ):
-            if value is not None and not low <= value <= high:
-                topology_note = (
-                    "" if flag == "--port" else f" of the topology {topology.name}"
-                )
-                allowed_range = f"between {low} and {high}" if low < high else str(low)
-                raise UsageError(
-                    f"{flag}{topology_note} must be {allowed_range}, not {value}"
-                )
+        topology.check_counts(self.servers, self.replicas, self.autoscale)
+        if self.port is not None and not is_port(self.port):
+            raise UsageError(f"--port must be between 1 and 65535, not {self.port}")
         if self.cores is not None and not 0 < self.cores <= MAX_CORES:
             raise UsageError(
                 f"--cores must be above 0 and at most {MAX_CORES}, not {self.cores:g}"
             )
-        if self.autoscale is not None and not topology.has_load_balancer:
-            raise UsageError(f"--autoscale: {topology.name} has no load balancer")
         if self.uses_external_etcd and not topology.replica_count:
             raise UsageError(
                 f"--dcs: {topology.name} has no database cluster, so it needs no lease"

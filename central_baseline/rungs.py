@@ -12,6 +12,8 @@ from dataclasses import dataclass, replace
 from chandlery.central_baseline.errors import UsageError
 from chandlery.common.documents import did_you_mean_hint
 
+MAX_APP_SERVERS = 8
+MAX_DATABASE_REPLICAS = 4
 MAX_BALANCERS = 2
 MIN_DB_POOL_SIZE = 4
 MIN_FORWARDED_REQUESTS = 32
@@ -112,6 +114,22 @@ class Topology:
     haproxy_thread_count: int = 0
     # True if the app servers run a user's service instead of the shop.
     runs_custom_app: bool = False
+    # True if each database node's machine also runs an app server and a load balancer.
+    has_shared_machines: bool = False
+
+    @property
+    def is_scalable(self) -> bool:
+        """Whether servers can be added and removed."""
+        return self.has_load_balancer and not self.has_shared_machines
+
+    def machine_of(self, server: str) -> str:
+        """Return the component that includes a server. On shared machines, that is a
+        database node. The last one has the cache, because the first starts as primary.
+        """
+        machines = {"cache": f"db{self.balancer_count}"}
+        for number, balancer in enumerate(self.balancer_names, start=1):
+            machines[balancer] = machines[f"app{number}"] = f"db{number}"
+        return machines.get(server, server) if self.has_shared_machines else server
 
     @property
     def dns_regions(self) -> tuple[str, ...]:
@@ -140,8 +158,12 @@ class Topology:
             else size.forwarded_requests * size.worker_count
         )
 
-    def is_cross_region(self, app: str, balancer: str) -> bool:
-        """Return True if an app server and a load balancer are in different regions."""
+    def is_fallback(self, app: str, balancer: str) -> bool:
+        """Return True if a load balancer uses an app server only while it has none on
+        its own machine or in its own region.
+        """
+        if self.has_shared_machines:
+            return self.machine_of(app) != self.machine_of(balancer)
         if not self.web_regions:
             return False
         region = self.web_regions[self.balancer_names.index(balancer)]
@@ -196,13 +218,36 @@ class Topology:
         """
         if count is None or (self.has_load_balancer and count == self.balancer_count):
             return self
-        if not self.has_load_balancer or self.edge_regions or self.web_regions:
+        if not self.is_scalable or self.dns_regions:
             raise UsageError(
                 "--balancers is for horizontal, replicated, redundant and cached"
             )
         if not 1 <= count <= MAX_BALANCERS:
             raise UsageError(f"--balancers must be 1 or {MAX_BALANCERS}, not {count}")
         return replace(self, balancer_count=count)
+
+    def check_counts(
+        self, servers: int | None, replicas: int | None, autoscale: int | None = None
+    ) -> None:
+        """Raise UsageError unless the topology can have these numbers of app servers
+        and standbys. None stands for its default.
+        """
+        if autoscale is not None and not self.is_scalable:
+            raise UsageError(f"--autoscale: {self.name} cannot add app servers")
+        apps, standbys = self.app_server_count, self.replica_count
+        app_range = (1, MAX_APP_SERVERS) if self.is_scalable else (apps, apps)
+        has_choice = standbys and self.is_scalable
+        standby_range = (2, MAX_DATABASE_REPLICAS) if has_choice else (standbys,) * 2
+        for flag, value, (low, high) in (
+            ("--servers", servers, app_range),
+            ("--replicas", replicas, standby_range),
+            ("--autoscale", autoscale, (servers or apps, MAX_APP_SERVERS)),
+        ):
+            if value is not None and not low <= value <= high:
+                allowed = f"between {low} and {high}" if low < high else str(low)
+                raise UsageError(
+                    f"{flag} of the topology {self.name} must be {allowed}, not {value}"
+                )
 
 
 def _available_core_count() -> int:
@@ -301,6 +346,15 @@ RUNGS = {
         CDN_TOPOLOGY,
         REDUNDANT_TOPOLOGY,
         MULTI_REGION_TOPOLOGY,
+        replace(
+            TOPOLOGY_WITH_CACHE,
+            name="three-servers",
+            description="three machines that each run a load balancer, an app server "
+            "and PostgreSQL; clients fail over, so any one machine may be lost",
+            app_server_count=3,
+            balancer_count=3,
+            has_shared_machines=True,
+        ),
     )
 }
 """The centralized topologies by name."""

@@ -42,7 +42,9 @@ class ServiceEndpoints(FailoverEndpoints):
         """Return whether an entrance can serve requests. A proxy responds by itself,
         so that one silent app server does not fail the checks of every proxy.
         """
-        is_proxy = self._roles.get(self.components[node]) in ("balancer", "edge")
+        # A database that clients connect to has a load balancer on its machine.
+        role = self._roles.get(self.components[node])
+        is_proxy = role in ("balancer", "edge", "database")
         path = "/edge-health" if is_proxy else self._health_path
         return (await self._http.request("GET", self.urls[node] + path)).status < 500
 

@@ -360,7 +360,7 @@ class ClusterLauncher:
         urls += [endpoint.url for endpoint in descriptor.endpoints]
         if application is None:
             await _wait_until_urls_ready([f"{url}/ready" for url in urls])
-        elif "balancer" in roles.values():
+        elif descriptor.count_running("balancer"):
             await _wait_until_urls_ready([f"{url}/edge-health" for url in urls])
         return descriptor
 

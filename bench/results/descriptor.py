@@ -54,6 +54,7 @@ TOPOLOGY_DESCRIPTIONS = {
     "cdn": "edges in several regions",
     "redundant": "a replicated database with two load balancers",
     "multi-region": "a replicated database in two regions",
+    "three-servers": "three servers that each run the whole shop",
 }
 """Plain-language descriptions of the topologies, for lay readers."""
 
@@ -221,6 +222,11 @@ class TargetDescriptor:
         """Whether the shop uses a database server that is none of its components."""
         has_database = self.find_component_by_role(("database", "server")) is not None
         return self.find_component_by_role(("web",)) is not None and not has_database
+
+    def count_running(self, role: str) -> int:
+        """Count the components of a role, and such programs in other components."""
+        guests = GUEST_ROLES_BY_TOPOLOGY.get(self.rung, ())
+        return guests.count(role) + sum(one.role == role for one in self.components)
 
     def find_component_by_role(self, roles: tuple[str, ...]) -> Component | None:
         """Return the first component with a role in `roles`, trying the roles in the
@@ -410,8 +416,13 @@ COMPONENTS_BY_TOPOLOGY: dict[str, RoleByComponent] = {
     },
     "redundant": _REDUNDANT_TOPOLOGY_COMPONENTS,
     "multi-region": {**_REDUNDANT_TOPOLOGY_COMPONENTS, "dns1": "dns", "dns2": "dns"},
+    "three-servers": _DATABASE_TIER_COMPONENTS,
 }
 """The components of each centralized topology, with their roles."""
+GUEST_ROLES_BY_TOPOLOGY = {"three-servers": (*("web", "balancer") * 3, "cache")}
+"""The programs that share the machines of a topology's databases. Each machine is one
+component, so its programs fail together and share one CPU allowance.
+"""
 ROLES_INCLUDING_PRIMARY = frozenset(
     {"validator", FOLLOWER}
     | {role for roles in COMPONENTS_BY_TOPOLOGY.values() for role in roles.values()}
@@ -457,7 +468,9 @@ def topology_diagram(descriptor: Mapping[str, Any]) -> dict[str, Any]:
                 *components,
             ]
         ],
-        "links": [{"from": source, "to": target} for source, target in pairs],
+        "links": [
+            {"from": source, "to": target} for source, target in dict.fromkeys(pairs)
+        ],
     }
 
 

@@ -482,7 +482,7 @@ class CentralAdapter(ServiceWorkloadAdapter):
         super().__init__(CentralShopWorkload(self._logins), service)
         self._http = service.http_client
         self._endpoints = service.endpoints
-        self._has_cache = descriptor.find_component_by_role(("cache",)) is not None
+        self._has_cache = descriptor.count_running("cache") > 0
         self._resolver = _make_resolver(self._admin_config, descriptor)
         self._database_names = [
             component.name

@@ -63,6 +63,7 @@ from chandlery.bench.machine.cleanup import (
 from chandlery.bench.results.descriptor import (
     BACKUP,
     DETECTION_TIMEOUTS_KEY,
+    GUEST_ROLES_BY_TOPOLOGY,
     PRIMARY,
     TargetDescriptor,
     load_descriptor,
@@ -617,6 +618,7 @@ def web_server_names(spec: TargetSpec) -> list[str]:
         name
         for name, role in target_roles_by_component(spec).items()
         if role in WEB_ROLES
+        or (role == "database" and spec.topology in GUEST_ROLES_BY_TOPOLOGY)
     ]
 
 

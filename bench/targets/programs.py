@@ -7,6 +7,7 @@ import sys
 from collections.abc import Collection, Iterable
 
 from chandlery.bench.errors import BenchError
+from chandlery.bench.results.descriptor import GUEST_ROLES_BY_TOPOLOGY
 from chandlery.bench.targets.spec import TargetSpec, target_roles_by_component
 from chandlery.common.documents import parse_json
 from chandlery.common.install_info import PYTHON_MODULE_COMMAND
@@ -40,6 +41,7 @@ def programs_of_target(spec: TargetSpec) -> set[str]:
     if spec.kind != "central":
         return set()
     roles = list(target_roles_by_component(spec).values())
+    roles += GUEST_ROLES_BY_TOPOLOGY.get(spec.topology, ())
     programs = {PROGRAM_BY_ROLE[role] for role in roles if role in PROGRAM_BY_ROLE}
     return programs | {"etcd"} if roles.count("database") > 1 else programs
 

@@ -38,6 +38,7 @@ from chandlery.bench.errors import BenchError
 from chandlery.bench.results.descriptor import (
     COMPONENTS_BY_TOPOLOGY,
     FOLLOWER,
+    GUEST_ROLES_BY_TOPOLOGY,
     PRIMARY,
     STANDBY,
     STANDBYS_MAX,
@@ -74,6 +75,7 @@ CENTRAL_RUNGS = (
     "cdn",
     "redundant",
     "multi-region",
+    "three-servers",
 )
 """The names of the centralized topologies that can be benchmark targets."""
 SCALING_SUFFIX_PATTERN = re.compile(
@@ -94,6 +96,7 @@ DETECTION_TIMEOUT_SUFFIX_PATTERN = re.compile(r"(.+)-detect-([1-9][0-9]{0,3})s")
 MIN_DETECTION_TIMEOUT_S_BY_TOPOLOGY = {
     "horizontal": 1,
     **dict.fromkeys(("replicated", "cached", "cdn", "redundant", "multi-region"), 3),
+    "three-servers": 3,
 }
 DETECTION_TIMEOUT_S_MAX = 600
 REMOTE_TARGET_PATTERN = re.compile(
@@ -248,14 +251,11 @@ def _explain_incompatible_target(spec: TargetSpec) -> str:
 
 
 def upgrade_targets_to_multi_region(texts: Iterable[str]) -> tuple[str, ...]:
-    """Replace `redundant` with `multi-region` in a list of target names. This is used
-    with `--sites`, so that the centralized shop spans several sites as the chain does.
+    """Replace `redundant` and `three-servers` with `multi-region` in target names. This
+    is used with `--sites`, so that the centralized shop spans sites as the chain does.
     """
-    names = (
-        re.sub(r"^redundant(?=$|@|-[a-z]+-[0-9][^:]*$)", "multi-region", t)
-        for t in texts
-    )
-    return tuple(dict.fromkeys(names))
+    pattern = r"^(redundant|three-servers)(?=$|@|-[a-z]+-[0-9][^:]*$)"
+    return tuple(dict.fromkeys(re.sub(pattern, "multi-region", t) for t in texts))
 
 
 def is_local_target(text: str) -> bool:
@@ -347,6 +347,8 @@ def _parse_with_scaling_suffixes(text: str) -> TargetSpec:
 def _explain_unsupported_scaling(spec: TargetSpec, count_name: str) -> str:
     """Return why a target cannot take the count `count_name`, or "" if it can."""
     roles = target_roles_by_component(spec).values()
+    if count_name in ("web", "replicas") and spec.topology in GUEST_ROLES_BY_TOPOLOGY:
+        return f"{spec.text} has a fixed size; try redundant-{count_name}-N"
     if count_name == "web" and "balancer" not in roles:
         return f"{spec.text} has no load balancer; try horizontal-web-N"
     if count_name == "replicas" and PRIMARY not in roles:

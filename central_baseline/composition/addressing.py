@@ -7,14 +7,19 @@ needs a password.
 """
 
 import socket
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import psutil
 
 from chandlery.central_baseline.addresses import choose_free_port
 from chandlery.central_baseline.rungs import Topology
 from chandlery.common.ports import LOOPBACK_HOST, WILDCARD_HOSTS, find_free_ports
-from chandlery.common.processes.placement import MultiHostPlacement
+from chandlery.common.processes.placement import (
+    MultiHostPlacement,
+    load_multi_host_placement,
+)
+
+BALANCER_HOSTS = (LOOPBACK_HOST, "127.0.2.1", "127.0.2.2")
 
 
 @dataclass(frozen=True)
@@ -74,7 +79,7 @@ class ListenAddresses:
         """Return the listening address and port of each component that clients use.
 
         On loopback, load balancers share a port and differ in their address. With
-        `--host` they share the address, and the second one takes the next port.
+        `--host` they share the address, and each further one takes the next port.
         """
         names = rung.balancer_names or ("server" if rung.is_single_machine else "app1",)
         if self.cluster_placement:
@@ -97,12 +102,27 @@ class ListenAddresses:
 LOOPBACK_ADDRESSES = ListenAddresses()
 
 
+def load_listen_addresses(topology: Topology, host: str) -> ListenAddresses:
+    """Return the addresses of a topology, on one host or as the benchmark has placed
+    it. A server that shares a component's machine gets that host, and ports of its own.
+    """
+    placement = load_multi_host_placement()
+    if placement is not None and topology.has_shared_machines:
+        apps = (f"app{n + 1}" for n in range(topology.app_server_count))
+        guests = {
+            name: placement.hosts[topology.machine_of(name)]
+            for name in (*apps, *topology.balancer_names, "cache")
+        }
+        placement = replace(placement, hosts=placement.hosts | guests)
+    return ListenAddresses(host, placement)
+
+
 def balancer_hosts(rung: Topology) -> dict[str, str]:
     """Return the loopback address of each load balancer.
 
     All balancers use the same port, so that one DNS name can resolve to any of them.
     """
-    return dict(zip(rung.balancer_names, (LOOPBACK_HOST, "127.0.2.1"), strict=False))
+    return dict(zip(rung.balancer_names, BALANCER_HOSTS, strict=False))
 
 
 def listen_url(host: str, port: int) -> str:

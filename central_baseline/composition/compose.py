@@ -4,6 +4,7 @@ Only the endpoints are public. Everything else is bound to private addresses.
 """
 
 import os
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -14,6 +15,7 @@ from chandlery.central_baseline.backup.component import build_backup_components
 from chandlery.central_baseline.composition.addressing import (
     ListenAddresses,
     listen_url,
+    load_listen_addresses,
 )
 from chandlery.central_baseline.composition.databases import (
     DatabaseTier,
@@ -60,11 +62,11 @@ from chandlery.central_baseline.supervisor import (
     ServerScaler,
 )
 from chandlery.common.processes.children import ProcessStartError
-from chandlery.common.processes.component import Component
-from chandlery.common.processes.placement import load_multi_host_placement
+from chandlery.common.processes.component import Component, ServerProcess
 from chandlery.common.redaction import format_redacted_error
 
 THREAD_SIBLINGS_PATH = "/sys/devices/system/cpu/cpu{}/topology/thread_siblings_list"
+ROLES_ON_A_MACHINE = ("database", "cache", "web", "balancer")
 
 PeriodicTask = Callable[[ComponentRegistry], Awaitable[None]]
 PublicListeners = Mapping[str, tuple[str, int]]
@@ -77,8 +79,8 @@ def build_deployment_plan(
     start. This function does not start them.
     """
     settings.validate()
-    addressing = ListenAddresses(settings.host, load_multi_host_placement())
     topology = find_topology(settings.rung).with_balancers(settings.balancers)
+    addressing = load_listen_addresses(topology, settings.host)
     secrets = layout.secrets(addressing.cluster_placement)
     key_file = layout.folder / KEY_FILE
     is_first_start = not (key_file.exists() or layout.admin_config_file.exists())
@@ -110,8 +112,11 @@ def build_deployment_plan(
     graph = _build_server_graph(settings, topology, tier, entry_points)
     if cache is not None:
         graph.parallel_startup_groups.append([[Component("cache", "cache", [cache])]])
+    if topology.has_shared_machines:
+        graph = _share_machines(graph, tier)
     endpoints = [
-        PublicEndpoint(listen_url(*addr), name) for name, addr in entry_points.items()
+        PublicEndpoint(listen_url(*address), topology.machine_of(name))
+        for name, address in entry_points.items()
     ]
     edges = _add_edges_and_name_servers(graph, tier, port)
     plan = DeploymentPlan(
@@ -331,6 +336,28 @@ def _build_server_graph(
     )
 
 
+def _share_machines(graph: _ServerGraph, tier: WebTier) -> _ServerGraph:
+    """Return the graph with one component per machine, whose processes start in the
+    order of their roles, and fail together.
+    """
+    machine_of = tier.topology.machine_of
+    groups = graph.parallel_startup_groups
+    servers = [server for group in groups for stage in group for server in stage]
+    processes: dict[str, list[ServerProcess]] = defaultdict(list)
+    for server in sorted(servers, key=lambda one: ROLES_ON_A_MACHINE.index(one.role)):
+        processes[machine_of(server.name)] += server.server_processes
+    machines = [
+        tier.group_processes_into_component(name, "database", own)
+        for name, own in processes.items()
+    ]
+    links = [
+        replace(link, source=machine_of(link.source), target=machine_of(link.target))
+        for link in graph.network_links
+        if machine_of(link.source) != machine_of(link.target)
+    ]
+    return _ServerGraph([[machines]], links, {})
+
+
 def _build_cache_server(
     topology: Topology,
     layout: DirectoryLayout,
@@ -338,14 +365,15 @@ def _build_cache_server(
     addressing: ListenAddresses,
 ) -> ValkeyServer:
     listen = None
-    if addressing.cluster_placement or topology.runs_custom_app:
-        listen = (
-            addressing.private_address("cache"),
-            addressing.allocate_ports("cache", 1)[0],
-        )
     password = addressing.password_if_multi_host("cache")
     if topology.runs_custom_app:
         password = secrets.shop
+    elif topology.has_shared_machines:
+        # Unlike a Unix socket, a port becomes silent when its machine is lost.
+        password = password or secrets.admin_token
+    if password:
+        port = addressing.allocate_ports("cache", 1)[0]
+        listen = addressing.private_address("cache"), port
     return ValkeyServer(
         layout.runtime_dir / "cache", layout.log_file("cache"), listen, password
     )

@@ -15,7 +15,7 @@ hosts.
 import asyncio
 import signal
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -153,11 +153,15 @@ class CustomAppComponent(Component):
         return remove_secrets(super().describe_pending_start(), self._secrets)
 
     async def _start_server(self, server: ServerProcess) -> None:
-        if (
-            isinstance(server, CustomAppProcess)
-            and server.preparation is not None
-            and not server.is_database_prepared
-        ):
+        if isinstance(server, CustomAppProcess):
+            dsn, self._startup_lock_dsn = self._startup_lock_dsn, None
+            async with hold_startup_lock(dsn) if dsn else nullcontext():
+                await self._start_service(server)
+        else:
+            await super()._start_server(server)
+
+    async def _start_service(self, server: CustomAppProcess) -> None:
+        if server.preparation is not None and not server.is_database_prepared:
             await server.prepare(self._process_manager.run_to_completion)
             self._running_preparation = server.preparation
             await server.preparation.run_once(self._process_manager)
@@ -183,14 +187,8 @@ class CustomAppComponent(Component):
         await super()._handle_crash(child)
 
     async def start(self) -> None:
-        dsn = self._startup_lock_dsn
-        self._startup_lock_dsn = None
         try:
-            if dsn is None:
-                await super().start()
-            else:
-                async with hold_startup_lock(dsn):
-                    await super().start()
+            await super().start()
         except ProcessStartError as error:
             text = remove_secrets(str(error), self._secrets)
             if text.startswith(f"{self.name}: {CustomAppProcess.name}"):
@@ -267,12 +265,13 @@ class CustomAppTier(WebTier):
             # Few client libraries know the scheme `valkey`, or omit an empty user.
             url = self.cache_address.replace("valkey://", "redis://default", 1)
             environment[CACHE_VARIABLE] = url
-        disk = exported_disk(name) or ServerDisk(str(self.folder))
+        machine = self.topology.machine_of(name)
+        disk = exported_disk(machine) or ServerDisk(str(self.folder))
         service = CustomAppProcess(
             self.command_args,
             Path(disk.folder),
             environment | disk.variables,
-            self.layout.log_file(name),
+            self.layout.log_file(machine),
             self.cores,
             [proxy for proxy in access.sidecars if isinstance(proxy, DatabaseProxy)],
             partial(self.wait_until_in_rotation, name)
@@ -287,8 +286,9 @@ class CustomAppTier(WebTier):
             service.preparation = build_preparation(settings, environment)
             if settings.service_worker is not None:
                 argv = split_custom_app_command(settings.service_worker)
-                log = self.layout.log_file(f"{name}-worker")
-                processes.append(WorkerProcess(name, service.build_command(argv, log)))
+                log = self.layout.log_file(f"{machine}-worker")
+                command = service.build_command(argv, log)
+                processes.append(WorkerProcess(machine, command))
         return processes
 
     def group_processes_into_component(

@@ -35,7 +35,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import aiohttp
 
@@ -52,7 +52,6 @@ from chandlery.central_baseline.composition.detection import (
     DetectionTimeouts,
 )
 from chandlery.central_baseline.config import (
-    MAX_APP_SERVERS,
     DeploymentSecrets,
     DirectoryLayout,
     read_json_if_exists,
@@ -64,7 +63,7 @@ from chandlery.central_baseline.delivery_keys import (
 from chandlery.central_baseline.dns import EdgeAddress, ZoneSettings
 from chandlery.central_baseline.errors import UsageError
 from chandlery.central_baseline.generated import GeneratedFile, write_generated_files
-from chandlery.central_baseline.rungs import Topology
+from chandlery.central_baseline.rungs import MAX_APP_SERVERS, Topology
 from chandlery.central_baseline.servers.caches import EdgeServer, EdgeServerSettings
 from chandlery.central_baseline.servers.haproxy import (
     APP_SERVER_BACKEND_NAME,
@@ -364,7 +363,6 @@ class WebTier:
 
 
 APP_NAME_PATTERN = re.compile(r"app(\d+)")
-ResultT = TypeVar("ResultT")
 
 AppServerFactory = Callable[[str, int], Component]
 
@@ -398,7 +396,7 @@ class AllLoadBalancersClient:
     async def remove_server(self, name: str) -> None:
         await self._call_each_balancer(lambda client: client.remove_server(name))
 
-    async def _call_each_balancer(
+    async def _call_each_balancer[ResultT](
         self, call: Callable[[HaproxyRuntimeClient], Awaitable[ResultT]]
     ) -> list[ResultT]:
         """Call every balancer and return the results of those that respond. Raises
@@ -632,7 +630,7 @@ def build_balanced_tier(
             folder,
             tier.layout.log_file(name),
             tier.detection_timeouts.balancer_health_check_timing,
-            partial(tier.topology.is_cross_region, balancer=name),
+            partial(tier.topology.is_fallback, balancer=name),
             tier.topology.haproxy_thread_count,
             tier.custom_app_health_path,
             tier.topology.requests_per_app_server,

@@ -34,8 +34,6 @@ from chandlery.central_baseline.composition.web_tier import (
     rank_regions_by_distance,
 )
 from chandlery.central_baseline.config import (
-    MAX_APP_SERVERS,
-    MAX_DATABASE_REPLICAS,
     DeploymentSecrets,
 )
 from chandlery.central_baseline.dns import (
@@ -206,6 +204,8 @@ class DeploymentUnit:
     fixed_ip: str | None = None
     region: str | None = None
     is_one_shot_job: bool = False
+    # The database node whose machine this unit shares, if the topology shares them.
+    machine: str | None = None
 
     @property
     def public_ports(self) -> list[ContainerPort]:
@@ -325,19 +325,9 @@ def build_manifest_options(
     Raises UsageError if a value is invalid for the topology.
     """
     topology = find_topology(name).with_balancers(balancers)
-    servers = topology.app_server_count if servers is None else servers
-    replicas = topology.replica_count if replicas is None else replicas
-    if not 1 <= servers <= MAX_APP_SERVERS or (
-        servers > 1 and not topology.has_load_balancer
-    ):
-        max_servers = MAX_APP_SERVERS if topology.has_load_balancer else 1
-        raise UsageError(
-            f"{name} must have between 1 and {max_servers} app servers, not {servers}"
-        )
-    if topology.replica_count and not 2 <= replicas <= MAX_DATABASE_REPLICAS:
-        raise UsageError(f"--replicas must be between 2 and {MAX_DATABASE_REPLICAS}")
-    if not topology.replica_count and replicas != topology.replica_count:
-        raise UsageError(f"--replicas: {name} has one database and no standby")
+    topology.check_counts(servers, replicas)
+    servers = servers or topology.app_server_count
+    replicas = replicas or topology.replica_count
     if database_dsn is not None:
         check_can_use_existing_database(topology)
         check_dsn(database_dsn)
@@ -485,7 +475,7 @@ def balancer_deployment_unit(
         WEB_PORT,
         Path(SCRATCH_DIR),
         Path("/dev/stdout"),
-        backup_server_predicate=partial(rung.is_cross_region, balancer=name),
+        backup_server_predicate=partial(rung.is_fallback, balancer=name),
         requests_per_server=rung.requests_per_app_server,
     )
     text = balancer_config(
@@ -778,6 +768,8 @@ class _DeploymentModelBuilder:
         self._add_edges()
         if self._topology.web_regions:
             self._assign_units_to_regions()
+        if self._topology.has_shared_machines:
+            self._units = list(map(self._on_its_machine, self._units))
         topology = self._topology
         egress_ports = self._egress_ports_by_unit()
         return DeploymentModel(
@@ -822,6 +814,10 @@ class _DeploymentModelBuilder:
                 self._unit_names_with_role(role), cycle((*regions, *tiebreaker))
             )
         self._units = [replace(u, region=unit_regions.get(u.name)) for u in self._units]
+
+    def _on_its_machine(self, unit: DeploymentUnit) -> DeploymentUnit:
+        machine = self._topology.machine_of(unit.name.replace("etcd", "db"))
+        return unit if unit.is_one_shot_job else replace(unit, machine=machine)
 
     def _egress_ports_by_unit(self) -> dict[str, tuple[int, ...]]:
         if self._options.database_dsn is not None:

@@ -94,11 +94,12 @@ def write_benchmark_target_files(
         "central",
         blueprint.topology_name,
         protocol="http",
-        urls=urls.items(),
+        urls=[(blueprint.unit(n).machine or n, url) for n, url in urls.items()],
         components=[
             {"name": unit.name, "role": unit.role}
             for unit in blueprint.units
             if unit.role not in ("setup", "etcd", "restore")
+            and unit.machine in (None, unit.name)
         ],
         durability=blueprint.durability_description,
         software={"chandlery": version("chandlery")},
@@ -118,9 +119,12 @@ def benchmark_instructions(
         )
         app = "server" if options.topology.is_single_machine else "app1"
         lines.append(f"{forward}{app} {FIRST_ADMIN_PORT}:{ADMIN_PORT} &")
+        topology = options.topology
+        services = {topology.machine_of(name): name for name in topology.balancer_names}
         for endpoint in read_json(descriptor)["endpoints"]:
             if (port := urlsplit(endpoint["url"]).port) != PUBLIC_WEB_PORT:
-                lines.append(f"{forward}{endpoint['component']} {port}:{WEB_PORT} &")
+                service = services.get(endpoint["component"], endpoint["component"])
+                lines.append(f"{forward}{service} {port}:{WEB_PORT} &")
     elif not options.benchmark_target_hosts:
         lines.append("  write it with --host HOST, which publishes its admin port")
     target = quote(f"central={descriptor}")

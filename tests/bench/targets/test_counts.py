@@ -19,7 +19,7 @@ from chandlery.bench.workload.sites import (
     assign_components_to_sites,
     parse_sites_option,
 )
-from chandlery.central_baseline import cli, config
+from chandlery.central_baseline import cli, rungs
 from chandlery.central_baseline.composition.compose import build_deployment_plan
 from chandlery.central_baseline.composition.web_tier import WebServer
 from chandlery.central_baseline.config import DeploymentSettings, DirectoryLayout
@@ -72,8 +72,8 @@ def test_server_counts_in_a_target_name_match_the_deployment_plan(
 
 
 def test_benchmark_and_deployment_have_the_same_maximum_server_counts() -> None:
-    assert descriptor.WEB_SERVERS_MAX == config.MAX_APP_SERVERS
-    assert descriptor.STANDBYS_MAX == config.MAX_DATABASE_REPLICAS
+    assert descriptor.WEB_SERVERS_MAX == rungs.MAX_APP_SERVERS
+    assert descriptor.STANDBYS_MAX == rungs.MAX_DATABASE_REPLICAS
 
 
 def test_block_time_in_a_target_name_is_passed_to_the_network_up_command() -> None:

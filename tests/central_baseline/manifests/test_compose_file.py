@@ -35,7 +35,11 @@ def components(rung: str, folder: Path) -> dict[str, str]:
     layout.claim_for_topology(rung)
     plan = build_deployment_plan(DeploymentSettings(rung, folder), layout)
     etcd = dict.fromkeys(ETCD_MEMBER_NAMES if RUNGS[rung].replica_count else (), "etcd")
-    return {c.name: c.role for stage in plan.startup_stages for c in stage} | etcd
+    roles = {c.name: c.role for stage in plan.startup_stages for c in stage} | etcd
+    if RUNGS[rung].has_shared_machines:  # Manifests list a machine's programs singly.
+        roles |= dict.fromkeys(("app1", "app2", "app3"), "web") | {"cache": "cache"}
+        roles |= dict.fromkeys(RUNGS[rung].balancer_names, "balancer")
+    return roles
 
 
 def test_compose_file_conforms_to_the_compose_specification(

@@ -391,3 +391,19 @@ def test_passwords_appear_only_in_the_private_secrets_manifest(
     text = (folder / "kubernetes.yaml").read_text()
     assert not [word for word in passwords_of(folder) if word in text]
     assert (folder / "secrets.yaml").stat().st_mode & 0o777 == 0o600
+
+
+def test_pods_of_one_machine_share_a_node_in_three_servers(tmp_path: Path) -> None:
+    pods = workloads(write("three-servers", "kubernetes", tmp_path))
+    neighbours = {}
+    for name in pods.keys() - {"setup"}:
+        pod = pods[name]["spec"]["template"]
+        machine = pod["metadata"]["labels"]["chandlery/machine"]
+        [[rule]] = pod["spec"]["affinity"]["podAffinity"].values()
+        assert rule["labelSelector"] == {"matchLabels": {"chandlery/machine": machine}}
+        neighbours.setdefault(machine, set()).add(name)
+    assert neighbours == {
+        "db1": {"db1", "etcd1", "app1", "balancer"},
+        "db2": {"db2", "etcd2", "app2", "balancer2"},
+        "db3": {"db3", "etcd3", "app3", "balancer3", "cache"},
+    }

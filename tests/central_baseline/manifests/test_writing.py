@@ -73,7 +73,7 @@ def test_dns_manifests_require_an_address_for_every_region(tmp_path: Path) -> No
     ("rung", "changes", "sentence"),
     [
         ("cloud", {}, "there is no topology"),
-        ("database", {"servers": 2}, "between 1 and 1"),
+        ("database", {"servers": 2}, "must be 1"),
         ("replicated", {"replicas": 1}, "between 2 and 4"),
         (
             "cached",
@@ -81,7 +81,7 @@ def test_dns_manifests_require_an_address_for_every_region(tmp_path: Path) -> No
             "one separate database server",
         ),
         ("database", {"database_dsn": "postgresql://a@b:x/c"}, "CREATEDB"),
-        ("database", {"replicas": 2}, "has one database"),
+        ("database", {"replicas": 2}, "must be 0"),
     ],
 )
 def test_invalid_manifest_options_raise_usage_error(
