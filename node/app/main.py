@@ -101,7 +101,7 @@ from chandlery.node.repair.state import (
 )
 from chandlery.node.repair.stop_signals import stopping_on_signal
 from chandlery.node.rpc.cache import ResponseCache
-from chandlery.node.rpc.scheduler import RequestScheduler
+from chandlery.node.rpc.overload import OverloadRule
 from chandlery.node.rpc.service import RpcService
 from chandlery.node.storage.block_store import SqliteBlockStore
 from chandlery.node.storage.checked_store import TRANSACTION_INDEX, CheckedBlockStore
@@ -465,11 +465,12 @@ def _create_rpc_service(
     config: NodeConfig, chain: NodeChain, driver: Driver, mesh: Mesh, scrub: Scrub
 ) -> RpcService:
     """Create the JSON-RPC service with its response cache, but do not start it."""
-    scheduler = partial(RequestScheduler, True, driver.metrics.event_loop_lag_s.observe)
+    new_rule = partial(OverloadRule, chain, driver.metrics.event_loop_lag_s.observe)
     private_methods = private_port_rpc_methods(chain, mesh, scrub.request_full_speed)
     rpc = RpcService(
-        chain, config.rpc, config.directory, config.public, scheduler, private_methods
+        chain, config.rpc, config.directory, config.public, new_rule, private_methods
     )
+    scrub.must_wait = rpc.is_overloaded
     rpc.dispatcher.response_cache = ResponseCache(chain, rpc.try_eth_call_inline)
     if chain.damage.is_damaged(BLOCK_STORE):
         refuse_requests_for_chain_data(rpc.dispatcher)

@@ -54,6 +54,7 @@ FAST_CPU_S = 0.8
 That covers a few hundred busy blocks. Damage is likeliest after a crash, and clusters.
 """
 PAUSE_BETWEEN_SCRUBS_S = 30.0
+OVERLOAD_POLL_INTERVAL_S = 1.0
 
 
 class NodeFiles:
@@ -212,6 +213,8 @@ class Scrub:
         self._check = check
         self._damage = damage
         self._full_speed_requested = asyncio.Event()
+        self.must_wait: Callable[[], bool] = lambda: False
+        """Whether the node is overloaded. Only a requested scrub runs then."""
 
     def request_full_speed(self) -> int:
         """Start over at full speed. Return what the count of completed scrubs will be
@@ -229,6 +232,9 @@ class Scrub:
             self._full_speed_requested.clear()
             steps = self._check()
             while not self._full_speed_requested.is_set():
+                if not is_full_speed and self.must_wait():
+                    await self._rest(OVERLOAD_POLL_INTERVAL_S)
+                    continue
                 found_count = damage.status()["found"]
                 cpu_s, is_done = await thread(partial(_run_slice, steps))
                 if damage.status()["found"] > found_count:

@@ -450,6 +450,10 @@ class Chain(ABC):
 
     # -- The transaction pool
 
+    def was_last_block_late(self) -> bool:
+        """Return whether a recent block's transactions waited too long for it."""
+        return False
+
     def is_backlogged(self) -> bool:
         """Return whether the pool refuses new transactions for overload."""
         return False

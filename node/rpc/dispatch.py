@@ -17,7 +17,7 @@ import asyncio
 import logging
 import re
 import time
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple, TypeAlias
 
@@ -34,7 +34,6 @@ from chandlery.node.rpc.errors import (
     INVALID_REQUEST,
     PARSE_ERROR,
     RpcError,
-    encode_error_response,
     invalid_params,
     method_not_found,
     server_error,
@@ -48,10 +47,11 @@ BulkHandler: TypeAlias = Callable[[list[Any]], Awaitable[list[Any]]]
 """A handler that serves many requests for one method together. It takes a list with
 each request's parameters, and returns a list with each request's result or RpcError.
 """
-EventLoopYieldCallback: TypeAlias = Callable[[], Awaitable[None]]
 
 MAX_REQUEST_ID_CHARACTERS = 256
 BATCH_TIME_LIMIT_S = 30.0
+BATCH_STEP_S = 0.001
+"""A batch lets other work run after this many seconds."""
 MAX_BATCH_RESPONSE_BYTES = 25_000_000
 """Maximum total size of the responses to one batch. This limit and the time limit
 BATCH_TIME_LIMIT_S are the same as in geth.
@@ -88,30 +88,29 @@ orjson library cannot encode more than 254 levels.
 """
 
 
-class RequestSummary(NamedTuple):
-    """The method names and request ids in a JSON-RPC request or batch. An invalid
-    request is listed with an empty method name.
+class RpcMessage(NamedTuple):
+    """A parsed request or batch. `calls` holds the JSON value of each request, and
+    `methods` its method name, which is empty if the request is invalid.
     """
 
+    calls: list[Any]
     methods: list[str]
-    ids: list[Any]
-    """The ids of the requests that expect an answer."""
     is_batch: bool
+    error: RpcError | None = None
+    """The reason why the message fails as a whole."""
 
     def error_response(self, error: RpcError) -> bytes | None:
         """Return an encoded response that fails every request with `error`. Return None
         if all requests are notifications, which get no response.
         """
-        responses = [_error_response(request_id, error) for request_id in self.ids]
+        responses = [
+            _error_response(_request_id(call), error)
+            for call in self.calls
+            if _expects_response(call)
+        ]
         if not responses:
             return None
         return _encode_response(responses if self.is_batch else responses[0])
-
-
-async def _noop_yield_callback() -> None:
-    """Do nothing. This is the default `proceed` callback of
-    `Dispatcher.handle_message`.
-    """
 
 
 class Dispatcher:
@@ -126,7 +125,7 @@ class Dispatcher:
         bulk: Mapping[str, BulkHandler] | None = None,
     ) -> None:
         self._handlers_by_method = dict(methods)
-        self.max_batch_size = max_batch
+        self._max_batch = max_batch
         self._bulk_handlers = {
             n: handler for n, handler in (bulk or {}).items() if n in methods
         }
@@ -161,83 +160,69 @@ class Dispatcher:
             self._bulk_handlers.pop(name, None)
         self._bulk_handlers.update(bulk or {})
 
-    def summarize_message(self, body: bytes) -> RequestSummary:
-        """Return the methods and ids of a message, even if it is invalid."""
+    def parse_message(self, body: bytes) -> RpcMessage:
+        """Parse an HTTP body or WebSocket message, even if it is invalid."""
         if _has_too_many_json_values(body):
-            return _summarize_oversized_message(body)
+            return _parse_oversized_message(body)
         try:
-            message = orjson.loads(body)
-        except ValueError:
-            message = None
-        if not isinstance(message, list) or not message:
-            return _summarize_requests([message], is_batch=False)
-        if len(message) > self.max_batch_size:
-            return _summarize_requests(
-                message[:MAX_ERRORS_PER_OVERSIZED_BATCH], is_batch=True
-            )
-        return _summarize_requests(message, is_batch=True)
+            document = orjson.loads(body)
+        except ValueError as failure:
+            error = RpcError(PARSE_ERROR, f"parse error: {failure}")
+            return RpcMessage([None], [""], False, error)
+        if not isinstance(document, list):
+            return RpcMessage([document], [_method_name(document)], False)
+        if not document:
+            error = RpcError(INVALID_REQUEST, "empty batch")
+            return RpcMessage([None], [""], False, error)
+        if len(document) > self._max_batch:
+            text = f"batch too large: {len(document)}, at most {self._max_batch}"
+            calls = document[:MAX_ERRORS_PER_OVERSIZED_BATCH]
+            error = RpcError(INVALID_REQUEST, text)
+            return RpcMessage(calls, [""] * len(calls), True, error)
+        return RpcMessage(document, list(map(_method_name, document)), True)
 
     async def handle_message(
-        self,
-        body: bytes,
-        extra: HandlersByMethod | None = None,
-        proceed: EventLoopYieldCallback = _noop_yield_callback,
+        self, body: bytes, extra: HandlersByMethod | None = None
     ) -> bytes | None:
-        """Return the response to an HTTP body or WebSocket message, or None if it holds
-        only notifications.
+        """Parse a message and return its response, as `answer` does."""
+        return await self.answer(self.parse_message(body), extra)
+
+    async def answer(
+        self,
+        message: RpcMessage,
+        extra: HandlersByMethod | None = None,
+        refusals: Mapping[int, RpcError] | None = None,
+        on_step: Callable[[float], None] | None = None,
+    ) -> bytes | None:
+        """Return the response to a message, or None if it holds only notifications.
 
         `extra` holds the handlers that belong to one connection, such as eth_subscribe.
-        The callback `proceed` is awaited before each request of a batch, so that other
-        work can run in between.
+        The requests of a batch whose indices are in `refusals` get that error instead
+        of running. A batch calls `on_step` with BATCH_STEP_S whenever it has run for
+        that long, and then lets other work run.
         """
-        if _has_too_many_json_values(body):
-            message = f"more than {MAX_JSON_VALUES:,} values in {len(body):,} bytes"
-            return self.summarize_message(body).error_response(
-                RpcError(INVALID_REQUEST, message)
-            )
-        try:
-            request = orjson.loads(body)
-        except ValueError as error:
-            return encode_error_response(PARSE_ERROR, f"parse error: {error}")
-        if not isinstance(request, list):
+        if message.error is not None:
+            return message.error_response(message.error)
+        if not message.is_batch:
+            [request] = message.calls
             response = self._cached_response(request) or await self._handle_request(
                 request, extra
             )
             return None if response is None else _encode_response(response)
-        if not request:
-            return encode_error_response(INVALID_REQUEST, "empty batch")
-        if len(request) > self.max_batch_size:
-            message = f"batch too large: {len(request)}, at most {self.max_batch_size}"
-            summary = _summarize_requests(
-                request[:MAX_ERRORS_PER_OVERSIZED_BATCH], is_batch=True
-            )
-            return summary.error_response(RpcError(INVALID_REQUEST, message))
-        batch = _RequestBatch(request, extra, proceed)
-        await self._handle_batch(batch)
-        return join_batch_responses(batch.responses)
+        batch = _RequestBatch(message.calls, extra, on_step)
+        await self._handle_batch(batch, refusals or {})
+        responses = [response for response in batch.responses if response]
+        return b"[%b]" % b",".join(responses) if responses else None
 
-    async def handle_batch_subset(
-        self,
-        body: bytes,
-        indices: Sequence[int],
-        extra_handlers: HandlersByMethod | None,
-        yield_to_loop: EventLoopYieldCallback,
-    ) -> list[bytes]:
-        """Answer only the requests at the indices `indices` of a batch that
-        `summarize_message` has parsed. Return one encoded response per index, empty for
-        a notification.
-        """
-        batch = _RequestBatch(
-            _parse_batch_subset(body, indices), extra_handlers, yield_to_loop
-        )
-        await self._handle_batch(batch)
-        return batch.responses
-
-    async def _handle_batch(self, batch: _RequestBatch) -> None:
+    async def _handle_batch(
+        self, batch: _RequestBatch, refusals: Mapping[int, RpcError]
+    ) -> None:
         groups: dict[str | int, list[int]] = {}
         for index, request in enumerate(batch.requests):
             await batch.yield_to_event_loop()
-            if (cached := self._cached_response(request)) is not None:
+            if index in refusals:
+                batch.fail_requests([index], refusals[index])
+            elif (cached := self._cached_response(request)) is not None:
                 batch.set_response(index, cached)
             else:
                 groups.setdefault(
@@ -252,7 +237,6 @@ class Dispatcher:
                     tasks.create_task(self._handle_request_group(name, group, batch))
                     if number % MAX_CALLS_STARTED_AT_ONCE == 0:
                         await asyncio.sleep(0)
-                        await batch.yield_to_event_loop()
 
     def _choose_group_for_request(self, request: Any) -> str:
         """Return a key that says how to run a request within its batch.
@@ -424,11 +408,12 @@ class _RequestBatch:
         self,
         requests: list[Any],
         extra_handlers: HandlersByMethod | None,
-        yield_to_loop: EventLoopYieldCallback,
+        on_step: Callable[[float], None] | None,
     ) -> None:
         self.requests = requests
         self.per_connection_handlers = extra_handlers
-        self.yield_to_event_loop = yield_to_loop
+        self._on_step = on_step
+        self._step_ends_at_s = time.monotonic() + BATCH_STEP_S
         self.responses: list[bytes] = [b""] * len(requests)
         self._total_response_bytes = 0
 
@@ -436,6 +421,14 @@ class _RequestBatch:
     def exceeds_response_size_limit(self) -> bool:
         """Whether the responses have exceeded MAX_BATCH_RESPONSE_BYTES."""
         return self._total_response_bytes > MAX_BATCH_RESPONSE_BYTES
+
+    async def yield_to_event_loop(self) -> None:
+        """Let other work run if the batch has run for BATCH_STEP_S."""
+        if time.monotonic() > self._step_ends_at_s:
+            if self._on_step is not None:
+                self._on_step(BATCH_STEP_S)
+            await asyncio.sleep(0)
+            self._step_ends_at_s = time.monotonic() + BATCH_STEP_S
 
     def fail_requests(self, indices: list[int], error: RpcError) -> None:
         """Give an error response to the requests at `indices` in the batch."""
@@ -461,37 +454,6 @@ class _RequestBatch:
         self.responses[index] = encoded
 
 
-def refuse_batch_subset(
-    body: bytes, indices: Sequence[int], error: RpcError
-) -> list[bytes]:
-    """Like `Dispatcher.handle_batch_subset`, but fail the requests instead."""
-    batch = _RequestBatch(
-        _parse_batch_subset(body, indices), None, _noop_yield_callback
-    )
-    batch.fail_requests(list(range(len(indices))), error)
-    return batch.responses
-
-
-def params_by_call(body: bytes) -> list[Any]:
-    """Return the parameters of each call in a message that `summarize_message` has
-    parsed, or None where it has none.
-    """
-    message = orjson.loads(body)
-    calls = message if isinstance(message, list) else [message]
-    return [call.get("params") if isinstance(call, dict) else None for call in calls]
-
-
-def join_batch_responses(responses: Iterable[bytes]) -> bytes | None:
-    """Return the response to a batch, or None if it held only notifications."""
-    non_empty = [response for response in responses if response]
-    return b"[" + b",".join(non_empty) + b"]" if non_empty else None
-
-
-def _parse_batch_subset(body: bytes, indices: Sequence[int]) -> list[Any]:
-    requests = orjson.loads(body)
-    return [requests[index] for index in indices]
-
-
 _JSON_STRING_OR_INT_PATTERN = rb'(?:"[^"\\]{0,256}"|-?[0-9]{1,18})'
 _JSON_MEMBER_PATTERN = (
     rb'\s*"(?:jsonrpc|method)"\s*:\s*%b\s*' % _JSON_STRING_OR_INT_PATTERN
@@ -506,7 +468,7 @@ _TRAILING_ID_PATTERN = re.compile(
 _ID_SEARCH_WINDOW_BYTES = 512
 
 
-def _summarize_oversized_message(body: bytes) -> RequestSummary:
+def _parse_oversized_message(body: bytes) -> RpcMessage:
     """Extract the request id from a message that is too large to parse.
 
     Only the first and last bytes are searched, because clients write the id either
@@ -521,7 +483,9 @@ def _summarize_oversized_message(body: bytes) -> RequestSummary:
         with suppress(ValueError):
             request_id = orjson.loads(match[1])
     is_batch = request_id is not None and head.lstrip().startswith(b"[")
-    return RequestSummary([""], [request_id], is_batch)
+    text = f"more than {MAX_JSON_VALUES:,} values in {len(body):,} bytes"
+    error = RpcError(INVALID_REQUEST, text)
+    return RpcMessage([{"id": request_id}], [""], is_batch, error)
 
 
 def _has_too_many_json_values(body: bytes) -> bool:
@@ -538,15 +502,6 @@ def _estimate_json_value_count(body: bytes) -> int:
 
 def _is_slow_method(name: str) -> bool:
     return name in SLOW_METHODS or name.startswith(("debug_", "trace_"))
-
-
-def _summarize_requests(requests: list[Any], is_batch: bool) -> RequestSummary:
-    methods, ids = [], []
-    for request in requests:
-        methods.append(name := _method_name(request))
-        if not name or "id" in request:
-            ids.append(_request_id(request))
-    return RequestSummary(methods, ids, is_batch)
 
 
 def _expects_response(request: Any) -> bool:

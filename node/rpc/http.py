@@ -32,8 +32,6 @@ from chandlery.node.rpc.gate import (
     AdmissionController,
 )
 from chandlery.node.rpc.params import truncate_for_error
-from chandlery.node.rpc.repeats import RepeatedHead
-from chandlery.node.rpc.scheduler import RequestPriority, RequestQueueTicket
 
 logger = logging.getLogger(__name__)
 
@@ -105,15 +103,6 @@ def _format_retry_after(after_s: int) -> str:
     return f"0{after_s}"
 
 
-def _raw_retry_later_response(body: bytes, after_s: int) -> bytes:
-    head = (
-        f"HTTP/1.1 429 Too Many Requests\r\nContent-Type: {JSON_CONTENT_TYPE}\r\n"
-        f"Retry-After: {_format_retry_after(after_s)}\r\n"
-        f"Content-Length: {len(body)}\r\n\r\n"
-    )
-    return head.encode() + body
-
-
 def raw_error_response(status: int, message: str, code: int = INVALID_REQUEST) -> bytes:
     """Return a raw HTTP error response, for use when no request could be parsed."""
     body = encode_error_response(code, message)
@@ -177,7 +166,6 @@ class HttpConnection(web.RequestHandler):
             read_bufsize=MAX_REQUEST_HEAD_BYTES,
         )
         self._server = server
-        self.repeated_head = RepeatedHead()
         self._is_handler_running = True
         self._has_malformed_request = False
         self._socket: asyncio.Transport | None = None
@@ -231,9 +219,6 @@ class HttpConnection(web.RequestHandler):
                 self._server.loop.call_soon(gc.collect, 1)
 
     def data_received(self, data: bytes) -> None:
-        if self._server.gate.is_overloaded and self._refuse_repeat(data):
-            return
-        self.repeated_head.on_data(data)
         try:
             super().data_received(data)
         except ValueError as error:
@@ -248,18 +233,6 @@ class HttpConnection(web.RequestHandler):
             # that request. Starting a request raises the byte limit, so check the limit
             # in the next event loop iteration.
             asyncio.get_running_loop().call_soon(self._close_if_read_limit_exceeded)
-
-    def _refuse_repeat(self, data: bytes) -> bool:
-        """Refuse a request without a handler if possible (see `repeats.py`)."""
-        if not self._is_idle or self.writing_paused or self.transport is None:
-            return False
-        body = self.repeated_head.body_of(data)
-        reply = None if body is None else self._server.gate.refuse_on_arrival(body)
-        if reply is not None:
-            self.transport.write(
-                _raw_retry_later_response(reply.body or b"", reply.retry_after_s)
-            )
-        return reply is not None
 
     def _close_if_read_limit_exceeded(self) -> None:
         if self._read_allowance_bytes < 0 and self._is_idle:
@@ -494,7 +467,6 @@ async def _decompressed_chunks(
     chunks: AsyncIterator[bytes], is_deflate: bool, admission: AdmissionController
 ) -> AsyncIterator[bytes]:
     stream = None
-    ticket = RequestQueueTicket(RequestPriority.STATUS_POLL)
     try:
         async for compressed in chunks:
             if stream is None and compressed:
@@ -505,7 +477,7 @@ async def _decompressed_chunks(
                 )
             rest = compressed
             while stream is not None and not stream.eof:
-                await admission.request_scheduler.wait_for_time_slice(ticket)
+                await asyncio.sleep(0)
                 if not (chunk := stream.decompress(rest, BODY_CHUNK_BYTES)):
                     break
                 rest = stream.unconsumed_tail

@@ -1,16 +1,12 @@
-"""Keeps the requests about pending transactions cheap, so that they fit an overload."""
+"""Holds the polls for pending transactions, so that each client needs only one."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from chandlery.node.chain.transaction import decode_transaction
-from chandlery.node.damage import DataDamaged
 from chandlery.node.driver.heads import BlockAndReceipts
-from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Hash32
 from chandlery.node.rpc.chain import Chain
-from chandlery.node.rpc.errors import RpcError
 from chandlery.node.rpc.params import Params
 
 MAX_POLL_HOLD_S = 1.0
@@ -83,29 +79,3 @@ class ReceiptPolls:
 def _wake(waiter: asyncio.Future[None]) -> None:
     if not waiter.done():
         waiter.set_result(None)
-
-
-def is_transaction_refused(chain: Chain, params: Any, is_queue_full: bool) -> bool:
-    """Return whether to refuse a call that sends a transaction, without the cost of
-    recovering its sender. `is_queue_full` means that its request queue is overloaded.
-    A transaction that is pending or final is never refused. A queue that one sender has
-    filled refuses nobody, because it cannot tell that sender from the others.
-    """
-    is_queue_full = is_queue_full and not chain.pool.has_dominant_sender()
-    if not is_queue_full and not chain.is_backlogged():
-        return False
-    try:
-        raw = Params(params, 2).hex_bytes(0)
-        if is_queue_full:
-            tx_hash = keccak256(raw)
-        else:
-            transaction = decode_transaction(raw)
-            if chain.pool.outbids_backlog(transaction.priority_fee):
-                return False
-            tx_hash = transaction.hash
-    except RpcError, ValueError:
-        return is_queue_full  # Otherwise the handler names the fault.
-    try:
-        return not chain.may_have_accepted(tx_hash)
-    except DataDamaged:
-        return False  # It may be final, which its nonce will show.

@@ -13,7 +13,7 @@ import ssl
 from collections.abc import Callable
 from typing import Literal, cast
 
-from aiohttp import HttpVersion11, web
+from aiohttp import web
 
 from chandlery.common.connections import wrap_server_tls
 from chandlery.common.listener import TcpListener, bind_all_addresses
@@ -51,7 +51,6 @@ from chandlery.node.rpc.http import (
 )
 from chandlery.node.rpc.pages import WebPageRouter
 from chandlery.node.rpc.params import truncate_for_error
-from chandlery.node.rpc.scheduler import RequestPriority, RequestQueueTicket
 from chandlery.node.rpc.websocket import WebSocketSession, new_websocket
 
 MAX_CONNECTIONS = 4_000
@@ -63,11 +62,6 @@ RESERVED_TLS_HANDSHAKE_SLOTS = 16
 """Number of concurrent TLS handshakes that the server allows even when it is at its
 connection limit. The server can send its "too many connections" error only after a
 completed handshake.
-"""
-MAX_CONNECTIONS_IN_SETUP = 12
-"""Further connections wait in the listen backlog. Every client that waits for a slow
-node opens a connection, which costs as much as several requests. Accepting them all
-would lengthen each event loop iteration until consensus stalled.
 """
 LISTEN_BACKLOG = 1_024
 """The listen backlog: the maximum number of connections waiting to be accepted."""
@@ -113,7 +107,8 @@ def listen_with_connection_limit(
         if host in WILDCARD_HOSTS
         else bind_all_addresses(host, port, LISTEN_BACKLOG)
     )
-    return TcpListener(lambda: entrance, sockets, MAX_CONNECTIONS_IN_SETUP)
+    # Connections that are not counted yet hold file descriptors too.
+    return TcpListener(lambda: entrance, sockets, 1 + limit // 4)
 
 
 class _PlainEntrance(asyncio.Protocol):
@@ -299,15 +294,7 @@ class RpcServer:
                 cast("HttpConnection", request.protocol).limit_further_incoming_bytes(
                     MAX_PIPELINED_BYTES
                 )
-            is_probe = _is_health_check(request)
-            priority = RequestPriority.STATUS_POLL if is_probe else RequestPriority.READ
-            # Wait for a turn in the request queue, and ignore the result of `admit`.
-            # Page loads, health checks and WebSocket upgrades are served even under
-            # overload.
-            await self.admission_controller.request_scheduler.admit(
-                RequestQueueTicket(priority)
-            )
-            if is_probe:
+            if _is_health_check(request):
                 response = _health_response(request)
             elif rejection is not None:
                 response = rejection
@@ -355,9 +342,6 @@ class RpcServer:
             self.admission_controller.request_memory_budget.resize_reservation(
                 len(body), 0
             )
-        # Browsers and HTTP/1.0 clients need more headers than a direct refusal has.
-        if request.version == HttpVersion11 and "Origin" not in request.headers:
-            cast("HttpConnection", request.protocol).repeated_head.on_answered(body)
         if reply.retry_after_s:
             return retry_later_response(reply.body or b"", reply.retry_after_s)
         if reply.body is None:

@@ -7,7 +7,6 @@ not need them.
 
 from collections import Counter
 from collections.abc import Callable
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -25,8 +24,8 @@ from chandlery.node.rpc.methods.logs import LogMethods
 from chandlery.node.rpc.methods.state import StateMethods
 from chandlery.node.rpc.methods.tracing import TracingMethods
 from chandlery.node.rpc.methods.transactions import TransactionMethods
-from chandlery.node.rpc.pending import ReceiptPolls, is_transaction_refused
-from chandlery.node.rpc.scheduler import RequestScheduler
+from chandlery.node.rpc.overload import OverloadRule
+from chandlery.node.rpc.pending import ReceiptPolls
 from chandlery.node.rpc.simulate import SimulationMethods
 
 if TYPE_CHECKING:
@@ -43,17 +42,16 @@ class RpcService:
         config: RpcConfig,
         directory: Path | None = None,
         public: PublicRpcConfig | None = None,
-        new_scheduler: Callable[[], RequestScheduler] = RequestScheduler,
+        new_overload_rule: Callable[[], OverloadRule | None] = lambda: None,
         more_methods: HandlersByMethod | None = None,
     ) -> None:
         """`directory` is the node's directory, which holds the settings of the node's
         web pages.
 
-        `new_scheduler` creates a request queue, and is called once per port. A burst on
-        the public port therefore cannot crowd out the operator's requests on the
-        private port.
+        `new_overload_rule` is called once per port. Without a rule, a port sheds no
+        load.
         """
-        self._scheduler_factory = new_scheduler
+        self._new_overload_rule = new_overload_rule
         self.refusal_counts: Counter[str] = Counter()
         """Number of refused requests or batches on the private and public ports, by
         reason. It is exported as a metric.
@@ -144,6 +142,12 @@ class RpcService:
             or any(server.websocket_count for server in self._servers)
         )
 
+    def is_overloaded(self) -> bool:
+        """Return whether the chain is late, or a port is refusing clients."""
+        return self._chain.was_last_block_late() or any(
+            server.admission_controller.is_overloaded for server in self._servers
+        )
+
     def _public_rpc_urls(self) -> list[str]:
         return [node["url"] for node in self._chain.public_nodes()]
 
@@ -187,11 +191,7 @@ class RpcService:
     def _new_admission_controller(
         self, dispatcher: Dispatcher, config: RpcConfig
     ) -> AdmissionController:
-        scheduler = self._scheduler_factory()
+        rule = self._new_overload_rule()
         return AdmissionController(
-            dispatcher,
-            config.rate_per_s,
-            scheduler,
-            self.refusal_counts,
-            partial(is_transaction_refused, self._chain),
+            dispatcher, config.rate_per_s, rule, self.refusal_counts
         )

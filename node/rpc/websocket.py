@@ -472,13 +472,8 @@ class WebSocketSession:
         else:
             self._request_semaphore.release()
             await self._outbox.wait_for_space()
-            self._queue_response(
-                (
-                    await self._admission_controller.refuse_request_for_lack_of_memory(
-                        body
-                    )
-                ).body
-            )
+            reply = self._admission_controller.refuse_request_for_lack_of_memory(body)
+            self._queue_response(reply.body)
 
     def _spawn_task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.create_task(work)

@@ -19,6 +19,10 @@ from chandlery.node.txpool.queues import PoolEntry
 
 LATE_AFTER_MS = 500
 """A transaction is late after waiting this much longer than the chain's block time."""
+LATE_BLOCK_AFTER_MS = 1_000
+"""A block is late if most of its transactions waited this much longer than the block
+time. The node then refuses reads until the next block, but at most for MAX_WAIT_MS.
+"""
 MAX_WAIT_MS = 2_000
 """The longest expected wait of an accepted transaction, beyond two block times."""
 MIN_LIMIT = 128
@@ -38,6 +42,8 @@ class BacklogLimit:
         self._limit = math.inf
         self._expires_at_ms = self._late_after_ms = 0
         self._was_block_late = False
+        self.late_until_ms = 0
+        """The time until which the node counts as late because of its last block."""
         self.typical_tip = 0
         """The median priority fee in the last block. A higher one overtakes."""
 
@@ -56,6 +62,7 @@ class BacklogLimit:
         blocks.append((at_ms, len(included)))
         while len(blocks) > 2 and blocks[1][0] < at_ms - window_ms:
             blocks.popleft()
+        self.late_until_ms = 0
         if not included:
             return
         gas_by_sender: Counter[bytes] = Counter()
@@ -70,9 +77,10 @@ class BacklogLimit:
         self._limit = max(MIN_LIMIT, finished * window_ms / span_ms)
         self._late_after_ms = LATE_AFTER_MS + block_time_ms
         entries = [entry for entry in included if entry is not None]
-        self._was_block_late = (
-            at_ms - median_high(entry.at_ms for entry in entries) > self._late_after_ms
-        )
+        wait_ms = at_ms - median_high(entry.at_ms for entry in entries)
+        self._was_block_late = wait_ms > self._late_after_ms
+        if wait_ms > LATE_BLOCK_AFTER_MS + block_time_ms:
+            self.late_until_ms = at_ms + MAX_WAIT_MS
         self._expires_at_ms = at_ms + STALLED_AFTER_MS + 2 * block_time_ms
         self.typical_tip = median_low(entry.info.priority_fee for entry in entries)
 

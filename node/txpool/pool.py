@@ -254,6 +254,10 @@ class TxPool:
             info.priority_fee
         )
 
+    def was_last_block_late(self, at_ms: int) -> bool:
+        """Return whether a recent block's transactions waited too long for it."""
+        return at_ms < self._backlog_limit.late_until_ms
+
     def is_backlogged(self, at_ms: int) -> bool:
         """Return whether the pool would refuse even a new sender for overload."""
         ahead = min(self._waiting_sender_count, self.pending_and_queued_counts[0])

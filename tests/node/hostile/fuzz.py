@@ -114,7 +114,7 @@ def of_rpc(node: DevNode, runner: asyncio.Runner) -> Target:
         params = [value_of(data) for _ in range(data.ConsumeIntInRange(0, 4))]
         request = {"jsonrpc": "2.0", "id": 1, "method": method, "params": params}
         body = orjson.dumps([request] if data.ConsumeBool() else request)
-        assert dispatcher.summarize_message(body).methods == [method]
+        assert dispatcher.parse_message(body).methods == [method]
         answer = (
             runner.get_loop().run_until_complete(dispatcher.handle_message(body)) or b""
         )

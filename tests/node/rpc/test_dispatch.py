@@ -151,19 +151,22 @@ async def test_oversized_request_error_includes_the_request_id(
     assert (answer["id"], answer["error"]["code"]) == (request_id, -32600)
 
 
-async def test_batch_yields_to_other_work_before_each_call() -> None:
-    steps: list[str] = []
+async def test_long_batch_yields_to_other_work_and_reports_its_steps(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("chandlery.node.rpc.dispatch.BATCH_STEP_S", -1.0)
+    events: list[str] = []
 
     async def call(params: Any) -> None:
-        steps.append("call")
+        events.append("call")
+        asyncio.get_running_loop().call_soon(events.append, "other work")
 
-    async def proceed() -> None:
-        steps.append("proceed")
-
-    body = orjson.dumps([request("call", id=number) for number in range(100)])
-    await Dispatcher({"call": call}, 100).handle_message(body, None, proceed)
-    assert steps.count("call") == 100
-    assert ("call", "call") not in pairwise(steps)
+    dispatcher = Dispatcher({"eth_call": call}, 100)
+    body = orjson.dumps([request("eth_call", id=number) for number in range(100)])
+    steps_s: list[float] = []
+    await dispatcher.answer(dispatcher.parse_message(body), on_step=steps_s.append)
+    assert events.count("call") == 100 <= len(steps_s)
+    assert ("call", "call") not in pairwise(events)
 
 
 async def test_requests_are_counted_by_method(dispatcher: Dispatcher) -> None:

@@ -13,13 +13,6 @@ from aiohttp.test_utils import TestServer
 from chandlery.contract_testing.devchain.node import DevNode, DevSettings
 from chandlery.node.config import RpcConfig
 from chandlery.node.rpc import gate as gate_module
-from chandlery.node.rpc.dispatch import Dispatcher
-from chandlery.node.rpc.gate import AdmissionController
-from chandlery.node.rpc.scheduler import (
-    RequestPriority,
-    RequestQueueTicket,
-    RequestScheduler,
-)
 from tests.node.rpc.test_access import ASK, Served, serving
 
 TOKEN = "a-token-that-nobody-guesses"
@@ -76,34 +69,6 @@ async def test_websocket_rate_and_memory_limit_errors_include_the_request_id(
             assert answer["id"] == message["id"]
             expected = gate_module.REFUSAL_MESSAGES.get(message["id"])
             assert answer.get("error", {}).get("message") == expected
-
-
-class Full(RequestScheduler):
-    """A scheduler that admits nothing and records the requested priorities."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.asked: list[RequestPriority] = []
-
-    async def admit(self, ticket: RequestQueueTicket) -> bool:
-        self.asked.append(ticket.priority)
-        return False
-
-
-async def test_method_name_used_as_request_id_does_not_raise_the_request_priority() -> (
-    None
-):
-    scheduler = Full()
-    gate = AdmissionController(Dispatcher({}, 9), 99, scheduler)
-    sending = call(1, "eth_sendRawTransaction", "0x" + "00" * 500)
-    for message in (
-        call("eth_sendRawTransaction", "eth_getBalance"),
-        {"params": sending["params"], **sending},
-    ):
-        reply = await gate.handle_message(json.dumps(message).encode(), "")
-        assert reply.retry_after_s == 1
-        assert json.loads(reply.body or b"")["id"] == message["id"]
-    assert scheduler.asked == [RequestPriority.READ, RequestPriority.TRANSACTION]
 
 
 @pytest.mark.parametrize(

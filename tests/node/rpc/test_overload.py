@@ -15,7 +15,8 @@ from chandlery.node.app.chain import NodeChain
 from chandlery.node.config import RpcConfig
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import hex_data
-from chandlery.node.rpc import pending, scheduler
+from chandlery.node.rpc import overload, pending
+from chandlery.node.rpc.overload import OverloadBackoff, OverloadRule
 from chandlery.node.rpc.service import RpcService
 from chandlery.node.txpool import backlog
 from tests.node.driver.cluster import DEADLINE_S, FAST, Cluster, news_of, transfer
@@ -32,8 +33,29 @@ def poll(raw: bytes) -> dict[str, Any]:
     return call(POLL, keccak256(raw))
 
 
-async def refuse(*_: object) -> bool:
-    return False
+READ = call("eth_getBalance", bytes(20))
+REFUSED = -32005
+
+
+def outcomes(responses: list[Any]) -> list[int]:
+    """Return the error code of each response, or 0 for a result."""
+    return [each.get("error", {}).get("code", 0) for each in responses]
+
+
+class Clock:
+    """The overload rule's clock, which advances only when a test says so."""
+
+    now_s = 1_000.0
+
+    def monotonic(self) -> float:
+        return self.now_s
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
+    clock = Clock()
+    monkeypatch.setattr(overload, "time", clock)
+    return clock
 
 
 class Port:
@@ -42,17 +64,36 @@ class Port:
     def __init__(self, cluster: Cluster) -> None:
         self.node = node = cluster.nodes[0]
         self.chain = NodeChain(cluster.genesis, node.driver, node.address, node.clock)
-        new_scheduler = partial(scheduler.RequestScheduler, sheds_load=True)
-        self.service = RpcService(self.chain, RpcConfig(), new_scheduler=new_scheduler)
+        self.rule = OverloadRule(self.chain, lambda _: None)
+        self.service = RpcService(
+            self.chain, RpcConfig(), new_overload_rule=lambda: self.rule
+        )
         self.gate = self.service._new_admission_controller(
             self.service.dispatcher, RpcConfig()
         )
         self.retry_after_s = 0
+        self.flooders = [""]
 
-    async def ask(self, message: Any) -> Any:
-        reply = await self.gate.handle_message(json.dumps(message).encode(), "")
+    async def ask(self, message: Any, client: str = "") -> Any:
+        reply = await self.gate.handle_message(json.dumps(message).encode(), client)
         self.retry_after_s = reply.retry_after_s
         return json.loads(reply.body or b"")
+
+    def flood(self, *clients: str) -> None:
+        """Let these clients use far more of the event loop than their allowance."""
+        for client in clients * 100:
+            self.rule.charge(client, 1.0)
+
+    async def ask_in_iteration_of(
+        self, seconds: float, clock: Clock, message: Any, client: str = ""
+    ) -> Any:
+        """Ask in an iteration of the event loop that has already taken `seconds`."""
+        await asyncio.sleep(0)
+        clock.now_s += 0.6  # Earlier iterations are forgotten.
+        await self.ask(call("eth_chainId"), client)
+        clock.now_s += seconds
+        self.flood(*self.flooders)
+        return await self.ask(message, client)
 
     async def start_held_poll(self, message: Any) -> asyncio.Task[Any]:
         polling = asyncio.create_task(self.ask(message))
@@ -157,37 +198,94 @@ async def test_backlog_refuses_on_arrival_only_what_is_new_and_offers_no_higher_
         await port.node.include([transfer(0, 0), transfer(1, 0)])
         monkeypatch.setattr(port.chain, "is_backlogged", lambda: True)
         raws = transfer(2, 0), transfer(0, 0), transfer(2, 0, tip=2), b"\xc1\x80"
-        bodies = [json.dumps(call(SEND, raw)).encode() for raw in raws]
-        refusals = [port.gate.refuse_on_arrival(body) for body in bodies]
-        assert [reply is not None for reply in refusals] == [True, False, False, False]
+        message = port.service.dispatcher.parse_message(
+            json.dumps([call(SEND, raw) for raw in raws]).encode()
+        )
+        assert port.rule.refused_calls(message, "", is_overloaded=False) == [0]
 
 
-async def test_resent_transactions_are_answered_when_the_request_queue_overflows(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+async def test_late_node_refuses_first_reads_and_then_new_transactions(
+    tmp_path: Path, clock: Clock
 ) -> None:
     async with serving(Cluster(tmp_path, 1)) as port:
-        final, queued, new = transfer(0, 0), transfer(0, 5), transfer(1, 0)
+        final, queued = transfer(0, 0), transfer(0, 5)
         await port.node.include([final])
         await port.ask(call(SEND, queued))
-        monkeypatch.setattr(scheduler.RequestScheduler, "admit", refuse)
+        ask = partial(port.ask_in_iteration_of, clock=clock)
+        assert "result" in await ask(0.1, message=READ)  # A burst is not refused.
+        assert outcomes([await ask(0.55, message=READ)]) == [REFUSED]
+        assert port.retry_after_s == 1
+        # The ethers library sends the first three calls together.
+        of_ethers = call("eth_blockNumber"), call(SEND, transfer(1, 0))
+        batch = [*of_ethers, call("eth_chainId"), READ]
+        assert outcomes(await ask(0.1, message=batch)) == [0, 0, 0, REFUSED]
+        assert not port.retry_after_s  # The transaction must not be sent again.
         for raw, message, is_refused in (
             (final, "nonce too low", False),
             (queued, "already known", False),
-            (new, "the node is overloaded", True),
+            (transfer(2, 0), "the node is overloaded", True),
         ):
-            response = await port.ask(call(SEND, raw))
+            response = await ask(0.55, message=call(SEND, raw))
             assert response["error"]["message"].startswith(message)
             assert bool(port.retry_after_s) == is_refused
-        assert (await port.ask(call(SEND)))["error"]["code"] == -32005
+        finishing = [poll(final), call("qbft_status")]
+        assert outcomes(await ask(0.55, message=finishing)) == [0, 0]
+        assert "result" in await ask(0.0, message=READ)
 
 
-@pytest.mark.parametrize(("flooders", "is_refused"), [(1, False), (3, True)])
-async def test_request_queue_that_one_sender_fills_refuses_nobody(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flooders: int, is_refused: bool
+@pytest.mark.parametrize(
+    ("flooders", "is_refused"),
+    [([], False), (["other"], False), (["other", "third", "fourth"], True)],
+)
+async def test_light_client_is_refused_only_if_several_others_overload_the_node(
+    tmp_path: Path, clock: Clock, flooders: list[str], is_refused: bool
 ) -> None:
-    flood = [call(SEND, transfer(n % flooders, n // flooders)) for n in range(60)]
+    async with serving(Cluster(tmp_path, 1)) as port:
+        port.flooders = flooders
+        for message in (READ, call(SEND, transfer(0, 0))):
+            response = await port.ask_in_iteration_of(0.55, clock, message, "light")
+            assert ("error" in response) == is_refused
+
+
+@pytest.mark.parametrize(("senders", "is_refused"), [(1, False), (3, True)])
+async def test_event_loop_that_one_sender_delays_refuses_no_transaction(
+    tmp_path: Path, clock: Clock, senders: int, is_refused: bool
+) -> None:
+    flood = [call(SEND, transfer(n % senders, n // senders)) for n in range(60)]
     async with serving(Cluster(tmp_path, 1)) as port:
         await port.ask(flood)
-        monkeypatch.setattr(scheduler.RequestScheduler, "admit", refuse)
         other = call(SEND, transfer(3, 0))
-        assert ("error" in await port.ask(other)) == is_refused
+        response = await port.ask_in_iteration_of(0.55, clock, other)
+        assert ("error" in response) == is_refused
+
+
+async def test_reads_are_refused_after_a_late_block_but_not_while_the_chain_has_halted(
+    tmp_path: Path, clock: Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(backlog, "LATE_BLOCK_AFTER_MS", 0)
+    cluster = Cluster(tmp_path, 2)
+    async with serving(cluster) as port:
+        await cluster.nodes[1].kill()
+        sent = [transfer(sender, 0) for sender in range(4)]
+        await port.ask([call(SEND, raw) for raw in sent])
+        await asyncio.sleep(0.2)
+        port.flood("")
+        assert "result" in await port.ask(READ)
+        heads = news_of(port.chain.new_heads_topic)
+        await cluster.nodes[1].start()
+        while not (await heads.get()).block.transactions:
+            pass
+        assert port.service.is_overloaded()
+        assert outcomes([await port.ask(READ)]) == [REFUSED]
+        assert "result" in await port.ask(READ, "light")
+        at_ms = port.node.clock.monotonic_ms() + backlog.MAX_WAIT_MS
+        assert not port.node.pool.was_last_block_late(at_ms)
+
+
+def test_retry_after_grows_while_an_overload_lasts_and_starts_anew_after_it(
+    clock: Clock,
+) -> None:
+    backoff, waits_s = OverloadBackoff(), []
+    for clock.now_s in (0, 0.5, 1.2, 3, 6, 12, 21, 30, 41):
+        waits_s.append(backoff.next_retry_after_s())
+    assert waits_s == [1, 1, 2, 4, 7, *[overload.MAX_RETRY_AFTER_S] * 3, 1]

@@ -11,7 +11,6 @@ import ssl
 import tracemalloc
 from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack
-from itertools import pairwise
 from pathlib import Path
 from typing import Any, cast
 
@@ -404,28 +403,6 @@ def test_wildcard_listener_also_accepts_ipv6() -> None:
         finally:
             await server.close()
             await served.close(1)
-
-    uvloop.run(scenario())
-
-
-def test_burst_of_connections_is_spread_over_event_loop_iterations() -> None:
-    """Long iterations would stall consensus, which needs dozens for each block."""
-    burst = 200
-
-    async def scenario() -> None:
-        served = site()
-        server = listen_with_connection_limit(served, "127.0.0.1", 0, MAX_CONNECTIONS)
-        with ExitStack() as stack:
-            for _ in range(burst):
-                address = server.sockets[0].getsockname()
-                stack.enter_context(socket.create_connection(address))
-            counts = [0]
-            while counts[-1] < burst:
-                await asyncio.sleep(0)
-                counts.append(len(served.open_connections))
-        assert 1 < max(after - before for before, after in pairwise(counts)) <= 16
-        await server.close()
-        await served.close(1)
 
     uvloop.run(scenario())
 
