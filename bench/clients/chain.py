@@ -237,10 +237,13 @@ class ChainClient:
         except RequestFailed as error:
             raise RequestError(error.as_attempt_result(is_write=False)) from None
         if reply.status >= 500 or reply.status == 429:
-            reason = reply.error_reason
-            raise RequestError(
-                AttemptResult(RequestOutcome.FAILED, retryable=True, error=reason)
+            result = AttemptResult(
+                RequestOutcome.FAILED,
+                retryable=True,
+                error=reply.error_reason,
+                retry_after_s=reply.retry_after_s,
             )
+            raise RequestError(result)
 
     def _preferred_node(self, customer: int) -> int:
         return 0 if self._prefers_first_node else customer
@@ -358,27 +361,23 @@ class ChainClient:
                 for signed in transactions:
                     wallets.mark_transaction_sent(signed)
             raise
-        for signed, refusal_text in zip(transactions, refusals, strict=True):
-            if refusal_text is None or error_contains_any_phrase(
-                refusal_text, ALREADY_KNOWN_TX_ERRORS + USED_NONCE_ERRORS
+        texts = [str(refusal or "").lower() for refusal in refusals]
+        for signed, refusal, text in zip(transactions, refusals, texts, strict=True):
+            if refusal is None or error_contains_any_phrase(
+                text, ALREADY_KNOWN_TX_ERRORS + USED_NONCE_ERRORS
             ):
                 wallets.mark_transaction_sent(signed, node)
-            elif GATEWAY_UNKNOWN_OUTCOME_TEXT in refusal_text:
+            elif GATEWAY_UNKNOWN_OUTCOME_TEXT in text:
                 wallets.mark_transaction_sent(signed)
-        if (refusal_text := refusals[-1]) is None or error_contains_any_phrase(
-            refusal_text, ALREADY_KNOWN_TX_ERRORS
-        ):
+        refusal, text = refusals[-1], texts[-1]
+        if refusal is None or error_contains_any_phrase(text, ALREADY_KNOWN_TX_ERRORS):
             return None
         if error_contains_any_phrase(
-            refusal_text, (*USED_NONCE_ERRORS, GATEWAY_UNKNOWN_OUTCOME_TEXT)
+            text, (*USED_NONCE_ERRORS, GATEWAY_UNKNOWN_OUTCOME_TEXT)
         ):
             with suppress(RequestFailed, RpcRefusal):
                 if await self.watcher.look_up_receipt(node, transactions[-1].tx_hash):
                     return None
-            return AttemptResult(
-                RequestOutcome.UNKNOWN, retryable=True, error=refusal_text[:120]
-            )
-        is_permanent = error_contains_any_phrase(refusal_text, PERMANENT_TX_ERRORS)
-        return AttemptResult(
-            RequestOutcome.FAILED, retryable=not is_permanent, error=refusal_text[:120]
-        )
+            return replace(refusal.as_attempt_result(), outcome=RequestOutcome.UNKNOWN)
+        is_permanent = error_contains_any_phrase(text, PERMANENT_TX_ERRORS)
+        return refusal.as_attempt_result(is_retryable=not is_permanent)

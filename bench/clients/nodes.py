@@ -3,8 +3,8 @@
 The module `failover` decides which node gets a customer's request.
 
 A batch that is too large for a node is split. A rate limit or a full transaction pool
-reaches the caller as a refusal, except that a `with_retry_on_limits` client waits and
-tries again.
+reaches the caller as a refusal, to which the rule in `retries` applies. Only a
+`with_retry_on_limits` client, which serves setup and audit, waits and tries again.
 """
 
 import asyncio
@@ -19,9 +19,10 @@ from typing import Any
 from chandlery.bench.clients.failover import FailoverEndpoints
 from chandlery.bench.clients.heights import NodeHeights
 from chandlery.bench.clients.http import HttpClient, JsonResponse, RequestFailed
+from chandlery.bench.clients.interface import AttemptResult
 from chandlery.bench.clients.limits import LimitHitCounter, NodeLimits
-from chandlery.bench.clients.retries import jittered_retry_after_s
 from chandlery.bench.errors import BenchError
+from chandlery.bench.results.samples import RequestOutcome
 from chandlery.bench.workload.chain_settings import NO_NODE_LIMITS, DeclaredNodeLimits
 from chandlery.bench.workload.scenario import HTTP_CLIENT_LIBRARIES
 from chandlery.common.redaction import redact_urls_in_text
@@ -38,7 +39,7 @@ from chandlery.common.rpc_limits import (
 
 SEND_TRANSACTION_RPC_METHOD = "eth_sendRawTransaction"
 BATCH_CALLS_MAX = 40
-BUSY_NODE_ATTEMPTS_MAX = 10
+REFUSAL_TEXT_LENGTH_MAX = 120
 RESPONSE_TIMEOUT_S = 10.0
 SETUP_RESPONSE_TIMEOUT_S = 60.0  # the time limit of a request outside a trial
 SLOW_HEIGHT_POLL_INTERVAL_S = 0.2
@@ -62,6 +63,9 @@ class RpcRefusal(BenchError):
     names the node's limit that caused the error, if one did.
     """
 
+    retry_after_s: float | None = None
+    """The delay that the response's `Retry-After` header asks for."""
+
     def __init__(self, error: Any, is_log_range: bool = False) -> None:
         error_fields = error if isinstance(error, dict) else {"message": error}
         super().__init__(redact_urls_in_text(str(error_fields.get("message", error))))
@@ -69,6 +73,15 @@ class RpcRefusal(BenchError):
         self.code = code if isinstance(code, int) else 0
         self.data = error_fields.get("data")
         self.exceeded_limit = classify_limit_error(self.code, str(self), is_log_range)
+
+    def as_attempt_result(self, is_retryable: bool = True) -> AttemptResult:
+        """Return the outcome of an attempt that the node has refused."""
+        return AttemptResult(
+            RequestOutcome.FAILED,
+            is_retryable,
+            error=str(self)[:REFUSAL_TEXT_LENGTH_MAX],
+            retry_after_s=self.retry_after_s,
+        )
 
 
 class PreparedBatch(list[tuple[str, tuple[Any, ...]]]):
@@ -257,11 +270,11 @@ class NodeClient(FailoverEndpoints):
             is_unbatched = is_single or (
                 len(batch) == 1 and limits.next_batch_size is not None
             )
-            payload = await self._post_rpc_request(
+            payload, retry_after_s = await self._post_rpc_request(
                 node, batch[0] if is_unbatched else batch
             )
             to_resend, refusal = _store_rpc_results(
-                batch, payload, is_unbatched, results
+                batch, payload, is_unbatched, results, retry_after_s
             )
             if on_result is not None:
                 for request in batch:
@@ -280,7 +293,7 @@ class NodeClient(FailoverEndpoints):
                 elif refusal.exceeded_limit == LIMIT_KIND_RATE:
                     # A rate limiter never admits a batch above its burst size.
                     max_size = max(1, len(batch) // 2)
-                if (wait_s := backoff.next_wait_s()) is None:
+                if (wait_s := backoff.next_wait_s(retry_after_s)) is None:
                     for request in remaining:
                         results[request["id"]] = refusal
                     break
@@ -296,17 +309,17 @@ class NodeClient(FailoverEndpoints):
 
     async def send_raw_transactions(
         self, node: int, raws: Sequence[str]
-    ) -> list[str | None]:
+    ) -> list[RpcRefusal | None]:
         """Submit signed transactions to a node. For each one, return None if it was
-        accepted, or else the error text in lower case. A single transaction is sent as
-        a plain call instead of a batch, as a wallet would send it.
+        accepted, or else its refusal. A single transaction is sent as a plain call
+        instead of a batch, as a wallet would send it.
         """
         requests = [
             _build_rpc_request(n, SEND_TRANSACTION_RPC_METHOD, (raw,))
             for n, raw in enumerate(raws)
         ]
         results = await self._send_rpc_requests(node, requests, len(raws) == 1)
-        return [str(a).lower() if isinstance(a, RpcRefusal) else None for a in results]
+        return [a if isinstance(a, RpcRefusal) else None for a in results]
 
     async def call_any_node(self, method: str, *params: Any) -> Any:
         """Call a method on the first node that responds."""
@@ -330,8 +343,8 @@ class NodeClient(FailoverEndpoints):
                 last_error = error
         raise BenchError(f"no node answers a batch of calls: {last_error}")
 
-    async def _post_rpc_request(self, node: int, body: Any) -> Any:
-        """Post a request and return the response body, honouring `Retry-After`."""
+    async def _post_rpc_request(self, node: int, body: Any) -> tuple[Any, float | None]:
+        """Post a request. Return the response body and its `Retry-After` seconds."""
         request = self._http.request
         calls = body if isinstance(body, list) else [body]
         if is_write := calls[0]["method"] == SEND_TRANSACTION_RPC_METHOD:
@@ -339,33 +352,16 @@ class NodeClient(FailoverEndpoints):
         if self.response_timeout_s is not None:
             request = partial(_request_with_timeout, self.response_timeout_s, request)
         limits = self._limits_by_node[node]
-        total_wait_s = 0.0
-        for attempt in range(1, BUSY_NODE_ATTEMPTS_MAX + 1):
-            if limits.rate_limiter is not None and await limits.wait_for_rate_limit(
-                len(calls)
-            ):
-                self.limit_hits.add(
-                    LIMIT_KIND_RATE,
-                    f"{self.declared_limits.calls_per_s} calls/s, as declared",
-                )
-            reply = await request("POST", self.urls[node], body)
-            self.record_activity(node)
-            if reply.status == HTTPStatus.OK and reply.body is not None:
-                return reply.body
-            payload = _rpc_response_from_http_error(reply, is_write)
-            wait_s = reply.retry_after_s
-            if (
-                wait_s is None
-                or (total_wait_s := total_wait_s + wait_s) > TOTAL_RETRY_TIMEOUT_S
-            ):
-                break
-            # The caller counts the last refusal.
-            if attempt < BUSY_NODE_ATTEMPTS_MAX:
-                self._record_limit_hit(node, _refusal_from_first_response(payload))
-            await asyncio.sleep(jittered_retry_after_s(wait_s))
-            if attempt > 1 and len(calls) > 1 and self._limit_retry_timeout_s:
-                break  # The caller tries a smaller batch.
-        return payload
+        if limits.rate_limiter and await limits.wait_for_rate_limit(len(calls)):
+            self.limit_hits.add(
+                LIMIT_KIND_RATE,
+                f"{self.declared_limits.calls_per_s} calls/s, as declared",
+            )
+        reply = await request("POST", self.urls[node], body)
+        self.record_activity(node)
+        if reply.status == HTTPStatus.OK and reply.body is not None:
+            return reply.body, None
+        return _rpc_response_from_http_error(reply, is_write), reply.retry_after_s
 
 
 @asynccontextmanager
@@ -430,7 +426,11 @@ def _refusal_from_first_response(payload: Any) -> RpcRefusal:
 
 
 def _store_rpc_results(
-    requests: list[dict[str, Any]], payload: Any, is_unbatched: bool, results: list[Any]
+    requests: list[dict[str, Any]],
+    payload: Any,
+    is_unbatched: bool,
+    results: list[Any],
+    retry_after_s: float | None,
 ) -> tuple[list[dict[str, Any]], RpcRefusal | None]:
     """Store each request's result or refusal in `results`, at the request's id. Return
     the requests that ran into a limit, and the first of their refusals.
@@ -449,6 +449,9 @@ def _store_rpc_results(
             refusal = _refusal_from_first_response(payload)
         else:
             refusal = RpcRefusal(response["error"], _is_multi_block_log_query(request))
+        if retry_after_s is not None:
+            refusal.retry_after_s = retry_after_s
+            refusal.exceeded_limit = refusal.exceeded_limit or LIMIT_KIND_RATE
         # A node refuses a large batch with a single error, or answers only its first
         # calls. An unavailable node refuses a batch of any size.
         is_truncated = not is_unbatched and (

@@ -340,10 +340,7 @@ class ChainUser(User):
         )
         for result in results:
             if isinstance(result, RpcRefusal):
-                error = str(result)[:ERROR_TEXT_LENGTH_MAX]
-                raise RequestError(
-                    AttemptResult(RequestOutcome.FAILED, retryable=True, error=error)
-                )
+                raise RequestError(result.as_attempt_result())
         return results
 
 

@@ -27,8 +27,8 @@ def refusal_error(refusal: RpcRefusal, name: str, abi: Sequence[Any]) -> Request
     if is_revert and isinstance(data, str) and data.startswith("0x"):
         reason = revert_reason(bytes.fromhex(data[2:]), abi)
         text = f"reverted: {reason}" if reason else "reverted"
-    result = AttemptResult(
-        RequestOutcome.FAILED, not is_revert, error=text[:ERROR_TEXT_LENGTH_MAX]
+    result = replace(
+        refusal.as_attempt_result(not is_revert), error=text[:ERROR_TEXT_LENGTH_MAX]
     )
     return RequestError(result, f"{name}: {text}")
 

@@ -120,7 +120,8 @@ async def test_transaction_answered_with_http_504_counts_as_possibly_sent() -> N
 
 RATE_LIMITED = [
     JsonResponse(429, None, {}),
-    JsonResponse(429, error(-32000, "slow down"), {"Retry-After": "3600"}),
+    JsonResponse(503, error(-32000, "later"), {"Retry-After": "2"}),
+    JsonResponse(429, error(-32000, "slow down"), {"retry-after": "3"}),
     JsonResponse(200, error(-32005, "project ID request rate exceeded"), {}),
 ]
 
@@ -136,20 +137,10 @@ async def test_rate_limited_call_is_retried_during_setup_but_fails_during_load(
     assert (refused.value.exceeded_limit, waits) == (LIMIT_KIND_RATE, [])
     assert await node.client.with_retry_on_limits().call(0, "echo", 1) == 1
     assert len(waits) == 2
+    assert refused.value.as_attempt_result().retry_after_s == reply.retry_after_s
+    assert min(waits) >= (reply.retry_after_s or 0)
     [hit] = node.client.limit_hits.drain_counts()
     assert (hit["limit"], hit["requests"]) == (LIMIT_KIND_RATE, 1)
-
-
-async def test_each_http_429_with_retry_after_counts_as_one_rate_limit_hit(
-    waits,
-) -> None:
-    replies = [JsonResponse(429, None, {"Retry-After": "2"})] * 3
-    node = Node(lambda body: replies.pop() if replies else None)
-    assert await node.client.call(0, "echo", 1) == 1
-    assert (node.client.limit_hits.drain_counts()[0]["requests"], min(waits) >= 2) == (
-        3,
-        True,
-    )
 
 
 @pytest.mark.parametrize("headers", [{}, {"Retry-After": "1"}])
@@ -202,7 +193,7 @@ async def test_batch_retry_resends_only_calls_refused_by_a_full_transaction_pool
     ]
     assert node.sizes == [10, 6, 2]
     refusals = await node.client.send_raw_transactions(0, ["0x01"] * 5)
-    assert refusals == [None] * 4 + ["account limit exceeded"]
+    assert [r and str(r) for r in refusals] == [None] * 4 + ["account limit exceeded"]
     assert [hit["limit"] for hit in node.client.limit_hits.drain_counts()] == [
         LIMIT_KIND_TXPOOL
     ]

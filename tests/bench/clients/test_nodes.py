@@ -3,76 +3,23 @@
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import Any
 
 import pytest
 from aiohttp import web
 
-from chandlery.bench.clients import nodes as rpc
 from chandlery.bench.clients.failover import HealthChecker
 from chandlery.bench.clients.http import JsonResponse
 from chandlery.bench.clients.nodes import (
-    BUSY_NODE_ATTEMPTS_MAX,
     NodeClient,
-    RpcRefusal,
 )
 
 BUSY = {"jsonrpc": "2.0", "id": None, "error": {"code": -32005, "message": "busy"}}
-OK = {"jsonrpc": "2.0", "id": 0, "result": "0x1"}
-
-
-class Busy:
-    """A fake node that rejects the first `refusals` requests and records the client's
-    waits.
-    """
-
-    def __init__(self, refusals: int, name: str = "Retry-After") -> None:
-        self.refusals, self.name = refusals, name
-        self.waits: list[float] = []
-
-    async def request(self, *_: object) -> JsonResponse:
-        if self.refusals:
-            self.refusals -= 1
-            return JsonResponse(503, BUSY, {self.name: "3"})
-        return JsonResponse(200, OK, {})
-
-    async def sleep(self, seconds: float) -> None:
-        self.waits.append(seconds)
-
-
-def client_of(node: Busy, monkeypatch: pytest.MonkeyPatch) -> NodeClient:
-    nodes = NodeClient(["http://there"])
-    http: Any = node
-    nodes._http = http
-    monkeypatch.setattr(rpc, "asyncio", node)
-    return nodes
-
-
-@pytest.mark.parametrize("name", ["Retry-After", "retry-after"])
-def test_client_retries_after_the_retry_after_delay(
-    name: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    node = Busy(2, name)
-    nodes = client_of(node, monkeypatch)
-    assert asyncio.run(nodes.call(0, "eth_chainId")) == "0x1"
-    assert len(node.waits) == 2
-    assert all(3 <= wait <= 6 for wait in node.waits)
-
-
-def test_client_gives_up_on_a_permanently_busy_node(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    node = Busy(10**9)
-    nodes = client_of(node, monkeypatch)
-    with pytest.raises(RpcRefusal, match="busy"):
-        asyncio.run(nodes.call(0, "eth_chainId"))
-    assert len(node.waits) == BUSY_NODE_ATTEMPTS_MAX
 
 
 def test_refusal_without_retry_after_seconds_is_not_retried() -> None:
     assert JsonResponse(503, BUSY, {}).retry_after_s is None
     assert JsonResponse(503, BUSY, {"Retry-After": "Wed, 21 Oct"}).retry_after_s is None
-    assert JsonResponse(200, OK, {"Retry-After": "1"}).retry_after_s is None
+    assert JsonResponse(200, BUSY, {"Retry-After": "1"}).retry_after_s is None
 
 
 # A dead or frozen node is skipped until it responds again. No health checks run if
