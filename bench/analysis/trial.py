@@ -210,9 +210,12 @@ def analyse_trial(raw: RawTrial, scenario: Scenario, number: int) -> TrialResult
     """Compute one trial's results. `scenario` must be the scenario of this trial, with
     its rate and faults, not that of the whole run.
     """
+    metadata = raw.typed_metadata
+    if metadata.load_ended_s is not None:
+        actual_phases = scenario.phases.truncated_at(metadata.load_ended_s)
+        scenario = replace(scenario, phases=actual_phases)
     phases = scenario.phases
     workload = scenario.workload
-    metadata = raw.typed_metadata
     baseline = records_in_phase(raw.records, scenario, "baseline")
     all_orders = filter_records(raw.records, lambda r: r.operation in workload.counted)
     orders = records_in_phase(all_orders, scenario, "baseline")

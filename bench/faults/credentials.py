@@ -25,7 +25,7 @@ from chandlery.bench.faults.compromise import (
     runs_built_in_shop,
 )
 from chandlery.bench.faults.equipment import FaultReport
-from chandlery.bench.faults.owner import ServiceOwner, owner_of
+from chandlery.bench.faults.owner import ContractOwner, ServiceOwner, owner_of
 from chandlery.bench.faults.recovery import Operator
 from chandlery.bench.results.document import format_count
 from chandlery.bench.results.folder import read_json
@@ -72,6 +72,7 @@ async def mistaken_write(
                 raise BenchError(NO_ORDER_REASON)
             await owner.apply_steps(["refund"], ids)
         report.evidence.append(f"the owner refunded {format_count(len(ids), 'order')}")
+        report.counts["refunded_orders"] = len(ids)
         # A refund is final, and going back to a snapshot would lose these orders too.
         yield
         return
@@ -117,18 +118,24 @@ async def stolen_credentials(folder: Path, report: FaultReport) -> AsyncIterator
             if ids := await thief.new_paid_orders():
                 await rob(ids)
             if isinstance(thief, ServiceOwner):
-                await _evict(folder, thief.account_number)
+                async with _administrator(folder) as database:
+                    number = str(thief.account_number)
+                    await database.execute(EVICT_THIEF_SQL.replace("THIEF", number))
+                report.record_step(
+                    "took the shop and its orders back by SQL", restored_data=True
+                )
+            if await _has_shop_back(folder, thief):
                 report.counts["is_shop_taken_over"] = 0
-                report.operator_steps.append("took the shop and its orders back by SQL")
         finally:  # The final counts are recorded only together with new evidence.
             verb = "keeps" if report.counts["is_shop_taken_over"] else "has lost"
             report.evidence.append(f"the thief {verb} the shop")
 
 
-async def _evict(folder: Path, thief: int) -> None:
-    async with _administrator(folder) as database:
-        await database.execute(EVICT_THIEF_SQL.replace("THIEF", str(thief)))
+async def _has_shop_back(folder: Path, thief: ContractOwner | ServiceOwner) -> bool:
+    """Return whether the rightful owner's credentials control the shop again."""
     async with owner_of(folder) as owner:
-        assert isinstance(owner, ServiceOwner)
-        if owner.account_number == thief:
-            raise BenchError("the thief still owns the shop")
+        if isinstance(owner, ContractOwner):
+            return await owner.owns_shop()
+        assert isinstance(thief, ServiceOwner), "both use the same shop"
+        await owner.appoint_staff(owner.account_name)
+        return owner.account_number != thief.account_number

@@ -363,7 +363,7 @@ def _operator_of(fault: FaultInjection) -> Operator:
         _storage_of(fault),
         fault.supervisor_client,
         fault.fault_tools.process_fault_tracker,
-        fault.report.operator_steps,
+        fault.report,
     )
 
 

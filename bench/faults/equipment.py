@@ -248,14 +248,16 @@ class SharedFaultEffect:
 
 @dataclass(slots=True)
 class FaultReport:
-    """What an effect has observed and done, in short sentences. An effect may add to
-    both lists until it has been undone.
+    """What an effect has observed and done, in short sentences. An effect may add to it
+    until it has been undone.
     """
 
     evidence: list[str] = field(default_factory=list)
     """Observations which show that the fault took effect."""
-    operator_steps: list[str] = field(default_factory=list)
-    """The manual's steps that were needed at its end, besides starting the servers."""
+    record_step: Callable[..., None] = lambda step, restored_data=False: None
+    """Receives each step of the manual as soon as the operator has taken it. With
+    `restored_data`, the step brought back what the target could not serve by itself.
+    """
     counts: dict[str, int | str] = field(default_factory=dict)
     """The numbers behind the evidence, by name. Amounts of money are strings."""
 

@@ -70,6 +70,11 @@ class ContractOwner:
         """Apply steps such as "ship" to each of the orders."""
         await self._call([(step, order_id) for order_id in ids for step in steps])
 
+    async def owns_shop(self) -> bool:
+        """Return whether the contract names this account as its owner."""
+        owner: str = await self._view("owner")
+        return owner.lower() == self._account.address.lower()
+
     async def take_over(self) -> None:
         """Give all roles to a new account, and continue as that account."""
         thief = Account(secrets.token_bytes(32))
@@ -118,11 +123,14 @@ class ServiceOwner:
         self._token = ""
         self._last_seen_id = 0
         self.account_number = 0
+        self.account_name = ""
 
     async def sign_in(self) -> None:
         """Get a login of the present owner, as `chandlery central up` does."""
         url = f"{self._admin['urls'][0]}/admin/owner"
-        self._use(await self._request("POST", url, token=self._admin["token"]))
+        login = await self._request("POST", url, token=self._admin["token"])
+        self._use(login)
+        self.account_name = login["name"]
 
     async def new_paid_orders(self) -> list[int]:
         """Return the ids of the paid orders that no earlier call has returned."""
@@ -146,14 +154,18 @@ class ServiceOwner:
         shares = (ids[n::CONCURRENT_REQUESTS] for n in range(CONCURRENT_REQUESTS))
         await asyncio.gather(*map(apply_to, shares))
 
+    async def appoint_staff(self, name: str) -> None:
+        """Give the staff's roles to an account, which only the owner may do."""
+        for role in STAFF_ROLES:
+            grant = {"name": name, "role": role, "enabled": True}
+            await self._request("PUT", "/api/roles", grant)
+
     async def take_over(self) -> None:
         """Give all roles to a new account, and continue as that account."""
         name = {"name": f"thief-{secrets.token_hex(4)}"}
         password = {"password": secrets.token_hex(16)}
         thief = await self._request("POST", "/api/accounts", name | password)
-        for role in STAFF_ROLES:
-            grant = {**name, "role": role, "enabled": True}
-            await self._request("PUT", "/api/roles", grant)
+        await self.appoint_staff(name["name"])
         await self._request("PUT", "/api/ownership", name)
         self._use(thief)
         await self._request("POST", "/api/ownership/accept")

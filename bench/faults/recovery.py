@@ -2,8 +2,8 @@
 
 The procedures are those of docs/operating.md for nodes, and of
 central_baseline/README.md for databases. Even without a backup, the operator has kept
-each node's key and settings, and the topology's own files. Each function adds a
-sentence to `steps`, and raises BenchError if a step fails.
+each node's key and settings, and the topology's own files. Each function records its
+steps in the fault's report, and raises BenchError if a step fails.
 """
 
 import asyncio
@@ -19,6 +19,7 @@ from pathlib import Path
 from chandlery.bench.clients.control import SupervisorClient
 from chandlery.bench.errors import BenchError, file_errors_as_bench_errors
 from chandlery.bench.faults.corruption import DatabaseCopy, StoredCopy
+from chandlery.bench.faults.equipment import FaultReport
 from chandlery.bench.faults.processes import (
     ProcessFaultKind,
     ProcessFaultTracker,
@@ -45,7 +46,7 @@ class Operator:
     storage: ServerStorage
     control: SupervisorClient
     processes: ProcessFaultTracker
-    steps: list[str]
+    report: FaultReport
     lost_folders: dict[str, Path] = field(default_factory=dict)
     """The former content of each lost disk, from which the kept files are taken."""
     _has_started_anew: bool = False
@@ -103,7 +104,10 @@ class Operator:
         for path in (restored / first.name).iterdir():
             await asyncio.to_thread(shutil.move, path, first / path.name)
         moment = "its latest moment" if time_s is None else "an earlier moment"
-        self.steps.append(f"restored the backup to {moment} with `central restore`")
+        self.report.record_step(
+            f"restored the backup to {moment} with `central restore`",
+            restored_data=True,
+        )
 
     async def _roll_chain_back(self, backup: Path) -> None:
         """Give up everything after the first node's snapshot, on all stopped nodes."""
@@ -114,7 +118,9 @@ class Operator:
         for name in self.storage.with_role(("validator",)):
             node = self.storage.folder_of(name)
             await self._run("recover", node, "--above", height, *DISCARD_OPTIONS)
-        self.steps.append(f"restored the snapshot of block {height} on every node")
+        self.report.record_step(
+            f"restored the snapshot of block {height} on every node", restored_data=True
+        )
 
     async def replace_disks(self) -> list[str]:
         """Prepare the stopped servers that have lost their disks for their start.
@@ -140,7 +146,7 @@ class Operator:
             folder = self.storage.folder_of(name)
             self.storage.remove(name, folder.glob(LEASE_STORE_FOLDER))
             write_durably(folder / MAY_LEAD_FILE, "")
-        self.steps.append(
+        self.report.record_step(
             f"began a new lease store, and created `{MAY_LEAD_FILE}` for "
             f"{', '.join(survivors)}, because no majority of the disks was left"
         )
@@ -152,7 +158,9 @@ class Operator:
         write_durably(self.storage.folder_of(name) / START_EMPTY_FILE, "")
         await self.control.request("prepare_again")
         self._has_started_anew = True
-        self.steps.append("started with an empty database, because no copy was left")
+        self.report.record_step(
+            "started with an empty database, because no copy was left"
+        )
 
     async def restart_app_servers_if_needed(self) -> None:
         """If the database is new, restart the app servers that have outlived the old
@@ -161,7 +169,7 @@ class Operator:
         if self._has_started_anew:
             for name in self.storage.with_role(("web",)):
                 async with self.processes.stopped(self.control, [name]):
-                    self.steps.append(f"restarted {name}")
+                    self.report.record_step(f"restarted {name}")
 
     async def _replace_nodes(self) -> None:
         storage, lost_folders = self.storage, self.lost_folders
@@ -171,7 +179,9 @@ class Operator:
         if self.has_backup:
             for name in lost_folders:
                 await self._run("restore", storage.folder_of(name), self._backup / name)
-            self.steps.append(f"restored the snapshot of {', '.join(lost_folders)}")
+            self.report.record_step(
+                f"restored the snapshot of {', '.join(lost_folders)}"
+            )
             if not survivors:
                 await self._roll_chain_back(self._backup)
         else:
@@ -191,7 +201,7 @@ class Operator:
             write_durably(
                 folder / "node.toml", (lost_folder / "node.toml").read_bytes()
             )
-        self.steps.append(
+        self.report.record_step(
             f"ran `chandlery join --key` for {', '.join(lost_folders)}, with the kept "
             "key and settings"
         )
@@ -204,7 +214,9 @@ class Operator:
                 write_durably(folder / file, content, PRIVATE_MODE)
             make_folder(folder / "logs")
             await self._run("recover", folder, "--above", 0, *DISCARD_OPTIONS)
-        self.steps.append("started from the genesis block, because no copy was left")
+        self.report.record_step(
+            "started from the genesis block, because no copy was left"
+        )
 
     async def _restore_from_newest_node(
         self, validators: list[str], survivors: list[str]
@@ -223,7 +235,7 @@ class Operator:
             await self._run(
                 "recover", node, "--above", heights[newest], "--i-understand"
             )
-        self.steps.append(
+        self.report.record_step(
             f"stopped all nodes, restored a snapshot of {newest}, and ran `chandlery "
             f"recover --above {heights[newest]}`"
         )
@@ -241,8 +253,9 @@ class Operator:
             await self.restore()
         elif isinstance(broken[0], DatabaseCopy):
             await broken[0].salvage()
-            self.steps.append(
-                "rewrote the orders from their damaged pages, ignoring the checksums"
+            self.report.record_step(
+                "rewrote the orders from their damaged pages, ignoring the checksums",
+                restored_data=True,
             )
         else:
             raise BenchError("no node has an intact copy of the damaged blocks")
@@ -255,12 +268,17 @@ class Operator:
                 if self.storage.is_node(name):
                     self.storage.remove(name, folder.glob("HALTED"))
                     await self._run("recover", folder, "--blocks")
-                    self.steps.append(f"ran `chandlery recover --blocks` for {name}")
+                    self.report.record_step(
+                        f"ran `chandlery recover --blocks` for {name}"
+                    )
                 else:
                     await asyncio.to_thread(
                         self.storage.remove, name, [folder / "data"]
                     )
-                    self.steps.append(f"deleted {name}'s data, to clone the primary")
+                    self.report.record_step(
+                        f"deleted {name}'s data, to clone the primary",
+                        restored_data=True,
+                    )
 
     async def _height(self, *arguments: object) -> int:
         """Run `snapshot` or `restore`, and return the height that it reports."""

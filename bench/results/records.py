@@ -281,6 +281,8 @@ class TrialMetadata:
     host_silence_s: float | None = None
     """The time for which a host of the cluster was unresponsive."""
     given_up_s: float | None = None
+    load_ended_s: float | None = None
+    """When the arrivals of a trial with faults ended. A repair can end them early."""
     interrupted_s: float | None = None
     has_audit: bool = True
     """Whether reading the writes back was part of this load."""

@@ -1,9 +1,15 @@
-"""Injects a scenario's faults during a trial, and records their events."""
+"""Injects a scenario's faults during a trial, and records their events.
+
+Every fault has the same phases on every target. It strikes, and the benchmark then only
+observes. After that, the benchmark acts as the operator. The trial's audit comes last.
+"""
 
 import asyncio
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from enum import StrEnum
+from functools import partial
 from random import Random
 from signal import SIGKILL
 
@@ -35,9 +41,25 @@ from chandlery.bench.workload.fault_kinds import (
     MACHINE_LOSS_FAULT,
     NO_EVIDENCE_REASON,
 )
-from chandlery.bench.workload.scenario import ALL_COMPONENTS, Fault, PhaseDurations
+from chandlery.bench.workload.scenario import ALL_COMPONENTS, Fault
 from chandlery.bench.workload.schedule import fault_times_s
 from chandlery.common.processes.children import describe_exit
+
+SERVED_UNAIDED_S = 10.0
+"""Seconds for which a target must serve every operation to end its observation early.
+This leaves a fault time to take effect, and an attacker time to act.
+"""
+SERVED_AFTER_REPAIR_S = 5.0
+"""Seconds for which a target must serve every operation to end its trial."""
+
+
+class ObservationEnd(StrEnum):
+    """Why the observation of a fault ended."""
+
+    SERVED = "served"
+    LIMIT = "limit"
+    DURATION = "duration"
+    LOAD_END = "load_end"
 
 
 @dataclass(slots=True, eq=False)
@@ -68,20 +90,22 @@ class _ActiveFault:
 class FaultSchedule:
     """Injects a scenario's faults at their scheduled times.
 
-    Each stage of a fault is recorded as an event: "asked", "done", "dead" and
-    "running". A component that the scenario does not restart stays down until
-    `heal_all` is called, which records the event "mended". Faults that could not be
-    injected are recorded too, so that they are never mistaken for faults that the
-    target survived.
+    Each stage of a fault is recorded as an event: "asked", "done", "dead", "observed",
+    one "operator" for each step of the repair, and "running". Nothing is touched before
+    "observed". A repair after the load ends with "mended" instead of "running". With a
+    repair phase, "served" says that the target serves every operation after the repair.
+    Faults that could not be injected are recorded too, so that they are never mistaken
+    for faults that the target survived.
 
     The event "done" carries the `evidence` that the fault took effect, and the event
     "evidence" carries what was observed later. A disaster that ends without evidence is
-    recorded as "not_run". The event "operator" lists the `steps` of a manual recovery.
+    recorded as "not_run".
     """
 
     def __init__(self, session: LoadSession) -> None:
         self._session = session
         self._clock = session.clock
+        self._phases = session.scenario.phases
         self._active_faults: list[_ActiveFault] = []
         self._load_seed = 0
         self._load_ended_event = asyncio.Event()
@@ -90,9 +114,7 @@ class FaultSchedule:
             0  # the number of faults that commands have injected so far
         )
 
-    async def run(
-        self, faults: Sequence[Fault], phases: PhaseDurations, seed: int = 0
-    ) -> None:
+    async def run(self, faults: Sequence[Fault], seed: int = 0) -> None:
         """Inject all faults at their times; returns when the last one is over."""
         self._load_seed = seed
         async with asyncio.TaskGroup() as group:
@@ -104,19 +126,21 @@ class FaultSchedule:
                     # fault that happens once picks the first matching component.
                     fault_seed = f"{seed}/{number}/{repetition}"
                     rng = Random(fault_seed) if fault.times > 1 else None
+                    start_s = self._phases.fault_at_s + offset_s
                     group.create_task(
-                        self._inject_scheduled_fault(
-                            fault, phases.fault_at_s + offset_s, rng, fault_seed
-                        )
+                        self._inject_scheduled_fault(fault, start_s, rng, fault_seed)
                     )
 
-    async def heal_all(self) -> None:
-        """Undo the faults that are still active after the load, and wait until killed
-        components have restarted. The final check of the orders needs every replica to
-        be running.
-        """
+    def on_load_end(self) -> None:
+        """End the observation of the faults that last as long as the load."""
         self._load_ended_event.set()
         self._stop_watching_database()
+
+    async def heal_all(self) -> None:
+        """Undo the faults of a trial that ends early, and wait until killed components
+        have restarted. The audit needs every replica to be running.
+        """
+        self.on_load_end()
         await asyncio.gather(
             *(self._end_fault(f) for f in self._active_faults if f.is_injected)
         )
@@ -152,9 +176,12 @@ class FaultSchedule:
             if fault.kind == "crash":  # It has no duration and restarts automatically.
                 self._active_faults.remove(active)
                 await active.injector.undo()
+                if self._phases.repair_s:
+                    await self._observe(fault, active.name, start_s)
             else:
-                await self._wait_for_fault_end(fault, start_s)
+                await self._observe(fault, active.name, start_s)
                 await self._end_fault(active)
+                await self._observe_repair(fault, active.name)
 
     async def _begin_fault(
         self,
@@ -174,9 +201,12 @@ class FaultSchedule:
         account = ""
         try:
             if fault.kind == COMPROMISE_FAULT:
+                surely_s = (
+                    SERVED_UNAIDED_S if self._phases.repair_s else fault.duration_s
+                )
                 active.details["censored_customer"], account = (
                     self._session.prepare_compromise(
-                        active.components, fault.duration_s, self._load_seed
+                        active.components, surely_s, self._load_seed
                     )
                 )
             method = await injector.begin(
@@ -187,6 +217,7 @@ class FaultSchedule:
             self._record_event("not_run", active.name, fault, reason=str(error))
             return None
         active.is_injected = True
+        injector.report.record_step = partial(self._record_step, active.name, fault)
         details: dict[str, object] = {"method": method, **injector.report.counts}
         if evidence := active.take_new_evidence():
             details["evidence"] = evidence
@@ -251,20 +282,29 @@ class FaultSchedule:
             details = {"watched_s": RESTART_TIMEOUT_S, "reason": str(error)}
             self._record_event("not_recovered", name, fault, **details)
         else:
-            self._record_event("running" if fault.duration_s else "mended", name, fault)
+            kind = KIND_BY_NAME[fault.kind]
+            if kind.takes_component_down:
+                self._record_step(name, fault, f"started {name} again")
+            elif not kind.is_disaster:
+                self._record_step(name, fault, f"ended the {kind.label}")
+            self._record_repaired(name, fault)
         self._active_faults.remove(active)
 
+    def _record_step(self, name: str, fault: Fault, step: str, **details: bool) -> None:
+        self._record_event("operator", name, fault, steps=step, **details)
+
+    def _record_repaired(self, name: str, fault: Fault) -> None:
+        is_under_load = fault.duration_s or self._phases.repair_s
+        self._record_event("running" if is_under_load else "mended", name, fault)
+
     def _record_report(self, active: _ActiveFault) -> None:
-        """Record what a fault that has just been undone has observed and done."""
+        """Record what a fault that has just been undone has observed."""
         fault, name, report = active.fault, active.name, active.injector.report
         if evidence := active.take_new_evidence():
             details = active.details | report.counts
             self._record_event("evidence", name, fault, evidence=evidence, **details)
         if KIND_BY_NAME[fault.kind].is_disaster and not report.evidence:
             self._record_event("not_run", name, fault, reason=NO_EVIDENCE_REASON)
-        if report.operator_steps:
-            steps = "; ".join(report.operator_steps)
-            self._record_event("operator", name, fault, steps=steps)
 
     def close(self) -> None:
         """Stop waiting for components that are still recovering."""
@@ -289,19 +329,40 @@ class FaultSchedule:
         try:
             async with commands.inject_fault_via_shell(fault, log, on_heal_error):
                 self._record_event("dead", name, fault)
-                await self._wait_for_fault_end(fault, start_s)
+                await self._observe(fault, name, start_s)
         except commands.CommandFailed as error:
             self._record_event("not_run", name, fault, reason=str(error))
             self._record_event(INJECT_FAILED_EVENT, name, fault, reason=str(error))
         else:
-            self._record_event("running" if fault.duration_s else "mended", name, fault)
+            self._record_step(name, fault, "ran the heal command")
+            self._record_repaired(name, fault)
+            await self._observe_repair(fault, name)
 
-    async def _wait_for_fault_end(self, fault: Fault, start_s: float) -> None:
-        """Wait until it is time to undo a fault that began at `start_s`."""
-        if fault.duration_s is None:
+    async def _observe(self, fault: Fault, name: str, start_s: float) -> None:
+        """Touch nothing until it is time to undo a fault that began at `start_s`."""
+        end_s = self._phases.fault_at_s + self._phases.after_fault_s
+        if fault.duration_s is not None:
+            end_s, reason = start_s + fault.duration_s, ObservationEnd.DURATION
+            await self._clock.sleep_until(int(end_s * NS_PER_S))
+        elif not self._phases.repair_s:
+            reason = ObservationEnd.LOAD_END
             await self._load_ended_event.wait()
+        elif await self._session.wait_until_serving(SERVED_UNAIDED_S, end_s):
+            reason = ObservationEnd.SERVED
         else:
-            await self._clock.sleep_until(int((start_s + fault.duration_s) * NS_PER_S))
+            reason = ObservationEnd.LIMIT
+        limit_s = end_s - start_s
+        self._record_event(
+            "observed", name, fault, reason=reason.value, limit_s=limit_s
+        )
+
+    async def _observe_repair(self, fault: Fault, name: str) -> None:
+        """In a repair phase, wait until the target serves every operation."""
+        end_s = self._phases.load_duration_s
+        if self._phases.repair_s and await self._session.wait_until_serving(
+            SERVED_AFTER_REPAIR_S, end_s
+        ):
+            self._record_event("served", name, fault)
 
     async def _choose_components(
         self, fault: Fault, rng: Random | None

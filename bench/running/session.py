@@ -350,6 +350,35 @@ class LoadSession:
         """Sleep for `seconds` seconds while the load keeps running."""
         await self.clock.sleep_until(self.clock.now_ns() + int(seconds * NS_PER_S))
 
+    @property
+    def records(self) -> Sequence[OperationRecord]:
+        """Every completed operation so far."""
+        history = self.sample_writers[HISTORY_FILE]
+        assert isinstance(history, HistoryWriterWithCache), "needs `keeps_records`"
+        return history.records
+
+    async def wait_until_serving(self, window_s: float, deadline_s: float) -> bool:
+        """Wait until the target has served every operation for `window_s` seconds from
+        now on: each kind has succeeded, no request has failed, and none is overdue.
+        Return False if the time `deadline_s` comes first.
+        """
+        start_s = self.now_s
+        limit_s = self.scenario.objective.order_latency_ms / 1000
+        while (now_s := self.now_s) < deadline_s:
+            waiting = (
+                now_s - ns / NS_PER_S for _, ns in self.pending_operations.values()
+            )
+            if max(waiting, default=0.0) > limit_s:
+                start_s = now_s
+            if now_s - start_s >= window_s:
+                since_s = find_start_of_healthy_period_s(
+                    self.records, self.operation_names, now_s, window_s
+                )
+                if since_s is not None and now_s - since_s >= window_s:
+                    return True
+            await asyncio.sleep(HEALTH_POLL_INTERVAL_S)
+        return False
+
     async def component_with_role(self, role: str) -> str | None:
         """Return the component that currently holds a role such as "primary"."""
         return (
@@ -513,15 +542,6 @@ class SteadyLoadSession(LoadSession):
 
     def _should_start_session(self) -> bool:
         return not self._is_paused and self._plan.should_start_session()
-
-    @property
-    def records(self) -> Sequence[OperationRecord]:
-        """Every completed operation so far."""
-        history = self.sample_writers[HISTORY_FILE]
-        assert isinstance(history, HistoryWriterWithCache), (
-            "asked for in `running_load`"
-        )
-        return history.records
 
     @property
     def background_error(self) -> BaseException | None:

@@ -155,6 +155,10 @@ async def run_trial(plan: TrialPlan) -> None:
     """Create the customers, run the load and the faults, and read back the stored
     orders. All samples are written to `plan.folder`.
     """
+    if plan.worker_pool is not None:
+        # Workers send their history only after the load, too late to steer a repair.
+        phases = replace(plan.scenario.phases, repair_s=0.0)
+        plan = replace(plan, scenario=replace(plan.scenario, phases=phases))
     session = LoadSession(
         plan.running_target,
         plan.scenario,
@@ -386,7 +390,11 @@ async def _run_load_and_faults(
     servers restart at full speed for the audit.
     """
     scenario = plan.scenario
-    async with session.recording_samples(load.start_delay_s, COMPONENT_SAMPLES_FILE):
+    has_repair = bool(scenario.phases.repair_s)
+    load_ended_s = scenario.phases.load_duration_s
+    async with session.recording_samples(
+        load.start_delay_s, COMPONENT_SAMPLES_FILE, keeps_records=has_repair
+    ):
         faults = FaultSchedule(session)
         control = session.open_supervisor_client()
         history = session.sample_writers[HISTORY_FILE]
@@ -408,22 +416,24 @@ async def _run_load_and_faults(
                 asyncio.TaskGroup() as group,
             ):
                 load_task = group.create_task(load.run(session.clock, history, lag))
-                group.create_task(
-                    faults.run(scenario.faults, scenario.phases, plan.seed)
-                )
+                faults_task = group.create_task(faults.run(scenario.faults, plan.seed))
                 if control is not None:
                     sampling_task = group.create_task(
                         _sample_resources_periodically(session, control)
                     )
+                if has_repair:
+                    await asyncio.wait({faults_task})
+                    load.stop_arrivals()
+                    load_ended_s = min(load_ended_s, session.now_s)
                 await asyncio.wait({load_task})
                 aborted_at_s = (
                     slo_task.result() if slo_task and slo_task.done() else None
                 )
-                if control is not None and aborted_at_s is not None:
+                if control is not None and (has_repair or aborted_at_s is not None):
                     # The load was stopped early, so stop sampling resource use too.
                     sampling_task.cancel()
                 await cpu_limit.aclose()
-                await faults.heal_all()
+                faults.on_load_end()
         except BaseExceptionGroup as errors:
             await _undo_remaining_faults(plan, faults)
             raise errors.exceptions[0] from None
@@ -436,6 +446,8 @@ async def _run_load_and_faults(
                 watcher.cancel()
             await asyncio.gather(*watchers, return_exceptions=True)
     report = load_task.result()
+    if scenario.faults:
+        report.trial_metadata["load_ended_s"] = load_ended_s
     if health_changes:
         report.trial_metadata["health"] = to_json_data(health_changes)
     return report, aborted_at_s
@@ -505,6 +517,10 @@ async def _show_progress(session: LoadSession, load: LoadSource) -> None:
     while True:
         now_s = max(0.0, session.now_s)
         phase = phases.phase_at(now_s) if now_s < phases.load_duration_s else "draining"
+        if phases.repair_s and any(
+            line["event"] == "observed" for line in session.recorded_events
+        ):
+            phase = "repair"
         session.report_progress(
             f"{phase.replace('_', ' ')} {now_s:.0f}/{phases.load_duration_s:.0f} s, "
             f"{load.counts.completed_count} done, "
@@ -647,10 +663,8 @@ async def _sample_resources_periodically(
     end of the baseline (the measured phase before any fault).
     """
     phases = session.scenario.phases
-    # Maps the time of each phase boundary to a label for the resource sample taken
-    # then. If two boundaries coincide, "baseline_end" replaces "load_end".
     label_by_time = {
-        phases.load_duration_s: "load_end",
+        phases.load_duration_s: "",
         phases.warmup_s: "baseline_start",
         phases.warmup_s + phases.baseline_s: "baseline_end",
     }

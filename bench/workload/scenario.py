@@ -196,14 +196,20 @@ class PhaseDurations:
     skips this phase.
     """
     after_fault_s: Seconds
-    """The duration of the last phase, in which faults are injected while the load
-    continues. A trial without faults skips this phase.
+    """The duration of the phase in which faults are injected and observed. A trial
+    without faults skips this phase.
+    """
+    repair_s: Seconds = 0.0
+    """Maximum time for which the load continues while the benchmark acts as the
+    operator. If it is set, the observation and the repair each end as soon as the
+    target serves every operation again. It applies to trials with a single fault that
+    has no `duration_s`, unless the load comes from separate generator processes.
     """
 
     @property
     def load_duration_s(self) -> float:
-        """The total seconds in which new sessions arrive, over all phases."""
-        return self.fault_at_s + self.after_fault_s
+        """The total seconds in which new sessions may arrive, over all phases."""
+        return self.fault_at_s + self.after_fault_s + self.repair_s
 
     @property
     def fault_at_s(self) -> float:
@@ -211,7 +217,9 @@ class PhaseDurations:
         return self.warmup_s + self.baseline_s + self.guard_s
 
     def with_after_fault_duration(self, after_fault_s: float) -> PhaseDurations:
-        """Return these phases with a different `after_fault_s`."""
+        """Return these phases with a load that ends `after_fault_s` after the start of
+        the fault phase.
+        """
         return PhaseDurations(
             self.warmup_s, self.baseline_s, self.guard_s, after_fault_s
         )
@@ -224,7 +232,7 @@ class PhaseDurations:
             self.warmup_s,
             self.baseline_s,
             self.guard_s,
-            self.after_fault_s,
+            self.after_fault_s + self.repair_s,
         ):
             durations.append(min(length_s, max(0.0, remaining_s)))
             remaining_s -= length_s
@@ -318,7 +326,7 @@ class Fault:
     """
     duration_s: PositiveSeconds | None = None
     """The time until the fault is undone. By default, the fault lasts until the last
-    client has finished.
+    client has finished, or until the repair of `phases.repair_s` begins.
     """
     targets: tuple[str, ...] = ()
     """The targets into which this fault is injected. If the list is empty, the fault
@@ -850,7 +858,9 @@ def derive_scenario_for_trial(
     if not with_fault:
         phases = PhaseDurations(phases.warmup_s, phases.baseline_s, 0.0, 0.0)
     elif hold_times_s := [fault.hold_s for fault in faults if fault.hold_s is not None]:
-        phases = phases.with_after_fault_duration(max(hold_times_s))
+        phases = replace(phases, after_fault_s=max(hold_times_s))
+    if [(fault.times, fault.duration_s) for fault in faults] != [(1, None)]:
+        phases = replace(phases, repair_s=0.0)
     derived = replace(scenario, phases=phases, faults=faults)
     if load.steps:
         derived = replace(derived, sessions=(SessionKind(load.name, 1.0, load.steps),))

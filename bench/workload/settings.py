@@ -3,17 +3,17 @@
 A scenario is a TOML file. With `extends = "NAME"`, it inherits omitted keys from that
 shipped scenario. Keys that are still missing get their defaults. Tables are merged key
 by key, lists are replaced, and `false` removes an inherited table. An inherited setting
-that would defeat one of the file's own is dropped, such as a fault's `hold_s` if the
-file sets `phases.after_fault_s`, or the `[[load]]` tables if they would leave the
-file's rate or a fault unused. Unknown keys are errors. A run stores the completed
-scenario, so changing a default never changes what a stored run means.
+that would defeat one of the file's own is dropped, such as the `[[load]]` tables if
+they would leave the file's rate or a fault unused. Unknown keys are errors. A run
+stores the completed scenario, so changing a default never changes what a stored run
+means.
 """
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any, Self, TypeAlias
+from typing import Any, Self
 
 from chandlery.bench.errors import (
     BenchError,
@@ -23,7 +23,7 @@ from chandlery.bench.errors import (
 from chandlery.common.documents import did_you_mean_hint, parse_toml
 from chandlery.common.settings import format_redacted_value, suggest_closest_name
 
-TomlTables: TypeAlias = dict[str, Any]
+type TomlTables = dict[str, Any]
 SHIPPED_SCENARIOS_DIR = Path(__file__).parent / "scenarios"
 DEFAULTS_PATH = Path(__file__).with_name("defaults.toml")
 IGNORED_KNEE_KEYS = (
@@ -76,17 +76,9 @@ def _merge_inherited_settings(file_tables: TomlTables, source: str) -> TomlTable
 
 def _drop_conflicting_settings(parent: TomlTables, own: TomlTables) -> None:
     """Remove the settings of `parent` that would defeat the file's own."""
-    # A shortened observation suits only the parent's load, clients and distances.
-    has_own_timing = not own.keys().isdisjoint(("arrivals", "retry", "site"))
-    has_own_hold = bool(_values_in_tables(own.get("phases"), "after_fault_s"))
-    phases = _read_toml_tables(DEFAULTS_PATH)["phases"] | parent.get("phases", {})
-    for fault in parent.get("fault", ()):
-        is_shortened = fault.get("hold_s", 0) < phases["after_fault_s"]
-        if has_own_hold or (has_own_timing and is_shortened):
-            fault.pop("hold_s", None)
-        if "targets" in own:
-            fault.pop("skip_targets", None)
     if "targets" in own:
+        for fault in parent.get("fault", ()):
+            fault.pop("skip_targets", None)
         for mix in parent.get("mix", ()):
             mix.pop("targets", None)
     if own.get("knee") is False:

@@ -27,7 +27,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(2400)]
 
 FAILING_ROLE_BY_TARGET = {
     "single": "server",
-    "redundant": "primary",
+    "three-servers": "primary",
     "validators-4": "validator",
     "validators-4-proven": "validator",
 }

@@ -58,7 +58,9 @@ class Outcome:
 
     @property
     def steps(self):
-        return self.events.get("operator", {}).get("steps", "")
+        """The operator's steps, besides starting the servers that the fault hit."""
+        steps = (event.get("steps", "") for event in self.trial.events)
+        return "; ".join(s for s in steps if s and not s.endswith(" again"))
 
 
 @asynccontextmanager

@@ -62,16 +62,6 @@ def test_inherited_loads_stay_if_fault_trials_use_the_own_settings(tmp_path, set
     assert load_scenario(saved(tmp_path, "standard", settings)).loads == inherited
 
 
-@pytest.mark.parametrize("parent", ["choose", "disasters", "standard"])
-def test_own_rate_never_shortens_the_observation_of_a_fault(tmp_path, parent):
-    inherited = load_scenario(find_scenario(parent))
-    own = load_scenario(saved(tmp_path, parent, "arrivals.sessions_per_s = 7"))
-    usual_s = inherited.phases.after_fault_s
-    assert [fault.hold_s or usual_s for fault in own.faults] == [
-        max(fault.hold_s or 0, usual_s) for fault in inherited.faults
-    ]
-
-
 @pytest.mark.parametrize(
     ("parent", "settings", "has_sweep"),
     [

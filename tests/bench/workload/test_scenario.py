@@ -337,9 +337,9 @@ def test_inherited_settings_do_not_defeat_those_of_the_file(tmp_path: Path) -> N
     sweep = extend(tmp_path, "scaling", 'load = [{name = "a", of_knee = 0.5}]').knee
     assert sweep.steps
     assert sweep.server_cores == 0.1
-    settings = 'phases.after_fault_s = 99\nknee = false\ntargets = ["single"]'
+    settings = 'knee = false\ntargets = ["single"]'
     scenario = extend(tmp_path, "standard", settings)
-    assert {(f.hold_s, f.skip_targets) for f in scenario.faults} == {(None, ())}
+    assert not any(fault.skip_targets for fault in scenario.faults)
     assert not scenario.mixes
 
 
