@@ -362,7 +362,7 @@ class Campaign:
                 await end.wait(trial.target)
             self._runner.time_estimator.record_trial(
                 trial.target,
-                scenario.phases.load_duration_s,
+                scenario.phases.expected_duration_s,
                 time.monotonic() - began_s,
             )
             raw = read_trial(folder)
@@ -475,7 +475,7 @@ class Campaign:
         )
 
     def _expected_trial_duration_s(self, trial: PlannedTrial) -> float:
-        load_s = trial.scenario(self._run.scenario).phases.load_duration_s
+        load_s = trial.scenario(self._run.scenario).phases.expected_duration_s
         return self._runner.time_estimator.expected_trial_duration_s(
             trial.target, load_s
         )

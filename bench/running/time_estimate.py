@@ -74,7 +74,7 @@ def expected_run_minutes(scenario: Scenario, targets: Sequence[str]) -> int:
     seconds = sweeps_s + sum(
         max(
             estimator.expected_trial_duration_s(
-                trial.target, trial.scenario(scenario).phases.load_duration_s
+                trial.target, trial.scenario(scenario).phases.expected_duration_s
             )
             for trial in group
         )

@@ -212,6 +212,13 @@ class PhaseDurations:
         return self.fault_at_s + self.after_fault_s + self.repair_s
 
     @property
+    def expected_duration_s(self) -> float:
+        """An estimate of the load's duration. A repair takes about as long as an early
+        end of the observation saves.
+        """
+        return self.fault_at_s + self.after_fault_s
+
+    @property
     def fault_at_s(self) -> float:
         """The start of the fault phase, in seconds since the start of the load."""
         return self.warmup_s + self.baseline_s + self.guard_s

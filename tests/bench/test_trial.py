@@ -14,8 +14,9 @@ from chandlery.bench.analysis.audit.orders import check_orders
 from chandlery.bench.clients.interface import AttemptResult, Operation
 from chandlery.bench.faults.cgroups import why_no_cgroups
 from chandlery.bench.faults.devices import why_no_preload_library
-from chandlery.bench.results.history import read_audit, read_history
+from chandlery.bench.results.history import read_audit, read_history, read_trial
 from chandlery.bench.results.samples import RequestOutcome, read_json_lines
+from chandlery.bench.running import fault_schedule
 from chandlery.bench.running import trial as module
 from chandlery.bench.running.session import run_event_loop
 from chandlery.bench.running.trial import TrialPlan, measure_cpu_ms_per_read, run_trial
@@ -47,13 +48,14 @@ SHORT = {
     "after_fault_s": 8,
     "duration_s": 2,
 }
+REPAIR = ("observed", "operator", "running")
 SHORTER = {**SHORT, "duration_s": 0.5, "after_fault_s": 2}
 HASTY = {**SHORT, "after_fault_s": 4, "patience_ms": 1000}
 # The last clients keep retrying, however long the server takes to start.
 PATIENT = {**HASTY, "patience_ms": 60_000, "backoff_ms": 1000, "attempts_max": 100}
 
 
-def scenario(settings: dict[str, float], text_of: str, *kinds: str) -> Scenario:
+def scenario(settings: dict[str, Any], text_of: str, *kinds: str) -> Scenario:
     """Return a shortened quick scenario with only these faults of the server."""
     text = QUICK
     head, rest = text.split("[[fault]]", 1)
@@ -70,7 +72,7 @@ def scenario(settings: dict[str, float], text_of: str, *kinds: str) -> Scenario:
 
 async def trial(
     folder: Path,
-    settings: dict[str, float],
+    settings: dict[str, Any],
     *kinds: str,
     text: str = FAULT,
     with_cgroups: bool = False,
@@ -88,8 +90,8 @@ async def trial(
 def test_partition_is_injected_affects_requests_and_is_healed(tmp_path: Path) -> None:
     run_event_loop(trial(tmp_path, SHORT, "partition", with_cgroups=True))
     events = read_json_lines(tmp_path / "events.jsonl")
-    assert [line["event"] for line in events] == ["asked", "done", "running"]
-    assert events[1]["method"] == "kernel"
+    assert [line["event"] for line in events] == ["asked", "done", *REPAIR]
+    assert (events[1]["method"], events[2]["reason"]) == ("kernel", "duration")
     done_ns, healed_ns = events[1]["at_ns"], events[2]["at_ns"]
     assert healed_ns >= 3.5e9, "after baseline, guard and its own duration"
     attempts = [
@@ -118,7 +120,7 @@ def test_unsupported_fault_is_recorded_as_not_run(tmp_path: Path) -> None:
         assert why in events[kind][1]["reason"]
     clock = [line["event"] for line in events["clock-offset"]]
     has_clocks = why_no_preload_library() is None
-    assert clock == ["asked", *(["done", "running"] if has_clocks else ["not_run"])]
+    assert clock == ["asked", *(["done", *REPAIR] if has_clocks else ["not_run"])]
     attempts = [
         attempt.outcome
         for record in read_history(tmp_path / "history.jsonl")
@@ -137,13 +139,13 @@ def test_killed_component_is_restarted_only_after_the_last_request_ends(
     tmp_path: Path,
 ) -> None:
     run_event_loop(trial(tmp_path, HASTY, "kill", text=FOREVER))
-    names = ["asked", "done", "dead", "mended"]
+    names = ["asked", "done", "dead", "observed", "operator", "mended"]
     assert events_of(tmp_path) == [("kill", name) for name in names]
-    _, done_ns, _, mended_ns = (
+    _, done_ns, _, observed_ns, _, _ = (
         line["at_ns"] for line in read_json_lines(tmp_path / "events.jsonl")
     )
     records = read_history(tmp_path / "history.jsonl")
-    assert max(record.final_ns for record in records) <= mended_ns
+    assert max(record.final_ns for record in records) <= observed_ns
     late = [record for record in records if record.intended_ns > done_ns]
     assert late
     assert all(record.outcome != "ok" for record in late)
@@ -152,11 +154,34 @@ def test_killed_component_is_restarted_only_after_the_last_request_ends(
     assert check_orders(records, audit.orders).passes
 
 
-def test_crashed_process_is_restarted_automatically(tmp_path: Path) -> None:
-    run_event_loop(trial(tmp_path, PATIENT, "crash", text=FOREVER))
-    assert events_of(tmp_path) == [("crash", "asked"), ("crash", "done")]
-    last = max(read_history(tmp_path / "history.jsonl"), key=lambda r: r.final_ns)
-    assert last.outcome == "ok"
+@pytest.mark.parametrize(
+    ("kind", "limit_s", "reason", "later_events"),
+    [
+        ("crash", 120, "served", []),
+        ("pause", 3, "limit", ["operator", "running", "served"]),
+    ],
+)
+def test_repair_begins_once_the_target_serves_or_the_time_is_up(
+    kind, limit_s, reason, later_events, tmp_path, monkeypatch
+) -> None:
+    monkeypatch.setattr(fault_schedule, "SERVED_UNAIDED_S", 1.5)
+    monkeypatch.setattr(fault_schedule, "SERVED_AFTER_REPAIR_S", 1.5)
+    settings = {**PATIENT, "after_fault_s": f"{limit_s}\nrepair_s = 120"}
+    run_event_loop(trial(tmp_path, settings, kind, text=FOREVER))
+    raw = read_trial(tmp_path)
+    _, done, observed, *later = raw.events
+    assert (observed["reason"], observed["limit_s"]) == (reason, limit_s)
+    assert [line["event"] for line in later] == later_events
+    is_served_unaided = any(
+        done["at_ns"] < record.sent_ns and record.final_ns < observed["at_ns"]
+        for record in raw.records
+        if record.outcome == "ok"
+    )
+    assert is_served_unaided == (reason == "served")
+    end_s = raw.metadata["load_ended_s"]
+    assert raw.events[-1]["at_ns"] / 1e9 <= end_s < 120
+    assert all(r.intended_ns / 1e9 <= end_s for r in raw.records if not r.step)
+    assert max(raw.records, key=lambda r: r.final_ns).outcome == "ok"
 
 
 # These tests measure the cost of a catalogue read that takes 2 ms of CPU.
