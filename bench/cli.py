@@ -215,8 +215,8 @@ def _add_example_command(commands: argparse._SubParsersAction[Any]) -> None:
         nargs="?",
         type=Path,
         default="tokens",
-        help="the directory for the files; one named miniflux gets a workload for that "
-        "feed reader, and any other a token contract and service (default: tokens)",
+        help="the directory for the files; one named consortium or miniflux gets that "
+        "example, and any other a token contract and service (default: tokens)",
     )
     example.set_defaults(run=_lazy_command("commands.example"))
 
@@ -307,6 +307,12 @@ def _add_reproduce_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="FILE",
         help="the scenario file whose inject and heal commands may run, if the run had "
         "such commands",
+    )
+    parser.add_argument(
+        "--target",
+        action="append",
+        metavar="NAME",
+        help="one of the run's targets again, if its URL has credentials (repeatable)",
     )
     parser.add_argument("--json", action="store_true", help="print the results as JSON")
     parser.set_defaults(run=_lazy_command("commands.compare", "reproduce"))

@@ -31,7 +31,6 @@ from chandlery.bench.results.upgrade import CHECKLIST
 
 ERRORS_QUOTED_PER_LOG = 1
 REQUESTS_IN_TERMINAL_MAX = 6
-EXCUSED_ERRORS_IN_TERMINAL_MAX = 4
 DETAIL_INDENT = " " * 18
 TONE_BY_STATUS = {
     Status.PASSED: "good",
@@ -171,11 +170,6 @@ def _conclusion(document: WordedChecklist) -> str:
     return f"{', '.join(counts)}. The check covers only the workload's operations."
 
 
-def _describe_excused(excused: ExcusedError) -> str:
-    when = f" {excused.when}" if excused.when else ""
-    return f"{excused.count:,} of {excused.operation}{when}: {excused.error}"
-
-
 def _excused_heading(line: WordedLine) -> str:
     count = sum(excused.count for excused in line.excused_errors)
     return f"Excused {format_count(count, 'error')}"
@@ -191,12 +185,18 @@ def checklist_lines(document: WordedChecklist, run: Path) -> list[str]:
     for line in document.checklist:
         status = line.status
         label = status.upper() if status is Status.FAILED else status.value
-        text = ": ".join(filter(None, [line.title, line.summary]))
-        lines += wrap_line(f"  {label}".ljust(len(DETAIL_INDENT)) + text, DETAIL_INDENT)
+        start = f"  {label}".ljust(len(DETAIL_INDENT)) + line.title
+        if status is Status.PASSED:
+            lines.append(start)
+            continue
+        lines += wrap_line(
+            ": ".join(filter(None, [start, line.summary])), DETAIL_INDENT
+        )
         for marker, detail in _terminal_details(line, run):
             indent = DETAIL_INDENT + " " * max(len(marker), 2 * len(marker) - 2)
             lines += wrap_line(f"{DETAIL_INDENT}{marker}{detail}", indent)
-    return [*lines, "", _conclusion(document)]
+    hint = "The report has each line's evidence, notes and excused errors."
+    return [*lines, "", _conclusion(document), hint]
 
 
 def _terminal_details(line: WordedLine, run: Path) -> Iterator[tuple[str, str]]:
@@ -211,14 +211,6 @@ def _terminal_details(line: WordedLine, run: Path) -> Iterator[tuple[str, str]]:
         for request in problem.requests[-REQUESTS_IN_TERMINAL_MAX:]:
             yield nested, str(request)
     yield from ((item, remark) for remark in line.remarks)
-    if line.excused_errors:
-        yield item, f"{_excused_heading(line)}:"
-        for excused in line.excused_errors[:EXCUSED_ERRORS_IN_TERMINAL_MAX]:
-            yield nested, _describe_excused(excused)
-        if others_count := sum(
-            one.count for one in line.excused_errors[EXCUSED_ERRORS_IN_TERMINAL_MAX:]
-        ):
-            yield nested, f"{others_count:,} more, which the report lists"
     if _needs_logs(line):
         yield item, f"Logs: {(run / line.logs[0]).parent}"
 

@@ -7,7 +7,7 @@ runs out, so a difference is a problem only if it disappears together with its c
 
 import asyncio
 from collections import Counter, defaultdict
-from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from time import time
@@ -31,8 +31,8 @@ from chandlery.bench.harness.service import ServiceWorkload
 from chandlery.bench.harness.settings import read_declarations
 from chandlery.bench.targets.sinks import MAIL, WEBHOOK, Sinks
 
-PERIOD_S_MAX = 6.0
-"""Only a job that runs at least this often can be counted within the check's time."""
+JOB_DELAY_S_MAX = 6.0
+"""Seconds within which the job of a write is expected to begin."""
 TICKS_MIN = 4
 DOUBLED_RATIO = 1.5
 """Over four periods, one job's count varies by less, and that of two exceeds this."""
@@ -42,9 +42,6 @@ QUIET_S = 2.0
 OVERLAP_S = 1.0
 """Seconds for which a job is held, so that another worker can take it too."""
 PAUSE_S = 0.2
-NO_WORK_REASON = (
-    f"no write starts a job, and none runs every {PERIOD_S_MAX:g} s or less"
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,27 +103,28 @@ class _Observer:
         counts = Counter(table for table, _ in writes)
         self.ignored_tables |= {t for t, n in counts.items() if n >= RUNS_PER_WRITE}
 
-    async def find_periodic_jobs(self) -> tuple[float, Counter[str]]:
-        """Watch until each effect has recurred or ended. Return the seconds that this
-        took, and the runs of those that recurred.
+    async def watch_idle(self) -> tuple[float, Counter[str], dict[str, float]]:
+        """Watch for at least the timeout, and until each effect has recurred or ended.
+
+        Return the seconds in which the recurring effects can be counted, their runs in
+        that time, and the second at which each of the other effects last came.
         """
         start_s = time()
         ticks: dict[str, set[int]] = defaultdict(set)
-
-        def is_settled() -> bool:
+        while True:
             now_s = time() - start_s
             for effect in self.since(start_s):
                 ticks[effect.kind].add(int(effect.at_s - start_s))
-            return now_s > PERIOD_S_MAX and all(
-                len(one) >= TICKS_MIN or now_s > max(one) + 1 + PERIOD_S_MAX
-                for one in ticks.values()
-            )
-
-        await self.wait(is_settled)
-        await asyncio.sleep(1 if ticks else 0)  # The last run may not be over yet.
-        runs = _count_runs(self.since(start_s))
-        periodic = {k: n for k, n in runs.items() if len(ticks[k]) >= TICKS_MIN}
-        return time() - start_s, Counter(periodic)
+            rare = {
+                k: max(one) + 1.0 for k, one in ticks.items() if len(one) < TICKS_MIN
+            }
+            ends_s = [sorted(ticks[k])[TICKS_MIN - 1] + 2 for k in ticks.keys() - rare]
+            window_s = max([JOB_DELAY_S_MAX, *ends_s])
+            if now_s > max(window_s, max(rare.values(), default=0) + self.timeout_s):
+                break
+            await asyncio.sleep(PAUSE_S)
+        effects = [e for e in self.since(start_s, rare) if e.at_s < start_s + window_s]
+        return window_s, _count_runs(effects), rare
 
     async def count_idle(self, window_s: float, kinds: Collection[str]) -> Counter[str]:
         start_s = time()
@@ -156,14 +154,16 @@ class _Observer:
         async with self.recorder.slowed():
             await self.recorder.hold(held)
             async with background(self.write(RUNS_PER_WRITE)) as writes:
-                if held and await self.recorder.wait_until_holding(PERIOD_S_MAX):
+                if held and await self.recorder.wait_until_holding(JOB_DELAY_S_MAX):
                     await asyncio.sleep(OVERLAP_S)
                 await self.recorder.release()
         end_s = time()
 
         def is_quiet() -> bool:
             times = [effect.at_s for effect in self.since(end_s, periodic)]
-            return time() - max([end_s, *times]) > (QUIET_S if times else PERIOD_S_MAX)
+            return time() - max([end_s, *times]) > (
+                QUIET_S if times else JOB_DELAY_S_MAX
+            )
 
         if not await self.wait(is_quiet):
             raise BenchError("the jobs did not end in time; raise `job_timeout_s`")
@@ -253,13 +253,17 @@ async def compare_one_with_two(
             reason = "the earlier jobs did not end in time; raise `job_timeout_s`"
             return Outcome(not_tested=reason)
         async with _one_server(session):
-            window_s, idle = await observer.find_periodic_jobs()
+            window_s, idle, rare = await observer.watch_idle()
             caused = await observer.count_caused(idle, "")
         regular = Counter({k: n for k, n in caused.items() if n >= RUNS_PER_WRITE})
+        uncounted = _judge_rare_effects(rare, caused, observer.timeout_s)
         if not (idle or regular):
+            reason = f"no write starts a job, and none ran in {observer.timeout_s:g} s"
+            if uncounted.not_tested:
+                return uncounted
             if session.subject.application.worker:
-                return Outcome(not_tested=f"{NO_WORK_REASON}; give the worker a job")
-            return Outcome(inapplicable=NO_WORK_REASON)
+                return Outcome(not_tested=f"{reason}; give the worker a job")
+            return Outcome(inapplicable=reason)
         job = max(
             (kind for kind in reversed(observer.deferred) if kind in regular),
             key=lambda kind: (kind in (MAIL, WEBHOOK), _is_countable(kind)),
@@ -282,7 +286,25 @@ async def compare_one_with_two(
         elif session.subject.application.worker:
             outcome += Outcome(notes=["No write starts a job, so none was killed."])
     highest = Counter({kind: max(n, idle[kind]) for kind, n in two.idle.items()})
-    return outcome + Outcome(data=_Activity(window_s, highest, minimum))
+    return outcome + uncounted + Outcome(data=_Activity(window_s, highest, minimum))
+
+
+def _judge_rare_effects(
+    last_s_by_kind: Mapping[str, float], caused: Collection[str], timeout_s: float
+) -> Outcome:
+    """Whatever an idle application does is background work, even if it cannot be
+    counted. Only the late job of an earlier write is known from `caused`.
+    """
+    kinds = [
+        f"`{kind}`"
+        for kind, last_s in last_s_by_kind.items()
+        if kind not in caused or last_s > JOB_DELAY_S_MAX
+    ]
+    reason = (
+        f"{', '.join(kinds)} came while the application was idle, but too rarely to be "
+        f"counted; run that job every {timeout_s:g} s or less, or raise `job_timeout_s`"
+    )
+    return Outcome(not_tested=reason if kinds else "")
 
 
 def _compare(one: _Activity, two: _Activity, again: _Activity) -> Outcome:
@@ -313,7 +335,7 @@ async def _kill_worker(observer: _Observer, job: str, count: int) -> Outcome:
     await recorder.hold(job)
     async with background(observer.write(1)) as writes:
         is_held = await recorder.wait_until_holding(observer.timeout_s)
-        await asyncio.wait([writes], timeout=PERIOD_S_MAX)
+        await asyncio.wait([writes], timeout=JOB_DELAY_S_MAX)
         if not (is_held and writes.done()):
             await recorder.release()
             return Outcome(not_tested=f"no worker could be stopped before `{job}`")

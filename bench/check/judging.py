@@ -243,15 +243,13 @@ class Checklist:
 
     @property
     def exit_code(self) -> ExitCode:
-        """The exit code of the check. A line that the workload's declarations leave
-        untested is no error.
-        """
+        """The exit code of the check, which is 0 only if the answer is yes."""
         results = [line.result for line in self.lines]
         if any(_is_mistake_in_workload(result) for result in results):
             return ExitCode.USAGE_ERROR
         if any(result.outcome.has_failed for result in results):
             return ExitCode.CHECK_FAILED
-        if any(result.outcome.is_undecided for result in results):
+        if self.answer is Answer.NOT_FULLY_TESTED:
             return ExitCode.INVALID_MEASUREMENT
         return ExitCode.OK
 

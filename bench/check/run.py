@@ -22,7 +22,7 @@ from chandlery.bench.check.judging import (
     undecided,
 )
 from chandlery.bench.check.lines import Step
-from chandlery.bench.check.session import CheckSession, Subject
+from chandlery.bench.check.session import USERS, CheckSession, Subject
 from chandlery.bench.check.stages import COMPANIONS, STAGES, WRITE_STEPS, Stage
 from chandlery.bench.clients.interface import RequestError
 from chandlery.bench.errors import BenchError, StorageError
@@ -42,7 +42,6 @@ from chandlery.bench.workload.scenario import ClientRetryPolicy
 from chandlery.common.redaction import redact_urls_in_text
 from chandlery.common.service_variables import expand_variables
 
-USERS = 8
 REQUEST_TIMEOUT_MS = 30_000
 OPERATION_TIMEOUT_MS = 120_000
 SETUP_REQUESTS_SHOWN = 4
@@ -264,7 +263,10 @@ class ApplicationCheck:
                 outcome = await stage.before_setup(session, self._results)
                 if outcome.has_failed:
                     return outcome, False
-            setup = await adapter.setup(USERS, self._terminal)
+            # That step compares the responses to writes, for which it has spare users.
+            count = 2 * USERS if step is Step.TWO_SERVERS else USERS
+            count *= len(adapter.roles) or 1
+            setup = await adapter.setup(count, self._terminal)
         except StorageError:
             raise
         except BenchError as error:
@@ -347,6 +349,11 @@ class ApplicationCheck:
             reason = f"first correct {names}, which failed on another line"
             return (
                 f"{reason}; the other operations passed" if session.records else reason
+            )
+        if idle := session.idle_operations:
+            return (
+                f"{join_with_and(idle)} found nothing to do; let the setup or the "
+                "operation itself create what it needs"
             )
         for step in (Step.ONE_SERVER, Step.TWO_SERVERS):
             broken = sorted(self._broken_invariants(step))

@@ -20,7 +20,7 @@ from contextlib import asynccontextmanager, nullcontext
 from dataclasses import dataclass, replace
 from itertools import cycle, takewhile
 from time import monotonic
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from chandlery.bench.analysis.audit.answers import FAILED_ASSERT_PATTERN
 from chandlery.bench.analysis.audit.orders import check_invariant, check_writes
@@ -57,6 +57,8 @@ from chandlery.bench.targets.service_warnings import restart_warnings
 from chandlery.bench.workload.profile import UserApplication
 from chandlery.common.service_variables import remove_secrets
 
+USERS = 8
+"""Number of users in each role, and of concurrent operations."""
 SUCCESSES_IN_A_ROW = 16
 """Number of times that an operation must succeed in a row to count as working."""
 GIVE_UP_AFTER_S = 60.0
@@ -69,7 +71,6 @@ EVIDENCE_BY_ANOMALY = {
     "duplicated": "applied more than once",
     "unexpected": "stored although refused, or never requested",
 }
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,6 +109,7 @@ class CheckSession:
         self.folder = session.running_target.folder
         self.servers = web_server_names(launcher.spec)
         self.adapter = session.adapter
+        self.adapter.roles = tuple(replace(r, share=1.0) for r in self.adapter.roles)
         self.adapter.repeater = self.repeater = WriteRepeater()
         self.router = RequestRouter(self.adapter.client.web_client, self.servers)
         self.adapter.router = self.router
@@ -135,7 +137,7 @@ class CheckSession:
         self._reported_errors: set[tuple[str, str]] = set()
         self._latest_failures: dict[tuple[str, str], OperationRecord] = {}
 
-    def companion(self, kind: type[T]) -> T:
+    def companion[T](self, kind: type[T]) -> T:
         """Return the running companion of this type."""
         return next(one for one in self._companions if isinstance(one, kind))
 
@@ -154,6 +156,12 @@ class CheckSession:
         return [n for n in self.names if n in self.workload.write_operation_names]
 
     @property
+    def idle_operations(self) -> list[str]:
+        """The operations that have run in this step, but never had anything to do."""
+        ran = {record.operation for record in self.records}
+        return sorted(ran - {r.operation for r in self.records if not r.is_skipped})
+
+    @property
     def stock(self) -> dict[str, int]:
         """For each write that has sold out, how often the target had accepted it."""
         return {
@@ -162,13 +170,24 @@ class CheckSession:
             if refusals >= REFUSALS_IF_SOLD_OUT
         }
 
-    async def perform(self, name: str, user: int) -> OperationRecord:
-        """Run one operation. `user` may be any number."""
-        users = self.load_session.scenario.customers
+    async def perform(
+        self, name: str, user: int, *, is_spare_user: bool = False
+    ) -> OperationRecord:
+        """Run one operation as a user of its role. `user` may be any number. The spare
+        users, which only one target has, have done nothing since their setup.
+        """
+        roles = [*self.workload.roles_of([name])] or [
+            r.name for r in self.adapter.roles
+        ]
+        role = roles[0 if is_spare_user else user % len(roles)] if roles else ""
+        index = user % USERS + (USERS if is_spare_user else 0)
+        number = self.adapter.numbers_by_role[role][index]
         on_first_server = self.router.following(Plan(Pattern.SAME, home=0))
         with on_first_server if name in self.pinned else nullcontext():
-            record = await self.generator.perform(name, user % users)
+            record = await self.generator.perform(name, number)
         self.records.append(record)
+        if record.is_skipped:
+            return record
         if error := error_of(record):
             self.count_error(name, error, self.phase)
             self._latest_failures[name, error] = record
@@ -198,7 +217,7 @@ class CheckSession:
 
         try:
             async with asyncio.TaskGroup() as group:
-                for _ in range(self.load_session.scenario.customers):
+                for _ in range(USERS):
                     group.create_task(work())
         except BaseExceptionGroup as errors:
             raise errors.exceptions[0] from None

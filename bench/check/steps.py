@@ -28,7 +28,13 @@ from chandlery.bench.check.judging import (
 from chandlery.bench.check.processes import compare_processes
 from chandlery.bench.check.restarts import tell_supervisor
 from chandlery.bench.check.servers import patience_for
-from chandlery.bench.check.session import REFUSALS_IF_SOLD_OUT, CheckSession, Subject
+from chandlery.bench.check.session import (
+    REFUSALS_IF_SOLD_OUT,
+    USERS,
+    CheckSession,
+    Subject,
+)
+from chandlery.bench.check.write_responses import compare_write_responses
 from chandlery.bench.harness.repeats import RepeatedWrite
 from chandlery.bench.results.document import format_count, join_with_and
 
@@ -69,6 +75,12 @@ async def run_on_two_servers(
         outcome = outcome.followed_by(compared)
     else:
         outcome += await session.audit()
+    if not outcome.has_failed:
+        for name in session.writes:
+            differences = await compare_write_responses(session, name)
+            outcome += Outcome(problems=session.report_differences(differences))
+        errors = session.error_problems(session.writes, EXCUSED_WITHOUT_FAULT)
+        outcome += Outcome(problems=errors) + await session.audit()
     outcome += await _inspect_disks(session)
     if not outcome.has_failed:
         restart = partial(tell_supervisor, session, "restart")
@@ -108,13 +120,12 @@ async def write_concurrently(
     """
     if not (writes := session.writes):
         return Outcome(not_tested=NO_WRITE_REASON)
-    users = session.load_session.scenario.customers
     random = Random(session.load_session.scenario.seed)
     logged_before = session.logged_errors()
     for name in writes:
-        await _collide(session, [name] * users)
+        await _collide(session, [name] * USERS)
     for _ in range(MIXED_COLLISIONS if len(writes) > 1 else 0):
-        await _collide(session, random.sample(writes * users, users))
+        await _collide(session, random.sample(writes * USERS, USERS))
     mix = [
         name
         for name in session.names
@@ -126,7 +137,7 @@ async def write_concurrently(
     await session.perform_concurrently(mix)
     logged = session.logged_errors() - logged_before
     outcome = _judge_errors(session, logged) + await session.audit()
-    records = [record for record in session.records if record.operation in writes]
+    records = [r for r in session.records if r.operation in writes and not r.is_skipped]
     periods = sorted((r.sent_ns, r.final_ns) for r in records if not error_of(r))
     if len(periods) < len(records) / 2:
         reason = f"only {len(periods)} of {len(records)} writes succeeded"
@@ -187,8 +198,7 @@ async def compete_for_last_item(
     for name, count in stock.items():
         for user in range(session.accepted[name], count - 1):
             await session.perform(name, user)
-        users = session.load_session.scenario.customers
-        await _collide(session, [name] * users, count - 1)
+        await _collide(session, [name] * USERS, count - 1)
     problems = session.error_problems(session.names, EXCUSED_WITHOUT_FAULT)
     situation = f"writes collided as {join_with_and(list(stock))} sold out"
     return Outcome(problems=problems, situation=situation) + await session.audit()

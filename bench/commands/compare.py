@@ -42,6 +42,10 @@ from chandlery.bench.commands.machine_plan import (
     validate_scenario_server_cores,
     validate_server_cores,
 )
+from chandlery.bench.commands.notices import (
+    describe_external_targets,
+    find_unmet_requests,
+)
 from chandlery.bench.commands.runs import (
     format_list_with_heading,
     print_headline_changes,
@@ -70,6 +74,7 @@ from chandlery.bench.faults.commands import (
     redact_fault_commands,
     restore_fault_commands,
 )
+from chandlery.bench.harness.loading import compile_contracts
 from chandlery.bench.live.server import serve_live_page
 from chandlery.bench.load.actors import WorkerLost
 from chandlery.bench.load.generator import calibrate_http_client
@@ -95,9 +100,7 @@ from chandlery.bench.results.folder import (
     MANIFEST_FILE,
     SCENARIO_FILE,
     RunFolder,
-    read_json,
     to_json_data,
-    write_json,
 )
 from chandlery.bench.results.machine import collect_machine_info, package_versions
 from chandlery.bench.results.records import Manifest
@@ -151,7 +154,6 @@ from chandlery.common.install_info import rust_extension_install_hint
 from chandlery.common.redaction import REDACTED
 from chandlery.common.settings import format_redacted_value, suggest_closest_name
 
-SECRETS_FILE = "secrets.json"
 SIGNAL_EXIT_BASE = 128  # Exit codes from 128 up mean that a signal stopped the run.
 
 
@@ -175,6 +177,7 @@ def run(arguments: argparse.Namespace) -> int:
             workers,
             named_scenario,
             WorkloadOptions.from_arguments(arguments),
+            arguments.target or (),
         )
         return measure_and_report(resumed_run, arguments.resume, arguments.json)
     workload = load_chosen_workload(WorkloadOptions.from_arguments(arguments))
@@ -196,6 +199,8 @@ def run(arguments: argparse.Namespace) -> int:
         if not any(spec.is_remote for spec in specs):
             raise BenchError("--accounts is for chains that run elsewhere (chain=URL)")
         read_funders(Path(arguments.accounts))
+    if workload is not None and any(spec.backend == "chain" for spec in specs):
+        compile_contracts(workload.loaded_file.source)
     seed = scenario.seed if arguments.seed is None else arguments.seed
     if abs(seed) > SEED_MAX:
         raise BenchError("--seed must be an integer of at most 2^63")
@@ -210,6 +215,10 @@ def run(arguments: argparse.Namespace) -> int:
         f"scenario {scenario.name} ({scenario.size}), seed {seed}, "
         f"{len(targets)} target(s), about {expected_run_minutes(scenario, targets)} min"
     )
+    path = scenario_path(arguments)
+    not_run = [*find_unmet_requests(scenario, path, specs, bool(cluster))]
+    for text in not_run:
+        terminal.print_line(f"not run: {text}")
     if _has_slow_chain(arguments, specs):
         terminal.print_line(
             "the chain runs on py-evm, which is much slower than the native executor; "
@@ -230,6 +239,7 @@ def run(arguments: argparse.Namespace) -> int:
         workload=workload,
         server_cores=server_cores,
         load_fit=load_fit,
+        not_run=not_run,
         writes_early_report=True,
     )
     request = add_cluster_plan(request, terminal)
@@ -426,7 +436,7 @@ def _check_resume_options_unchanged(
             arguments.target, WorkloadOptions.from_arguments(arguments)
         )
         fields = BenchFieldReader(manifest, MANIFEST_FILE)
-        stored_targets = stored_target_arguments(run, fields)
+        stored_targets = stored_target_arguments(fields, targets)
     cities = getattr(arguments, "sites", "")
     sites = manifest.get("scenario", {}).get("sites", ())
     options: dict[str, tuple[object, object]] = {
@@ -474,7 +484,7 @@ def reproduce(arguments: argparse.Namespace) -> int:
             )
     fields = BenchFieldReader(manifest, str(path))
     source = fields.read_string("scenario_source")
-    texts = stored_target_arguments(path.parent, fields)
+    texts = stored_target_arguments(fields, arguments.target or ())
     seed = fields.read_integer("seed", low=-SEED_MAX, high=SEED_MAX)
     current = {
         "packages": package_versions(),
@@ -511,6 +521,7 @@ def reproduce(arguments: argparse.Namespace) -> int:
         ),
         server_cores=cpu_allowance_from_manifest(manifest).cores,
         load_fit=Manifest.from_json(manifest, str(path)).load_fit,
+        not_run=manifest.get("not_run", ()),
         writes_early_report=True,
     )
     request = add_cluster_plan(request, terminal)
@@ -554,6 +565,8 @@ class RunRequest:
     """The CPU allowance of each server, if it overrides the scenario's."""
     load_fit: LoadFit | None = None
     """The limit on the scenario's rates. If it has no rate yet, the run chooses one."""
+    not_run: Sequence[str] = ()
+    """What the scenario's file asks for, but this run leaves out."""
     writes_early_report: bool = False
     """Whether to write a report as soon as every target has a trial."""
 
@@ -565,7 +578,6 @@ def create_run_folder(request: RunRequest) -> RunFolder:
     if request.cluster_plan is None:
         check_platform(specs)
     folder = RunFolder.create(request.output_folder, request.scenario.name)
-    save_target_secrets(folder, specs)
     source = scenario_without_secrets(request.scenario, specs).source
     write_durably(folder.path / SCENARIO_FILE, source)
     return folder
@@ -586,6 +598,9 @@ async def measure_all_targets(
     specs = apply_workload_to_targets(specs, request.workload)
     manifest = new_manifest(request.scenario, specs, request.seed, folder)
     manifest["accounts"] = request.accounts_file
+    manifest["not_run"] = list(request.not_run)
+    for line in describe_external_targets(request.scenario, specs):
+        terminal.print_line(line)
     if request.load_fit is not None:
         manifest[LOAD_FIT_KEY] = to_json_data(request.load_fit)
     if request.workload is not None and request.workload.service_digest:
@@ -638,13 +653,15 @@ async def resume(
     crew: WorkerSettings | None = None,
     named: Scenario | None = None,
     options: WorkloadOptions = NO_WORKLOAD_OPTIONS,
+    targets: Sequence[str] = (),
 ) -> RunFolder:
     """Resume an interrupted run. If the run uses remote load generators, `crew` gives
     their current address. If its faults have shell commands, `named` supplies them.
+    `targets` supplies the credentials of its URLs.
     """
     folder, stored, manifest = reopen_run(path)
     scenario = restore_fault_commands(stored, named)
-    specs = stored_target_specs(path, BenchFieldReader(manifest, MANIFEST_FILE))
+    specs = stored_target_specs(BenchFieldReader(manifest, MANIFEST_FILE), targets)
     specs = apply_accounts_file_to_targets(specs, manifest.get("accounts", ""))
     workload = load_stored_workload(
         stored.workload, manifest, path, options, terminal.print_line
@@ -658,6 +675,8 @@ async def resume(
     elif not all(spec.is_remote for spec in specs):
         check_same_filesystem(manifest["machine"])
     check_same_cpu_allowance(cpu_allowance_from_manifest(manifest), specs)
+    for line in describe_external_targets(scenario, specs):
+        terminal.print_line(line)
     terminal.print_line("reading what was measured")
     campaign = Campaign(scenario, specs, folder, manifest, terminal)
     campaign.workload = workload.loaded_file if workload else None
@@ -734,39 +753,32 @@ def scenario_without_secrets(scenario: Scenario, specs: list[TargetSpec]) -> Sce
     return dataclasses.replace(scenario, source=source, targets=targets)
 
 
-def save_target_secrets(folder: RunFolder, specs: list[TargetSpec]) -> None:
-    """Save the full target URLs for `--resume`, if any of them contains a secret. They
-    go into a separate file that only its owner can read.
+def stored_target_arguments(
+    manifest: BenchFieldReader, given: Sequence[str] = ()
+) -> tuple[str, ...]:
+    """Return a stored run's targets as the user typed them. A run keeps no secrets of a
+    URL, so such a target must be among the `given` ones again.
     """
-    if any(spec.redacted_text != spec.text for spec in specs):
-        texts = {"target_texts": [spec.text for spec in specs]}
-        write_json(folder.path / SECRETS_FILE, texts, private=True)
-
-
-def stored_target_arguments(path: Path, manifest: BenchFieldReader) -> tuple[str, ...]:
-    """Return the targets of the run in `path` exactly as the user typed them, including
-    any secrets in their URLs.
-    """
-    secrets_path = path / SECRETS_FILE
-    if secrets_path.is_file():
-        manifest = BenchFieldReader(read_json(secrets_path), str(secrets_path))
-    texts = manifest.read_strings("target_texts")
+    typed = {parse_target(text).redacted_text: text for text in given}
+    texts = tuple(typed.get(t, t) for t in manifest.read_strings("target_texts"))
     for text in texts:
         if REDACTED in text:
             raise BenchError(
-                f"{text} was given with a secret, which {secrets_path} held: restore "
-                "that file, or start a new run with --target"
+                f"{text} was given with a secret, which runs do not store; repeat the "
+                "run's --target options"
             )
     return texts
 
 
-def stored_target_specs(path: Path, manifest: BenchFieldReader) -> list[TargetSpec]:
+def stored_target_specs(
+    manifest: BenchFieldReader, given: Sequence[str] = ()
+) -> list[TargetSpec]:
     """Return the targets of a resumed run, with the names stored in its manifest. The
     stored names are used because a newer release might derive different names from
     URLs.
     """
     texts_and_names = zip(
-        stored_target_arguments(path, manifest),
+        stored_target_arguments(manifest, given),
         manifest.read_strings("targets"),
         strict=True,
     )
@@ -825,6 +837,13 @@ def target_and_fault_errors(
     if has_all_targets := not problems.messages:
         external = [spec.name for spec in specs if spec.is_remote]
         problems.messages += find_external_target_errors(scenario, external, where)
+        named = {name for f in scenario.faults if not f.inject for name in f.targets}
+        problems.messages += [
+            f"give the external target {name} another name, or it would get the "
+            "faults of chandlery's own target of that name"
+            for name in external
+            if name in named and is_local_target(name)
+        ]
     fault_errors = _scenario_fault_errors(
         scenario, specs, where, has_all_targets
     ).messages

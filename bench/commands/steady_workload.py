@@ -17,6 +17,7 @@ from chandlery.bench.commands.workload_options import (
     targets_for_variants,
 )
 from chandlery.bench.errors import BenchError
+from chandlery.bench.harness.loading import compile_contracts
 from chandlery.bench.harness.mistakes import WorkloadError
 from chandlery.bench.progress import Terminal
 from chandlery.bench.report.fitting import describe_load_fit
@@ -131,6 +132,8 @@ def choose_steady_targets(
             scenario.workload, manifest, run, options, terminal.print_line
         )
     specs = apply_workload_to_targets(specs, workload)
+    if workload is not None and any(spec.backend == "chain" for spec in specs):
+        compile_contracts(workload.loaded_file.source)
     return SteadyTargets(specs, workload, scenario, fit, has_equal_weights)
 
 

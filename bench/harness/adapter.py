@@ -34,8 +34,9 @@ from chandlery.bench.harness.definition import (
     Workload,
     overrides_hook,
     workload_operations,
+    workload_roles,
 )
-from chandlery.bench.harness.deletions import Deletion, find_deletions
+from chandlery.bench.harness.deletions import Deletion
 from chandlery.bench.harness.keys import (
     IDEMPOTENCY_KEY_HEX_DIGITS,
     normalize_idempotency_keys,
@@ -52,6 +53,7 @@ from chandlery.bench.harness.state import pickle_workload_state, restore_workloa
 from chandlery.bench.harness.user import User
 from chandlery.bench.progress import Terminal
 from chandlery.bench.results.samples import (
+    NOTHING_SENT_TEXT,
     NS_PER_S,
     WORKLOAD_ERROR_PREFIX,
     AuditedWrite,
@@ -59,7 +61,7 @@ from chandlery.bench.results.samples import (
     OperationRecord,
     RequestOutcome,
 )
-from chandlery.bench.workload.profile import WRITE_OPERATION_KIND
+from chandlery.bench.workload.profile import WRITE_OPERATION_KIND, users_by_role
 from chandlery.bench.workload.scenario import ClientRetryPolicy
 from chandlery.bench.workload.schedule import (
     Session,
@@ -82,6 +84,7 @@ BACKLOG_DELAYS_MAX = 10
 """The longest wait for a backlog of writes, as a multiple of one write's delay."""
 ERROR_TEXT_LENGTH_MAX = 240
 NO_USER_CODE = UserCode()
+SKIPPED_RESULT = AttemptResult(RequestOutcome.OK, error=NOTHING_SENT_TEXT)
 
 
 class WorkloadAdapter(ABC):
@@ -104,8 +107,11 @@ class WorkloadAdapter(ABC):
         self.workload = workload
         self.code = code
         self.operations = workload_operations(type(workload))
+        self.roles = workload_roles(type(workload))
         self.shard = ALL_CUSTOMERS_SHARD
         self.user_ids: Sequence[str] = ()
+        self.numbers_by_role: dict[str, range] = {}
+        """The numbers of each role's users, and under "" those of all users."""
         self.user_states: dict[int, dict[str, Any]] = {}
         self.keys: list[str] = []
         """The keys that the next read-back is about, as `0x` hex."""
@@ -167,6 +173,11 @@ class WorkloadAdapter(ABC):
         workload = self.workload
         self.user_ids = await self.create_users(users, progress)
         workload.users = list(self.user_ids)
+        self.numbers_by_role = users_by_role(self.roles, users)
+        workload.users_by_role = {
+            role.name: [self.user_ids[n] for n in self.numbers_by_role[role.name]]
+            for role in self.roles
+        }
         progress("running the workload's setup")
         await self._run_workload_setup()
         if overrides_hook(type(workload), "setup_user"):
@@ -280,7 +291,10 @@ class WorkloadAdapter(ABC):
         """Return the adapter's attributes that `adopt_setup_result` sets in other load
         generators.
         """
-        names = "user_ids", "user_states", "_key_prefix", "audit_rules", "notices"
+        names = (
+            *("user_ids", "numbers_by_role", "user_states"),
+            *("_key_prefix", "audit_rules", "notices"),
+        )
         return {name: getattr(self, name) for name in names}
 
     async def adopt_setup_result(
@@ -344,6 +358,8 @@ class WorkloadAdapter(ABC):
         else:
             if isinstance(result, AttemptResult):
                 return result
+            if self.code.files and self.has_found_nothing_to_do(user):
+                return SKIPPED_RESULT
             if (unacknowledged := self._failure_if_write_unacknowledged(user)) is None:
                 if user.acknowledged_at_ns is None:
                     return EMPTY_SUCCESS_RESULT
@@ -354,6 +370,17 @@ class WorkloadAdapter(ABC):
         if user.writes or any(write.unanswered for write in user._write_records):
             return replace(failure, outcome=RequestOutcome.UNKNOWN)
         return failure
+
+    def has_found_nothing_to_do(self, user: User) -> bool:
+        """Return whether an operation has sent no request, or has only read although it
+        is known to send a write request. It must not count as served.
+        """
+        name = user.operation.step.operation
+        if user._write_records:
+            self.audit_rules.sending_operations.add(name)
+            return False
+        is_idle = not user.requests or name in self.audit_rules.sending_operations
+        return is_idle and not user._has_failed_request
 
     def _on_request_error(self, operation: Operation, error: RequestError) -> None:  # noqa: B027
         """Note the error that has ended an operation."""
@@ -403,17 +430,17 @@ class WorkloadAdapter(ABC):
         self._sent = []
         self._deletions = []
         for record in records:
-            times_ns = record.sent_ns, record.final_ns
-            self._deletions += find_deletions(record.writes, *times_ns)
+            operation = SentOperation(
+                record.operation,
+                record.reference,
+                record.outcome,
+                record.writes,
+                record.customer,
+                record.sent_ns,
+                record.final_ns,
+            )
+            self._deletions += operation.deletions
             if self.operations[record.operation].is_audited:
-                operation = SentOperation(
-                    record.operation,
-                    record.reference,
-                    record.outcome,
-                    record.writes,
-                    record.customer,
-                    *times_ns,
-                )
                 self._sent.append(operation)
 
     async def audit(self) -> AuditSnapshot:
@@ -434,9 +461,10 @@ class WorkloadAdapter(ABC):
             # The read-back worked before the load, so the target is the likely cause.
             raise BenchError(str(error)) from None
         references = (w.reference for w in matcher.writes for _ in range(w.copies))
+        writes = (*matcher.writes, *matcher.undone_deletions)
         return replace(
             AuditSnapshot.from_idempotency_keys(references),
-            writes=None if self._sent is None else tuple(matcher.writes),
+            writes=None if self._sent is None else writes,
             unidentified_count=matcher.unidentified_count,
             hidden_losses_max=matcher.hidden_losses_max,
             findings=tuple(self.audit_rules.findings),
@@ -462,7 +490,9 @@ class WorkloadAdapter(ABC):
             matcher = WriteMatcher(
                 self.audit_rules, sent, stored, transactions, self._deletions
             )
-            lost = matcher.lost
+            lost = matcher.lost + matcher.undone_deletions
+            for deletion in matcher.undone_deletions:
+                del stored[deletion.reference]  # The next read decides anew.
             if not lost or (lost == missing and unchanged_for_s >= delay_s):
                 return matcher
             if lost != missing:
@@ -471,7 +501,11 @@ class WorkloadAdapter(ABC):
                 self._limit_backlog(changes, changed_s - began_s, delay_s)
                 missing = lost
                 keys = {write.operation_key for write in lost}
-                wanted = [operation for operation in sent if operation.key in keys]
+                wanted = [
+                    operation
+                    for operation in sent
+                    if operation.key in keys or matcher.undone_deletions
+                ]
                 delay_s = self.write_delay_s(wanted)
             if delay_s:
                 self._progress(f"waiting for {len(lost):,} delayed write(s)")

@@ -9,11 +9,11 @@ are encoded and signed during the load, so their latency includes that work.
 import asyncio
 import secrets
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
 from chandlery.bench.clients.chain import ChainClient, ViewFunctionCall
 from chandlery.bench.clients.funds import format_ether
@@ -53,21 +53,28 @@ from chandlery.bench.clients.watcher import FinalizedTransaction
 from chandlery.bench.errors import BenchError
 from chandlery.bench.harness.adapter import NO_USER_CODE, WorkloadAdapter
 from chandlery.bench.harness.definition import Workload
+from chandlery.bench.harness.invariants import check_invariants
 from chandlery.bench.harness.keys import find_key_suffixes
 from chandlery.bench.harness.matching import SentOperation
-from chandlery.bench.harness.mistakes import UserCode
+from chandlery.bench.harness.mistakes import UserCode, WorkloadError
 from chandlery.bench.harness.owner import (
     OwnerTransactions,
     gas_limit_with_margin,
 )
 from chandlery.bench.harness.reverts import (
     ERROR_TEXT_LENGTH_MAX,
+    REVERT_PREFIX,
     explain_revert,
     refusal_error,
 )
 from chandlery.bench.harness.user import User
 from chandlery.bench.progress import Terminal
-from chandlery.bench.results.samples import AuditSnapshot, RequestOutcome, WriteRecord
+from chandlery.bench.results.samples import (
+    AuditSnapshot,
+    InvariantResult,
+    RequestOutcome,
+    WriteRecord,
+)
 from chandlery.bench.workload.contracts import (
     Contract,
     ContractCall,
@@ -100,16 +107,18 @@ class Event(dict[str, Any]):
 
 @dataclass(frozen=True, slots=True)
 class Receipt:
-    """A successful transaction in a final block."""
+    """A successful transaction in a final block, or a refusal that was expected."""
 
     block: int
-    """The number of the block."""
+    """The number of the block, or 0 if the gas estimate was already refused."""
     logs: Sequence[dict[str, Any]]
     """The transaction's logs, in the format of JSON-RPC."""
     transaction_hash: str = ""
     """The transaction's hash, as `0x` hex."""
     gas_used: int = 0
     """The gas that the transaction used, or 0 if the node gave only its logs."""
+    refusal: str = ""
+    """The reason of a revert that `expect` has accepted, or "" after a success."""
 
     def events(self, contract: Contract, name: str) -> list[Event]:
         """Return the fields of each event `name` that the contract emitted."""
@@ -217,19 +226,37 @@ class ChainUser(User):
         return wallets.accounts[self.operation.session.customer].address
 
     async def transact(
-        self, call: ContractCall, *, value: int = 0, gas: int | None = None
+        self,
+        call: ContractCall,
+        *,
+        value: int = 0,
+        gas: int | None = None,
+        expect: str | Sequence[str] = (),
     ) -> Receipt:
         """Send a transaction with `value` wei, and wait until it is final. Raises
         RequestError if it is refused or reverts. A retry sends the same signed bytes.
+
+        `expect` names one or more correct refusals, each by a part of the revert's
+        message or by the name of a custom error. Such a revert counts as served.
         """
         _require_contract_call(call)
+        reasons = [expect] if isinstance(expect, str) else list(expect)
+        if not all(isinstance(reason, str) and reason for reason in reasons):
+            raise TypeError('expect takes the reasons of reverts, such as "sold out"')
         adapter = self._adapter
         client = adapter.client
         slot = self._next_slot()
-        transaction = await self._retry(
-            lambda attempt: adapter.build_call_with_gas_limit(self, call, value, gas)
-        )
         write = WriteRecord(call.name)
+        try:
+            transaction = await self._retry(
+                lambda attempt: adapter.build_call_with_gas_limit(
+                    self, call, value, gas
+                )
+            )
+        except RequestError as error:
+            refusal = self._accept_refusal(error, reasons)
+            self._write_records.append(write)
+            return Receipt(0, (), refusal=refusal)
         key = self.operation.idempotency_key
         if bytes.fromhex(key) in call.data:
             write.content_suffixes = [""]
@@ -256,13 +283,24 @@ class ChainUser(User):
         write.unanswered = 0
         write.gas_used = final.gas_used
         self.acknowledged_at_ns = final.final_at_ns
-        if not final.succeeded:
-            write.outcome = RequestOutcome.FAILED
-            raise await self._revert_error(call, transaction, final)
-        self.writes += 1
-        return Receipt(
+        receipt = Receipt(
             final.block_number, final.logs, write.transaction_hash, final.gas_used
         )
+        if not final.succeeded:
+            write.outcome = RequestOutcome.FAILED
+            revert = await self._revert_error(call, transaction, final)
+            return replace(receipt, refusal=self._accept_refusal(revert, reasons))
+        self.writes += 1
+        return receipt
+
+    def _accept_refusal(self, error: BenchError, expected: Sequence[str]) -> str:
+        """Return the reason of a revert that is expected, or else raise the error."""
+        text = error.answer.error if isinstance(error, RequestError) else None
+        _, _, reason = (text or "").partition(REVERT_PREFIX)
+        if not any(part in reason for part in expected):
+            raise error
+        self._expected_refusals += 1
+        return reason
 
     async def _revert_error(
         self,
@@ -376,6 +414,10 @@ class ChainWorkload(Workload[Chain, ChainUser]):
     """Extra money for each write. Users get what the write needed when it was tried
     before the load, so set this if some writes send a larger `value` than others.
     """
+    invariants: ClassVar[Mapping[str, Callable[..., Awaitable[Iterable[Any]]]]] = {}
+    """Methods `async def rule(self, chain)` by name, each of which returns a list of
+    what violates a rule. Every audit fails if a list is not empty.
+    """
 
 
 class ChainWorkloadAdapter(WorkloadAdapter):
@@ -444,6 +486,13 @@ class ChainWorkloadAdapter(WorkloadAdapter):
         """
         self._report_progress = progress
         return await super().setup(users, progress)
+
+    async def check_before_load(self, progress: ProgressCallback) -> None:
+        """Try the workload. A faulty invariant ends the run now, whereas a violation is
+        the audit's to report.
+        """
+        await super().check_before_load(progress)
+        await self._check_invariants(delay_s=None)
 
     async def create_users(self, count: int, progress: ProgressCallback) -> list[str]:
         """Derive the users' accounts, and return their addresses."""
@@ -644,7 +693,30 @@ class ChainWorkloadAdapter(WorkloadAdapter):
         replicas = list(node_states)
         for node, applied in self._applied_by_node.items():
             replicas[node] = replace(replicas[node], order_count=len(applied))
-        return replace(audit, replica_states=tuple(replicas))
+        try:
+            invariants = await self._check_invariants(delay_s=0.0)
+        except WorkloadError as error:
+            # They ran before the load, so the target is the likely cause.
+            raise BenchError(str(error)) from None
+        return replace(audit, replica_states=tuple(replicas), invariants=invariants)
+
+    async def _check_invariants(
+        self, delay_s: float | None
+    ) -> tuple[InvariantResult, ...]:
+        async def find_violations(name: str) -> list[str]:
+            rule = self.workload.invariants[name]
+            with self.code.add_location_to_errors(rule):
+                found = await rule(self.workload, self.target())
+                if isinstance(found, str) or not isinstance(found, Iterable):
+                    raise BenchError(
+                        f"the invariant {name!r} must return a list of what violates "
+                        "it, which is empty if it holds"
+                    )
+                return [str(violation) for violation in found]
+
+        return await check_invariants(
+            self.workload.invariants, find_violations, self.code.redact, delay_s
+        )
 
     async def find_transactions(self, sent: Sequence[SentOperation]) -> set[str]:
         """Return the hashes that most nodes show as successful. A node that differs

@@ -11,12 +11,11 @@ does not.
 
 import hashlib
 import re
-from collections.abc import Iterable
 from dataclasses import dataclass
 from urllib.parse import unquote
 
 from chandlery.bench.harness.keys import normalize_reference
-from chandlery.bench.results.samples import WriteRecord
+from chandlery.bench.results.samples import AuditedWrite
 
 FORMAT_SUFFIX_PATTERN = re.compile(r"\.(json|xml)$")
 DIGEST_HEX_DIGITS = 32
@@ -49,6 +48,10 @@ class Deletion:
     """The method and route, or "" if the workload itself has named the record."""
     sent_ns: int
     ended_ns: int
+    write: AuditedWrite
+    """The request as the audit reports it, if its record is still there."""
+    is_last: bool
+    """Whether its operation sent nothing but deletions after it."""
 
     def is_in_collection_of(self, creating_request: str) -> bool:
         """Return whether `name` is that of a record which such a request creates."""
@@ -65,24 +68,6 @@ class Deletion:
             return False
         segments = _deleted_segments(*self.request.split(" ", 1))
         return _is_same_collection(segments, creating_request)
-
-
-def find_deletions(
-    writes: Iterable[WriteRecord], sent_ns: int, ended_ns: int
-) -> list[Deletion]:
-    """Return the deletions among an operation's writes. A refused one is left out,
-    because a 404 is just what the deletion of a lost record gets.
-    """
-    deletions = []
-    for write in writes:
-        if write.outcome == "failed":
-            continue
-        deletions += [Deletion(name, "", sent_ns, ended_ns) for name in write.deletes]
-        if write.url_deletes and not write.deletes:
-            deletions.append(
-                Deletion(write.url_deletes, write.request, sent_ns, ended_ns)
-            )
-    return deletions
 
 
 def _segments(path: str) -> list[str]:

@@ -1,13 +1,12 @@
-"""Checks the invariants that a workload declares in SQL.
+"""Checks the invariants that a workload declares.
 
 The read-back shows that each write left a record, but not that it updated others, such
-as a counter or a balance. An invariant is a query for the rows that break such a rule.
+as a counter or a balance. An invariant lists what breaks such a rule.
 """
 
 import asyncio
 import time
-from collections.abc import Callable, Mapping
-from typing import Any
+from collections.abc import Awaitable, Callable, Collection, Mapping
 
 from chandlery.bench.errors import BenchError
 from chandlery.bench.harness.query import fetch_from_primary
@@ -29,12 +28,12 @@ def are_valid_invariants(value: object) -> bool:
 
 
 async def check_invariants(
-    dsn: str,
-    invariants: Mapping[str, str],
+    names: Collection[str],
+    find_violations: Callable[[str], Awaitable[list[str]]],
     redact: Callable[[str], str],
     delay_s: float | None = None,
 ) -> tuple[InvariantResult, ...]:
-    """Run each query on the primary. Raises BenchError if one cannot be run.
+    """Look for the violations of each invariant. Raises BenchError if that fails.
 
     With `delay_s`, a violation counts only if it lasts that long, and is seen twice,
     because a request or a worker may still be between two transactions.
@@ -42,17 +41,20 @@ async def check_invariants(
     deadline_s = time.monotonic() + max(delay_s or 0.0, RECHECK_INTERVAL_S)
     while True:
         is_last = delay_s is None or time.monotonic() >= deadline_s
-        results = [
-            await _check(dsn, name, query, redact) for name, query in invariants.items()
-        ]
+        results = []
+        for name in names:
+            found = await find_violations(name)
+            examples = [
+                redact(t)[:EXAMPLE_LENGTH_MAX] for t in found[:EXAMPLE_ROWS_MAX]
+            ]
+            results.append(InvariantResult(name, len(found), tuple(examples)))
         if is_last or not any(result.violation_count for result in results):
             return tuple(results)
         await asyncio.sleep(RECHECK_INTERVAL_S)
 
 
-async def _check(
-    dsn: str, name: str, query: str, redact: Callable[[str], str]
-) -> InvariantResult:
+async def query_violations(dsn: str, name: str, query: str) -> list[str]:
+    """Run an invariant's query on the primary, and describe each row."""
     subject = f"the invariant {name!r}"
     types, rows = await fetch_from_primary(dsn, query, subject)
     if types in ([], ["bool"]):
@@ -61,11 +63,4 @@ async def _check(
             "rows that violate it instead, as in SELECT id, balance FROM accounts "
             "WHERE balance < 0"
         )
-    examples = (redact(_describe(row)) for row in rows[:EXAMPLE_ROWS_MAX])
-    return InvariantResult(
-        name, len(rows), tuple(text[:EXAMPLE_LENGTH_MAX] for text in examples)
-    )
-
-
-def _describe(row: Any) -> str:
-    return ", ".join(f"{column}={value}" for column, value in row.items())
+    return [", ".join(f"{key}={value}" for key, value in row.items()) for row in rows]

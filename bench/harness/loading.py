@@ -24,11 +24,16 @@ from chandlery.bench.harness.definition import (
     Workload,
     overrides_hook,
     workload_operations,
+    workload_roles,
 )
 from chandlery.bench.harness.http import EXPECTED_HEADERS_FORMAT, are_valid_headers
 from chandlery.bench.harness.mistakes import UserCode, WorkloadError
 from chandlery.bench.harness.service import ServiceWorkload
-from chandlery.bench.harness.settings import COMMAND_SETTINGS, read_declarations
+from chandlery.bench.harness.settings import (
+    COMMAND_SETTINGS,
+    read_declarations,
+)
+from chandlery.bench.workload.contracts import find_artifact
 from chandlery.bench.workload.profile import (
     READ_OPERATION_KIND,
     WRITE_OPERATION_KIND,
@@ -37,6 +42,7 @@ from chandlery.bench.workload.profile import (
     WorkloadProfile,
 )
 from chandlery.common.documents import decode_text, read_bytes
+from chandlery.contract_testing.sources.project import ContractNotFound
 
 WORKLOAD_MODULE_NAME = "_chandlery_workload"
 SOURCE_BYTES_MAX = 4 << 20
@@ -133,6 +139,11 @@ def load_workload(path: Path) -> WorkloadFile:
             raise WorkloadError(f"{location}: {'; '.join(declared.errors)}")
         name = declared.values.get("name", "").strip()
         profile = replace(profile, declared_name=name)
+    if chain is not None and chain.invariants and not profile.audited:
+        raise WorkloadError(
+            f"{code.location_of_definition(chain)}: {chain.__name__}.invariants are "
+            "checked by the audit, which needs an audited @write"
+        )
     extra_files = _service_files(service, path.parent) | _contract_files(
         text, path.parent
     )
@@ -201,17 +212,40 @@ def _service_files(
     return {}
 
 
-def _contract_files(text: str, folder: Path) -> dict[str, bytes]:
-    """Return the contract files in `folder` that the workload's calls of `deploy` and
-    `contract` name with a string literal.
+def compile_contracts(source: WorkloadSource) -> None:
+    """Compile the contracts that a workload names, so that a missing compiler or an
+    error in a source ends the run before any target starts. Raises BenchError.
     """
-    names = [
-        argument.value.partition(":")[0]
+    for name in _literal_arguments(source.files[source.path.name], "deploy"):
+        try:
+            find_artifact(name, source.path.parent)
+        except BenchError as error:
+            # The setup may first build that file, or may never make that call.
+            if not isinstance(error.__context__, ContractNotFound):
+                raise
+
+
+def _literal_arguments(text: str | bytes, method: str) -> list[str]:
+    """Return the contracts that calls of a method of `Chain` name with a literal."""
+    position, keyword_name = {"deploy": (0, "name"), "contract": (1, "abi")}[method]
+    return [
+        argument.value
         for call in ast.walk(ast.parse(text))
-        if isinstance(call, ast.Call)
-        and getattr(call.func, "attr", "") in ("deploy", "contract")
-        for argument in [*call.args, *(keyword.value for keyword in call.keywords)]
+        if isinstance(call, ast.Call) and getattr(call.func, "attr", "") == method
+        for argument in [
+            *call.args[position : position + 1],
+            *(one.value for one in call.keywords if one.arg == keyword_name),
+        ]
         if isinstance(argument, ast.Constant) and isinstance(argument.value, str)
+    ]
+
+
+def _contract_files(text: str, folder: Path) -> dict[str, bytes]:
+    """Return the contract files in `folder` that the workload names."""
+    names = [
+        name.partition(":")[0]
+        for method in ("deploy", "contract")
+        for name in _literal_arguments(text, method)
     ]
     candidates = [name for name in names if name.endswith(CONTRACT_SUFFIXES)] + [
         Path(subfolder, name + suffix).as_posix()
@@ -339,6 +373,21 @@ def _check_workload_class(workload: type[Any], code: UserCode) -> None:
         if hasattr(workload, attribute) and not is_valid(getattr(workload, attribute)):
             location = code.location_of_definition(workload)
             raise WorkloadError(f"{location}: {name}.{attribute} must be {expected}")
+    roles = [role.name for role in workload_roles(workload)]
+    for operation in operations.values():
+        if operation.role not in ["", *roles]:
+            raise WorkloadError(
+                f"{code.location_of_definition(operation.function)}: {name}.roles must "
+                f"be a dict that gives the role {operation.role!r} a positive share"
+            )
+    if issubclass(workload, ChainWorkload) and not (
+        isinstance(workload.invariants, Mapping)
+        and all(map(inspect.iscoroutinefunction, workload.invariants.values()))
+    ):
+        raise WorkloadError(
+            f"{code.location_of_definition(workload)}: {name}.invariants must be a "
+            "dict of names and `async def` methods; only a service takes SQL"
+        )
     with code.add_location_to_errors(workload.__init__):
         workload()
 
@@ -374,6 +423,11 @@ def _require_same_operations(
                     f"{other.__name__} needs an operation {name} with the same "
                     "decorator and weight, so that both backends get the same load"
                 )
+    if workload_roles(chain) != workload_roles(service):
+        raise WorkloadError(
+            f"{code.location_of_definition(service)}: {service.__name__} needs the "
+            f"same roles as {chain.__name__}, so that both backends get the same load"
+        )
     if overrides_hook(chain, "read_back") and not overrides_hook(service, "read_back"):
         raise WorkloadError(
             f"{code.location_of_definition(chain.read_back)}: {service.__name__} needs "
@@ -402,7 +456,7 @@ def _build_workload_profile(
     return WorkloadProfile(
         name=source.path.stem,
         operations=tuple(
-            OperationProfile(name, op.kind, op.weight)
+            OperationProfile(name, op.kind, op.weight, role=op.role)
             for name, op in operations.items()
         ),
         counted=counted,
@@ -411,6 +465,7 @@ def _build_workload_profile(
         noun=noun,
         plural=_pluralize(noun),
         file=str(source.path),
+        roles=workload_roles(classes[0]),
     )
 
 

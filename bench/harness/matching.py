@@ -18,7 +18,7 @@ Nothing here talks to the target.
 
 import re
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
@@ -71,6 +71,33 @@ class SentOperation:
         """The normalized ids of all records that the operation created."""
         return [normalize_reference(id_) for write in self.writes for id_ in write.ids]
 
+    @property
+    def deletions(self) -> list[Deletion]:
+        """The deletions among the writes. A refused one is left out, because a 404 is
+        just what the deletion of a lost record gets.
+        """
+        deletions = []
+        for index, write in enumerate(self.writes):
+            outcome = "unknown" if write.is_deferred else str(write.outcome)
+            audited = AuditedWrite(
+                "",
+                outcome,
+                0,
+                write.request,
+                self.name,
+                self.key,
+                self.user,
+                self.sent_ns,
+            )
+            is_last = all(w.deletes or w.url_deletes for w in self.writes[index:])
+            request = "" if write.deletes else write.request
+            deletions += [
+                Deletion(name, request, self.sent_ns, self.ended_ns, audited, is_last)
+                for name in write.deletes or [write.url_deletes]
+                if name and outcome != "failed"
+            ]
+        return deletions
+
     def carriers_by_suffix(self) -> dict[str, dict[int, KeyCarrier]]:
         """Map each suffix of the key to the writes that carry it, by their index."""
         carriers: dict[str, dict[int, KeyCarrier]] = defaultdict(dict)
@@ -95,6 +122,12 @@ class AuditRules:
     id_operations: set[str] = field(default_factory=set)
     writing_operations: set[str] = field(default_factory=set)
     """The operations whose records came from an acknowledged write request."""
+    sending_operations: set[str] = field(default_factory=set)
+    """The operations that have sent a write request."""
+    removing_requests: set[str] = field(default_factory=set)
+    """The deleting requests after which the read-back lacked the record. Others may
+    only mark it as deleted.
+    """
     creating_requests: set[tuple[str, str]] = field(default_factory=set)
     """The operation and request of each write that got an id from the server."""
     storing_carriers: set[KeyCarrier] = field(default_factory=set)
@@ -131,6 +164,7 @@ class WriteMatcher:
         deletions: Sequence[Deletion] = (),
     ) -> None:
         self._deletions = deletions
+        self._removing_requests = set(rules.removing_requests)
         self._rules = rules
         self._operations = operations
         self._transactions = transactions
@@ -155,8 +189,10 @@ class WriteMatcher:
             self._match_keys_and_hashes(operation)
         self._match_ids()
         self._explain_unmatched_records()
+        self.undone_deletions: list[AuditedWrite] = []
+        """The acknowledged deletions whose records are stored. Each is a lost write."""
         if deletions:
-            self._mark_deleted_writes()
+            self._find_undone_deletions(self._mark_deleted_writes())
 
     @property
     def lost(self) -> list[AuditedWrite]:
@@ -182,9 +218,43 @@ class WriteMatcher:
             requests.update(found)
         return sorted(requests)
 
-    def _mark_deleted_writes(self) -> None:
+    def _find_undone_deletions(self, unused: Mapping[str, list[Deletion]]) -> None:
+        """Find the stored records that one of these deletions has certainly removed."""
+        ended_ns = {op.key: op.ended_ns for op in self._operations}
+        holders = Counter(write.reference for write in self.writes)
+        # An id that is given out again may have gone to a write without a response.
+        may_reuse_ids = max(holders.values(), default=0) > 1 and any(
+            write.unanswered for op in self._operations for write in op.writes
+        )
+        for write in self.writes:
+            is_reusable = may_reuse_ids and COUNTED_ID_PATTERN.fullmatch(
+                write.reference
+            )
+            is_stored = write.outcome == "ok" and write.copies
+            if not is_stored or holders[write.reference] > 1 or is_reusable:
+                continue
+            for deletion in unused.get(record_name(write.reference), ()):
+                sent = deletion.write
+                is_later = (
+                    deletion.is_last
+                    if sent.operation_key == write.operation_key
+                    else deletion.sent_ns > ended_ns[write.operation_key]
+                )
+                if (
+                    is_later
+                    and sent.outcome == "ok"
+                    and sent.request in self._removing_requests
+                    and deletion.is_in_collection_of(write.request)
+                ):
+                    request = f"{sent.request} (the deleted record is back)"
+                    self.undone_deletions.append(
+                        replace(sent, reference=write.reference, request=request)
+                    )
+                    break
+
+    def _mark_deleted_writes(self) -> dict[str, list[Deletion]]:
         """Let each deletion account for one missing write, which must have had the
-        deleted id at that time.
+        deleted id at that time. Return the other deletions, by their record's name.
         """
         unused = defaultdict(list)
         for deletion in sorted(self._deletions, key=lambda d: d.ended_ns):
@@ -210,8 +280,10 @@ class WriteMatcher:
                     and deletion.is_in_collection_of(write.request)
                 ):
                     candidates.remove(deletion)
+                    self._removing_requests.add(deletion.write.request)
                     self.writes[index] = replace(write, outcome=DELETED_WRITE_OUTCOME)
                     break
+        return unused
 
     def _sole_carriers_of_stored_keys(self) -> Iterable[KeyCarrier]:
         """Find the storing requests on paths that the check before the load missed."""

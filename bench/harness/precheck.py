@@ -22,6 +22,7 @@ from chandlery.bench.harness.definition import (
     Workload,
     overrides_hook,
 )
+from chandlery.bench.harness.deletions import record_name
 from chandlery.bench.harness.keys import (
     IDEMPOTENCY_KEY_HEX_DIGITS,
     REQUEST_NUMBER_SEPARATOR,
@@ -38,6 +39,8 @@ from chandlery.bench.workload.profile import WRITE_OPERATION_KIND
 READ_BACK_ATTEMPTS = 10
 READ_BACK_PAUSE_S = 0.5
 UNUSED_ID_OFFSET = 10**9
+USERS_TRIED_MAX = 16
+"""Number of users with whom an operation is tried until it finds something to do."""
 
 
 class CheckedAdapter(Protocol):
@@ -46,7 +49,7 @@ class CheckedAdapter(Protocol):
     workload: Workload[Any, Any]
     code: UserCode
     operations: dict[str, OperationDefinition]
-    user_ids: Sequence[str]
+    numbers_by_role: dict[str, range]
     audit_rules: AuditRules
     entrance_count: int
     is_shared: bool
@@ -58,6 +61,8 @@ class CheckedAdapter(Protocol):
     ) -> User: ...
 
     async def run_outside_load(self, function: Function, user: User) -> None: ...
+
+    def has_found_nothing_to_do(self, user: User) -> bool: ...
 
     async def wait_for_replication(self) -> None: ...
 
@@ -106,7 +111,7 @@ class Precheck:
         with self._code.add_location_to_errors(adapter.workload.setup):
             initial_state = pickle_workload_state(adapter.workload, {})
         initial_rows = await self._query_initial_rows()
-        tried = [await self._try_operation(name) for name in adapter.operations]
+        tried = [await self._try_until_sent(name) for name in adapter.operations]
         audited = [t for t in tried if adapter.operations[t.sent.name].is_audited]
         if not self._has_read_back:
             await self._try_other_entrances()
@@ -122,6 +127,7 @@ class Precheck:
         for operation in audited:
             self._learn_how_writes_are_stored(operation, ever_stored)
         self._require_new_rows(ever_stored - initial_rows)
+        self._learn_how_records_are_deleted(tried, ever_stored, first_stored)
         await self._detect_generator_state(initial_state, first_stored)
         await self._try_other_entrances()
         self._require_distinct_ids(ever_stored - first_stored)
@@ -159,11 +165,31 @@ class Precheck:
                     "them; query the table and database that it writes to"
                 )
 
-    async def _try_operation(self, name: str, repetition: int = 0) -> _TriedOperation:
+    async def _try_until_sent(self, name: str) -> _TriedOperation:
+        """Try an operation with one user after another, until it has work to do."""
+        definition = self._adapter.operations[name]
+        # A role's write may need a record that only some of its users can act on.
+        must_write = definition.role and definition.kind == WRITE_OPERATION_KIND
+        sent_count = len(self._sent)
+        for number in self._adapter.numbers_by_role[definition.role][:USERS_TRIED_MAX]:
+            del self._sent[sent_count:]  # An earlier try has written nothing.
+            tried = await self._try_operation(name, number)
+            if tried.user.writes or (tried.user.requests and not must_write):
+                break
+        if not tried.user.requests:
+            raise WorkloadError(
+                f"{self._location(name)}: {name} sent no request for any user that "
+                "tried it. Either an `await` is missing, or it is only for some users "
+                "and needs a `role`, or it needs an operation that is defined after it"
+            )
+        return tried
+
+    async def _try_operation(
+        self, name: str, number: int, repetition: int = 0
+    ) -> _TriedOperation:
         adapter = self._adapter
         definition = adapter.operations[name]
         self._progress(f"trying the operation {name}")
-        number = repetition % len(adapter.user_ids)
         is_write = definition.kind == WRITE_OPERATION_KIND
         user = adapter.make_setup_user(number, is_write, name, repetition)
         user._entrance = repetition % adapter.entrance_count
@@ -181,11 +207,8 @@ class Precheck:
         except WorkloadError as error:
             error.operation = name
             raise
-        if not user.requests:
-            raise WorkloadError(
-                f"{self._location(name)}: {name} sent no request through `user`; is an "
-                "`await` missing?"
-            )
+        if adapter.has_found_nothing_to_do(user) and definition.is_audited:
+            self._sent.remove(tried.sent)
         await adapter.wait_for_replication()
         return tried
 
@@ -193,10 +216,13 @@ class Precheck:
         """Run the operations at every further entrance. A write that returns ids runs
         at least twice, which shows whether they differ.
         """
-        for name in self._adapter.operations:
+        for name, definition in self._adapter.operations.items():
+            users = self._adapter.numbers_by_role[definition.role]
             runs = 2 if name in self._rules.id_operations else 1
             for repetition in range(1, max(runs, self._adapter.entrance_count)):
-                await self._try_operation(name, repetition)
+                await self._try_operation(
+                    name, users[repetition % len(users)], repetition
+                )
 
     async def _read_before_write(self, tried: _TriedOperation) -> None:
         *earlier, write = tried.sent.writes
@@ -341,6 +367,24 @@ class Precheck:
                 "it stores a record, let read_back return its key or id"
             )
 
+    def _learn_how_records_are_deleted(
+        self, tried: Sequence[_TriedOperation], ever: Counter[str], last: Counter[str]
+    ) -> None:
+        """Find the deletions that remove a record from the read-back."""
+        kept = set(map(record_name, last))
+        removed = set(map(record_name, ever)) - kept
+        creating = [write.request for one in tried for write in one.audited_writes]
+        for deletion in (deletion for one in tried for deletion in one.sent.deletions):
+            request = deletion.write.request
+            is_audited = any(map(deletion.is_in_collection_of, creating))
+            if deletion.name in removed:
+                self._rules.removing_requests.add(request)
+            elif deletion.name in kept and deletion.is_last and is_audited:
+                self._rules.findings.append(
+                    f"read_back still returns a record after {request}, so one that "
+                    "comes back after its deletion may not be noticed"
+                )
+
     def _learn_key_carriers(self, tried: _TriedOperation, stored: Counter[str]) -> None:
         """Find the request after which each key appeared in the read-back."""
         sent = tried.sent
@@ -380,9 +424,9 @@ class Precheck:
 
     def _require_distinct_ids(self, deleted: Counter[str]) -> None:
         for name in self._rules.id_operations:
-            first, second, *_ = (sent.ids for sent in self._sent if sent.name == name)
+            first, *others = (s.ids for s in self._sent if s.name == name and s.ids)
             # Some databases give the id of a deleted record to the next one.
-            if first == second and not deleted.keys() >= set(first):
+            if first in others[:1] and not deleted.keys() >= set(first):
                 raise WorkloadError(
                     f"{self._location(name)}: {name} returned the same id twice; "
                     "return the id of a new record, or use @write(audit=False)"

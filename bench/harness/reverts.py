@@ -17,6 +17,7 @@ from chandlery.bench.workload.contracts import revert_reason
 
 ERROR_TEXT_LENGTH_MAX = 120
 REPLAY_TIMEOUT_S = 5.0
+REVERT_PREFIX = "reverted: "
 
 
 def refusal_error(refusal: RpcRefusal, name: str, abi: Sequence[Any]) -> RequestError:
@@ -26,7 +27,7 @@ def refusal_error(refusal: RpcRefusal, name: str, abi: Sequence[Any]) -> Request
     is_revert = "revert" in str(refusal).lower()
     if is_revert and isinstance(data, str) and data.startswith("0x"):
         reason = revert_reason(bytes.fromhex(data[2:]), abi)
-        text = f"reverted: {reason}" if reason else "reverted"
+        text = REVERT_PREFIX + reason if reason else "reverted"
     result = replace(
         refusal.as_attempt_result(not is_revert), error=text[:ERROR_TEXT_LENGTH_MAX]
     )

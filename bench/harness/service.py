@@ -51,7 +51,7 @@ from chandlery.bench.harness.http import (
     redirect_error,
 )
 from chandlery.bench.harness.ids import IdLocator, parse_ids
-from chandlery.bench.harness.invariants import check_invariants
+from chandlery.bench.harness.invariants import check_invariants, query_violations
 from chandlery.bench.harness.keys import (
     REQUEST_NUMBER_SEPARATOR,
     find_key_suffixes,
@@ -702,10 +702,11 @@ class ServiceWorkloadAdapter(WorkloadAdapter):
     async def _check_invariants(
         self, delay_s: float | None
     ) -> tuple[InvariantResult, ...]:
-        if not self.invariants:
-            return ()
-        dsn = self._database_dsn or database_url_from_environment("an invariant")
-        return await check_invariants(dsn, self.invariants, self.redact, delay_s)
+        async def query(name: str) -> list[str]:
+            dsn = self._database_dsn or database_url_from_environment("an invariant")
+            return await query_violations(dsn, name, self.invariants[name])
+
+        return await check_invariants(self.invariants, query, self.redact, delay_s)
 
     def redact(self, text: str) -> str:
         """Return a text without the secrets of the workload and of its users."""

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import cached_property
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 from chandlery.bench.clients.interface import (
     AttemptResult,
@@ -25,8 +25,7 @@ from chandlery.bench.results.samples import (
 from chandlery.bench.workload.schedule import global_customer_number
 
 TIMEOUT_RESULT = AttemptResult(RequestOutcome.UNKNOWN, retryable=True, error="timeout")
-ResultT = TypeVar("ResultT")
-Sender = Callable[[int], Awaitable[ResultT]]
+type Sender[ResultT] = Callable[[int], Awaitable[ResultT]]
 """Sends a request once, given the attempt's number, which selects a server."""
 
 
@@ -37,6 +36,7 @@ class User:
     _expected_refusals = 0
     """The number of writes that the target refused in a way that `expect` accepts."""
     _failed_write: AttemptResult | None = None
+    _has_failed_request = False
     _has_ended = False
     _entrance: int | None = None
     """The only entrance to use, in the check before the load."""
@@ -68,6 +68,12 @@ class User:
         """A name that is unique to this user and to this setup."""
         user_id: str = self._adapter.user_ids[self.number]
         return user_id
+
+    @property
+    def role(self) -> str:
+        """The user's role, or "" if the workload has no `roles`."""
+        numbers: dict[str, range] = self._adapter.numbers_by_role
+        return max(role for role in numbers if self.number in numbers[role])
 
     @property
     def key(self) -> str:
@@ -123,7 +129,7 @@ class User:
         """
         return None
 
-    async def _write(
+    async def _write[ResultT](
         self, write: WriteRecord, send: Sender[ResultT], is_idempotent: bool = True
     ) -> ResultT:
         """Send a write with retries. Its record is up to date at every moment, because
@@ -154,7 +160,7 @@ class User:
             self._failed_write = error.answer
             raise
 
-    async def _retry(
+    async def _retry[ResultT](
         self, send: Sender[ResultT], is_idempotent: bool = True
     ) -> ResultT:
         """Send one request until it succeeds, or raise RequestError. The error is still
@@ -182,6 +188,9 @@ class User:
                 attempt += 1
                 # Later requests stay away from the server that has just failed.
                 operation.attempt_number = attempt
+        except RequestError:
+            self._has_failed_request = True
+            raise
         finally:
             self._requests_in_flight.remove(done)
             done.set_result(None)

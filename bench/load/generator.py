@@ -367,6 +367,8 @@ class GeneratorStats:
     dropped: int
     cpu_s: float
     wall_s: float
+    skipped: int = 0
+    """Number of operations that found nothing to do, and are in no history."""
 
 
 @dataclass(slots=True)
@@ -378,6 +380,7 @@ class OperationCounts:
     completed_count: int = 0
     unsuccessful_count: int = 0
     slo_miss_count: int = 0
+    skipped_count: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -490,6 +493,7 @@ class LoadGenerator:
             dropped,
             (time.process_time_ns() - cpu_ns) / NS_PER_S,
             (self._clock.now_ns() - wall_ns) / NS_PER_S,
+            self.counts.skipped_count,
         )
 
     def _has_capacity_for_session(self, at_s: float) -> bool:
@@ -520,6 +524,9 @@ class LoadGenerator:
             self.operations_in_flight[session.number] = operation, self._clock.now_ns()
             record = await self._run_operation(operation, intended_ns)
             del self.operations_in_flight[session.number]
+            if record.is_skipped:
+                self.counts.skipped_count += 1
+                continue
             self._history_writer.write_operation(record)
             self.counts.completed_count += 1
             self.counts.slo_miss_count += self._is_slo_miss(record)

@@ -33,7 +33,8 @@ class OnDemandGenerator(LoadGenerator):
         session = Session(number, 0.0, customer, name, (step,))
         operation = Operation(session, 0, step, None)
         record = await self._run_operation(operation, self._clock.now_ns())
-        self._history_writer.write_operation(record)
+        if not record.is_skipped:
+            self._history_writer.write_operation(record)
         return record
 
     def close(self) -> None:

@@ -676,6 +676,7 @@ class DistributedLoadGenerator:
                 sum(load.dropped for load in loads),
                 sum(load.cpu_s for load in loads),
                 max(load.wall_s for load in loads),
+                sum(load.skipped for load in loads),
             ),
             {
                 "generator_scheduling": ", ".join(sorted({*policies})),

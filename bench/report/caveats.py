@@ -270,6 +270,7 @@ def measurement_precision_caveat(findings: RunFindings) -> str:
 
 
 def _skipped_trial_caveats(run: RunSetup) -> Iterator[str]:
+    yield from (f"Not run: {text}." for text in run.manifest.not_run)
     by_reason: dict[str, list[str]] = {}
     for trial in run.manifest.left_out:
         label = f"{trial.target} {trial.load} {trial.repetition}"

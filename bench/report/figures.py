@@ -50,6 +50,7 @@ def run_as_json(findings: RunFindings) -> dict[str, Any]:
         "complete": findings.verdict.is_complete,
         "client_timeout_s": findings.failures.client_timeout_s,
         "left_out": [asdict(trial) for trial in run.manifest.left_out],
+        "not_run": list(run.manifest.not_run),
         "targets": [
             _target_json(findings, target) for target in findings.conditions.targets
         ],

@@ -1,7 +1,6 @@
 """The folder of one run and the files in it.
 
     runs/ID/manifest.json            machine, versions, seed and requested options
-    runs/ID/secrets.json             target URLs that contain secrets, if any
     runs/ID/scenario.toml            the scenario, as it was read
     runs/ID/targets/NAME/target.json status, descriptor and provisioning figures
     runs/ID/targets/NAME/knee-N/     raw samples of the load sweep's rounds and steps

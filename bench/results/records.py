@@ -108,6 +108,8 @@ class Manifest:
     services: dict[str, ServiceRecord] = field(default_factory=dict)
     """The user's service on each target that started one, by the target's name."""
     left_out: tuple[SkippedTrial, ...] = ()
+    not_run: tuple[str, ...] = ()
+    """What the scenario asks for, but the run's workload or targets do not allow."""
     lost_workers: tuple[LostWorker, ...] = ()
     resumed: tuple[float, ...] = ()
     resumed_with: tuple[RunResumption, ...] = ()
@@ -187,6 +189,8 @@ class LoadTotals:
 
     sessions: int = 0
     dropped: int = 0
+    skipped: int = 0
+    """Number of operations that found nothing to do."""
 
     @property
     def dropped_session_fraction(self) -> float:

@@ -24,6 +24,8 @@ REPEATED_WRITE_OUTCOME = "repeated"
 """Marks a stored record that only the retry of another write can have created."""
 DELETED_WRITE_OUTCOME = "deleted"
 """Marks an acknowledged write whose record the workload has or may have deleted."""
+NOTHING_SENT_TEXT = "nothing was sent"
+"""The error text of an operation that found nothing to do. No history stores one."""
 WORKLOAD_ERROR_PREFIX = "workload: "
 """Starts the error text of an attempt that failed because of the workload's code."""
 
@@ -110,6 +112,11 @@ class OperationRecord:
     def send_lag_ns(self) -> int:
         """How long after its scheduled time the first request was sent."""
         return self.sent_ns - self.intended_ns
+
+    @property
+    def is_skipped(self) -> bool:
+        """Whether the workload's method found nothing to do."""
+        return bool(self.attempts) and self.attempts[-1].error == NOTHING_SENT_TEXT
 
     @property
     def is_interrupted(self) -> bool:

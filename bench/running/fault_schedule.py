@@ -167,6 +167,10 @@ class FaultSchedule:
             reason = "the target has no control socket, and the fault no inject command"
             self._record_event("not_run", "", fault, reason=reason)
             return
+        if self._session.running_target.is_external and not fault.targets:
+            reason = "the target is external, and the fault's `targets` do not name it"
+            self._record_event("not_run", "", fault, reason=reason)
+            return
         try:
             names, role = await self._choose_components(fault, rng)
         except FaultUnavailable as error:

@@ -82,8 +82,8 @@ from chandlery.bench.targets.application import (
 )
 from chandlery.bench.targets.preparation import (
     PREPARING_MESSAGE,
+    prepare_in_copy,
     reset_database,
-    run_preparation,
 )
 from chandlery.bench.targets.processes import (
     ChildProcess,
@@ -161,6 +161,8 @@ class RunningTarget:
         [Scenario], AbstractAsyncContextManager[None]
     ] = lambda scenario: nullcontext()
     snapshots: Snapshots | None = None
+    is_external: bool = False
+    """Whether the user runs the target, so that only a fault that names it may hit."""
 
 
 class Launcher:
@@ -225,8 +227,7 @@ class Launcher:
         """
         if self._service is not None and self._service.needs_preparing:
             progress(PREPARING_MESSAGE)
-            outcome = await run_preparation(self._service)
-            outcome.keep(self._service, self._log_folder)
+            await prepare_in_copy(self._service, self._log_folder)
 
     async def start(self) -> RunningTarget:
         """Start the target and wait until it is ready, or raise TargetError."""

@@ -1,15 +1,17 @@
 """Runs the `prepare` command of a user's application, once for all targets of a run.
 
-The command gets a temporary PostgreSQL server. Every target then loads a dump of that
-database, so that all start from the same data. The dump may contain secrets, so it is
-not stored with the run, and a resumed run prepares again.
+The command gets a temporary PostgreSQL server and a copy of the application's folder.
+Every target then starts from a dump of that database and from those files. The dump may
+contain secrets, so it is not stored with the run, and a resumed run prepares again.
 
 A variant with its own folder is prepared separately. One with its own command keeps
 the workload's `prepare` and `worker`.
 """
 
+import atexit
 import shlex
 import tempfile
+from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -25,6 +27,7 @@ from chandlery.bench.targets.application import (
 )
 from chandlery.bench.targets.processes import ChildProcess, TargetError
 from chandlery.bench.targets.programs import provide_programs
+from chandlery.bench.targets.working_copy import standing_in
 from chandlery.bench.workload.profile import PreparedApplication, UserApplication
 from chandlery.common.disks import find_data_root
 from chandlery.common.documents import write_json
@@ -56,7 +59,7 @@ class PreparationOutcome:
             log.write(self.log)
         if self.error:
             raise WorkloadError(self.error + python_hint(application, "prepare"))
-        prepared = PreparedApplication(self.sql, self.archive)
+        prepared = PreparedApplication(self.sql, self.archive, application.stand_in)
         application.prepared_by_folder[application.folder] = prepared
 
 
@@ -65,8 +68,20 @@ def preparation_timeout_s(application: UserApplication) -> float:
     return DATABASE_START_TIMEOUT_S + 2 * application.prepare_timeout_s
 
 
+async def prepare_in_copy(application: UserApplication, log_folder: Path) -> None:
+    """Run the `prepare` command in a copy of the application's folder, which later
+    targets use until this process exits. Raises WorkloadError.
+    """
+    if application.stand_in is None:
+        stack = ExitStack()
+        atexit.register(stack.close)
+        application = stack.enter_context(standing_in(application, log_folder))
+    outcome = await run_preparation(application)
+    outcome.keep(application, log_folder)
+
+
 async def run_preparation(application: UserApplication) -> PreparationOutcome:
-    """Run the application's `prepare` command on this machine."""
+    """Run the application's `prepare` command on this machine, in its source folder."""
     if problem := (await provide_programs(["postgres"]))["postgres"].get("problem"):
         raise TargetError(problem)
     with (

@@ -128,7 +128,7 @@ class RemoteTarget:
                 f"{admin_file} is missing: provisioning and audits need it; copy it "
                 "from the shop's folder to the descriptor's"
             )
-        return RunningTarget(spec.name, descriptor, path.parent)
+        return RunningTarget(spec.name, descriptor, path.parent, is_external=True)
 
     async def _prepare_chain(
         self,
@@ -162,6 +162,7 @@ class RemoteTarget:
             with_versions,
             self._folder,
             make_trial_funding_context=funds.trial_funding_context,
+            is_external=True,
         )
 
     def _make_external_chain_funds(

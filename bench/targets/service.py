@@ -47,7 +47,9 @@ class RemoteService:
             durability=SERVICE_DURABILITY_TEXT,
             software={},
         )
-        return RunningTarget(self._spec.name, descriptor, self._folder)
+        return RunningTarget(
+            self._spec.name, descriptor, self._folder, is_external=True
+        )
 
     async def stop(self) -> None:
         """Delete the local temporary files. The service keeps running."""

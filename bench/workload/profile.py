@@ -4,7 +4,7 @@ A run stores the profile as the `[workload]` table of its scenario. The analysis
 report take the names of operations from it, and never import the workload's file.
 """
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated
@@ -37,6 +37,35 @@ class OperationProfile:
     """How often the operation occurs, relative to the others."""
     needs: str = ""
     """An operation that must come earlier in the same session."""
+    role: Annotated[str, STRING_FIELD_CHECK] = ""
+    """The kind of user who performs the operation, or "" for every user."""
+
+
+@dataclass(frozen=True, slots=True)
+class Role:
+    """A kind of user."""
+
+    name: str
+    share: float
+    """How many of the users have this role, relative to the other roles."""
+
+
+def users_by_role(roles: Sequence[Role], count: int) -> dict[str, range]:
+    """Return the numbers of each role's users, and under "" those of all users.
+
+    Every role gets one user, and then its share. A role's users are consecutive, so
+    that they are spread evenly over the sites and the load generators.
+    """
+    users = {"": range(count)}
+    total = sum(role.share for role in roles)
+    start, share = 0, 0.0
+    for number, role in enumerate(roles, 1):
+        share += role.share
+        stop = max(round(count * share / total), start + 1)
+        stop = min(stop, count - len(roles) + number)
+        users[role.name] = range(start, stop)
+        start = stop
+    return users
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +99,11 @@ class WorkloadProfile:
     """The workload's file, followed by the files next to it that it uses."""
     declared_name: Annotated[str, STRING_FIELD_CHECK] = ""
     """The `name` of the workload's service, if it has one."""
+    roles: tuple[Role, ...] = ()
+
+    def roles_of(self, steps: Collection[str]) -> set[str]:
+        """Return the roles that a user needs for these operations."""
+        return {op.role for op in self.operations if op.role and op.name in steps}
 
     @property
     def operation_names(self) -> tuple[str, ...]:
@@ -96,12 +130,13 @@ class WorkloadProfile:
 
 @dataclass(frozen=True, slots=True, repr=False)
 class PreparedApplication:
-    """The result of an application's `prepare` command: the database as SQL, and on a
-    cluster also an archive of the application's folder.
+    """The result of an application's `prepare` command: the database as SQL, and the
+    copy of the application's folder in which it ran. On a cluster, that is an archive.
     """
 
     sql: bytes
     archive: bytes | None = None
+    folder: Path | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,8 +168,9 @@ class UserApplication:
 
     @property
     def source_folder(self) -> Path:
-        """The folder in which `prepare` runs, and of which each start gets a copy."""
-        return self.stand_in or self.folder
+        """The folder of which each start gets a copy, with the files of `prepare`."""
+        prepared_folder = self.prepared.folder if self.prepared else None
+        return self.stand_in or prepared_folder or self.folder
 
     @property
     def commands(self) -> dict[str, tuple[str, ...]]:

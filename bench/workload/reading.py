@@ -159,14 +159,24 @@ def user_setting_names(path: Path) -> tuple[str, ...]:
 
 
 def without_unrequested_sweep(scenario: Scenario, path: Path) -> Scenario:
-    """Return a scenario without its load sweep, unless the user's file at `path` asks
-    for one or the loads depend on it. A sweep saturates its targets.
+    """Return a scenario for external targets, without the load sweep that would
+    saturate them. The sweep stays if the user's file at `path` asks for it, or if the
+    scenario is about overload. Raises BenchError if the loads need a sweep anyway.
     """
     import tomlkit
 
-    is_requested = {"knee", "mix"} & {*user_setting_names(path)}
-    if scenario.knee is None or scenario.has_relative_load or is_requested:
+    asking = {"knee", "mix", *(("load", "fault") if scenario.has_relative_load else ())}
+    if (
+        scenario.knee is None
+        or asking.intersection(user_setting_names(path))
+        or any(load.is_overload for load in scenario.loads)
+    ):
         return scenario
+    if scenario.has_relative_load:
+        raise BenchError(
+            f"{scenario.name} would saturate an external target to find its peak; to "
+            "allow that, extend it in a scenario file with `knee = {}`"
+        )
     tables = parse_toml(scenario.source, path.name)
     del tables["knee"]
     tables.pop("mix", None)
@@ -509,8 +519,18 @@ def _check_thresholds(scenario: Scenario) -> Iterator[str]:
 
 
 def _check_steps(
-    steps: Sequence[str], workload: WorkloadProfile, location: str
+    steps: Sequence[str], workload: WorkloadProfile, location: str, role: str = ""
 ) -> Iterator[str]:
+    if role and not workload.roles:
+        yield f".{location}.role: the workload declares no `roles`"
+    elif role:
+        names = [one.name for one in workload.roles]
+        yield from _unknown_name_errors([role], names, f"{location}.role")
+    if len(roles := workload.roles_of(steps) | {role} - {""}) > 1:
+        yield (
+            f".{location}: a session has one user, who cannot be "
+            f"{' and '.join(sorted(roles))}; give each role its own sessions"
+        )
     yield from _unknown_name_errors(
         steps, workload.operation_names, f"{location}.steps"
     )
@@ -526,12 +546,15 @@ def _check_steps(
 
 def _check_sessions(scenario: Scenario) -> Iterator[str]:
     for number, kind in enumerate(scenario.sessions):
-        yield from _check_steps(kind.steps, scenario.workload, f"session[{number}]")
+        location = f"session[{number}]"
+        yield from _check_steps(kind.steps, scenario.workload, location, kind.role)
 
 
 def _check_customer_count(scenario: Scenario) -> Iterator[str]:
     if scenario.customers < len(scenario.sites):
         yield ".customers: at least one for each [[site]] is needed"
+    if scenario.customers < len(scenario.workload.roles):
+        yield ".customers: at least one for each of the workload's roles is needed"
 
 
 def _check_load_levels(scenario: Scenario) -> Iterator[str]:
@@ -583,7 +606,7 @@ def _check_mixes(scenario: Scenario) -> Iterator[str]:
     for number, mix in enumerate(scenario.mixes):
         for index, kind in enumerate(mix.session):
             location = f"mix[{number}].session[{index}]"
-            yield from _check_steps(kind.steps, scenario.workload, location)
+            yield from _check_steps(kind.steps, scenario.workload, location, kind.role)
         if not any(step in counted for kind in mix.session for step in kind.steps):
             step_names = " or ".join(counted)
             yield f".mix[{number}]: no session has a step to count; add {step_names}"
@@ -738,7 +761,7 @@ CHECKS_FOR_ALL_RUNS: dict[ScenarioCheck, str] = {
     _check_primary_metrics: "primary",
     _check_sessions: "session workload",
     _check_thresholds: "threshold workload",
-    _check_customer_count: "customers",
+    _check_customer_count: "customers workload",
     _check_load_levels: "load knee workload",
     _check_sweep: "knee session load workload",
     _check_mixes: "mix knee workload",

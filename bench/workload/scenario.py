@@ -26,7 +26,7 @@ from chandlery.bench.workload.fault_kinds import (
     fault_kinds_for_scope,
     fault_kinds_injectable_only_by,
 )
-from chandlery.bench.workload.profile import WorkloadProfile
+from chandlery.bench.workload.profile import STRING_FIELD_CHECK, WorkloadProfile
 from chandlery.bench.workload.shop import SHOP_WORKLOAD
 from chandlery.bench.workload.variants import base_target_name
 from chandlery.common.settings import FieldCheck, NumberRange, OneOf
@@ -308,6 +308,10 @@ class SessionKind:
     `read_profile`, `change_address` and `load_page`, which requests the storefront's
     HTML. `track` needs an earlier `place_order`. With `--workload`, name that file's
     operations. Required.
+    """
+    role: Annotated[str, STRING_FIELD_CHECK] = ""
+    """With `--workload`: the [role](../workloads.md#roles) whose users have such
+    sessions. The default is the role that the steps need, or else any.
     """
 
 

@@ -11,12 +11,14 @@ NSDI 2006 (partly open systems); thinning after Lewis and Shedler, 1979.
 import hashlib
 import math
 from bisect import bisect_right
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import accumulate, islice, pairwise
 from random import Random
 from typing import overload
 
+from chandlery.bench.workload.profile import users_by_role
 from chandlery.bench.workload.scenario import (
     ArrivalRatePoint,
     Fault,
@@ -130,6 +132,10 @@ def _generate_sessions(
     weights = tuple(accumulate(kind.weight for kind in scenario.sessions))
     popularity = cumulative_zipf_weights(item_count, scenario.zipf_exponent)
     picker = CustomerPicker(scenario, seed)
+    roles = {
+        kind.name: kind.role or min(scenario.workload.roles_of(kind.steps), default="")
+        for kind in scenario.sessions
+    }
     for number, start_s in enumerate(
         arrival_times(arrival_rng, scenario.arrivals, scenario.phases.load_duration_s)
     ):
@@ -142,11 +148,12 @@ def _generate_sessions(
             _copy_step_with_idempotency_key(step, seed, number, position)
             for position, step in enumerate(steps)
         )
-        yield Session(number, start_s, picker.next_customer(start_s), kind.name, steps)
+        customer = picker.next_customer(start_s, roles[kind.name])
+        yield Session(number, start_s, customer, kind.name, steps)
 
 
 class CustomerPicker:
-    """Picks the customer for each session, round-robin.
+    """Picks the customer for each session, round-robin within the session's role.
 
     With several sites, a site is first drawn at random. Sites are weighted by their
     share of the customers or, with a daily curve, by their current arrival rate.
@@ -155,9 +162,10 @@ class CustomerPicker:
     def __init__(self, scenario: Scenario, seed: int) -> None:
         self._scenario = scenario
         self._random = Random(f"{seed}/sites")
-        self._arrival_count_by_site = [0] * max(1, len(scenario.sites))
+        self._users = users_by_role(scenario.workload.roles, scenario.customers)
+        self._arrival_counts = Counter[tuple[str, int]]()
 
-    def next_customer(self, at_s: float) -> int:
+    def next_customer(self, at_s: float, role: str) -> int:
         """Return the customer for a session that arrives at `at_s`."""
         scenario = self._scenario
         site = 0
@@ -169,13 +177,12 @@ class CustomerPicker:
                     for points in scenario.site_arrivals
                 ]
             site = _weighted_choice(self._random, tuple(accumulate(shares)))
-        number = self._arrival_count_by_site[site]
-        count = len(self._arrival_count_by_site)
-        self._arrival_count_by_site[site] += 1
-        index_in_site = number % count_customers_in_shard(
-            scenario.customers, site, count
-        )
-        return global_customer_number(index_in_site, site, count)
+        users, site_count = self._users[role], max(1, len(scenario.sites))
+        # A role with few users may have none at this site.
+        users = users[(site - users.start) % site_count :: site_count] or users
+        number = self._arrival_counts[role, site]
+        self._arrival_counts[role, site] += 1
+        return users[number % len(users)]
 
 
 def fault_times_s(fault: Fault, seed: str) -> list[float]:

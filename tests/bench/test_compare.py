@@ -13,7 +13,6 @@ from chandlery.bench.commands.compare import (
     _scenario_fault_errors,
     new_manifest,
     reopen_run,
-    save_target_secrets,
     scenario_without_secrets,
     stored_target_arguments,
     stored_target_specs,
@@ -33,33 +32,22 @@ from tests.bench.made_run import QUICK
 TEXTS = ("chain=https://me:hunter2@node.example/v3/hunter2", "single")
 
 
-def test_resumed_run_recovers_url_secrets_omitted_from_the_manifest(
+def test_resumed_run_needs_the_url_secrets_that_its_manifest_omits(
     tmp_path: Path,
 ) -> None:
     run, specs = RunFolder.create(tmp_path, "secret"), parse_targets(TEXTS)
     quick = load_scenario(find_scenario("quick"))
     source = quick.source + f"# targets = {json.dumps(TEXTS)}\n"
     scenario = dataclasses.replace(quick, source=source, targets=TEXTS)
-    save_target_secrets(run, specs)
     manifest = new_manifest(scenario, specs, 1, run)
     assert "hunter2" not in json.dumps(manifest)
     assert "hunter2" not in scenario_without_secrets(scenario, specs).source
     assert manifest["targets"] == ["chain-node.example", "single"]
     fields = BenchFieldReader(manifest, "manifest")
-    assert stored_target_arguments(run.path, fields) == TEXTS
-    kept = run.path / "secrets.json"
-    assert kept.stat().st_mode & 0o777 == 0o600
-    kept.unlink()
-    with pytest.raises(BenchError, match=r"secrets\.json.*restore"):
-        stored_target_arguments(run.path, fields)
-
-
-def test_secrets_file_is_not_created_when_targets_have_no_secrets(
-    tmp_path: Path,
-) -> None:
-    run = RunFolder.create(tmp_path, "open")
-    save_target_secrets(run, parse_targets(("chain=http://127.0.0.1:8545", "single")))
-    assert not (run.path / "secrets.json").exists()
+    assert stored_target_arguments(fields, TEXTS[:1]) == TEXTS
+    for given in ([], ["chain=https://me:hunter2@other.example/v3/hunter2"]):
+        with pytest.raises(BenchError, match="--target"):
+            stored_target_arguments(fields, given)
 
 
 @pytest.mark.parametrize(
@@ -79,12 +67,12 @@ def test_resuming_resets_an_exhausted_time_budget(
     assert (found["spent_s"], found["left_out"]) == (spent_s, [])
 
 
-def test_resumed_run_keeps_its_stored_target_names(tmp_path: Path) -> None:
+def test_resumed_run_keeps_its_stored_target_names() -> None:
     manifest = {
         "target_texts": ["chain=http://127.0.0.1:8545/rpc"],
         "targets": ["chain-127.0.0.1-8545-rpc"],  # as the first release named it
     }
-    (spec,) = stored_target_specs(tmp_path, BenchFieldReader(manifest, "manifest"))
+    (spec,) = stored_target_specs(BenchFieldReader(manifest, "manifest"))
     assert (spec.name, spec.remote_location) == (
         "chain-127.0.0.1-8545-rpc",
         "http://127.0.0.1:8545/rpc",

@@ -174,7 +174,7 @@ def files_below(root: Path) -> Iterator[Path]:
 
 MEANT = {
     "settings.json": "the daemon of a rung is told the database's address by it",
-    "secrets.json": "a rung's passwords, and what a run needs to go on",
+    "secrets.json": "a rung's passwords",
     "admin.json": "for those who provision and audit a rung",
     "secrets.yaml": "a rung's passwords for Kubernetes",
     "delivery*.pem": "opens the delivery addresses of customers",

@@ -184,8 +184,8 @@ def test_running_and_resuming_a_benchmark_does_not_leak_the_provider_url(
     target = ["--target", f"chain={provider.url}"]
     commands = (
         ["bench", "run", str(scenario), *target],
-        ["compare", "--resume", "runs/latest"],
-        ["bench", "reproduce", "runs/latest"],
+        ["compare", "--resume", "runs/latest", *target],
+        ["bench", "reproduce", "runs/latest", *target],
         ["bench", "report"],
         ["bench", "publish", "--to", "page"],
     )

@@ -69,7 +69,7 @@ def analyse_conditions(result: RunResult, run: RunSetup) -> RunConditions:
     targets_by_warning: dict[str, list[str]] = {}
     for target in result.targets:
         notices = (n for t in target.trials for n in t.raw_metadata.get("notices", ()))
-        for warning in dict.fromkeys([*target.warnings, *notices]):
+        for warning in dict.fromkeys([*target.warnings, *notices, *_skipped(target)]):
             targets_by_warning.setdefault(warning, []).append(target.name)
     return RunConditions(
         run=run,
@@ -80,6 +80,12 @@ def analyse_conditions(result: RunResult, run: RunSetup) -> RunConditions:
         ),
         targets_by_warning=targets_by_warning,
     )
+
+
+def _skipped(target: TargetResult) -> list[str]:
+    count = sum(trial.typed_metadata.load.skipped for trial in target.trials)
+    text = f"{count:,} operation(s) found nothing to do, and count in no figure"
+    return [text] if count else []
 
 
 def _target_conditions(result: RunResult, target: TargetResult) -> TargetConditions:

@@ -442,7 +442,7 @@ def test_sessions_in_memory_are_a_guess_and_their_token_is_not_shown(compare):
 def test_repeated_write_without_a_key_is_only_a_warning(compare):
     workload = WITHOUT_KEY.replace("invariants", "unused")
     code, output = compare("--scenario=check", workload=workload)
-    assert code == 0
+    assert code == 5
     assert findings() == {("repeated_write", "warning", "duplicated", "borrow")}
     assert checklist()["concurrent_writes"]["status"] == "not tested"
     assert "updates were not checked" in output

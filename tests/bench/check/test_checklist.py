@@ -85,16 +85,18 @@ def test_streak_survives_a_rate_limit_but_no_error():
     ("fields", "status", "code"),
     [
         ({"situation": "sent three times"}, Status.PASSED, 0),
-        ({}, Status.NOT_TESTED, 0),
+        ({}, Status.NOT_TESTED, 5),
         ({"problems": [DUPLICATE]}, Status.FAILED, 1),
         ({"problems": [DUPLICATE], "is_undecided": True}, Status.FAILED, 1),
         (
-            {"problems": [Problem(ProblemKind.ERROR, "", "", 0, True)]},
+            {
+                "situation": "seen",
+                "problems": [Problem(ProblemKind.ERROR, "", "", 0, True)],
+            },
             Status.WARNING,
             0,
         ),
-        ({"not_tested": "no read_back"}, Status.NOT_TESTED, 0),
-        ({"not_tested": "no standby", "is_undecided": True}, Status.NOT_TESTED, 5),
+        ({"not_tested": "no read_back"}, Status.NOT_TESTED, 5),
     ],
 )
 def test_line_and_exit_code_follow_the_worst_target(fields, status, code):
@@ -182,16 +184,17 @@ def test_failure_with_standbys_is_blamed_on_two_servers_only_if_both_served(
     assert "primary" in details_of(result)
 
 
-def test_excused_errors_of_every_target_are_shown_on_a_line_that_passes():
+def test_line_that_passes_has_its_excused_errors_only_in_the_report():
     excused = [ExcusedError("home", "HTTP status 503", "", 3)]
     results = [
         result_of(Step.CONCURRENT_WRITES, n, situation="seen", excused_errors=excused)
         for n in (1, 2)
     ]
     document = word_checklist(checklist_with(*results), "Library", RUN)
-    for text in ("".join(checklist_lines(document, RUN)), checklist_html(document)):
-        assert "Excused 6 errors" in text
-        assert "HTTP status 503" in text
+    assert "Excused 6 errors" in checklist_html(document)
+    assert "HTTP status 503" in checklist_html(document)
+    lines = checklist_lines(document, RUN)[2 : 2 + len(Step)]
+    assert all(step.heading in line for step, line in zip(Step, lines, strict=True))
 
 
 def test_evidence_stays_text():

@@ -79,7 +79,7 @@ class Server:
 
 
 @asynccontextmanager
-async def routed_service(folder, operations, server_type=Server, down=()):
+async def routed_service(folder, operations, server_type=Server, down=(), users=4):
     """Yield the adapter of a workload after its setup. Like HAProxy, the load balancer
     obeys a request's choice unless that server is `down`.
     """
@@ -105,7 +105,7 @@ async def routed_service(folder, operations, server_type=Server, down=()):
         adapter.router = RequestRouter(adapter.client.web_client, SERVERS)
         await adapter.open()
         try:
-            await adapter.setup(4, lambda text: None)
+            await adapter.setup(users, lambda text: None)
             yield adapter
         finally:
             await adapter.close()

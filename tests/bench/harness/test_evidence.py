@@ -37,6 +37,7 @@ class Table(Website):
     page = slice(None)
     status = 201
     stores = True
+    removes = True
     delay_in_reads = 0
 
     async def handle(self, request):
@@ -49,7 +50,7 @@ class Table(Website):
             return web.json_response([row[request.path[1:]] for row in rows][self.page])
         id_ = max((row["id"] for row in self.notes), default=0) + 1
         if not request.path.startswith("/projects"):
-            del self.notes[-1:]
+            del self.notes[len(self.notes) - self.removes :]
         elif self.stores:
             key = await request.json()
             self.notes.append({"id": id_, "key": key, "delay": self.delay_in_reads})
@@ -116,6 +117,36 @@ async def test_delete_under_another_name_is_not_audited_unless_more_is_missing(
         await table.verdict()
     table.notes.clear()
     assert (await table.verdict()).lost
+
+
+@pytest.mark.parametrize(
+    ("column", "discard", "status", "is_lost"),
+    [
+        ("id", DELETE, 200, True),
+        ("id", DELETE, 503, False),
+        ("id", DELETE, 202, False),
+        ("key", 'user.will_delete(self.key); await user.post("/api")', 200, True),
+    ],
+)
+async def test_acknowledged_deletion_is_lost_if_its_record_returns(
+    table, column, discard, status, is_lost
+):
+    await table.start(column, discard)
+    await table.run("note", "note")
+    notes, table.status = list(table.notes), status
+    await table.run("discard")
+    table.notes[:] = notes
+    lost = (await table.verdict()).lost_operation_keys
+    assert lost == [table.records[-1].reference] * is_lost
+
+
+async def test_deletion_that_only_marks_its_record_is_not_lost(table):
+    table.removes = False
+    await table.start(discard=DELETE)
+    await table.run("note", "discard")
+    verdict = await table.verdict()
+    assert not verdict.lost
+    assert any("after its deletion" in finding for finding in verdict.findings)
 
 
 async def test_deletes_of_a_reused_id_excuse_neither_earlier_nor_later_losses(table):

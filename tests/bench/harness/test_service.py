@@ -254,7 +254,6 @@ async def test_concurrent_requests_of_one_write_get_different_idempotency_keys(
     ("statement", "start"),
     [
         ("int(self.headers['Authorization'])", "workload: workload.py:{line}: "),
-        ("return", "workload: workload.py:"),
         ("assert False", "workload.py:{line}: "),
     ],
 )

@@ -93,6 +93,7 @@ def run_with_rare_keys(root):
         "left_out": [
             {"target": CHAIN, "load": "low", "repetition": 2, "reason": "time"}
         ],
+        "not_run": ["the load sweep"],
         "lost_workers": [{"target": CHAIN, "trial": "trial-2", "reason": "no answer"}],
     }
     return replace(result, targets=[target], manifest=manifest)

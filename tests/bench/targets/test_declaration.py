@@ -179,6 +179,7 @@ async def test_targets_share_one_preparation_and_keep_logs_without_secrets(
         finally:
             await launcher.stop()
         assert len(launcher.warnings) == warning_count
+    assert not (tmp_path / "prepared.txt").exists()
     (line,) = (tmp_path / "logs/prepare.log").read_text().splitlines()
     assert line.startswith("migrated postgresql://service:***@")
     assert line.endswith("/service ***")

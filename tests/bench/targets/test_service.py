@@ -29,4 +29,4 @@ async def test_benchmark_of_a_service_url_does_not_leak_the_url_password(
     assert "marked-password" not in out + err
     files = (path for path in run.resolve().rglob("*") if path.is_file())
     leaks = {path.name for path in files if b"marked-password" in path.read_bytes()}
-    assert leaks <= {"secrets.json"}
+    assert not leaks

@@ -70,6 +70,7 @@ def test_inherited_loads_stay_if_fault_trials_use_the_own_settings(tmp_path, set
         ("standard", "customers = 20", False),
         ("quick", "knee.rounds = 2", True),
         ("overload", None, True),
+        ("recovery", "knee = {}", True),
     ],
 )
 def test_running_target_is_swept_only_on_request(tmp_path, parent, settings, has_sweep):
