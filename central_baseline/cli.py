@@ -14,7 +14,11 @@ from pathlib import Path
 from shlex import quote
 from typing import TypeAlias
 
-from chandlery.central_baseline.backup.cli import add_backup_options, configure_restore
+from chandlery.central_baseline.backup.cli import (
+    add_backup_options,
+    configure_restore,
+    undelete_rows,
+)
 
 SHOP_STARTUP_TIMEOUT_S = 90.0
 CUSTOM_APP_STARTUP_TIMEOUT_S = 600.0  # Up to eight copies start one at a time.
@@ -291,7 +295,7 @@ def _add_maintenance_commands(commands: Subparsers) -> None:
     copy = commands.add_parser(
         "copy",
         help="copy orders, customers and delivery keys into another topology that has "
-        "no orders, and leave the source read-only",
+        "no customers, and leave the source read-only",
     )
     add_deployment_selector(copy)
     copy.add_argument(
@@ -301,6 +305,11 @@ def _add_maintenance_commands(commands: Subparsers) -> None:
         required=True,
         help="directory of the target topology; both topologies must be running",
     )
+    copy.add_argument(
+        "--no-backup",
+        action="store_true",
+        help="copy a shop that has a backup into a topology that has none",
+    )
     copy.set_defaults(run=run_copy_orders)
 
     restore = commands.add_parser(
@@ -309,6 +318,20 @@ def _add_maintenance_commands(commands: Subparsers) -> None:
     )
     configure_restore(restore)
     add_dir_and_json_options(restore)
+
+    undelete = commands.add_parser(
+        "undelete",
+        help="copy deleted rows from the backup into the running shop, and keep all "
+        "later orders",
+    )
+    add_deployment_selector(undelete)
+    undelete.add_argument(
+        "--time",
+        required=True,
+        help="any moment before the mistake, such as 2027-01-31T14:05:00Z, or without "
+        "Z for local time",
+    )
+    undelete.set_defaults(run=run_undelete)
 
     password = commands.add_parser(
         "password", help="issue a password reset code for a customer"
@@ -322,7 +345,7 @@ def _add_bench_command(commands: Subparsers) -> None:
     bench = commands.add_parser(
         "bench",
         help="compare order throughput with pgbench, and measure CPU time per route "
-        "(about 50 s)",
+        "on a temporary shop of that topology (about 50 s)",
     )
     add_deployment_selector(bench)
     bench.add_argument(
@@ -454,6 +477,7 @@ def run_up(arguments: argparse.Namespace) -> int:
         DeploymentSettings,
         DirectoryLayout,
     )
+    from chandlery.central_baseline.record import complete_settings
     from chandlery.central_baseline.rungs import find_topology
     from chandlery.common.disks import refuse_windows_drive
 
@@ -488,6 +512,7 @@ def run_up(arguments: argparse.Namespace) -> int:
         service_sql=arguments.service_sql,
         service_prepare_timeout_s=arguments.service_prepare_timeout_s,
     )
+    settings = complete_settings(settings)
     settings.validate()
     topology = find_topology(settings.rung)
     detection = derive_detection_timeouts(topology, settings.detection_s)
@@ -581,8 +606,13 @@ def run_manifests(arguments: argparse.Namespace) -> int:
     from chandlery.central_baseline.manifests.image import CONTAINER_UID
     from chandlery.central_baseline.manifests.target import benchmark_instructions
     from chandlery.central_baseline.manifests.writing import write_manifests
+    from chandlery.central_baseline.record import DATA_OPTIONS, complete_options
     from chandlery.common.endpoints import parse_advertised_host
 
+    name = f"manifests-{arguments.rung}-{arguments.format}"
+    folder = arguments.out or Path(name)
+    given = {option: getattr(arguments, option) for option in DATA_OPTIONS}
+    vars(arguments).update(complete_options(folder, given))
     includes_etcd = None
     if arguments.dcs is not None:
         includes_etcd = not arguments.etcd
@@ -606,8 +636,7 @@ def run_manifests(arguments: argparse.Namespace) -> int:
         backup_days=arguments.backup_days,
         no_backup=arguments.no_backup,
     )
-    name = f"manifests-{arguments.rung}-{arguments.format}"
-    paths = write_manifests(options, arguments.format, arguments.out or Path(name))
+    paths = write_manifests(options, arguments.format, folder)
     print(*paths, sep="\n", flush=True)
     if options.topology.replica_count:
         script = quote(os.path.join(paths[0].parent, "upgrade.sh"))
@@ -663,7 +692,7 @@ def run_copy_orders(arguments: argparse.Namespace) -> int:
     from chandlery.central_baseline.operations import describe_moved_shop
 
     _, folder = find_deployment(arguments)
-    count = copy_orders_between_deployments(folder, arguments.to)
+    count = copy_orders_between_deployments(folder, arguments.to, arguments.no_backup)
     summary = (
         f"copied {count:,} order{'' if count == 1 else 's'}; "
         f"{arguments.to / 'delivery.pem'} is now the source's delivery key\n"
@@ -671,6 +700,11 @@ def run_copy_orders(arguments: argparse.Namespace) -> int:
     )
     print(json.dumps({"orders": count}) if arguments.json else summary)
     return 0
+
+
+def run_undelete(arguments: argparse.Namespace) -> int:
+    """Bring back deleted rows, and print their number."""
+    return undelete_rows(find_deployment(arguments)[1], arguments)
 
 
 def run_password_reset(arguments: argparse.Namespace) -> int:
@@ -688,42 +722,28 @@ def run_password_reset(arguments: argparse.Namespace) -> int:
 
 
 def run_bench(arguments: argparse.Namespace) -> int:
-    """Benchmark a running shop deployment, or start a temporary deployment and
-    benchmark that.
-    """
-    from chandlery.central_baseline import benchmark, daemon
-    from chandlery.central_baseline.config import DeploymentSettings, DirectoryLayout
-    from chandlery.central_baseline.errors import UsageError
-    from chandlery.central_baseline.rungs import RUNGS
+    """Benchmark a temporary shop of the selected topology."""
     from chandlery.central_baseline.servers.binaries import require_linux
 
     require_linux()
+    from chandlery.central_baseline import benchmark, daemon
+    from chandlery.central_baseline.config import DeploymentSettings
+    from chandlery.central_baseline.errors import UsageError
+    from chandlery.common.disks import find_data_root
+
     if not 0 < arguments.within < float("inf"):
         raise UsageError("--within must be a ratio above 0")
-    topology = arguments.rung
-    if (
-        topology not in RUNGS
-        or arguments.dir
-        or DirectoryLayout(default_deployment_folder(topology)).is_locked()
-    ):
-        topology, folder = find_deployment(arguments)
-        result = benchmark.run_benchmark(folder)
-        costs = benchmark.measure_cpu_per_route(folder)
-    else:
-        from chandlery.common.disks import find_data_root
-
-        with tempfile.TemporaryDirectory(
-            prefix="chandlery-bench-", dir=find_data_root()
-        ) as temp_dir:
-            deployment_dir = Path(temp_dir) / "rung"
-            daemon.start_daemon(
-                DeploymentSettings(topology, deployment_dir), SHOP_STARTUP_TIMEOUT_S
-            )
-            try:
-                result = benchmark.run_benchmark(deployment_dir)
-                costs = benchmark.measure_cpu_per_route(deployment_dir)
-            finally:
-                daemon.stop_deployment(deployment_dir)
+    topology, _ = find_deployment(arguments)
+    with tempfile.TemporaryDirectory(
+        prefix="chandlery-bench-", dir=find_data_root()
+    ) as name:
+        settings = DeploymentSettings(topology, Path(name, "rung"))
+        daemon.start_daemon(settings, SHOP_STARTUP_TIMEOUT_S)
+        try:
+            result = benchmark.run_benchmark(settings.folder)
+            costs = benchmark.measure_cpu_per_route(settings.folder)
+        finally:
+            daemon.stop_deployment(settings.folder)
     if arguments.json:
         us_by_route = {
             route: {role: round(us) for role, us in by_role.items()}

@@ -1,7 +1,7 @@
 """Moves a shop's orders, customers and delivery keys to another running topology.
 
 `pg_dump` reads a snapshot of the source, and `psql` loads it in one transaction into a
-target that has no orders. The web servers of both are stopped meanwhile. The source
+target that has no customers. The web servers of both are stopped meanwhile. The source
 must acknowledge nothing that the snapshot lacks. In the target, the copied accounts
 reuse the ids of its own, so no request or cached session may outlive the copy.
 
@@ -20,6 +20,7 @@ from pathlib import Path
 from subprocess import CompletedProcess
 from typing import IO
 
+from chandlery.central_baseline.backup.component import BackupChoice
 from chandlery.central_baseline.config import DirectoryLayout, read_json_if_exists
 from chandlery.central_baseline.db.database import LOCK_TIMEOUT_MS
 from chandlery.central_baseline.delivery_keys import KEY_FILE, KeyTransfer
@@ -35,6 +36,7 @@ from chandlery.central_baseline.operations import (
     describe_moved_shop,
     run_postgres_tool,
 )
+from chandlery.central_baseline.record import read_record
 from chandlery.common.documents import write_json
 from chandlery.common.durable_files import remove_durably
 from chandlery.common.processes.children import ControlRequestError
@@ -48,7 +50,7 @@ PG_DUMP_RETRY_TIMEOUT_S = 40.0
 # This table is left out when copying a shop's data, because the target database has its
 # own record of applied migrations.
 SCHEMA_VERSIONS_TABLE = "schema_versions"
-DESTINATION_NOT_EMPTY_MESSAGE = "it has orders of its own"
+DESTINATION_NOT_EMPTY_MESSAGE = "it has customers or orders of its own"
 # The target serves nobody during the copy, so it must not wait for a lock forever.
 COPY_LOCK_TIMEOUT_S = 20
 # Other clients use the tables in any order, so no order of locks avoids deadlocks.
@@ -62,11 +64,15 @@ END_WEB_CONNECTIONS_SQL = f"""DO $$ BEGIN
     PERFORM pg_terminate_backend(pid, {LOCK_TIMEOUT_MS}) FROM pg_stat_activity
     WHERE usename = '{DEFAULT_DATABASE_NAMES.web_role}';
 END $$"""
-REFUSE_ORDERS_SQL = f"""DO $$ BEGIN
-    IF EXISTS (SELECT FROM orders) THEN
+# Only the till and the staff accounts that the admin API has issued may be replaced.
+REFUSE_CUSTOMERS = f"""
+    IF EXISTS (SELECT FROM orders) OR EXISTS (
+        SELECT FROM accounts WHERE name <> 'till' AND closed_at_s IS NULL
+        AND (roles = '{{}}' OR password_hash IS NOT NULL)
+    ) THEN
         RAISE EXCEPTION '{DESTINATION_NOT_EMPTY_MESSAGE}';
-    END IF;
-END $$"""
+    END IF;"""
+REFUSE_CUSTOMERS_SQL = f"DO $$ BEGIN {REFUSE_CUSTOMERS} END $$"
 TRUNCATE_TARGET_DATABASE_SQL = f"""DO $$ DECLARE
     shop_tables text := (
         SELECT string_agg(quote_ident(tablename), ', ' ORDER BY tablename)
@@ -74,9 +80,7 @@ TRUNCATE_TARGET_DATABASE_SQL = f"""DO $$ DECLARE
         AND tablename <> '{SCHEMA_VERSIONS_TABLE}');
 BEGIN
     EXECUTE 'LOCK TABLE ' || shop_tables;
-    IF EXISTS (SELECT FROM orders) THEN
-        RAISE EXCEPTION '{DESTINATION_NOT_EMPTY_MESSAGE}';
-    END IF;
+    {REFUSE_CUSTOMERS}
     EXECUTE 'TRUNCATE ' || shop_tables;
 END $$"""
 LAST_ACCOUNT_SQL = "SELECT max(id) FROM public.accounts"
@@ -91,17 +95,25 @@ class _LoadOutcomeUnknownError(CentralError):
     """The target may have committed the copy."""
 
 
-def copy_orders_between_deployments(source: Path, target: Path) -> int:
+def copy_orders_between_deployments(
+    source: Path, target: Path, no_backup: bool = False
+) -> int:
     """Move the shop in `source` to `target`, and return the order count.
 
-    Raises UnsafeOperationError if the target already has orders or the source has no
-    delivery key, and CentralError if the dump or the restore fails.
+    Raises UnsafeOperationError if the target has customers or lacks a backup that the
+    source has, or if the source has no delivery key. Raises CentralError if the dump or
+    the restore fails.
     """
     old, new = DirectoryLayout(source), DirectoryLayout(target)
     for layout in (old, new):
         _check_can_copy_orders(layout)
     if source.samefile(target):
         raise UsageError("the source and the destination are the same directory")
+    if BackupChoice.load(source) and not (no_backup or BackupChoice.load(target)):
+        raise UnsafeOperationError(
+            f"the shop has a backup, and would have none in {target}. Restart that "
+            "topology with --backup and a new directory, or pass --no-backup"
+        )
     # The dump goes to a file, because it may not fit in memory. The file has no name,
     # so a killed command leaves no customer data behind.
     with (
@@ -111,7 +123,7 @@ def copy_orders_between_deployments(source: Path, target: Path) -> int:
     ):
         keys = KeyTransfer(source, target)
         # This early check avoids interrupting a shop that is in use.
-        _check_load(new, _run_transaction(new, f"--command={REFUSE_ORDERS_SQL}"))
+        _check_load(new, _run_transaction(new, f"--command={REFUSE_CUSTOMERS_SQL}"))
         with _web_servers_stopped(new, lock), _source_closed(old, source_lock):
             last_account = _dump_shop_data(old, dump)
             write_json(old.moved_file, {"last_account": last_account})
@@ -248,7 +260,7 @@ def _check_can_copy_orders(layout: DirectoryLayout) -> None:
             "up'"
         )
     layout.require_builtin_shop()
-    if (read_json_if_exists(layout.settings_file) or {}).get("database_dsn"):
+    if read_record(layout.folder)[1].get("database_dsn") is not None:
         raise UsageError(
             f"the topology in {layout.folder} uses an existing PostgreSQL server, so "
             f"only its {KEY_FILE} has to be copied: stop it, put that file into the "

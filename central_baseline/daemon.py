@@ -26,6 +26,7 @@ from chandlery.central_baseline.config import (
     DirectoryLayout,
 )
 from chandlery.central_baseline.errors import CentralError, UnsafeOperationError
+from chandlery.central_baseline.record import record_settings
 from chandlery.central_baseline.servers.environment import using_own_database
 from chandlery.central_baseline.supervisor import DeploymentPlan
 from chandlery.common.documents import parse_json, write_json
@@ -228,6 +229,7 @@ async def run_deployment_until_shutdown(
         def publish() -> None:
             nonlocal was_up
             was_up = True
+            record_settings(settings)
             _publish_deployment_descriptor(plan, layout.folder)
             write_json(layout.admin_config_file, dict(plan.admin_config))
             on_ready(plan)

@@ -836,7 +836,7 @@ async def copy_orders_between_shops(
     orders. Raises TargetError.
     """
     folder_options = ["--dir", str(source.folder), "--to", str(target.folder)]
-    arguments = ["central", "copy", *folder_options, "--json"]
+    arguments = ["central", "copy", *folder_options, "--no-backup", "--json"]
     log = log_folder / "copy.log"
     child = await run_command(arguments, log, COPY_ORDERS_TIMEOUT_S)
     return int(json.loads(child.read_json_output())["orders"])

@@ -3,7 +3,8 @@
     python -m chandlery.central_baseline.backup.archiver FILE
 
 pg_receivewal streams the WAL into the newest generation. A new generation begins every
-day, after a restore, and whenever the primary cannot continue the present one.
+day, after a restore, and whenever the primary's WAL does not contain the end of the
+stored WAL, byte for byte.
 
 pg_receivewal runs without a slot and without --synchronous. With either, it would count
 as a synchronous standby while Patroni waits for any standby ("*"), and orders would be
@@ -16,8 +17,10 @@ Source: PostgreSQL, src/bin/pg_basebackup/receivelog.c (reportFlushPosition).
 
 import asyncio
 import fcntl
+import hashlib
 import logging
 import os
+import re
 import shutil
 import signal
 import sys
@@ -26,6 +29,7 @@ from collections import deque
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
@@ -34,8 +38,11 @@ import asyncpg
 from chandlery.central_baseline.backup.archive import (
     ANOTHER_SHOP,
     DAY_S,
+    SEGMENT_BYTES,
     Archive,
     Generation,
+    parse_lsn,
+    read_wal,
 )
 from chandlery.central_baseline.config import read_json_object
 from chandlery.central_baseline.db.database import STATEMENT_ERROR_TYPES
@@ -54,6 +61,7 @@ PROBLEM_FILE = "problem"
 # A server without an application's database may still be reset by `first_start`.
 IDENTITY_SQL = f"""
 SELECT system_identifier::text AS system_id,
+       extract(epoch FROM pg_postmaster_start_time())::float8 AS started_s,
        coalesce(shobj_description(oid, 'pg_database'), '') AS lineage
 FROM pg_control_system(), pg_database
 WHERE datname = 'postgres' AND NOT pg_is_in_recovery()
@@ -64,7 +72,14 @@ SELECT extract(epoch FROM now())::float8 AS time_s,
        ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int AS tli,
        pg_logical_emit_message(true, 'backup', '') AS lsn
 """
+# The newest timeline's file of a segment also has the part before that timeline began.
+WAL_DIGEST_SQL = """
+SELECT sha256(pg_read_binary_file('pg_wal/' || max(name), 0, $2)) FROM pg_ls_waldir()
+WHERE substr(name, 9) = $1 AND pg_current_wal_lsn() >= $3
+"""
+TABLESPACE_SQL = f"SELECT spcname FROM pg_tablespace WHERE oid >= {FIRST_USER_OID}"
 RECEIVED_SQL = "SELECT application_name, write_lsn FROM pg_stat_replication"
+COMMIT_PATTERN = re.compile(r"lsn: (\S+), .* desc: COMMIT (\S+ \S+) UTC")
 ERRORS = (CentralError, OSError, *STATEMENT_ERROR_TYPES)
 
 
@@ -81,6 +96,8 @@ class ArchiverSettings:
     bin_dir: str
     servers: list[str]
     password: str = field(repr=False)
+    identity: str
+    start_count: int = 0
 
 
 @dataclass
@@ -106,18 +123,23 @@ class _Session:
         self._archive = Archive.load(Path(settings.folder))
         self._streams: list[_Stream] = []
         self._heartbeats: deque[Any] = deque(maxlen=MAX_UNCONFIRMED_HEARTBEATS)
+        self._tablespace: str | None = None
 
-    async def run(self, system_id: str) -> None:
-        if self._archive.generations and self._archive.system_id != system_id:
-            raise CentralError(ANOTHER_SHOP.format(self._archive.folder))
-        self._archive.system_id = system_id
-        self._archive.topology = self._settings.topology
-        self._archive.shop = self._settings.shop
-        self._archive.keep_days = self._settings.keep_days
-        now = await self._connection.fetchrow(HEARTBEAT_SQL)
+    async def run(self, system_id: str, started_s: float) -> None:
+        archive, settings = self._archive, self._settings
+        if archive.generations and archive.system_id != system_id:
+            raise CentralError(ANOTHER_SHOP.format(archive.folder))
+        archive.system_id, archive.topology = system_id, settings.topology
+        archive.shop, archive.start_count = settings.shop, settings.start_count
+        archive.identity, archive.keep_days = settings.identity, settings.keep_days
+        await self._delete_expired()
+        last = archive.generations[-1] if archive.generations else None
+        if last:
+            last.restarted_s = last.restarted_s or started_s
+        continued = last if last and await self._can_continue(last) else None
         tasks = [
             asyncio.create_task(self._record_progress()),
-            asyncio.create_task(self._keep_generations((now["tli"], now["lsn"]))),
+            asyncio.create_task(self._keep_generations(continued)),
         ]
         try:
             await asyncio.gather(*tasks)
@@ -125,11 +147,31 @@ class _Session:
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks)
+            if self._connection.is_closed() and archive.generations:
+                self._record_stop(archive.generations[-1])
+
+    async def _can_continue(self, generation: Generation) -> bool:
+        """Return whether the server has the stored WAL's last segment, up to the last
+        confirmed position. Each record there refers to the one before it.
+        """
+        number, last_offset = divmod(generation.lsn - 1, SEGMENT_BYTES)
+        segment = "{:08X}{:08X}".format(*divmod(number, 2**32 // SEGMENT_BYTES))
+        files = self._archive.wal_files([generation])
+        file = files.get(f"{generation.timeline:08X}{segment}")
+        if not file or generation.lineage != self._lineage:
+            return False
+        stored = file.read_bytes()[: last_offset + 1]
+        digest = await self._connection.fetchval(
+            WAL_DIGEST_SQL, segment, last_offset + 1, generation.lsn
+        )
+        is_same = bool(digest == hashlib.sha256(stored).digest())
+        return is_same and self._archive.is_present(generation)
 
     async def _record_progress(self) -> None:
         while True:
             self._heartbeats.append(await self._connection.fetchrow(HEARTBEAT_SQL))
             received = dict(await self._connection.fetch(RECEIVED_SQL))
+            self._tablespace = await self._connection.fetchval(TABLESPACE_SQL)
             for stream in self._streams:
                 generation = stream.generation
                 if generation.from_s and not self._archive.is_present(generation):
@@ -138,51 +180,70 @@ class _Session:
                 position = received.get(stream.name) or 0
                 if beats := [one for one in self._heartbeats if one["lsn"] < position]:
                     generation.until_s, generation.timeline, generation.lsn = beats[-1]
+                    generation.stopped_lsn, generation.restarted_s = 0, 0.0
                     stream.has_advanced.set()
-            self._archive.store_keys(Path(self._settings.key_folder))
-            self._archive.save()
+            self._save()
             await asyncio.sleep(FLUSH_INTERVAL_S)
+
+    def _record_stop(self, generation: Generation) -> None:
+        """Note the last commit of a server that has stopped, if the backup had kept up
+        with it. No heartbeat confirms the WAL of its last second.
+        """
+        if self._heartbeats and generation.until_s > (
+            self._heartbeats[-1]["time_s"] - RESPONSE_TIMEOUT_S
+        ):
+            files = sorted(self._archive.wal_files([generation]).items())[-2:]
+            lines = read_wal(Path(self._settings.bin_dir), dict(files), "-rTransaction")
+            generation.stopped_lsn = generation.lsn
+            for lsn, moment in COMMIT_PATTERN.findall("".join(deque(lines, maxlen=9))):
+                generation.stopped_lsn = parse_lsn(lsn) + 1
+                generation.until_s = datetime.fromisoformat(f"{moment}Z").timestamp()
+            self._save()
+
+    def _save(self) -> None:
+        self._archive.store_keys(Path(self._settings.key_folder))
+        self._archive.save()
 
     def _flush(self, generation: Generation) -> None:
         for path in self._archive.wal_of(generation).glob("*.partial"):
             with suppress(FileNotFoundError):  # It is complete, and has been flushed.
                 flush_tree(path)
 
-    async def _keep_generations(self, position: tuple[int, int]) -> None:
-        """Continue the newest generation if possible, and begin each next one."""
+    async def _keep_generations(self, continued: Generation | None) -> None:
+        """Continue a generation if there is one, and begin each next one."""
         async with AsyncExitStack() as receivers:
             stream = None
-            for last in self._archive.generations[-1:]:
-                if (
-                    last.lineage == self._lineage
-                    and position >= (last.timeline, last.lsn)
-                    and self._archive.is_present(last)
-                ):
-                    stream = await receivers.enter_async_context(self._receiving(last))
-                    if await self._advances(stream):
-                        report_problem(self._settings, "")
-                    else:
-                        stream = None
+            if continued:
+                stream = await receivers.enter_async_context(self._receiving(continued))
+                if await self._advances(stream):
+                    report_problem(self._settings, "")
+                else:
+                    stream = None
             due_s = stream.generation.from_s + DAY_S if stream else 0.0
             while True:
                 while time.time() < due_s:
                     if stream and not await self._advances(stream):
                         raise CentralError("pg_receivewal has exited")
+                    await self._delete_expired()
+                    # No replay passes CREATE TABLESPACE, so a new base is needed.
+                    if self._tablespace and due_s > time.time() + BASE_RETRY_INTERVAL_S:
+                        due_s = 0.0
                     await asyncio.sleep(FLUSH_INTERVAL_S)
                 try:
-                    stream = await self._begin_generation(receivers)
+                    stream = await self._begin_generation(receivers, stream)
                 except (CentralError, OSError) as error:
                     report_problem(self._settings, f"no new base backup: {error}")
                     due_s = time.time() + BASE_RETRY_INTERVAL_S
                 else:
                     report_problem(self._settings, "")
                     due_s = stream.generation.from_s + DAY_S
-                await self._delete_unlisted()
+                await self._delete_expired()
 
-    async def _begin_generation(self, receivers: AsyncExitStack) -> _Stream:
-        """Take a base backup, and only then end the streams in `receivers`."""
+    async def _begin_generation(
+        self, receivers: AsyncExitStack, previous: _Stream | None
+    ) -> _Stream:
+        """Take a base backup, and only then end the previous stream in `receivers`."""
         archive = self._archive
-        await self._delete_unlisted()
         number = max((one.number for one in archive.generations), default=0) + 1
         generation = Generation(number, self._lineage)
         base = archive.base_of(generation)
@@ -190,6 +251,11 @@ class _Session:
         async with AsyncExitStack() as stack:
             stream = await stack.enter_async_context(self._receiving(generation))
             if await self._advances(stream):
+                if self._tablespace:  # pg_basebackup would write to its directory.
+                    raise CentralError(
+                        f"the tablespace {self._tablespace} cannot be restored; move "
+                        "its tables back, and drop it"
+                    )
                 options = (f"--pgdata={base}", "--checkpoint=fast", "--no-slot")
                 await self._run("pg_basebackup", self._login("base"), *options)
                 await self._run("pg_verifybackup", "--quiet", str(base))
@@ -197,14 +263,16 @@ class _Session:
             if not await self._advances(stream):
                 raise CentralError("pg_receivewal has exited")
             generation.from_s = generation.until_s
+            generation.continues = bool(previous and await self._advances(previous))
             archive.generations.append(generation)
-            archive.expire(generation.from_s - self._settings.keep_days * DAY_S)
-            archive.save()
+            self._save()
             await receivers.aclose()
             receivers.push_async_exit(stack.pop_all())
         return stream
 
-    async def _delete_unlisted(self) -> None:
+    async def _delete_expired(self) -> None:
+        """This comes before any write, because the disk may be full."""
+        self._archive.expire(time.time() - self._settings.keep_days * DAY_S)
         for path in self._archive.unlisted_folders():
             await asyncio.to_thread(shutil.rmtree, path)
 
@@ -296,7 +364,7 @@ async def _archive_from(settings: ArchiverSettings, server: str) -> None:
     try:
         if identity := await connection.fetchrow(IDENTITY_SQL):
             session = _Session(settings, server, connection, identity["lineage"])
-            await session.run(identity["system_id"])
+            await session.run(identity["system_id"], identity["started_s"])
     finally:
         connection.terminate()
 

@@ -1,4 +1,4 @@
-"""The backup options of `chandlery central`, and its subcommand `restore`."""
+"""The backup options of `chandlery central`, and its `restore` and `undelete`."""
 
 import argparse
 import json
@@ -64,10 +64,9 @@ def run_restore(arguments: argparse.Namespace) -> int:
         if not archive.shop:
             return _restore_manifest_keys(archive, arguments)
         folder = (arguments.dir or Path(f"central-{archive.topology}")).absolute()
-        kept = restore.restore_shop(archive, folder, time_s)
+        time_s, kept = restore.restore_shop(archive, folder, time_s)
     except OSError as error:
         raise StorageError(f"the restore has failed: {error}") from None
-    time_s = time_s or archive.generations[-1].until_s
     if arguments.json:
         result = {"rung": archive.topology, "folder": str(folder), "time_s": time_s}
         print(json.dumps(result | {"replaced": list(map(str, kept))}))
@@ -81,6 +80,35 @@ def run_restore(arguments: argparse.Namespace) -> int:
     if not (folder / CHOICE_FILE).exists():
         print("  note   this directory has no backup until you add --backup to `up`")
     return 0
+
+
+def undelete_rows(folder: Path, arguments: argparse.Namespace) -> int:
+    """Bring back the deleted rows of the running shop in a directory."""
+    from chandlery.central_baseline.backup import archiver, component, restore
+    from chandlery.central_baseline.backup.undelete import undelete
+    from chandlery.central_baseline.config import DirectoryLayout, read_json_object
+    from chandlery.central_baseline.errors import UsageError
+    from chandlery.central_baseline.record import read_record
+    from chandlery.central_baseline.servers.environment import using_own_database
+
+    time_s = restore.parse_time(arguments.time) or 0.0
+    layout = DirectoryLayout(folder)
+    if not (layout.is_locked() and component.BackupChoice.load(folder)):
+        raise UsageError(f"the shop in {folder} must be running, and have a --backup")
+    file = layout.runtime_dir / component.NAME / component.SETTINGS_FILE
+    settings = archiver.ArchiverSettings(**read_json_object(file))
+    is_service = read_record(folder)[1].get("service") is not None
+    with using_own_database():
+        rows = undelete(settings, time_s, folder, is_service)
+    result = {"time_s": time_s, "rows": rows}
+    print(json.dumps(result) if arguments.json else describe_undeleted(rows))
+    return 0
+
+
+def describe_undeleted(rows: dict[str, int]) -> str:
+    """Word the number of rows that each table has got back."""
+    counts = ", ".join(f"{count:,} in {table}" for table, count in rows.items())
+    return f"brought back rows: {counts}" if rows else "no row of that time is missing"
 
 
 def _restore_manifest_keys(archive: "Archive", arguments: argparse.Namespace) -> int:

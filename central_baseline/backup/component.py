@@ -1,7 +1,8 @@
 """Runs the archiver as the component `backup` of a shop, and reports on its work.
 
 A shop remembers its backup directory in `backup-to.json`, so that a start without the
-option cannot end its backups unnoticed.
+option cannot end its backups unnoticed. A copy of the shop has that file too, so the
+backup names the directory of its one writer, and both count that shop's starts.
 """
 
 import json
@@ -16,7 +17,7 @@ from typing import Any
 from chandlery.central_baseline.backup import archiver
 from chandlery.central_baseline.backup.archive import (
     ANOTHER_SHOP,
-    INDEX_FILE,
+    INDEX_FILES,
     Archive,
     format_time,
 )
@@ -30,6 +31,7 @@ from chandlery.central_baseline.errors import (
     UnsafeOperationError,
     UsageError,
 )
+from chandlery.central_baseline.record import read_record
 from chandlery.central_baseline.servers.binaries import (
     POSTGRES,
     ThirdPartyServer,
@@ -46,6 +48,7 @@ LOG = logging.getLogger(__name__)
 NAME = "backup"
 """The name and the role of the component."""
 CHOICE_FILE = "backup-to.json"
+SETTINGS_FILE = "archiver.json"
 DEFAULT_KEEP_DAYS = 7.0
 MAX_AGE_S = 10.0
 """Archiving has failed if the newest confirmed heartbeat is older than this."""
@@ -59,6 +62,19 @@ class BackupChoice:
 
     folder: str
     keep_days: float = DEFAULT_KEEP_DAYS
+    start_count: int = 0
+
+    @classmethod
+    def load(cls, shop: Path) -> BackupChoice | None:
+        """Return a shop's choice, if it has one. Raises StorageError."""
+        match stored := read_json_if_exists(shop / CHOICE_FILE):
+            case None:
+                return None
+            case {"folder": str(folder), "keep_days": int(days) | float(days)}:
+                return cls(folder, days, int(stored.get("start_count", 0)))
+        raise StorageError(
+            f"{shop / CHOICE_FILE} is damaged: delete it, and use --backup"
+        )
 
     def remember(self, shop: Path) -> None:
         write_json(shop / CHOICE_FILE, asdict(self))
@@ -68,12 +84,37 @@ def choose_backup(
     shop: Path, folder: str | None, keep_days: float | None
 ) -> BackupChoice | None:
     """Complete the options with the shop's present choice. Raises UsageError."""
-    stored = read_json_if_exists(shop / CHOICE_FILE) or {}
-    if not (folder := folder or stored.get("folder")):
+    stored = BackupChoice.load(shop) or BackupChoice("")
+    if not (folder := folder or stored.folder):
         if keep_days is not None:
             raise UsageError("--backup-days needs --backup")
         return None
-    return BackupChoice(folder, keep_days or stored.get("keep_days", DEFAULT_KEEP_DAYS))
+    return replace(stored, folder=folder, keep_days=keep_days or stored.keep_days)
+
+
+def _check_may_write(
+    archive: Archive, shop: Path, choice: BackupChoice, is_explicit: bool
+) -> None:
+    """Raise UnsafeOperationError unless the shop is the backup's writer, or the option
+    --backup makes it the successor of one that no longer uses the backup.
+    """
+    if archive.identity not in ("", read_record(shop)[0]):
+        raise UnsafeOperationError(ANOTHER_SHOP.format(archive.folder))
+    is_elsewhere = Path(archive.shop).resolve() != shop
+    rival = is_elsewhere and archive.shop and BackupChoice.load(Path(archive.shop))
+    if rival and Path(rival.folder).resolve() == archive.folder.resolve():
+        raise UnsafeOperationError(
+            f"the shop in {archive.shop} writes the backup in {archive.folder}. Start "
+            "this copy with --no-backup or another --backup. To let it take over, "
+            f"delete {archive.shop}/{CHOICE_FILE} and pass this --backup"
+        )
+    is_outdated = choice.start_count < archive.start_count
+    if archive.start_count and (is_elsewhere or is_outdated) and not is_explicit:
+        raise UnsafeOperationError(
+            f"this directory is a moved or outdated copy of the shop that wrote the "
+            f"backup in {archive.folder}, and may lack orders. Restore that backup, "
+            "start with --no-backup, or pass --backup to continue it from this copy"
+        )
 
 
 def build_backup_components(
@@ -87,29 +128,31 @@ def build_backup_components(
     choice = choose_backup(layout.folder, settings.backup, settings.backup_days)
     if choice is None:
         return []
-    folder = Path(choice.folder)
-    if settings.backup is None and not (folder / INDEX_FILE).exists():
+    folder, shop = Path(choice.folder), layout.folder.resolve()
+    if settings.backup is None and not any((folder / n).exists() for n in INDEX_FILES):
         raise StorageError(
             f"the shop's backup in {folder} is missing. Mount its disk, begin a new "
             "one with --backup DIR, or start with --no-backup"
         )
-    archive = Archive.claim(folder, settings.rung, str(layout.folder))
+    archive = Archive.claim(folder, settings.rung, str(shop))
     os.close(archiver.lock_archive(folder))
-    password = layout.secrets().superuser
-    if archive.generations and archive.superuser_password() != password:
-        raise UnsafeOperationError(ANOTHER_SHOP.format(folder))
+    if archive.generations:
+        _check_may_write(archive, shop, choice, settings.backup is not None)
+    choice = replace(choice, start_count=archive.start_count + 1)
     choice.remember(layout.folder)
     data = postgres_data_folders(layout.folder)
     archiver_settings = archiver.ArchiverSettings(
         folder=str(folder),
         keep_days=choice.keep_days,
         topology=settings.rung,
-        shop=str(layout.folder),
+        shop=str(shop),
         key_folder=str(layout.folder),
         state_folder=str(layout.runtime_dir / NAME),
         bin_dir=str(find_companion_tool(POSTGRES, "pg_receivewal", data).parent),
         servers=list(servers),
-        password=password,
+        password=layout.secrets().superuser,
+        identity=read_record(shop)[0],
+        start_count=choice.start_count,
     )
     return [Component(NAME, NAME, [ArchiverServer(archiver_settings, layout)])]
 
@@ -130,11 +173,11 @@ class ArchiverServer(ThirdPartyServer):
         self._started_s = 0.0
 
     def config_files(self) -> dict[str, str]:
-        return {"archiver.json": json.dumps(asdict(self._settings), indent=2)}
+        return {SETTINGS_FILE: json.dumps(asdict(self._settings), indent=2)}
 
     def command(self) -> Command:
         self._started_s = time.time()
-        file = str(self.state_dir / "archiver.json")
+        file = str(self.state_dir / SETTINGS_FILE)
         argv = (*PYTHON_MODULE_COMMAND, archiver.__name__, file)
         return replace(self.build_command(), argv=argv)
 
@@ -151,8 +194,9 @@ class ArchiverServer(ThirdPartyServer):
 
 def backup_status(layout: DirectoryLayout) -> dict[str, Any] | None:
     """Return `read_status` for a shop, or None if it has no backup directory."""
-    choice = read_json_if_exists(layout.folder / CHOICE_FILE)
-    return choice and read_status(Path(choice["folder"]), layout.runtime_dir / NAME)
+    if (choice := BackupChoice.load(layout.folder)) is None:
+        return None
+    return read_status(Path(choice.folder), layout.runtime_dir / NAME)
 
 
 def read_status(folder: Path, state_folder: Path) -> dict[str, Any]:

@@ -1,47 +1,34 @@
 """Restores a stopped shop from its backup directory.
 
-The database is first rebuilt beside the present one. pg_verifybackup checks the base
-backup, and PostgreSQL checks each WAL record as it replays it. PostgreSQL takes damaged
-or missing WAL for the end, so the replay must also reach the position in the index.
-
-Only then is anything replaced, by renaming. Meanwhile, a marker keeps the servers from
-starting with a mix of old and new data. In a cluster, the first node gets the database
-and the others clone it. The lease store begins empty, as it describes the old data.
-
-Source: PostgreSQL manual, "Continuous Archiving and Point-in-Time Recovery".
+The database is first rebuilt beside the present one (see `replay`). Only then is
+anything replaced, by renaming. Meanwhile, a marker keeps the servers from starting with
+a mix of old and new data. In a cluster, the first node gets the database and the others
+clone it. The lease store begins empty, as it describes the old data.
 """
 
 import os
-import secrets
 import shutil
-import subprocess
 import tempfile
 from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 
-from chandlery.central_baseline.backup.archive import Archive, Generation, format_time
-from chandlery.central_baseline.backup.component import (
-    CHOICE_FILE,
-    BackupChoice,
-)
+from chandlery.central_baseline.backup.archive import MOVED_FILE, Archive
+from chandlery.central_baseline.backup.component import BackupChoice
+from chandlery.central_baseline.backup.replay import rebuild
 from chandlery.central_baseline.config import (
     ETCD_HOSTS_ENV_VAR,
     EXTERNAL_ETCD,
     DirectoryLayout,
 )
 from chandlery.central_baseline.errors import (
-    StorageError,
     UnsafeOperationError,
     UsageError,
 )
+from chandlery.central_baseline.record import read_record
 from chandlery.central_baseline.rungs import find_topology
-from chandlery.central_baseline.servers.binaries import (
-    POSTGRES,
-    find_companion_tool,
-    find_non_root_account,
-)
-from chandlery.central_baseline.servers.environment import SERVER_VARIABLES, exported
 from chandlery.central_baseline.servers.etcd import STORE_FOLDER
 from chandlery.central_baseline.servers.first_start import reset_external_etcd
 from chandlery.central_baseline.servers.lost_data import (
@@ -61,33 +48,40 @@ from chandlery.common.durable_files import (
 from chandlery.common.processes.supervisor import kill_leftover_processes
 
 DRAFT_PREFIX = "restore-unfinished-"
-TIMELINE_DIGITS = 8
 
 
-def parse_time(text: str | None) -> float | None:
+def parse_time(text: str | None, needs_zone: bool = False) -> float | None:
     """Return the Unix time of the option --time. Raises UsageError."""
-    try:
-        return None if text is None else datetime.fromisoformat(text).timestamp()
-    except ValueError, OverflowError:
-        raise UsageError(
-            "--time must be like 2027-01-31T14:05:00Z, or without Z for local time"
-        ) from None
+    if text is None:
+        return None
+    with suppress(ValueError, OverflowError):
+        moment = datetime.fromisoformat(text)
+        if moment.tzinfo or not needs_zone:
+            return moment.timestamp()
+    raise UsageError(
+        "--time must be like 2027-01-31T14:05:00Z"
+        + ("" if needs_zone else ", or without Z for local time")
+    )
 
 
 def name_for_replaced_data() -> str:
     return f"before-restore-{datetime.now(UTC):%Y%m%dT%H%M%S.%f}"
 
 
-def restore_shop(archive: Archive, folder: Path, time_s: float | None) -> list[Path]:
+def restore_shop(
+    archive: Archive, folder: Path, time_s: float | None
+) -> tuple[float, list[Path]]:
     """Restore a shop's directory to a time, or to the latest moment. Return the
-    directories that hold what was replaced. Raises CentralError and OSError.
+    restored time and the directories that hold what was replaced. Raises CentralError
+    and OSError.
     """
     layout = DirectoryLayout(folder)
     if layout.is_locked():
         raise UnsafeOperationError(
             f"the shop in {folder} is running: stop it with `chandlery central down`"
         )
-    keys = archive.read_keys()
+    _refuse_another_shop(archive, folder)
+    keys = archive.read_keys(time_s)
     is_cluster = find_topology(archive.topology).replica_count > 0
     etcd_hosts = os.environ.get(ETCD_HOSTS_ENV_VAR, "") if is_cluster else ""
     if is_cluster and layout.stored_dcs() == EXTERNAL_ETCD and not etcd_hosts:
@@ -98,30 +92,45 @@ def restore_shop(archive: Archive, folder: Path, time_s: float | None) -> list[P
         kill_leftover_processes(layout.folder)
         first = layout.folder / ("db1" if is_cluster else "database")
         nodes = [first, *sorted(layout.folder.glob("db[2-9]"))]
-        replace_database(archive, time_s, nodes, kept, is_cluster)
+        restored_s = replace_database(archive, time_s, nodes, kept, is_cluster)
         replace_keys(keys, layout.folder, kept)
         if etcd_hosts:
             reset_external_etcd(layout.folder, etcd_hosts)
         # A trial restore into another directory must not write to the shop's backup.
-        if archive.shop == str(layout.folder) and not (folder / CHOICE_FILE).exists():
-            BackupChoice(str(archive.folder), archive.keep_days).remember(folder)
+        choice = BackupChoice.load(folder) or BackupChoice(
+            str(archive.folder), archive.keep_days
+        )
+        if archive.shop == str(folder.resolve()):
+            replace(choice, start_count=archive.start_count).remember(folder)
         allow_start(nodes)
-    return [path / kept for path in (folder, *nodes) if (path / kept).exists()]
+    paths = (path / kept for path in (folder, *nodes))
+    return restored_s, list(filter(Path.exists, paths))
 
 
 def restore_manifest_keys(archive: Archive, folder: Path) -> None:
     """Restore the files from which `central manifests` writes the same deployment."""
+    _refuse_another_shop(archive, folder)
     keys = archive.read_keys()
     make_folder(folder)
     replace_keys(keys, folder, name_for_replaced_data())
 
 
+def _refuse_another_shop(archive: Archive, folder: Path) -> None:
+    if read_record(folder)[0] not in ("", archive.identity):
+        raise UnsafeOperationError(
+            f"{folder} holds another shop than this backup, which comes from "
+            f"{archive.shop or 'containers'}. Name that shop's directory or a new one "
+            "with --dir"
+        )
+
+
 def replace_keys(keys: dict[str, bytes], folder: Path, kept: str) -> None:
     """Write the key files, and move different ones into the subdirectory `kept`."""
-    for name, content in keys.items():
-        if (path := folder / name).exists() and path.read_bytes() != content:
+    for name in {*keys, MOVED_FILE}:
+        if (path := folder / name).exists() and path.read_bytes() != keys.get(name):
             _move([path], folder, folder / kept)
-        write_durably(path, content, PRIVATE_MODE)
+        if name in keys:
+            write_durably(path, keys[name], PRIVATE_MODE)
 
 
 def replace_database(
@@ -130,9 +139,10 @@ def replace_database(
     nodes: Sequence[Path],
     kept: str,
     is_cluster: bool,
-) -> None:
-    """Give the first node the restored database. Each node's data and lease store move
-    into its subdirectory `kept`. No server starts until `allow_start` is called.
+) -> float:
+    """Give the first node the restored database, and return the restored time. Each
+    node's data and lease store move into its subdirectory `kept`. No server starts
+    until `allow_start` is called.
     """
     first = nodes[0]
     make_folder(first)
@@ -140,14 +150,7 @@ def replace_database(
         shutil.rmtree(earlier, ignore_errors=True)
     with tempfile.TemporaryDirectory(prefix=DRAFT_PREFIX, dir=first) as name:
         draft = Path(name, "data")
-        try:
-            _rebuild(archive, _choose_generation(archive, time_s), time_s, draft)
-        except (StorageError, OSError) as error:
-            raise StorageError(
-                f"the backup cannot be restored, and nothing was changed: {error}. "
-                "Another --time may work; the backup should cover "
-                f"{archive.describe_spans() or 'nothing yet'}"
-            ) from None
+        restored_s = rebuild(archive, time_s, draft)
         for node in nodes:
             write_durably(node / RESTORING_MARKER, "")
         for node in nodes:
@@ -163,6 +166,7 @@ def replace_database(
         _move(list(draft.iterdir()), draft, first / "data")
     if is_cluster:
         write_durably(first / MAY_LEAD_FILE, "")
+    return restored_s
 
 
 def allow_start(nodes: Sequence[Path]) -> None:
@@ -179,74 +183,3 @@ def _move(paths: Sequence[Path], source: Path, target: Path) -> None:
         shutil.move(path, destination)
     if paths:
         flush_tree(target)
-
-
-def _choose_generation(archive: Archive, time_s: float | None) -> Generation:
-    for generation in reversed(archive.generations):
-        if time_s is None or generation.from_s <= time_s:
-            return generation
-    raise StorageError("it has no base backup from before that time")
-
-
-def _rebuild(
-    archive: Archive, generation: Generation, time_s: float | None, data: Path
-) -> None:
-    """Create a cleanly stopped database on a new timeline. Raises StorageError."""
-    shutil.copytree(archive.base_of(generation), data)
-    _run(data, "pg_verifybackup", "--quiet", str(data))
-    (data / "backup_manifest").unlink()
-    timeline = generation.timeline
-    # A complete segment replaces a partial one of the same name.
-    for path in sorted(archive.wal_of(generation).glob("[0-9A-F]*"), reverse=True):
-        if path.suffix != ".tmp":
-            shutil.copyfile(path, data / "pg_wal" / path.name.removesuffix(".partial"))
-            timeline = max(timeline, int(path.name[:TIMELINE_DIGITS], 16))
-    write_durably(data / "recovery.signal", "")
-    settings = {
-        "config_file": os.devnull,
-        "restore_command": "false",  # PostgreSQL then reads pg_wal.
-        "recovery_target_timeline": timeline,
-        "recovery_target_time": "" if time_s is None else format_time(time_s),
-        "recovery_target_action": "promote",
-        "hot_standby": "off",
-        "synchronous_commit": "local",
-        "exit_on_error": "on",
-        "fsync": "off",  # `_move` flushes the result.
-    }
-    options = (f"--{name}={value}" for name, value in settings.items())
-    lineage = f"COMMENT ON DATABASE postgres IS 'restore {secrets.token_hex(8)}'"
-    _run(data, "postgres", "--single", f"-D{data}", *options, "postgres", sql=lineage)
-    if time_s is None and _end_of_replay(data) < generation.lsn:
-        raise StorageError(f"{archive.wal_of(generation)} is damaged or incomplete")
-
-
-def _end_of_replay(data: Path) -> int:
-    """Return the position at which the newest timeline begins."""
-    history = max(data.glob("pg_wal/*.history")).read_text().strip().splitlines()
-    high, low = history[-1].split()[1].split("/")
-    return int(high, 16) << 32 | int(low, 16)
-
-
-def _run(data: Path, tool: str, *arguments: str, sql: str = "") -> None:
-    program = find_companion_tool(POSTGRES, tool, [data])
-    account = find_non_root_account(program)
-    for path in (data.parent, data, *data.rglob("*")):
-        account.make_owner_of_path(path)
-    data.chmod(0o700)
-    hidden = exported(SERVER_VARIABLES)
-    result = subprocess.run(
-        [*account.switch_user_argv, program, *arguments],
-        input=sql,
-        env={name: value for name, value in os.environ.items() if name not in hidden},
-        cwd=data,
-        user=account.uid,
-        group=account.gid,
-        capture_output=True,
-        text=True,
-        errors="replace",
-        check=False,
-    )
-    if result.returncode:
-        lines = result.stderr.strip().splitlines()
-        errors = [line for line in lines if "FATAL" in line or "PANIC" in line]
-        raise StorageError("; ".join(errors or lines[-3:]).replace(f"{data}/", ""))

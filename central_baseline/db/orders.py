@@ -539,7 +539,7 @@ async def record_retry_of_order_batch(
 
 
 # The subqueries of one statement share a snapshot, so all sums are consistent.
-_LEDGER_SQL = """
+LEDGER_SQL = """
 SELECT
     (SELECT coalesce(sum(escrow_change), 0) FROM events WHERE escrow_change > 0)
         AS received,
@@ -600,7 +600,11 @@ async def read_ledger(database: Database) -> dict[str, object]:
     The result's key `conserved` is True if two checks pass. The money received must
     equal the sum of the other three totals. The escrow total must match the event log.
     """
-    row = (await database.read(_LEDGER_SQL))[0]
+    return ledger_from_row((await database.read(LEDGER_SQL))[0])
+
+
+def ledger_from_row(row: asyncpg.Record) -> dict[str, object]:
+    """Return the result of `read_ledger` for the row of `LEDGER_SQL`."""
     counts = dict(entry.split(":") for entry in row["orders"])
     amounts = ("received", "escrow", "owed", "paid_out")
     is_balanced = row["received"] == row["escrow"] + row["owed"] + row["paid_out"]

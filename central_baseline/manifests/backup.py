@@ -8,9 +8,12 @@ import json
 from dataclasses import asdict
 from pathlib import Path
 
-from chandlery.central_baseline.backup.archive import SECRETS_FILE
 from chandlery.central_baseline.backup.archiver import ArchiverSettings
-from chandlery.central_baseline.backup.component import NAME, BackupChoice
+from chandlery.central_baseline.backup.component import (
+    NAME,
+    SETTINGS_FILE,
+    BackupChoice,
+)
 from chandlery.central_baseline.delivery_keys import key_files
 from chandlery.central_baseline.errors import UsageError
 from chandlery.central_baseline.manifests.blueprint import (
@@ -26,9 +29,9 @@ from chandlery.central_baseline.manifests.blueprint import (
     HealthProbe,
     ManifestOptions,
 )
+from chandlery.central_baseline.record import RECORD_FILE, SECRETS_FILE, read_record
 
 BACKUP_DIR = "/backup"
-SETTINGS_FILE = "archiver.json"
 PACKAGE = "chandlery.central_baseline.backup"
 
 
@@ -56,11 +59,12 @@ def add_backup_units(
         bin_dir=POSTGRES_BIN_DIR,
         servers=[f"{name}:{POSTGRES_PORT}" for name in databases],
         password=password,
+        identity=read_record(folder)[0],
     )
     file = ConfigFile(SETTINGS_FILE, json.dumps(asdict(settings), indent=2), True)
     path = f"{CONFIG_DIR}/{SETTINGS_FILE}"
     helper = ("python", "-m", f"{PACKAGE}.container")
-    keys = sorted({folder / SECRETS_FILE, *key_files(folder)})
+    keys = sorted({folder / SECRETS_FILE, folder / RECORD_FILE, *key_files(folder)})
     archiver = Container(
         "archiver",
         ("python", "-m", f"{PACKAGE}.archiver", path),

@@ -68,6 +68,8 @@ from chandlery.central_baseline.manifests.target import (
     shop_urls_for_kubernetes,
     write_benchmark_target_files,
 )
+from chandlery.central_baseline.record import SECRETS_FILE, read_record, write_record
+from chandlery.central_baseline.rungs import RUNGS
 from chandlery.common.containers import (
     INIT_COMMAND,
     PROBE_TIMEOUT_S,
@@ -144,9 +146,9 @@ JINJA_ENVIRONMENT.globals |= {
 }
 READABLE = 0o644
 """The mode of the files that containers read, because they run as another user."""
-SECRETS_FILE = "secrets.json"
 GITIGNORE_TEXT = (
     "secrets/\nsecrets.yaml\nsecrets.json\ndelivery.pem\ndelivery-*.pem\nadmin.json\n"
+    "record.json\n"
 )
 SYSTEMD_UNIT_TEMPLATE = """\
 # systemctl enable {folder}/{name}
@@ -176,6 +178,7 @@ def write_manifests(options: ManifestOptions, form: str, folder: Path) -> list[P
     options = replace(
         _resolve_region_ip_options(options, form), has_dynamic_ips=form == "compose"
     )
+    _refuse_other_volumes(options, folder)
     options = with_lease_store(options, form, folder)
     check_backup_options(options.backup, options.backup_days, options.no_backup, None)
     backup = choose_backup(folder, options.backup, options.backup_days)
@@ -193,6 +196,7 @@ def write_manifests(options: ManifestOptions, form: str, folder: Path) -> list[P
     model = build_deployment_model(
         options, secrets, public_key_for_delivery_addresses(folder)
     )
+    _record_options(options, folder)
     if options.no_backup:
         remove_durably(folder / CHOICE_FILE)
     elif backup:
@@ -215,6 +219,30 @@ def write_manifests(options: ManifestOptions, form: str, folder: Path) -> list[P
         main_files = ["kubernetes.yaml", "secrets.yaml"]
     write_generated_files(folder, files)
     return [folder / name for name in ("Dockerfile", *main_files, "descriptor.json")]
+
+
+def _refuse_other_volumes(options: ManifestOptions, folder: Path) -> None:
+    """Raise UnsafeOperationError if the orders are in a volume of another name."""
+    old = RUNGS.get(read_record(folder)[1].get("rung", ""), options.topology)
+    homes = {
+        (one.is_single_machine, one.replica_count > 0)
+        for one in (old, options.topology)
+    }
+    if len(homes) > 1:
+        raise UnsafeOperationError(
+            f"{folder} holds the topology '{old.name}', whose orders "
+            f"'{options.topology.name}' would not find; choose another --out"
+        )
+
+
+def _record_options(options: ManifestOptions, folder: Path) -> None:
+    recorded = {
+        "rung": options.topology.name,
+        "replicas": options.replica_count or None,
+        "database_dsn": options.database_dsn,
+        "database_name": options.database_dsn and options.database_names.database,
+    }
+    write_record(folder, recorded)
 
 
 def _benchmark_files(

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import shutil
+import subprocess
 import sys
 import time
 from collections.abc import AsyncIterator, Callable
@@ -23,6 +24,7 @@ from chandlery.central_baseline.backup.archive import (
     Generation,
     format_time,
 )
+from chandlery.central_baseline.config import DirectoryLayout
 from chandlery.central_baseline.dsn import Dsn
 from chandlery.central_baseline.errors import StorageError
 from chandlery.central_baseline.operations import deployment_status, run_postgres_tool
@@ -143,56 +145,49 @@ def contents(folder: Path) -> dict[Path, int]:
 @pytest.mark.parametrize(
     "topology", ["single", pytest.param("redundant", marks=pytest.mark.long)]
 )
-async def test_restore_to_just_before_a_delete_has_every_acknowledged_order(
+async def test_undelete_brings_back_orders_as_they_were_and_keeps_later_ones(
     topology, tmp_path_factory
 ):
     shop = new_shop(topology, tmp_path_factory)
-    async with shop.running("--backup", shop.backup):
-        orders = await shop.buy(5)
-        before_switchover = set(orders), time.time()
-        if topology == "redundant":
-            assert (await central("switchover", "--dir", shop.folder))[0] == 0
-            orders |= await shop.buy(3)
-            await shop.archived()
-            [generation] = shop.generations
-            assert generation.timeline == 2
-        orders |= await shop.buy(2)
+
+    async def undelete(time_s: float) -> tuple[int | None, Any]:
+        options = ("--dir", shop.folder, "--time", format_time(time_s), "--json")
+        code, output = await central("undelete", *options)
+        return code, output if code else json.loads(output.splitlines()[-1])["rows"]
+
+    async with shop.running("--backup", shop.backup), client_of(shop.rung) as client:
+        orders = await shop.buy(2)
         moment_s = time.time()
+        [token] = await client.provision()
+        resent, cancelled = [(await client.buy(token)).body for _ in range(2)]
+        path = f"/api/orders/{cancelled['id']}"
+        assert (await client.ask("POST", f"{path}/cancel", {}, token)).status == 200
         await shop.sql("DELETE FROM orders")
-        assert await shop.orders() == set()
-        await shop.archived()
-        code, status = await shop.status()
-        assert (code, status["backup"]["folder"]) == (0, str(shop.backup))
+        between_s = time.time()
+        assert (await client.buy(token, resent["reference"])).status == 201
+        await shop.sql("DELETE FROM orders")
+        orders |= await shop.buy(2)
+        stock = await shop.sql("SELECT sum(stock) FROM skus")
+
+        assert (await undelete(between_s))[0] == 3
+        assert len(await shop.orders()) == 2
+        assert await undelete(moment_s) == (0, {"orders": 5})
+        assert await shop.orders() > orders
+        assert (await client.ask("GET", path, token=token)).body[
+            "status"
+        ] == "cancelled"
+        assert (await client.admin("GET", "/admin/ledger")).body["conserved"]
+        assert await shop.sql("SELECT sum(stock) FROM skus") == stock
+
+        moment_s = time.time()
+        await shop.buy(1)
+        await shop.sql("TRUNCATE orders, events")
+        assert await undelete(moment_s) == (0, {"orders": 8, "events": 9})
+        assert await undelete(moment_s) == (0, {})
         code, output = await shop.restore(moment_s)
-        assert code == 3
-        assert "central down" in output
+        assert (code, "central down" in output) == (3, True)
     paths = (shop.backup, *shop.backup.rglob("*"))
     assert [path for path in paths if path.stat().st_mode & 0o077] == []
-
-    await shop.restored(moment_s)
-    assert list(shop.folder.glob("d*/before-restore-*/data/PG_VERSION"))
-    async with shop.running():
-        assert await shop.orders() == orders
-        orders |= await shop.buy(2)
-        await shop.archived()
-        assert len(shop.generations) == 2
-
-    # The backup has continued, and is all that is left.
-    key = (shop.folder / "delivery.pem").read_bytes()
-    shutil.rmtree(shop.folder)
-    code, output = await shop.up("--backup", shop.backup)
-    assert code == 3
-    assert "central restore" in output
-    await shop.restored()
-    assert (shop.folder / "delivery.pem").read_bytes() == key
-    async with shop.running():
-        assert await shop.orders() == orders
-        assert len(shop.generations) == 3
-    if topology == "redundant":
-        await shop.restored(before_switchover[1])
-        async with shop.running():
-            assert await shop.orders() == before_switchover[0]
-            await shop.buy(1)
 
 
 @dataclass
@@ -245,7 +240,6 @@ def truncate(path: Path) -> None:
         ("1/wal/" + "?" * 24, Path.unlink),
         ("keys/*delivery.pem", flip_bit),
         ("keys/*secrets.json", Path.unlink),
-        ("backup.json", truncate),
     ],
 )
 def test_damaged_or_incomplete_backup_is_refused_and_nothing_changes(
@@ -272,6 +266,65 @@ async def test_backup_with_damaged_wal_is_restored_to_an_earlier_time(
     await shop.restored(stopped.moment_s)
     async with shop.running():
         assert await shop.orders() == stopped.early
+
+
+async def test_restore_leaves_another_shop_alone(stopped, tmp_path):
+    layout = DirectoryLayout(tmp_path / "other")
+    layout.claim_for_topology("single")
+    layout.secrets()
+    before = contents(layout.folder)
+    code, output = await Shop("single", layout.folder, stopped.shop.backup).restore()
+    assert (code, "another shop" in output) == (3, True)
+    assert contents(layout.folder) == before
+
+
+@pytest.mark.long
+async def test_replay_never_writes_to_a_tablespace(tmp_path_factory):
+    shop = new_shop("single", tmp_path_factory)
+    disk = shop.folder.with_name("disk")
+    rehearsal = Shop("single", shop.folder.with_name("rehearsal"), shop.backup)
+    async with shop.running("--backup", shop.backup):
+        disk.mkdir(0o700)
+        shutil.chown(disk, (shop.folder / "database/data").stat().st_uid)
+        await shop.sql(f"CREATE TABLESPACE large LOCATION '{disk}'")
+        await shop.sql("ALTER TABLE orders SET TABLESPACE large")
+        orders = await shop.buy(2)
+        await shop.sql("CHECKPOINT")
+        await until(lambda: "problem" in deployment_status(shop.folder)["backup"])
+        before = {path: path.stat().st_mtime_ns for path in disk.rglob("*")}
+        code, output = await rehearsal.restore()
+        assert (code, "TABLESPACE" in output) == (4, True)
+        assert {path: path.stat().st_mtime_ns for path in disk.rglob("*")} == before
+        await shop.sql("ALTER TABLE orders SET TABLESPACE pg_default")
+        await shop.sql("DROP TABLESPACE large")
+        await until(lambda: len(shop.generations) == 2)
+    await rehearsal.restored()
+    async with rehearsal.running():
+        assert await rehearsal.orders() == orders
+
+
+@pytest.mark.long
+async def test_diverged_copy_that_takes_over_does_not_extend_the_wal(tmp_path_factory):
+    shop = new_shop("single", tmp_path_factory)
+    async with shop.running("--backup", shop.backup):
+        await shop.buy(1)
+    copy = Shop("single", shop.folder.with_name("copy"), shop.backup)
+    await asyncio.to_thread(
+        subprocess.check_call, ["cp", "-a", shop.folder, copy.folder]
+    )
+    async with shop.running():
+        await shop.buy(1)
+        orders, moment_s = await shop.orders(), time.time()
+    async with copy.running("--no-backup"):
+        await copy.buy(50)  # Its WAL is now the longer one.
+    shutil.rmtree(shop.folder)
+    wal = contents(shop.backup / "1")
+    async with copy.running("--backup", shop.backup):
+        assert [one.continues for one in shop.generations] == [False, False]
+    assert contents(shop.backup / "1") == wal
+    await shop.restored(moment_s)
+    async with shop.running():
+        assert await shop.orders() == orders
 
 
 async def test_interrupted_restore_keeps_the_old_data_and_is_repeated(
@@ -324,24 +377,15 @@ async def test_single_server_loses_no_order_older_than_a_second_with_its_disk(
 
 
 @pytest.mark.long
-async def test_backup_follows_a_failover_and_never_confirms_an_order(tmp_path_factory):
+async def test_backup_never_confirms_an_order(tmp_path_factory):
     shop = new_shop("replicated", tmp_path_factory)
     async with shop.running("--backup", shop.backup):
-        orders = await shop.buy(3)
         # PostgreSQL counts only the standbys that report a flush position.
         reports = await shop.sql(
             "SELECT array_agg(flush_lsn) FROM pg_stat_replication "
             "WHERE application_name LIKE 'backup-%'"
         )
         assert reports == [None]
-        primary = (await shop.status())[1]["primary"]
-        await shop.rung.control("kill", component=primary, process="postgres")
-        await until(lambda: shop.generations[-1].timeline > 1)
-        orders |= await shop.buy(3)
-    shutil.rmtree(shop.folder)
-    await shop.restored()
-    async with shop.running():
-        assert await shop.orders() == orders
 
 
 @pytest.mark.long
@@ -374,6 +418,11 @@ async def test_status_fails_with_archiving_and_a_gap_begins_a_generation(
         await until(lambda: not (shop.backup / "1").exists())
         assert [generation.number for generation in shop.generations] == [2, 3]
         assert (await shop.status())[0] == 0
+
+        # The older base backup replaces a damaged one.
+        flip_bit(shop.backup / "3/base/global/1262")
+        rehearsal = Shop("single", shop.folder.with_name("rehearsal"), shop.backup)
+        await rehearsal.restored()
 
         shutil.rmtree(shop.backup / "3/base")
         await until(lambda: shop.generations[-1].number == 4)

@@ -1,15 +1,22 @@
-"""Tests the refusals of the backup options. No server is started."""
+"""Tests the backup's options and index, and a shop's record. No server is started."""
 
+import json
 import os
+import shutil
 
 import pytest
 
-from chandlery.central_baseline.backup.archive import Archive
+from chandlery.central_baseline.backup.archive import Archive, Generation
 from chandlery.central_baseline.backup.archiver import lock_archive
-from chandlery.central_baseline.backup.component import BackupChoice, choose_backup
+from chandlery.central_baseline.backup.component import (
+    BackupChoice,
+    build_backup_components,
+    choose_backup,
+)
 from chandlery.central_baseline.backup.restore import parse_time
-from chandlery.central_baseline.config import DeploymentSettings
+from chandlery.central_baseline.config import DeploymentSettings, DirectoryLayout
 from chandlery.central_baseline.errors import CentralError, UsageError
+from chandlery.central_baseline.record import complete_settings, record_settings
 
 
 @pytest.mark.parametrize(
@@ -46,6 +53,66 @@ def test_directory_with_other_files_or_a_running_archiver_is_refused(tmp_path):
         lock_archive(folder)
     os.close(lock)
     os.close(lock_archive(folder))
+
+
+def test_only_the_writer_or_an_explicit_successor_gets_the_backup(tmp_path):
+    shop, copy, backup = tmp_path / "shop", tmp_path / "copy", tmp_path / "backup"
+
+    def start(folder, **options):
+        layout = DirectoryLayout(folder)
+        layout.claim_for_topology("single")
+        build_backup_components(
+            DeploymentSettings("single", folder, **options), layout, []
+        )
+        count = BackupChoice.load(folder).start_count
+        Archive(
+            backup, "single", str(folder), count, generations=[Generation(1, "")]
+        ).save()
+
+    start(shop, backup=str(backup))
+    shutil.copytree(shop, copy)
+    start(shop)
+    for options in ({}, {"backup": str(backup)}):
+        with pytest.raises(CentralError, match="writes the backup"):
+            start(copy, **options)
+    shutil.rmtree(shop)
+    with pytest.raises(CentralError, match="moved or outdated"):
+        start(copy)
+    copy.rename(shop)
+    with pytest.raises(CentralError, match="moved or outdated"):
+        start(shop)
+    start(shop, backup=str(backup))
+    start(shop)
+
+
+@pytest.mark.parametrize(
+    "change", [{"lsn": "1"}, {"from_s": None}, {"number": 3}, {"lineage": []}]
+)
+def test_damaged_index_is_replaced_by_its_copy(tmp_path, change):
+    archive = Archive(tmp_path, "single", "", generations=[Generation(1, "")])
+    (tmp_path / "1").mkdir()
+    archive.save()
+    index = json.loads((tmp_path / "backup.json").read_text())
+    index["generations"][0] |= change
+    (tmp_path / "backup.json").write_text(json.dumps(index))
+    assert Archive.load(tmp_path) == archive
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"database_dsn": "postgresql://me@db/postgres", "database_name": "candles"},
+        {"service": "serve", "service_env": {"A": "b"}, "service_dir": "/"},
+    ],
+)
+def test_shop_remembers_its_options_and_never_changes_its_kind(tmp_path, options):
+    plain = DeploymentSettings("database", tmp_path)
+    given = DeploymentSettings("database", tmp_path, **options)
+    record_settings(given)
+    assert complete_settings(plain) == given
+    record_settings(plain)
+    with pytest.raises(CentralError, match="set up without"):
+        complete_settings(given)
 
 
 def test_time_is_read_with_its_zone():

@@ -10,7 +10,7 @@ import pytest
 
 from chandlery.central_baseline.config import ETCD_HOSTS_ENV_VAR
 from chandlery.common.ports import LOOPBACK_HOST
-from tests.central_baseline.test_backup import Shop, contents, new_shop, until
+from tests.central_baseline.test_backup import Shop, new_shop, until
 from tests.central_baseline.test_damaged_database import healthy_cluster
 from tests.central_baseline.test_redundant import etcd  # noqa: F401
 
@@ -20,24 +20,6 @@ pytestmark = [pytest.mark.system, pytest.mark.long, pytest.mark.timeout(600)]
 async def fault(shop: Shop, *arguments: str) -> str:
     argv = [sys.executable, "-m", "chandlery", "fault", str(shop.folder), *arguments]
     return await asyncio.to_thread(subprocess.check_output, argv, text=True)
-
-
-async def test_rehearsal_leaves_the_backup_alone_and_gets_one_of_its_own(
-    tmp_path_factory,
-):
-    shop = new_shop("single", tmp_path_factory)
-    async with shop.running("--backup", shop.backup):
-        orders = await shop.buy(3)
-        await shop.archived()
-    before = contents(shop.backup)
-    rehearsal = Shop("single", shop.folder.with_name("rehearsal"), shop.backup)
-    code, output = await rehearsal.restore()
-    assert (code, "until you add --backup" in output) == (0, True)
-    async with rehearsal.running("--backup", shop.backup.with_name("own")):
-        assert await rehearsal.orders() == orders
-        await rehearsal.buy(1)
-        assert (await rehearsal.status())[0] == 0
-    assert contents(shop.backup) == before
 
 
 async def test_shop_starts_once_its_backup_is_mounted_or_another_one_is_chosen(

@@ -15,6 +15,7 @@ import asyncpg
 import pytest
 
 from chandlery.central_baseline import copying, daemon
+from chandlery.central_baseline.backup.component import CHOICE_FILE, BackupChoice
 from chandlery.central_baseline.config import DirectoryLayout
 from chandlery.central_baseline.copying import copy_orders_between_deployments
 from chandlery.central_baseline.delivery_keys import KeyTransfer, key_files
@@ -24,6 +25,7 @@ from chandlery.central_baseline.errors import (
     UsageError,
 )
 from chandlery.central_baseline.operations import deployment_status
+from chandlery.central_baseline.record import write_record
 from chandlery.common.documents import write_json
 from chandlery.common.keystore import load_delivery_key
 from chandlery.shop_contract.keys import (
@@ -167,6 +169,18 @@ async def test_orders_and_accounts_are_copied_only_into_a_shop_without_orders(
         assert len(await client.all_orders()) == len(before) + 1
 
 
+async def test_copy_loses_neither_a_backup_nor_a_customer(shop, bigger):
+    BackupChoice("/backup").remember(shop.rung.folder)
+    with pytest.raises(UnsafeOperationError, match="--backup"):
+        await copy(shop.rung, bigger)
+    (shop.rung.folder / CHOICE_FILE).unlink()
+    async with client_of(bigger) as client:
+        await client.ask("POST", "/api/accounts", NINA)
+        with pytest.raises(UnsafeOperationError, match="customers"):
+            await copy(shop.rung, bigger)
+        assert (await client.ask("POST", "/api/session", NINA)).status == 200
+
+
 async def test_every_order_that_the_source_acknowledges_is_copied(shop, bigger):
     tokens = await shop.provision(4)
     acknowledged, reasons = set(), set()
@@ -244,7 +258,7 @@ async def test_order_that_commits_while_the_copy_waits_is_kept(
     shop, bigger, request_in_progress
 ):
     async with client_of(bigger) as client:
-        await client.provision()
+        await client.provision(roles=["courier"])
         async with request_in_progress.transaction():
             await request_in_progress.execute(
                 "SELECT place_order((SELECT max(id) FROM accounts), $1, shape, size, "
@@ -267,7 +281,7 @@ async def test_copy_gives_up_if_a_transaction_keeps_a_table_locked(
     monkeypatch.setattr(copying, "COPY_LOCK_TIMEOUT_S", 1)
     [customer] = await shop.provision()
     async with client_of(bigger) as client:
-        [token] = await client.provision()
+        [token] = await client.provision(roles=["courier"])
         keys = keys_in(bigger.folder)
         async with request_in_progress.transaction():
             await request_in_progress.execute("SELECT FROM accounts")
@@ -289,7 +303,7 @@ async def test_request_in_progress_never_acts_as_a_copied_customer(shop, bigger)
         yield body[1:]
 
     async with client_of(bigger) as client:
-        [token] = await client.provision()
+        [token] = await client.provision(roles=["courier"])
         assert (await client.ask("GET", "/api/profile", token=token)).status == 200
         headers = {
             "Authorization": f"Bearer {token}",
@@ -348,6 +362,6 @@ def test_copying_orders_from_an_external_database_fails_with_a_dsn_hint(
     layout.claim_for_topology("database")
     with layout.lock():
         write_json(layout.admin_config_file, {})
-        write_json(layout.settings_file, {"database_dsn": "postgresql://owner@db/shop"})
+        write_record(layout.folder, {"database_dsn": "postgresql://owner@db/shop"})
         with pytest.raises(UsageError, match="same --database-dsn"):
             copy_orders_between_deployments(layout.folder, tmp_path)

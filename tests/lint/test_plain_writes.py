@@ -25,7 +25,7 @@ FLUSHED_BY_OTHER_MEANS = {
     "chandlery_common/durable_files.py": 4,
     "bench/load/workers.py": 2,
     "bench/results/samples.py": 1,
-    "central_baseline/backup/restore.py": 2,
+    "central_baseline/backup/replay.py": 2,
     "node/cli/simulate.py": 1,
     "node/compiled/building.py": 3,
     "contract_testing/devchain/journal.py": 1,

@@ -37,6 +37,7 @@ FOLDERS = {
     *("bench publish folder", "bench report folder", "compare --resume"),
     *(f"central {verb} --dir" for verb in ("up", "down", "status", "switchover")),
     *(f"central {verb} --dir" for verb in ("restart", "bench", "password", "copy")),
+    "central undelete --dir",
     *(
         "central copy --to",
         "central restore backup",
@@ -111,6 +112,8 @@ ALIKE = {
     *(
         "central password rung",
         "central copy rung",
+        "central undelete rung",
+        "central undelete --time",
         "central manifests --database-name",
     ),
 }
@@ -247,6 +250,7 @@ LINES = {
     "central restart --component": "central restart database --component {}",
     "central restore backup": "central restore {}",
     "central restore --time": "central restore missing --time {}",
+    "central undelete --dir": "central undelete --dir {} --time 2027-01-31",
     "central copy --dir": "central copy --dir {} --to elsewhere",
     "central copy --to": "central copy database --to {}",
     "central switchover --to": "central switchover replicated --to {}",

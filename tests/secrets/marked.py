@@ -72,6 +72,7 @@ NAMES = (
     *("key.json", "manifest.json", "node.toml", "password", "ports.json", "rung.json"),
     *("scenario.toml", "secrets.json", "shop.json", "run/settings.json", "VERSION"),
     *("tls/key.pem", "tls/cert.pem", "targets/single/target.json", "cost.json"),
+    "record.json",
 )
 
 

@@ -18,12 +18,11 @@ FORMS = ["compose", "kubernetes"]
 
 
 @pytest.mark.parametrize("form", FORMS)
-@pytest.mark.parametrize("earlier", [None, "horizontal"])
-def test_new_database_cluster_uses_etcd(tmp_path, form, earlier):
-    if earlier:
-        write_manifests(build_manifest_options(earlier), form, tmp_path)
+def test_new_database_cluster_uses_etcd_and_keeps_its_volumes(tmp_path, form):
     write_manifests(REDUNDANT, form, tmp_path)
     assert "etcd3-etcd" in texts(tmp_path)[f"{form}.yaml"]
+    with pytest.raises(UnsafeOperationError, match="would not find"):
+        write_manifests(build_manifest_options("horizontal"), form, tmp_path)
 
 
 @pytest.mark.parametrize("form", FORMS)
