@@ -58,13 +58,7 @@ def password_from_file(path: Path) -> list[bytes]:
     it.
     """
     data = read_bytes(path, MAX_PASSWORD_FILE_BYTES, private=True)
-    try:
-        text = decode_text(data, str(path))
-    except UnreadableInputError:
-        if b"\0" in data:
-            raise
-        text = data.decode("cp1252", errors=_ENCODING_ERROR_HANDLER)
-    text = text.rstrip("\r\n")
+    text = decode_text(data, str(path)).rstrip("\r\n")
     candidates = [
         *candidate_password_encodings(text),
         data.rstrip(b"\r\n"),

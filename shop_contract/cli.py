@@ -144,7 +144,8 @@ def _configure_deploy_parser(parser: argparse.ArgumentParser) -> None:
         type=Path,
         metavar="FILE",
         help="the P-256 private key (PEM) that decrypts delivery addresses; it is "
-        "created if missing (default with --network: DIR/delivery.pem)",
+        "created if missing (default: delivery.pem in the directory of --network, or "
+        "beside the owner's key file)",
     )
     _add_storefront_options(parser)
     _add_throttling_options(parser)
@@ -420,16 +421,13 @@ def _parse_addresses(texts: list[str]) -> tuple[str, ...]:
     return tuple(addresses)
 
 
-def _load_delivery_key(arguments: argparse.Namespace) -> bytes | None:
-    path: Path | None = arguments.delivery_key
-    if path is None and arguments.network is not None:
-        path = arguments.network / "delivery.pem"
-    if path is None:
-        _print_progress(
-            "no --delivery-key: customers cannot encrypt their addresses yet"
-        )
-        return None
+def _load_delivery_key(arguments: argparse.Namespace) -> bytes:
     from chandlery.common.keystore import uncompressed_public_key
     from chandlery.shop_contract.keys import load_or_make_delivery_key
 
-    return uncompressed_public_key(load_or_make_delivery_key(path).public_key())
+    folder = arguments.network or (arguments.key or arguments.demo_key).parent
+    path = arguments.delivery_key or folder / "delivery.pem"
+    key = load_or_make_delivery_key(path)
+    if not arguments.json:
+        _print_progress(f"keep {path}: only this key decrypts delivery addresses")
+    return uncompressed_public_key(key.public_key())

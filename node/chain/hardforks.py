@@ -17,6 +17,10 @@ MAX_INITCODE_BYTES = 2 * MAX_CODE_BYTES
 """Maximum size of a contract's creation code (EIP-3860)."""
 MAX_TRANSACTION_GAS = 1 << 24
 """Maximum gas limit of a transaction from Osaka on (EIP-7825)."""
+TRANSACTION_GAS_CAP_NOTE = (
+    f"Osaka caps a transaction at {MAX_TRANSACTION_GAS:,} gas, whatever the block's "
+    "gas limit (EIP-7825); a chain that is created with `--hardfork prague` has no cap"
+)
 UNLIMITED_GAS = 2**64
 GAS_PER_BLOB = 2**17
 """The blob gas that one blob uses (EIP-4844)."""

@@ -38,6 +38,7 @@ from chandlery.node.chain.genesis import (
     parse_alloc,
 )
 from chandlery.node.chain.genesis_state import GenesisAccount
+from chandlery.node.chain.hardforks import TRANSACTION_GAS_CAP_NOTE
 from chandlery.node.primitives.types import Address, hex_data
 
 GZIP_MAGIC = b"\x1f\x8b"
@@ -153,6 +154,9 @@ def describe_import(
     if state.ignored_settings:
         fork = consensus.initial_evm_rules.fork.lowercase_name
         yield f"The network has chain id {chain_id}, {fork} rules and new validators."
+        if consensus.gas_limit > consensus.initial_evm_rules.max_transaction_gas:
+            note = f"{TRANSACTION_GAS_CAP_NOTE}. The cap cannot be removed later."
+            yield from textwrap.wrap(note, 88, break_on_hyphens=False)
     yield from textwrap.wrap(restart_warning(state), 88, subsequent_indent="  ")
 
 

@@ -38,6 +38,7 @@ from chandlery.node.rpc.errors import (
     EXECUTION_REVERTED,
     RpcError,
     invalid_params,
+    name_binding_limit,
     server_error,
 )
 from chandlery.node.rpc.params import (
@@ -491,11 +492,10 @@ def _parse_authorizations(raw: Any) -> tuple[bytes, ...]:
 
 def raise_on_call_failure(result: CallResult) -> None:
     """Raise geth's error if the call failed."""
-    if not result.error:
-        return
-    raise (
-        revert_error(result) if result.error == "revert" else server_error(result.error)
-    )
+    if result.error == "revert":
+        raise revert_error(result)
+    if result.error:
+        raise server_error(name_binding_limit(result.error))
 
 
 def revert_error(result: CallResult) -> RpcError:

@@ -8,6 +8,7 @@ from typing import Any
 
 import orjson
 
+from chandlery.node.chain.hardforks import MAX_TRANSACTION_GAS, TRANSACTION_GAS_CAP_NOTE
 from chandlery.node.chain.transaction import (
     ACCESS_LIST_TX_TYPE,
     BLOB_TX_TYPE,
@@ -37,16 +38,20 @@ BATCH_RESPONSE_TOO_LARGE = -32003
 """The responses of the batch exceeded their total size limit."""
 LIMIT_EXCEEDED = -32005
 """The request exceeds a rate limit or another limit, or the node is overloaded."""
-UNAUTHORIZED = -32006
-"""The bearer token is missing or wrong."""
 SENDER_NOT_AUTHORIZED = -32007
 """The node's operator does not allow the transaction's sender. Besu uses the same code.
 """
+UNAUTHORIZED = -40100
+"""The bearer token is missing or wrong."""
 EXECUTION_REVERTED = 3
 """The call reverted. The error's `data` is the revert data."""
 RECEIPT_TIMEOUT_ERROR_CODE = 4
 """The transaction was accepted, but was not final within the timeout (EIP-7966), or
 this node has dropped it. The error's `data` is its hash.
+"""
+NONCE_GAP_ERROR_CODE = 6
+"""`eth_sendRawTransactionSync` has refused a transaction that would have to wait for an
+earlier nonce (EIP-7966). The error's `data` is the expected nonce.
 """
 PRUNED_HISTORY_ERROR_CODE = 4444
 """The node has pruned the requested block."""
@@ -134,6 +139,26 @@ GETH_ERROR_MESSAGES = {
     ErrorKind.TOO_LARGE: "oversized data",
     ErrorKind.OVERFLOW: "insufficient funds for gas * price + value",
 }
+GAS_CAP_MESSAGE = "transaction gas limit too high"
+"""geth's text for a transaction above the cap of EIP-7825. The executors give it the
+same kind as one above the block's gas limit.
+"""
+CODE_SIZE_NOTE = "a new chain takes a higher limit with `--code-size-limit`"
+NOTES_BY_LIMIT_MESSAGE = {
+    GAS_CAP_MESSAGE: TRANSACTION_GAS_CAP_NOTE,
+    f"gas required exceeds allowance ({MAX_TRANSACTION_GAS})": TRANSACTION_GAS_CAP_NOTE,
+    "exceeds block gas limit": "`--gas-limit` sets that limit",
+    "max code size exceeded": CODE_SIZE_NOTE,
+    "max initcode size exceeded": CODE_SIZE_NOTE,
+}
+
+
+def name_binding_limit(message: str) -> str:
+    """If a message is about one of the chain's limits, append the option for it."""
+    for start, note in NOTES_BY_LIMIT_MESSAGE.items():
+        if message.startswith(start):
+            return f"{message}; {note}"
+    return message
 
 
 def unsupported_type_message(raw: bytes, has_blobs: bool = False) -> str:
@@ -167,8 +192,10 @@ def transaction_rejection_error(error: TxError, more: str = "") -> RpcError:
     if message.startswith(RefusalReason.OVERLOADED):
         return RpcError(LIMIT_EXCEEDED, message + more)
     geth_message = ""
-    if isinstance(error.kind, ErrorKind):
+    if message.endswith(f"a transaction's {MAX_TRANSACTION_GAS}"):
+        geth_message = GAS_CAP_MESSAGE
+    elif isinstance(error.kind, ErrorKind):
         geth_message = GETH_ERROR_MESSAGES.get(error.kind, "")
     if not message.startswith(geth_message):
         message = f"{geth_message}: {message}"
-    return server_error((message or geth_message) + more)
+    return server_error(name_binding_limit(message or geth_message) + more)

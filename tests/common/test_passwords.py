@@ -61,9 +61,8 @@ def test_undecodable_password_bytes_from_the_environment_are_kept(
         WORD.encode() + b"\n",
         WORD.encode() + b"\r\n",
         codecs.BOM_UTF8 + WORD.encode() + b"\r\n",
-        (WORD + "\r\n").encode("cp1252"),
     ],
-    ids=["bare", "line end", "windows", "marked", "old code page"],
+    ids=["bare", "line end", "windows", "marked"],
 )
 def test_password_is_read_from_files_of_different_encodings_and_line_endings(
     data: bytes, tmp_path: Path

@@ -47,10 +47,9 @@ def view(node: RpcNode, address: str, function: str, *arguments: object) -> Any:
 
 
 def test_a_deployed_shop_sells_the_whole_catalogue(
-    key: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    key: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    pem = tmp_path / "delivery.pem"
-    words = ("--moulder", STAFF, "--stock", "12", "--delivery-key", pem, "--json")
+    words = ("--moulder", STAFF, "--stock", "12", "--json")
     with RpcNode() as node:
         assert deploy("--rpc", node.url, "--key", key, *words) == 0
         document = json.loads(capsys.readouterr().out)
@@ -72,7 +71,7 @@ def test_a_deployed_shop_sells_the_whole_catalogue(
         assert not view(node, address, "is_moulder", OWNER.address)
         assert view(node, address, "is_courier", OWNER.address)
         assert len(view(node, address, "delivery_key")) == 65
-    assert stat.S_IMODE(pem.stat().st_mode) == 0o600
+    assert stat.S_IMODE(key.with_name("delivery.pem").stat().st_mode) == 0o600
 
 
 def test_deploy_succeeds_on_a_chain_without_base_fee_or_cancun_opcodes(

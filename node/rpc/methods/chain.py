@@ -516,41 +516,26 @@ class EthUtilityMethods:
         return {"raw": hex_data(payload), "tx": tx_json}
 
     async def fork_config(self, raw: Any) -> dict[str, Any]:
-        """Return the hard fork schedule as {current, next, last} (EIP-7910). Forks
-        start at a block height, so a future fork has an `activationBlock` and a null
-        `activationTime`.
+        """Return the active hard fork as `current` (EIP-7910). `next` and `last` are
+        null, because a fork starts at a block height, so its time is not known before.
         """
         Params(raw, 0)
-        return await self._chain.read(self._build_fork_config)
+        current = await self._chain.read(self._current_fork_config)
+        return {"current": current, "next": None, "last": None}
 
-    def _build_fork_config(self) -> dict[str, Any]:
-        forks = self._chain.forks
+    def _current_fork_config(self) -> dict[str, Any]:
         height = self._chain.head.number
-        active_count = sum(fork.height <= height for fork in forks)
-        has_later = active_count < len(forks)
-        return {
-            "current": self._fork_config_entry(forks[:active_count]),
-            "next": self._fork_config_entry(forks[: active_count + 1])
-            if has_later
-            else None,
-            "last": self._fork_config_entry(forks) if has_later else None,
-        }
-
-    def _fork_config_entry(self, forks: Sequence[ForkActivation]) -> dict[str, Any]:
-        """Return the eth_config entry for the last of `forks`."""
+        forks = [fork for fork in self._chain.forks if fork.height <= height]
         newest = forks[-1]
-        activation: dict[str, Any] = {"activationTime": 0}
+        activation_time = 0
         if newest.height:
-            first_block = self._chain.block(newest.height)
-            activation["activationTime"] = (
-                first_block.header.timestamp if first_block else None
-            )
-            activation["activationBlock"] = hex(newest.height)
+            first_block = self._chain.require_block(BlockId(number=newest.height))
+            activation_time = first_block.header.timestamp
         precompiles = PRECOMPILES | (
             {} if newest.fork in PRE_OSAKA_FORKS else P256_PRECOMPILE
         )
         return {
-            **activation,
+            "activationTime": activation_time,
             "blobSchedule": self._blob_schedule(newest),
             "chainId": hex(self._chain.chain_id),
             "forkId": f"0x{self._fork_id_checksum(forks):08x}",

@@ -3,16 +3,19 @@
 import asyncio
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from typing import Any
 
 from chandlery.node.chain.transaction import decode_transaction
 from chandlery.node.driver.heads import BlockAndReceipts
 from chandlery.node.execution.executor import ErrorKind, TxError
+from chandlery.node.execution.validation import recover_senders_for_admission
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address, Hash32, hex_data
 from chandlery.node.rpc.chain import Chain, PooledTransaction
 from chandlery.node.rpc.dispatch import BulkHandler, HandlersByMethod
 from chandlery.node.rpc.errors import (
+    NONCE_GAP_ERROR_CODE,
     RECEIPT_TIMEOUT_ERROR_CODE,
     RpcError,
     server_error,
@@ -113,14 +116,32 @@ class TransactionMethods:
         """Send a signed transaction, and return its receipt once it is final
         (EIP-7966). Params: [transaction, timeout in milliseconds]. A timeout gives
         error 4. So does a drop from the pool, at once; a gateway names the drop only at
-        the timeout.
+        the timeout. A transaction with a nonce gap is refused with error 6.
         """
         params = Params(raw, 2)
         timeout_ms = parse_receipt_timeout_ms(params)
         if len(self._receipt_waiters) >= MAX_RECEIPT_WAITERS:
             raise server_error(f"more than {MAX_RECEIPT_WAITERS} clients wait already")
-        tx_hash = await self._submit_transaction(params.hex_bytes(0))
+        transaction = params.hex_bytes(0)
+        expected = None
+        with suppress(RpcError):  # A gateway can send without knowing the next nonce.
+            expected = await self._chain.read(lambda: self._missing_nonce(transaction))
+        if expected is not None:
+            message = f"nonce too high: the sender's next nonce is {expected}"
+            raise RpcError(NONCE_GAP_ERROR_CODE, message, hex(expected))
+        tx_hash = await self._submit_transaction(transaction)
         return await self.wait_for_receipt(tx_hash, timeout_ms)
+
+    def _missing_nonce(self, transaction: bytes) -> int | None:
+        """Return the nonce for which a new transaction would have to wait, if any."""
+        chain = self._chain
+        [tx] = recover_senders_for_admission(chain.executor, [transaction])
+        if isinstance(tx, TxError):
+            return None  # The submission reports the error.
+        expected = chain.next_nonce(tx.sender)
+        # To refuse a transaction that is queued already would invite a second payment.
+        is_refused = tx.nonce > expected and chain.pooled_transaction(tx.hash) is None
+        return expected if is_refused else None
 
     async def wait_for_receipt(
         self, tx_hash: Hash32, timeout_ms: int

@@ -70,10 +70,15 @@ async def test_transaction_status_shows_whether_it_was_dropped_or_included(
             return await ask(node, "chandlery_getTransactionStatus", keccak256(raw))
 
         old, first = signed(CUSTOMERS[0], 1), signed(CUSTOMERS[0], 0)
+        with pytest.raises(RpcError) as gap:
+            await ask(node, "eth_sendRawTransactionSync", old)
+        assert (gap.value.code, gap.value.data) == (6, "0x0")
         assert (await status(old))["status"] == "unknown"
-        with pytest.raises(RpcError, match="nonce 0 is missing"):
+        await ask(node, "eth_sendRawTransaction", old)
+        with pytest.raises(RpcError, match="already known"):
             await ask(node, "eth_sendRawTransactionSync", old, 1)
         assert (await status(old))["status"] == "queued"
+        assert "nonce 0 is missing" in (await status(old))["message"]
         new = signed(CUSTOMERS[0], 1, maxFeePerGas=10**12, maxPriorityFeePerGas=9)
         await ask(node, "eth_sendRawTransaction", new)
         found = await status(old)

@@ -61,6 +61,7 @@ def test_import_reports_what_it_took_and_what_it_ignored(tmp_path, contracts):
     assert mentions(report, "imported accounts: 1", "empty accounts: 1", "extraData")
     assert mentions(report, "--chain-id 1337", "--zero-base-fee", "--block-time 2")
     assert "--code-size-limit 2147483647" in report
+    assert "--hardfork prague" in report
     assert SECRET not in report
     assert "Warning" not in report
     alloc = load_genesis(tmp_path / "net").alloc

@@ -79,7 +79,9 @@ async def test_oversized_contract_fails_with_max_code_size_error(
 ) -> None:
     creation = {"from": ask.accounts[0], "data": TOO_LARGE_CODE}
     for method in ("eth_call", "eth_estimateGas", "eth_sendTransaction"):
-        assert await refusal(ask, method, creation) == "max code size exceeded"
+        said = await refusal(ask, method, creation)
+        assert said.startswith("max code size exceeded")
+        assert "--code-size-limit" in said
     listed = await ask("eth_createAccessList", creation)
     assert listed["error"] == "max code size exceeded"
     receipt = await ask.send(data=TOO_LARGE_CODE, gas="0x989680")
@@ -252,3 +254,20 @@ async def test_call_is_aborted_after_configured_timeout(
         for method in ("eth_call", "eth_estimateGas", "debug_traceCall"):
             options = {"tracer": "callTracer"} if method == "debug_traceCall" else {}
             assert await refusal(ask, method, {"to": AT}, "latest", options) == late
+
+
+async def test_refusal_for_too_much_gas_names_the_binding_limit_and_its_option() -> (
+    None
+):
+    burn = {"data": "0x5b5f56"}
+    async with dev_chain(hardfork="osaka") as ask:
+        tx = {"from": ask.accounts[0], "to": STRANGER, "gas": hex(2**24 + 1)}
+        sent = await refusal(ask, "eth_sendTransaction", tx)
+        estimated = await refusal(ask, "eth_estimateGas", burn)
+    assert sent.startswith("transaction gas limit too high")
+    assert "--hardfork prague" in sent
+    assert "--hardfork prague" in estimated
+    async with dev_chain(hardfork="prague") as ask:
+        said = await refusal(ask, "eth_sendTransaction", tx | {"gas": hex(2**40)})
+    assert said.startswith("exceeds block gas limit")
+    assert "--gas-limit" in said

@@ -85,7 +85,7 @@ async def post(url: str, headers: dict[str, str] | None = None) -> tuple[int, An
 async def test_request_without_valid_token_gets_401(headers: dict[str, str]) -> None:
     async with serving(token=TOKEN) as url:
         status, _, answer = await post(url, headers)
-        assert (status, answer["error"]["code"]) == (401, -32006)
+        assert (status, answer["error"]["code"]) == (401, -40100)
         async with aiohttp.ClientSession() as session:
             with pytest.raises(aiohttp.WSServerHandshakeError) as caught:
                 await session.ws_connect(url, headers=headers)

@@ -104,27 +104,20 @@ async def configured(height: int) -> dict[str, Any]:
         supports_blobs=False,
         head=SimpleNamespace(number=height),
         block=lambda number: block(number) if number <= height else None,
+        require_block=lambda block_id: block(block_id.number),
         read=read,
     )
     return await EthUtilityMethods(chain, 0).fork_config([])
 
 
-async def test_eth_config_reports_current_next_and_last_hardfork() -> None:
-    before, begun, after = [await configured(height) for height in (9, 10, 30)]
-    current, coming, last = (before[name] for name in ("current", "next", "last"))
-    assert (current["activationTime"], "activationBlock" in current) == (0, False)
-    assert "P256VERIFY" not in current["precompiles"]
-    assert (coming["activationTime"], coming["activationBlock"]) == (None, "0xa")
-    assert coming["precompiles"]["P256VERIFY"] == f"0x{256:040x}"
-    assert last["activationBlock"] == "0x14"
+async def test_eth_config_reports_only_forks_whose_time_is_known() -> None:
+    answers = [await configured(height) for height in (9, 10, 30)]
+    before, begun, after = (answer["current"] for answer in answers)
+    assert [c["activationTime"] for c in (before, begun, after)] == [0, 1_010, 1_020]
+    assert "P256VERIFY" not in before["precompiles"]
+    assert begun["precompiles"]["P256VERIFY"] == f"0x{256:040x}"
     # EIP-2124: each fork's first block goes into the id.
     first = zlib.crc32(bytes(32))
     second = zlib.crc32((10).to_bytes(8, "big"), first)
-    assert [current["forkId"], coming["forkId"]] == [
-        f"0x{first:08x}",
-        f"0x{second:08x}",
-    ]
-    assert begun["current"] == {**coming, "activationTime": 1_010}
-    assert begun["next"] == begun["last"] == last
-    assert after["current"] == {**last, "activationTime": 1_020}
-    assert (after["next"], after["last"]) == (None, None)
+    assert [before["forkId"], begun["forkId"]] == [f"0x{first:08x}", f"0x{second:08x}"]
+    assert (answers[0]["next"], answers[0]["last"]) == (None, None)
