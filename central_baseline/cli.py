@@ -726,6 +726,8 @@ def run_bench(arguments: argparse.Namespace) -> int:
     from chandlery.central_baseline.servers.binaries import require_linux
 
     require_linux()
+    import uvloop
+
     from chandlery.central_baseline import benchmark, daemon
     from chandlery.central_baseline.config import DeploymentSettings
     from chandlery.central_baseline.errors import UsageError
@@ -740,27 +742,14 @@ def run_bench(arguments: argparse.Namespace) -> int:
         settings = DeploymentSettings(topology, Path(name, "rung"))
         daemon.start_daemon(settings, SHOP_STARTUP_TIMEOUT_S)
         try:
-            result = benchmark.run_benchmark(settings.folder)
-            costs = benchmark.measure_cpu_per_route(settings.folder)
+            results = uvloop.run(benchmark.run_benchmark(settings.folder))
         finally:
             daemon.stop_deployment(settings.folder)
     if arguments.json:
-        us_by_route = {
-            route: {role: round(us) for role, us in by_role.items()}
-            for route, by_role in costs.items()
-        }
-        document = {
-            "rung": topology,
-            **result.to_json(),
-            "cpu_us_per_request": us_by_route,
-        }
-        print(json.dumps(document))
+        print(json.dumps({"rung": topology, **results}))
     else:
-        lines = benchmark.format_report(
-            topology, result
-        ) + benchmark.format_route_costs(costs)
-        print("\n".join(lines))
-    return 0 if result.pgbench_to_shop_throughput_ratio <= arguments.within else 1
+        print(*benchmark.format_report(topology, results), sep="\n")
+    return 0 if results["ratio"] <= arguments.within else 1
 
 
 def main() -> int:

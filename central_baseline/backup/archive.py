@@ -13,6 +13,7 @@ Nothing is deleted but those and the generations that have expired.
 import hashlib
 import json
 import os
+import shutil
 import subprocess
 import tempfile
 import time
@@ -279,6 +280,14 @@ def _parse(kind: Any, value: Any) -> Any:
     return value
 
 
+def copy_wal_file(source: Path, target: Path) -> None:
+    """Copy one of `wal_files`. A running archiver may have completed it meanwhile."""
+    try:
+        shutil.copyfile(source, target)
+    except FileNotFoundError:
+        shutil.copyfile(source.with_suffix(""), target)
+
+
 def read_wal(bin_dir: Path, files: dict[str, Path], *options: str) -> Iterator[str]:
     """Yield pg_waldump's lines for `wal_files`, with times in UTC. Each timeline is
     read up to its first invalid record, which is how every WAL ends.
@@ -286,7 +295,10 @@ def read_wal(bin_dir: Path, files: dict[str, Path], *options: str) -> Iterator[s
     segments = sorted(name for name in files if "." not in name)
     with tempfile.TemporaryDirectory() as links:
         for name in segments:
-            Path(links, name).symlink_to(files[name])
+            if files[name].suffix:
+                copy_wal_file(files[name], Path(links, name))
+            else:
+                Path(links, name).symlink_to(files[name])
         for _, group in groupby(segments, lambda name: name[:TIMELINE_DIGITS]):
             names = list(group)
             with subprocess.Popen(

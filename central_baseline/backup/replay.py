@@ -25,6 +25,7 @@ from chandlery.central_baseline.backup.archive import (
     TIMELINE_DIGITS,
     Archive,
     Generation,
+    copy_wal_file,
     format_time,
     parse_lsn,
 )
@@ -64,8 +65,9 @@ def rebuild(
             try:
                 return _rebuild_from(archive, history[n:], time_s, data, database, sql)
             except (StorageError, OSError) as error:
-                errors.append(f"from {archive.base_of(generation)}: {error}")
-                print(f"no restore {errors[-1]}", file=sys.stderr)
+                errors.append(f"{archive.folder_of(generation)}: {error}")
+                if n:
+                    print(f"{errors[-1]}; trying an older base backup", file=sys.stderr)
                 shutil.rmtree(data, ignore_errors=True)
     raise StorageError(
         f"the backup cannot be restored, and nothing was changed: {errors[0]}. "
@@ -166,7 +168,7 @@ def _run(
 
 def _provide(source: Path, target: Path) -> None:
     """Copy a file of the backup to where PostgreSQL wants it."""
-    shutil.copyfile(source, target)
+    copy_wal_file(source, target)
     if source.suffix != ".history":
         # A full disk leaves a short segment, whose beginning may still be needed.
         os.truncate(target, SEGMENT_BYTES)

@@ -446,7 +446,6 @@ async def _install_shop_on_existing_server(
         "postgresql": server.version,
         "database": "an existing server, whose CPU time is not measured",
     }
-    plan.admin_config = {**plan.admin_config, "pooled": server.is_behind_pooler}
 
 
 def _software_info(settings: DeploymentSettings, topology: Topology) -> dict[str, str]:

@@ -26,7 +26,6 @@ import asyncpg
 from chandlery.central_baseline.db.database import (
     STATEMENT_ERROR_TYPES,
     admin_connection,
-    is_behind_pooler,
     required_session_settings,
 )
 from chandlery.central_baseline.db.migrations import is_shop_installed, migrate
@@ -70,7 +69,6 @@ class PostgresServerInfo:
     version: str
     # PostgreSQL settings that affect durability, such as fsync.
     settings: Mapping[str, str]
-    is_behind_pooler: bool
 
 
 @dataclass(frozen=True)
@@ -143,7 +141,7 @@ async def inspect_server(
             f"the shop's connections have {' and '.join(unsafe)} off, so a crash could "
             "lose acknowledged orders; switch it on"
         )
-    return PostgresServerInfo(version, settings, await is_behind_pooler(connection))
+    return PostgresServerInfo(version, settings)
 
 
 class _ShopDatabaseInstaller:

@@ -14,7 +14,7 @@ from urllib.parse import quote
 import pytest
 
 from chandlery.bench.results.descriptor import load_descriptor
-from chandlery.central_baseline import benchmark, daemon
+from chandlery.central_baseline import daemon
 from chandlery.central_baseline.composition.databases import (
     build_tier_for_existing_database,
     install_shop,
@@ -318,9 +318,6 @@ def test_shop_takes_orders_through_pgbouncer_once_its_role_is_allowed(
         shop_on(pooled.url(), folder, names) as rung,
     ):
         assert asyncio.run(sell(rung)) >= 30
-        measured = benchmark.run_benchmark(folder, turns=1, turn_s=1)
-        assert measured.pgbench_orders_per_s[0] > 0
-        assert "not measured" in " ".join(benchmark.format_report("database", measured))
 
 
 @pytest.mark.needs("postgres14")

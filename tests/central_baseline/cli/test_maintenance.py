@@ -79,47 +79,21 @@ def test_switchover_and_rolling_restart_require_redundant_servers(
         list(operating.rolling_restart(database_rung.folder))
 
 
-async def test_benchmark_runs_pgbench_and_shop_against_one_database(
+async def test_benchmark_measures_the_shop_pgbench_and_each_route(
     shop: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ask_for = benchmark.run_load_test_on_route
-    sold: list[int] = []
-
-    async def counted(
-        rung: benchmark.DeploymentClient, route: str, seconds: float
-    ) -> int:
-        sold.append(await ask_for(rung, route, seconds))
-        return sold[-1]
-
-    monkeypatch.setattr(benchmark, "run_load_test_on_route", counted)
-    monkeypatch.setattr(benchmark, "WARMUP_DURATION_S", 0.0)
     # pgbench's time includes connecting, so use few clients to leave time to run.
-    monkeypatch.setattr(benchmark, "THROUGHPUT_CLIENT_COUNT", 4)
-    turn_s = 2
+    settings = {"CLIENT_COUNT": 4, "RUN_COUNT": 1, "RUN_DURATION_S": 2, "WARMUP_S": 0}
+    settings |= {"ROUTE_CLIENT_COUNT": 2, "ROUTE_DURATION_S": 0.1, "ROUTE_WARMUP_S": 0}
+    for name, value in settings.items():
+        monkeypatch.setattr(benchmark, name, value)
     before = len(await shop.all_orders())
-    measured = await asyncio.to_thread(
-        lambda: benchmark.run_benchmark(shop.rung.folder, turns=1, turn_s=turn_s)
+    results = await asyncio.to_thread(
+        asyncio.run, benchmark.run_benchmark(shop.rung.folder)
     )
-    assert min(*measured.shop_orders_per_s, *measured.pgbench_orders_per_s) > 0
-    bought = len(await shop.all_orders()) - before
-    by_pgbench = bought - sum(sold)
-    assert sold[-1] >= measured.shop_orders_per_s[0] * turn_s
-    assert by_pgbench > 0
-    ledger = (await shop.admin("GET", "/admin/ledger")).body
-    assert ledger["conserved"] is True
-    lines = benchmark.format_report("database", measured)
-    assert f"ratio {measured.pgbench_to_shop_throughput_ratio:.2f}" in lines[-1]
-
-
-async def test_route_benchmark_measures_each_route_and_a_static_baseline(
-    shop: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(benchmark, "ROUTE_WARMUP_DURATION_S", 0.01)
-    costs = await asyncio.to_thread(
-        lambda: benchmark.measure_cpu_per_route(shop.rung.folder, seconds=0.1)
-    )
-    assert list(costs) == ["static", "browse", "quote", "profile", "track", "order"]
-    # The kernel counts CPU time in 10 ms ticks, so some routes may show zero.
-    assert sum(us for by_role in costs.values() for us in by_role.values()) > 0
-    lines = benchmark.format_route_costs(costs)[1:]
-    assert [line.split()[0] for line in lines] == list(costs)
+    rates = [*results["shop_orders_per_s"], *results["pgbench_orders_per_s"]]
+    assert min(rates) > 0
+    assert len(await shop.all_orders()) - before >= sum(rates)
+    assert (await shop.admin("GET", "/admin/ledger")).body["conserved"] is True
+    lines = benchmark.format_report("database", results)
+    assert [line.split()[0] for line in lines[-6:]] == list(benchmark.ROUTES)
