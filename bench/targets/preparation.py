@@ -74,8 +74,9 @@ async def prepare_in_copy(application: UserApplication, log_folder: Path) -> Non
     """
     if application.stand_in is None:
         stack = ExitStack()
-        atexit.register(stack.close)
         application = stack.enter_context(standing_in(application, log_folder))
+        # Handlers run in reverse, so this one precedes that of the temporary folder.
+        atexit.register(stack.close)
     outcome = await run_preparation(application)
     outcome.keep(application, log_folder)
 

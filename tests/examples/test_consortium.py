@@ -24,7 +24,9 @@ PAY_OUT, SET_MEMBER = 1, 4
 
 
 @pytest.mark.system
-@pytest.mark.parametrize("oversells", [False, True])
+@pytest.mark.parametrize(
+    "oversells", [pytest.param(False, marks=pytest.mark.long), True]
+)
 def test_audit_fails_on_each_backend_only_if_it_oversells(
     tmp_path, monkeypatch, oversells
 ):
@@ -39,7 +41,7 @@ def test_audit_fails_on_each_backend_only_if_it_oversells(
     assert len(figures["targets"]) == 2
     for target in figures["targets"]:
         trial = target["trials"][-1]
-        failed = [c["name"] for c in trial["checks"] if c["passed"] is False]
+        failed = [name for name, c in trial["checks"].items() if c["passed"] is False]
         assert ["oversold" in name for name in failed] == [True] * oversells
         assert {*trial["operations"]} == {"order", "ship", "settle", "balance"}
     assert code == oversells
