@@ -270,10 +270,11 @@ def simulation_never_touches_a_socket_library(source: Source) -> Iterator[str]:
                 yield f"simulation imports {module}"
 
 
-def both_backends_serve_http_with_aiohttp_alone(source: Source) -> Iterator[str]:
-    """A bypass on either side would make the benchmark compare HTTP servers."""
+def only_the_json_rpc_front_parses_requests_itself(source: Source) -> Iterator[str]:
+    """A second HTTP server would need all the limits of the first."""
     is_client = source.package == "bench" or source.name == HTTP_CLIENT
-    if not is_client and "httptools" in source.imports:
+    is_front = source.name == "node/rpc/http.py"
+    if not (is_client or is_front) and "httptools" in source.imports:
         yield "it parses HTTP itself; serve every request from an aiohttp handler"
 
 
@@ -318,7 +319,7 @@ RULES: tuple[Callable[[Source], Iterator[str]], ...] = (
     central_baseline_takes_only_the_rules_of_the_shop,
     pure_modules_neither_act_nor_depend_on_chance,
     simulation_never_touches_a_socket_library,
-    both_backends_serve_http_with_aiohttp_alone,
+    only_the_json_rpc_front_parses_requests_itself,
     only_the_shops_workload_knows_the_shop,
     wording_comes_from_the_workload,
     analysis_leaves_tables_and_formatting_to_the_report,

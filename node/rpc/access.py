@@ -16,12 +16,15 @@ from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from pathlib import Path
 from typing import Any
 
-from aiohttp import web
-
 from chandlery.common.documents import UnreadableInputError, read_json
 from chandlery.node.config import PublicRpcConfig, RpcConfig, is_loopback_host
 from chandlery.node.rpc.errors import UNAUTHORIZED
-from chandlery.node.rpc.http import error_response
+from chandlery.node.rpc.http import (
+    HEADER_ENCODING,
+    HttpRequest,
+    HttpResponse,
+    error_response,
+)
 from chandlery.node.rpc.params import truncate_for_error
 
 logger = logging.getLogger(__name__)
@@ -100,13 +103,12 @@ class TrustedProxies:
             ip_network(network, strict=False) for network in networks
         ]
 
-    def client_address(self, request: web.BaseRequest) -> str:
-        """Return the client's address."""
-        remote = request.remote or ""
+    def client_address(self, remote: str, request: HttpRequest) -> str:
+        """Return the client's address, given the address of the connection."""
         client = _parse_ip_address(remote) if self._proxy_ip_ranges else None
         if client is None:
             return remote
-        hops = ",".join(request.headers.getall("X-Forwarded-For", ())).split(",")
+        hops = request.headers.get("x-forwarded-for", "").split(",")
         for hop in reversed(hops[-MAX_FORWARDED_FOR_ENTRIES:]):
             is_trusted = any(client in network for network in self._proxy_ip_ranges)
             if not is_trusted or (hop_address := _parse_ip_address(hop)) is None:
@@ -155,14 +157,14 @@ class OriginPolicy:
         )
         self._warned_origins: set[str] = set()
 
-    def passes_csrf_check(self, request: web.BaseRequest) -> bool:
+    def passes_csrf_check(self, request: HttpRequest) -> bool:
         """Return whether the request passes the CSRF check."""
         if request.method in SAFE_HTTP_METHODS or self.is_from_trusted_origin(request):
             return True
         content_type = request.headers.get("content-type", "").partition(";")[0]
         return content_type.strip().lower() in JSON_CONTENT_TYPES
 
-    def is_from_trusted_origin(self, request: web.BaseRequest) -> bool:
+    def is_from_trusted_origin(self, request: HttpRequest) -> bool:
         """Return whether the request's origin is trusted.
 
         Three kinds of client are trusted: programs other than browsers, this node's own
@@ -188,7 +190,7 @@ class OriginPolicy:
         )
         return is_listed or self._is_extra_origin_allowed(origin)
 
-    def add_cors_headers(self, request: web.BaseRequest, answer: web.Response) -> None:
+    def add_cors_headers(self, request: HttpRequest, answer: HttpResponse) -> None:
         """Add the CORS headers that let pages of an allowed origin read the response.
         Error responses get these headers too.
         """
@@ -199,13 +201,13 @@ class OriginPolicy:
             if "Retry-After" in answer.headers:
                 answer.headers["Access-Control-Expose-Headers"] = "Retry-After"
 
-    def preflight_response(self, request: web.BaseRequest) -> web.Response:
+    def preflight_response(self, request: HttpRequest) -> HttpResponse:
         """Return the response to a browser's CORS preflight request."""
         request_headers = request.headers
         origin = request_headers.get("origin", "")
         if not self.is_from_trusted_origin(request):
             self._warn_refused_origin(origin)
-            return web.Response(status=204)
+            return HttpResponse(204)
         requested_headers = request_headers.get("access-control-request-headers", "")
         requested_headers = requested_headers if requested_headers.isascii() else ""
         headers = {
@@ -216,7 +218,7 @@ class OriginPolicy:
         }
         if "access-control-request-private-network" in request_headers:
             headers["Access-Control-Allow-Private-Network"] = "true"
-        return web.Response(status=204, headers=headers)
+        return HttpResponse(204, headers=headers)
 
     def _warn_refused_origin(self, origin: str) -> None:
         """Log a warning that says which setting would allow the refused origin. The
@@ -419,13 +421,13 @@ class BearerTokenAuth:
             f"token:{token}".encode()
         )
 
-    def unauthorized_response(self, request: web.BaseRequest) -> web.Response | None:
+    def unauthorized_response(self, request: HttpRequest) -> HttpResponse | None:
         """Return a 401 response if the request lacks a required token, else None."""
         if not self._expected_bearer_auth or request.method == "OPTIONS":
             return None
         if request.path not in RPC_PATHS:
             return None
-        credentials = request.headers.get("authorization", "").encode(errors="replace")
+        credentials = request.headers.get("authorization", "").encode(HEADER_ENCODING)
         valid_headers = self._expected_bearer_auth, self._expected_basic_auth
         if any(hmac.compare_digest(credentials, header) for header in valid_headers):
             return None
@@ -433,9 +435,10 @@ class BearerTokenAuth:
             "this node requires a token: send the header Authorization: Bearer TOKEN"
         )
         response = error_response(401, message, UNAUTHORIZED)
+        # Two headers, because browsers read only the first challenge of each. Basic
+        # makes a browser ask for the token, on behalf of the node's web pages.
         response.headers["WWW-Authenticate"] = "Bearer"
-        # This makes a browser ask for the token, on behalf of the node's web pages.
-        response.headers.add("WWW-Authenticate", 'Basic realm="chandlery"')
+        response.headers["www-authenticate"] = 'Basic realm="chandlery"'
         return response
 
 

@@ -103,8 +103,9 @@ class RpcMessage(NamedTuple):
         """Return an encoded response that fails every request with `error`. Return None
         if all requests are notifications, which get no response.
         """
+        encoded = orjson.Fragment(orjson.dumps(error.to_json()))
         responses = [
-            _error_response(_request_id(call), error)
+            {"jsonrpc": "2.0", "id": _request_id(call), "error": encoded}
             for call in self.calls
             if _expects_response(call)
         ]

@@ -23,7 +23,6 @@ from typing import Any
 from urllib.parse import quote, urlsplit
 
 import orjson
-from aiohttp import web
 
 from chandlery.common.documents import UnreadableInputError, read_json
 from chandlery.common.pages import (
@@ -34,7 +33,13 @@ from chandlery.common.pages import (
 )
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.rpc.access import FallbackNodesForWebPages
-from chandlery.node.rpc.http import JSON_CONTENT_TYPE
+from chandlery.node.rpc.http import (
+    HEADER_ENCODING,
+    JSON_CONTENT_TYPE,
+    HttpRequest,
+    HttpResponse,
+    text_response,
+)
 
 CONTRACT_ABI_ENTRY_POINT_GROUP = "chandlery.interfaces"
 MAX_FRONT_END_CONFIG_BYTES = 64 * 1024
@@ -106,7 +111,7 @@ class WebPageRouter:
         """Names of the pages that are served."""
         return self._pages.keys()
 
-    def route_request(self, request: web.BaseRequest) -> web.Response | None:
+    def route_request(self, request: HttpRequest) -> HttpResponse | None:
         """Return the response to a request for a web page's file or for genesis.json.
         Return None for any other path.
         """
@@ -140,21 +145,15 @@ class _WebPage:
         self._settings_path = None if directory is None else directory / f"{name}.json"
         self._fallback_nodes = FallbackNodesForWebPages(directory)
 
-    def respond(
-        self, request: web.BaseRequest, path: str, is_folder: bool
-    ) -> web.Response:
+    def respond(self, request: HttpRequest, path: str, is_folder: bool) -> HttpResponse:
         """Return the HTTP response for `path`, which is relative to the page's base
         URL.
         """
         # Redirect /NAME to /NAME/, because the page's relative URLs need the slash.
         if not is_folder:
-            query = quote(
-                request.rel_url.raw_query_string,
-                URL_QUERY_SAFE_CHARACTERS,
-                errors="replace",
-            )
+            query = quote(request.query, URL_QUERY_SAFE_CHARACTERS, HEADER_ENCODING)
             location = f"{self._name}/?{query}" if query else f"{self._name}/"
-            return web.Response(status=308, headers={"Location": location})
+            return HttpResponse(308, headers={"Location": location})
         if path == "static/config.json":
             response = _json_response(
                 {**self._config_json_values, **self._read_front_end_config()}
@@ -167,7 +166,7 @@ class _WebPage:
             return _json_response(load_installed_contract_abis())
         static_file = self._files.get(path or "index.html")
         if static_file is None:
-            return web.Response(text="there is no such page\n", status=404)
+            return text_response("there is no such page", 404)
         headers = {
             "Cache-Control": "no-cache",
             **SECURITY_HEADERS,
@@ -175,7 +174,7 @@ class _WebPage:
         }
         headers["ETag"] = f'"{static_file.etag}"'
         if static_file.matches_etag(request.headers.get("if-none-match", "")):
-            return web.Response(status=304, headers=headers)
+            return HttpResponse(304, headers=headers)
         content_type = f"{static_file.content_type}; charset=utf-8"
         body, extra_headers = static_file.body_and_headers(
             request.headers.get("accept-encoding", "")
@@ -221,15 +220,15 @@ class _WebPage:
         return {self._settings_path.stem: document}
 
 
-def _json_response(document: Any) -> web.Response:
+def _json_response(document: Any) -> HttpResponse:
     headers = {"Cache-Control": "no-store", **SECURITY_HEADERS}
     return _build_response(orjson.dumps(document), JSON_CONTENT_TYPE, headers)
 
 
 def _build_response(
     body: bytes, content_type: str, headers: Mapping[str, str]
-) -> web.Response:
-    return web.Response(body=body, headers={**headers, "Content-Type": content_type})
+) -> HttpResponse:
+    return HttpResponse(200, body, {**headers, "Content-Type": content_type})
 
 
 def _index_abi_by_selector(abi: list[dict[str, Any]]) -> dict[str, dict[str, Any]]:

@@ -1,19 +1,16 @@
-"""The JSON-RPC server: HTTP POST and WebSocket on one port, served by aiohttp.
+"""The JSON-RPC server: HTTP POST, web pages and WebSocket on one port.
 
 This module accepts connections and routes requests. `access.py` checks the host, origin
-and token. `http.py` limits the resources of each connection and request body. `gate.py`
-applies the rate limit and sheds load.
+and token. `connection.py` limits the resources of each connection and request body.
+`gate.py` applies the rate limit and sheds load. aiohttp serves only WebSockets.
 """
 
 import asyncio
 import contextlib
-import math
 import resource
 import ssl
 from collections.abc import Callable
-from typing import Literal, cast
-
-from aiohttp import web
+from typing import cast
 
 from chandlery.common.connections import wrap_server_tls
 from chandlery.common.listener import TcpListener, bind_all_addresses
@@ -34,24 +31,26 @@ from chandlery.node.rpc.access import (
     is_ip_literal,
 )
 from chandlery.node.rpc.chain import Chain
-from chandlery.node.rpc.dispatch import Dispatcher
-from chandlery.node.rpc.errors import LIMIT_EXCEEDED, encode_error_response
-from chandlery.node.rpc.gate import AdmissionController
-from chandlery.node.rpc.http import (
-    MAX_PIPELINED_BYTES,
+from chandlery.node.rpc.connection import (
     HttpConnection,
     HttpServer,
-    RequestBodyRejectedError,
+    encode_last_response,
+)
+from chandlery.node.rpc.dispatch import Dispatcher
+from chandlery.node.rpc.errors import LIMIT_EXCEEDED
+from chandlery.node.rpc.gate import AdmissionController
+from chandlery.node.rpc.http import (
+    HttpRequest,
+    HttpResponse,
+    RequestRejectedError,
     error_response,
     json_response,
-    raw_error_response,
-    read_body,
     retry_later_response,
-    send_response,
+    text_response,
 )
 from chandlery.node.rpc.pages import WebPageRouter
 from chandlery.node.rpc.params import truncate_for_error
-from chandlery.node.rpc.websocket import WebSocketSession, new_websocket
+from chandlery.node.rpc.websocket import WebSocketServer
 
 MAX_CONNECTIONS = 4_000
 FILE_DESCRIPTOR_LIMIT_DIVISOR = 3
@@ -187,7 +186,9 @@ class _TooManyConnectionsProtocol(asyncio.Protocol):
         message = f"{self._max_connections} connections already"
         # uvloop's transports do not subclass asyncio.Transport.
         connection = cast("asyncio.Transport", transport)
-        connection.write(raw_error_response(503, message, LIMIT_EXCEEDED))
+        connection.write(
+            encode_last_response(error_response(503, message, LIMIT_EXCEEDED))
+        )
         connection.close()
 
 
@@ -225,7 +226,6 @@ class RpcServer:
         """Raise BearerTokenTooShort if the configured token is too short."""
         self._root_redirect_page_names = front_pages
         self._tls_context = tls
-        self._chain = chain
         self._config = config
         self._pages = pages
         self._host_allowlist = HostAllowlist(config.allowed_hosts)
@@ -236,29 +236,28 @@ class RpcServer:
         )
         self._token_auth = BearerTokenAuth(config.token)
         self._trusted_proxies = TrustedProxies(config.trusted_proxies)
-        self._websockets: set[web.WebSocketResponse[Literal[False]]] = set()
         self._listener: TcpListener | None = None
-        self._http_server: HttpServer | None = None
         self.admission_controller = gate or AdmissionController(
             dispatcher, config.rate_per_s
         )
+        self._http_server = HttpServer(self._handle_request, self.admission_controller)
+        self._websockets = WebSocketServer(chain, self.admission_controller, config)
         self.port = config.port
 
     @property
     def connection_count(self) -> int:
         """The number of open connections."""
-        return len(self._http_server.open_connections) if self._http_server else 0
+        return len(self._http_server.open_connections)
 
     @property
     def websocket_count(self) -> int:
         """The number of open WebSocket connections."""
-        return len(self._websockets)
+        return len(self._websockets.clients)
 
     async def start(self) -> None:
         """Bind and serve. Raises RpcPortUnavailableError."""
         host = self._config.host
         port = self._config.port
-        self._http_server = HttpServer(self._handle_request, self.admission_controller)
         try:
             limit = connection_limit()
             self._listener = listen_with_connection_limit(
@@ -274,42 +273,38 @@ class RpcServer:
 
     async def stop(self) -> None:
         """Complete running requests, then close the connections."""
-        if self._listener is None or self._http_server is None:
+        if self._listener is None:
             return
         await self._listener.close()
-        closing = (
-            s.close(code=1001, message=b"the node stops") for s in self._websockets
-        )
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(SHUTDOWN_TIMEOUT_S):
-                await asyncio.gather(*closing, return_exceptions=True)
+                await self._websockets.close()
         await self._http_server.close(SHUTDOWN_TIMEOUT_S)
 
-    async def _handle_request(self, request: web.BaseRequest) -> web.StreamResponse:
-        rejection = self._access_denied_response(request)
-        if rejection is None and request.method == "POST" and request.path == "/":
-            response = await self._serve_rpc(request)
-        else:
-            if request.content.is_eof():
-                cast("HttpConnection", request.protocol).limit_further_incoming_bytes(
-                    MAX_PIPELINED_BYTES
-                )
+    async def _handle_request(
+        self, connection: HttpConnection, request: HttpRequest
+    ) -> HttpResponse | None:
+        response: HttpResponse | None
+        try:
             if _is_health_check(request):
                 response = _health_response(request)
-            elif rejection is not None:
-                response = rejection
-            elif not _wants_websocket(request):
-                response = self._serve_page(request)
-            elif (rejection := self._websocket_refusal_response(request)) is not None:
-                response = rejection
+            elif denial := self._access_denied_response(request):
+                response = denial
+            elif request.method == "POST" and request.path == "/":
+                response = await self._serve_rpc(connection, request)
+            elif _wants_websocket(request):
+                response = await self._serve_websocket(connection, request)
             else:
-                return await self._serve_websocket(request)
-        self._origin_policy.add_cors_headers(request, response)
-        return await send_response(request, response, self.admission_controller)
+                response = self._serve_page(request)
+        except RequestRejectedError as error:
+            response = error.response
+        if response is not None:
+            self._origin_policy.add_cors_headers(request, response)
+        return response
 
-    def _access_denied_response(self, request: web.BaseRequest) -> web.Response | None:
+    def _access_denied_response(self, request: HttpRequest) -> HttpResponse | None:
         """Return an error response if the host, origin or token check fails."""
-        host = request.headers.get("Host", "")
+        host = request.headers.get("host", "")
         if not (
             self._host_allowlist.is_allowed(host)
             or (self._listens_beyond_loopback and is_ip_literal(host))
@@ -327,28 +322,23 @@ class RpcServer:
             )
         return self._token_auth.unauthorized_response(request)
 
-    async def _serve_rpc(self, request: web.BaseRequest) -> web.Response:
+    async def _serve_rpc(
+        self, connection: HttpConnection, request: HttpRequest
+    ) -> HttpResponse:
+        gate = self.admission_controller
+        client = self._trusted_proxies.client_address(
+            connection.remote_address, request
+        )
+        body = await connection.read_body(request, self._config.max_body_bytes)
         try:
-            body = await read_body(
-                request, self.admission_controller, self._config.max_body_bytes
-            )
-        except RequestBodyRejectedError as error:
-            return error.response
-        try:
-            reply = await self.admission_controller.handle_message(
-                body, self._trusted_proxies.client_address(request)
-            )
+            reply = await gate.handle_message(body, client)
         finally:
-            self.admission_controller.request_memory_budget.resize_reservation(
-                len(body), 0
-            )
+            gate.request_memory_budget.resize_reservation(len(body), 0)
         if reply.retry_after_s:
             return retry_later_response(reply.body or b"", reply.retry_after_s)
-        if reply.body is None:
-            return web.Response(status=204)
-        return json_response(reply.body)
+        return HttpResponse(204) if reply.body is None else json_response(reply.body)
 
-    def _serve_page(self, request: web.BaseRequest) -> web.Response:
+    def _serve_page(self, request: HttpRequest) -> HttpResponse:
         """Answer a request that is neither JSON-RPC nor a WebSocket upgrade, such as
         one for a web page. Redirects use relative URLs, so that they also work when a
         reverse proxy serves the node under a path prefix.
@@ -360,14 +350,15 @@ class RpcServer:
                 return page
             for name in self._root_redirect_page_names:
                 if request.path == "/" and name in self._pages.page_names:
-                    return web.Response(status=302, headers={"Location": f"{name}/"})
-        if request.path in RPC_PATHS or request.method == "CONNECT":
+                    return HttpResponse(302, headers={"Location": f"{name}/"})
+        if request.path in RPC_PATHS:
             return error_response(405, USAGE_HINT)
         return error_response(404, "JSON-RPC is served at /")
 
-    def _websocket_refusal_response(
-        self, request: web.BaseRequest
-    ) -> web.Response | None:
+    async def _serve_websocket(
+        self, connection: HttpConnection, request: HttpRequest
+    ) -> HttpResponse | None:
+        """Return the refusal of a WebSocket, or else None once it has ended."""
         if request.path not in RPC_PATHS:
             return error_response(404, "JSON-RPC is served at /")
         if not self._origin_policy.is_from_trusted_origin(request):
@@ -375,33 +366,13 @@ class RpcServer:
             return error_response(
                 403, f"origin {origin!r} is not in [rpc] cors_origins"
             )
-        if len(self._websockets) >= self._config.max_websockets:
-            message = f"{self._config.max_websockets} WebSocket clients already"
-            return retry_later_response(encode_error_response(LIMIT_EXCEEDED, message))
-        return None
-
-    async def _serve_websocket(self, request: web.BaseRequest) -> web.StreamResponse:
-        socket = new_websocket(request, self._config.max_body_bytes)
-        if socket is None:
-            response = error_response(400, "this is not a valid WebSocket handshake")
-            response.headers["Sec-WebSocket-Version"] = "13"
-            return response
-        connection = cast("HttpConnection", request.protocol)
-        connection.limit_further_incoming_bytes(math.inf)
-        address = self._trusted_proxies.client_address(request)
-        self._websockets.add(socket)
-        try:
-            await socket.prepare(request)
-            client = WebSocketSession(
-                socket, self.admission_controller, address, connection.abort
-            )
-            await client.run(self._chain, self._config.max_subscriptions)
-        finally:
-            self._websockets.discard(socket)
-        return socket
+        client = self._trusted_proxies.client_address(
+            connection.remote_address, request
+        )
+        return await self._websockets.serve(connection, request, client)
 
 
-def _is_health_check(request: web.BaseRequest) -> bool:
+def _is_health_check(request: HttpRequest) -> bool:
     """Return whether the request looks like a load balancer's health check.
 
     Health checks request / with an arbitrary Host header and no token. They can safely
@@ -411,22 +382,22 @@ def _is_health_check(request: web.BaseRequest) -> bool:
     return (
         request.method in ("GET", "HEAD", "OPTIONS")
         and request.path == "/"
-        and "Upgrade" not in headers
-        and "Origin" not in headers
-        and "text/html" not in headers.get("Accept", "")
+        and "upgrade" not in headers
+        and "origin" not in headers
+        and "text/html" not in headers.get("accept", "")
     )
 
 
-def _health_response(request: web.BaseRequest) -> web.Response:
+def _health_response(request: HttpRequest) -> HttpResponse:
     if request.method == "OPTIONS":
-        return web.Response(status=204)
-    return web.Response(text=f"{USAGE_HINT}\n")
+        return HttpResponse(204)
+    return text_response(USAGE_HINT)
 
 
-def _wants_websocket(request: web.BaseRequest) -> bool:
-    upgrade = request.headers.get("Upgrade", "")
+def _wants_websocket(request: HttpRequest) -> bool:
+    upgrade = request.headers.get("upgrade", "")
     return request.method == "GET" and upgrade.lower() == "websocket"
 
 
-def _request_origin(request: web.BaseRequest) -> str:
-    return truncate_for_error(request.headers.get("Origin", "another site"))
+def _request_origin(request: HttpRequest) -> str:
+    return truncate_for_error(request.headers.get("origin", "another site"))

@@ -5,27 +5,41 @@ for each client.
 import asyncio
 import contextlib
 import logging
+import re
 from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
 from itertools import count
 from typing import Any, Literal, TypeAlias
 
 import orjson
-from aiohttp import WSMsgType, web
+from aiohttp import WSMessage, WSMsgType, web
 
 from chandlery.common.connections import clear_exception_tracebacks
+from chandlery.node.config import RpcConfig
 from chandlery.node.driver.heads import BlockAndReceipts
 from chandlery.node.primitives.types import Hash32, hex_data
 from chandlery.node.rpc.chain import Chain
+from chandlery.node.rpc.connection import HttpConnection
 from chandlery.node.rpc.criteria import LogFilter, parse_log_filter
 from chandlery.node.rpc.dispatch import HandlersByMethod
-from chandlery.node.rpc.errors import LIMIT_EXCEEDED, METHOD_NOT_FOUND, RpcError
+from chandlery.node.rpc.errors import (
+    LIMIT_EXCEEDED,
+    METHOD_NOT_FOUND,
+    RpcError,
+    encode_error_response,
+)
 from chandlery.node.rpc.formats import (
     header_json,
     pending_tx_notification_json,
     random_id,
 )
 from chandlery.node.rpc.gate import AdmissionController, ResponseMemoryBudget
+from chandlery.node.rpc.http import (
+    HttpRequest,
+    HttpResponse,
+    error_response,
+    retry_later_response,
+)
 from chandlery.node.rpc.methods.certified import certified_block_json
 from chandlery.node.rpc.methods.receipts import matching_receipts, parse_receipt_filter
 from chandlery.node.rpc.params import Params, truncate_for_error
@@ -40,28 +54,6 @@ CLOSE_TIMEOUT_S = 1.0
 """Seconds to wait for a client's reply to a WebSocket close frame. The client may have
 stopped reading altogether.
 """
-
-
-def new_websocket(request: web.BaseRequest, max_bytes: int) -> ServerWebSocket | None:
-    """Return the WebSocket for a handshake, or None if the handshake is invalid."""
-    # Accept the first subprotocol that the client offers. Otherwise aiohttp would log a
-    # warning about an unknown subprotocol.
-    subprotocol = request.headers.get("Sec-WebSocket-Protocol", "").partition(",")[0]
-    socket: ServerWebSocket = web.WebSocketResponse(
-        timeout=CLOSE_TIMEOUT_S,
-        # Answer pings ourselves. aiohttp would answer a flood of pings without ever
-        # yielding to other tasks.
-        autoping=False,
-        heartbeat=HEARTBEAT_INTERVAL_S,
-        protocols=[subprotocol.strip()],
-        compress=False,
-        max_msg_size=max_bytes + 1,
-        decode_text=False,
-    )
-    try:
-        return socket if subprotocol.isascii() and socket.can_prepare(request) else None
-    except ValueError:  # The Sec-WebSocket-Key header is not ASCII.
-        return None
 
 
 MAX_QUEUED_MESSAGES = 20_000
@@ -443,7 +435,7 @@ class WebSocketSession:
 
     async def _read_client_messages(self, subscriptions: Subscriptions) -> None:
         for number in count(1):
-            message = await self._socket.receive()
+            message = await self._receive()
             if message.type in (WSMsgType.TEXT, WSMsgType.BINARY):
                 await self._start_request(message.data, subscriptions)
             elif message.type is WSMsgType.PING:
@@ -454,6 +446,16 @@ class WebSocketSession:
                 return
             if number % MAX_FRAMES_BEFORE_YIELDING == 0:
                 await asyncio.sleep(0)
+
+    async def _receive(self) -> WSMessage:
+        """Wait for a frame. aiohttp's own heartbeat would leave a reference cycle."""
+        with contextlib.suppress(TimeoutError):
+            return await self._socket.receive(HEARTBEAT_INTERVAL_S)
+        await self._socket.ping()
+        with contextlib.suppress(TimeoutError):
+            return await self._socket.receive(HEARTBEAT_INTERVAL_S / 2)
+        self._abort_connection()
+        raise ConnectionError("the client does not answer a ping")
 
     async def _start_request(self, body: bytes, subscriptions: Subscriptions) -> None:
         budget = self._admission_controller.request_memory_budget
@@ -529,3 +531,93 @@ class WebSocketSession:
                     await self._socket.close(code=1013, message=b"reads too slowly")
         finally:
             self._abort_connection()
+
+
+HANDSHAKE_KEY_PATTERN = re.compile(r"[A-Za-z0-9+/]{22}==")
+"""Sixteen bytes in base64 (RFC 6455, section 4.1)."""
+SUBPROTOCOL_PATTERN = re.compile(r"[!-~]{0,256}")
+WEBSOCKET_VERSIONS = ("13", "8", "7")
+HANDSHAKE = (
+    "GET / HTTP/1.1\r\nHost: node\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n"
+    "Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: {key}\r\n{more}\r\n"
+)
+
+
+class WebSocketServer:
+    """Passes a port's WebSocket connections to aiohttp. It gets a handshake that has
+    been checked and written anew, so it never parses a client's own HTTP.
+    """
+
+    def __init__(
+        self, chain: Chain, gate: AdmissionController, config: RpcConfig
+    ) -> None:
+        self._chain = chain
+        self._gate = gate
+        self._config = config
+        self._new_protocol = web.Server(self._run_session, access_log=None)
+        self._sockets: set[ServerWebSocket] = set()
+        self.clients: dict[web.RequestHandler, tuple[HttpConnection, str]] = {}
+        """The connection and address of each client, from its handshake on."""
+
+    async def serve(
+        self, connection: HttpConnection, request: HttpRequest, address: str
+    ) -> HttpResponse | None:
+        """Return the refusal of a handshake, or None once the connection is closed."""
+        if len(self.clients) >= self._config.max_websockets:
+            message = f"{self._config.max_websockets} WebSocket clients already"
+            return retry_later_response(encode_error_response(LIMIT_EXCEEDED, message))
+        headers = request.headers
+        key = headers.get("sec-websocket-key", "")
+        # Accept the first subprotocol that the client offers.
+        name = headers.get("sec-websocket-protocol", "").partition(",")[0].strip()
+        if not (
+            "upgrade" in headers.get("connection", "").lower()
+            and headers.get("sec-websocket-version") in WEBSOCKET_VERSIONS
+            and HANDSHAKE_KEY_PATTERN.fullmatch(key)
+            and SUBPROTOCOL_PATTERN.fullmatch(name)
+            and request.content_length == 0
+        ):
+            response = error_response(400, "this is not a valid WebSocket handshake")
+            response.headers["Sec-WebSocket-Version"] = "13"
+            return response
+        more = f"Sec-WebSocket-Protocol: {name}\r\n" if name else ""
+        protocol = self._new_protocol()
+        self.clients[protocol] = connection, address
+        try:
+            await connection.upgrade(
+                protocol, HANDSHAKE.format(key=key, more=more).encode()
+            )
+        finally:
+            del self.clients[protocol]
+        return None
+
+    async def close(self) -> None:
+        """Tell every client that the node stops."""
+        closing = (s.close(code=1001, message=b"the node stops") for s in self._sockets)
+        await asyncio.gather(*closing, return_exceptions=True)
+
+    async def _run_session(self, handshake: web.BaseRequest) -> web.StreamResponse:
+        socket: ServerWebSocket = web.WebSocketResponse(
+            timeout=CLOSE_TIMEOUT_S,
+            # Answer pings ourselves. aiohttp would answer a flood of pings without ever
+            # yielding to other tasks.
+            autoping=False,
+            protocols=handshake.headers.getall("Sec-WebSocket-Protocol", ()),
+            compress=False,
+            max_msg_size=self._config.max_body_bytes + 1,
+            decode_text=False,
+        )
+        if handshake.protocol not in self.clients:
+            return web.Response()  # The client has gone already.
+        connection, address = self.clients[handshake.protocol]
+        self._sockets.add(socket)
+        try:
+            with contextlib.suppress(ConnectionError):
+                await socket.prepare(handshake)
+                session = WebSocketSession(
+                    socket, self._gate, address, connection.abort
+                )
+                await session.run(self._chain, self._config.max_subscriptions)
+        finally:
+            self._sockets.discard(socket)
+        return socket

@@ -3,23 +3,29 @@
 import asyncio
 import gzip
 import json
+import struct
 import zlib
 from collections.abc import AsyncIterator
+from pathlib import Path
 from random import Random
+from socket import SO_LINGER, SOL_SOCKET
+from types import SimpleNamespace
 
 import aiohttp
 import pytest
 
 from chandlery.contract_testing.devchain.node import DevNode, DevSettings
 from chandlery.node.config import RpcConfig
+from chandlery.node.rpc import connection as connection_module
 from chandlery.node.rpc import gate as gate_module
-from chandlery.node.rpc import http as http_module
 from chandlery.node.rpc.gate import (
     MAX_UNREAD_RESPONSE_BYTES,
     SMALL_RESPONSE_THRESHOLD_BYTES,
     UNMETERED_BYTES_PER_REQUEST,
     ResponseMemoryBudget,
 )
+from chandlery.node.rpc.overload import OverloadRule
+from tests.node.rpc.raw_requests import exchange, fuzz
 from tests.node.rpc.test_access import Served, serving
 from tests.node.transport.loopback import eventually
 
@@ -148,8 +154,8 @@ async def test_oversized_body_gets_a_readable_413_response(
 
 @pytest.fixture
 def short_body_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(http_module, "BODY_TIMEOUT_S", 0.01)
-    monkeypatch.setattr(http_module, "LINGER_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(connection_module, "BODY_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(connection_module, "LINGER_TIMEOUT_S", 0.01)
 
 
 async def test_incomplete_body_times_out_with_408(
@@ -158,11 +164,6 @@ async def test_incomplete_body_times_out_with_408(
     client.writer.write(post(body(5))[:-5])
     assert (await client.answer())[0] == 408
     assert await client.reader.read() == b""
-
-
-async def test_duplicate_host_header_is_rejected(client: Client) -> None:
-    client.writer.write(post(body(1), "Host: localhost"))
-    assert (await client.answer())[0] == 400
 
 
 async def test_http_1_0_keep_alive_is_used_only_when_requested(client: Client) -> None:
@@ -295,7 +296,7 @@ async def test_large_response_gets_429_while_too_much_response_data_is_unread(
 async def test_client_that_stops_reading_is_disconnected(
     held: tuple[ResponseMemoryBudget, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(http_module, "SLOW_READER_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(connection_module, "SLOW_READER_TIMEOUT_S", 0.1)
     counted, url = held
     idle = await ask(url, LARGE)
     await until_held(counted, LARGE)
@@ -318,6 +319,7 @@ NO_REQUESTS = {
     "TLS": b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + b"\r\n" * 9,
     "another protocol": b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
     "no host": b"POST / HTTP/1.1\r\nContent-Length: 2\r\n\r\n{}",
+    "two hosts": POST + b"Host: localhost\r\n\r\n",
     "a long line": b"GET /" + b"a" * 20_000 + b" HTTP/1.1\r\n\r\n",
     "a long field": POST + b"X: " + b"a" * 20_000 + b"\r\n\r\n",
     "many fields": POST + b"X: y\r\n" * 5_000 + b"\r\n",
@@ -429,6 +431,31 @@ async def test_half_closed_connection_still_gets_its_responses(served: Served) -
     assert found.count(b"HTTP/1.1 200 ") == 2
 
 
+@pytest.mark.parametrize("is_reset", [True, False], ids=["reset", "closed"])
+async def test_node_stops_working_for_a_client_that_has_gone(
+    served: Served, client: Client, monkeypatch: pytest.MonkeyPatch, is_reset: bool
+) -> None:
+    monkeypatch.setattr(connection_module, "HALF_CLOSED_TIMEOUT_S", 0.01)
+    chain = SimpleNamespace(was_last_block_late=lambda: False)
+    gate = served.server.admission_controller
+    gate.overload_rule = OverloadRule(chain, lambda _: None)
+    client.writer.write(post(body(1, "wait").ljust(MOST)))
+    await served.waits.wait()
+    assert gate.request_memory_budget.held_bytes
+    if is_reset:
+        linger = SOL_SOCKET, SO_LINGER, struct.pack("ii", 1, 0)
+        client.writer.get_extra_info("socket").setsockopt(*linger)
+    client.writer.close()
+    await eventually(lambda: not gate.request_memory_budget.held_bytes)
+
+
+async def test_connection_that_never_completes_a_head_is_closed(
+    served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(connection_module, "KEEPALIVE_TIMEOUT_S", 0.01)
+    assert await exchange(served.server.port, [POST], None, 3_600) == []
+
+
 async def test_gzip_body_counts_toward_memory_limit_at_its_decompressed_size(
     served: Served, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -444,18 +471,10 @@ async def test_gzip_body_counts_toward_memory_limit_at_its_decompressed_size(
 
 
 @pytest.mark.slow
-async def test_server_survives_fuzzed_http_requests(port: int) -> None:
-    """Valid and invalid requests are truncated, concatenated and corrupted."""
-    random = Random(1)
-    for _ in range(150):
-        parts = random.choices([SOUND, *NO_REQUESTS.values()], k=random.randint(1, 3))
-        raw = bytearray(b"".join(part[:5_000] for part in parts))
-        for _ in range(random.randint(0, 4)):
-            raw[random.randrange(len(raw))] = random.randrange(256)
-        found = await everything(port, bytes(raw[: random.randrange(len(raw)) + 1]))
-        assert b"text/html" not in found
-        assert b" 500 " not in found
-    await http_connections_ask(port)
+async def test_server_survives_fuzzed_http_requests(tmp_path: Path) -> None:
+    statuses = await fuzz(tmp_path, seed=1, count=200)
+    assert {200, 400} <= statuses
+    assert 500 not in statuses
 
 
 async def test_undecodable_or_truncated_request_body_is_not_logged(

@@ -27,8 +27,8 @@ from chandlery.contract_testing.devchain.node import (
 from chandlery.node.config import RpcConfig
 from chandlery.node.rpc import server as server_module
 from chandlery.node.rpc.access import BearerTokenTooShort
+from chandlery.node.rpc.connection import HttpServer
 from chandlery.node.rpc.dispatch import Dispatcher
-from chandlery.node.rpc.http import HttpServer
 from chandlery.node.rpc.server import (
     FILE_DESCRIPTOR_LIMIT_DIVISOR,
     MAX_CONNECTIONS,

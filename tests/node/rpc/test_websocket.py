@@ -6,6 +6,7 @@ import json
 import socket
 from collections.abc import AsyncIterator
 
+import aiohttp
 import pytest
 
 from chandlery.contract_testing.devchain.node import DevNode, DevSettings
@@ -17,6 +18,8 @@ from chandlery.node.rpc.websocket import (
     SendQueue,
 )
 from tests.contract_testing.devchain.asking import Asker
+from tests.node.rpc.test_access import serving
+from tests.node.transport.loopback import eventually
 
 AT = "0x" + "77" * 20
 RETURNS = 60_000
@@ -194,3 +197,15 @@ async def test_send_queue_rejects_notifications_over_its_message_limit(
     await outbox.peek_next_message()
     outbox.mark_sent()
     assert outbox.try_put_notification(b"x")
+
+
+async def test_client_that_does_not_answer_a_ping_is_disconnected(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(websocket_module, "HEARTBEAT_INTERVAL_S", 0.02)
+    async with (
+        serving() as served,
+        served.session.ws_connect(served.url, autoping=False) as client,
+    ):
+        assert (await client.receive()).type is aiohttp.WSMsgType.PING
+        await eventually(lambda: not served.server.websocket_count)
