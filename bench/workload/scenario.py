@@ -538,7 +538,8 @@ class LoadLevel:
     """A replacement for `trials.count` at this load."""
     of_peak: ShareOfPeak | None = None
     """The arrival rate as a fraction of each target's own peak throughput. Without a
-    `trace`, the rate rises from zero during the first half of the warm-up.
+    `trace`, the rate rises from zero during the first half of the warm-up. If a load of
+    1 or more has a higher goodput than the peak, later loads are fractions of that.
     """
     trace: tuple[TracePoint, ...] = ()
     """Points at rising times that vary the rate, such as `{ at_s = 20, factor = 4 }`.

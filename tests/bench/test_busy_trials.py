@@ -123,6 +123,20 @@ def test_server_that_restarts_in_a_busy_trial_keeps_its_allowance(
     assert busy.passes_all_checks
 
 
+def test_overload_is_a_multiple_of_the_best_goodput_if_the_peak_was_too_low(tmp_path):
+    loads = "".join(f'[[load]]\nname = "x{n}"\nof_peak = {n}\n' for n in (2, 1.5))
+    text = f"{BUSY}server_cores = 0\n{loads}".replace("rounds = 2", "rounds = 1")
+    request = RunRequest(parse_scenario(text, "busy.toml"), ("synthetic",), tmp_path, 5)
+    run_event_loop(measure_all_targets(request, Terminal(io.StringIO())))
+    (target,) = analyse_run(RunFolder.open((tmp_path / "latest").resolve())).targets
+    first, second = target.trials
+    served = first.goodput_orders_per_s / first.offered_orders_per_s
+    best = max(
+        target.peak().sessions_per_s, served * first.raw_metadata["sessions_per_s"]
+    )
+    assert second.raw_metadata["sessions_per_s"] == pytest.approx(1.5 * best)
+
+
 def test_resumed_run_without_a_cpu_limit_says_so_and_reuses_its_peak(
     tmp_path, monkeypatch
 ):
