@@ -413,8 +413,8 @@ class NodeChain(Chain):
     ) -> list[Hash32 | TxError]:
         return await self._consensus_driver.submit_transactions(raws)
 
-    def was_last_block_late(self) -> bool:
-        return self.pool.was_last_block_late(self._clock.monotonic_ms())
+    def are_blocks_late(self) -> bool:
+        return self.pool.are_blocks_late(self._clock.monotonic_ms())
 
     def is_backlogged(self) -> bool:
         return self.pool.is_backlogged(self._clock.monotonic_ms())

@@ -450,8 +450,8 @@ class Chain(ABC):
 
     # -- The transaction pool
 
-    def was_last_block_late(self) -> bool:
-        """Return whether a recent block's transactions waited too long for it."""
+    def are_blocks_late(self) -> bool:
+        """Return whether the chain is falling behind its pending transactions."""
         return False
 
     def is_backlogged(self) -> bool:

@@ -28,7 +28,6 @@ from chandlery.node.rpc.gate import (
 from chandlery.node.rpc.http import (
     BODY_CHUNK_BYTES,
     ChunkedBodyParser,
-    HeadParser,
     HttpRequest,
     HttpResponse,
     RequestRejectedError,
@@ -36,6 +35,7 @@ from chandlery.node.rpc.http import (
     error_response,
     rejection,
     retry_later_response,
+    take_head,
 )
 
 logger = logging.getLogger(__name__)
@@ -56,12 +56,9 @@ HALF_CLOSED_TIMEOUT_S = 2.0
 """A client that stops sending has usually gone, but may still wait for its response. A
 node works on its request for this long, and not at all while it is overloaded.
 """
-MAX_REQUEST_HEAD_BYTES = 16_384
-"""Maximum total size of the request line and the headers."""
 MAX_BUFFERED_BYTES = 65_536
 """The socket is not read while more than this waits, such as pipelined requests."""
 COMPRESSION_THRESHOLD_BYTES = 16_384
-END_OF_HEAD = b"\r\n\r\n"
 
 type HttpRequestHandler = Callable[
     [HttpConnection, HttpRequest], Awaitable[HttpResponse | None]
@@ -101,7 +98,6 @@ class HttpConnection(asyncio.Protocol):
         self._server = server
         self._loop = asyncio.get_running_loop()
         self._buffer = bytearray()
-        self._head_parser: HeadParser | None = None
         self._is_body_read = self._has_read_from_body = False
         self._idle_since_s: float | None = time.monotonic()
         """None while a request is in progress."""
@@ -212,7 +208,7 @@ class HttpConnection(asyncio.Protocol):
         if self._idle_since_s is None or is_closing:
             return
         try:
-            request = self._take_head()
+            request = take_head(self._buffer)
         except RequestRejectedError as error:
             self._transport.write(encode_last_response(error.response))
             self._transport.close()
@@ -233,29 +229,6 @@ class HttpConnection(asyncio.Protocol):
         self._server.running_requests.discard(task)
         if task is self._request_task:
             self._request_task = None
-
-    def _take_head(self) -> HttpRequest | None:
-        """Remove the next head from the buffer, or return None if it is incomplete."""
-        buffer = self._buffer
-        if self._head_parser is None:
-            if buffer.startswith((b"\r", b"\n")):  # Some clients end a body with these.
-                buffer[:] = buffer.lstrip(b"\r\n")
-            if not buffer:
-                return None
-            self._head_parser = HeadParser()
-        parser = self._head_parser
-        search_from = max(0, parser.fed_bytes - len(END_OF_HEAD))
-        found = buffer.find(END_OF_HEAD, search_from, MAX_REQUEST_HEAD_BYTES)
-        end = MAX_REQUEST_HEAD_BYTES if found < 0 else found + len(END_OF_HEAD)
-        parser.feed(buffer[parser.fed_bytes : end])
-        if found >= 0:
-            del buffer[:end]
-            self._head_parser = None
-            return parser.request()
-        if len(buffer) >= MAX_REQUEST_HEAD_BYTES:
-            message = f"more than {MAX_REQUEST_HEAD_BYTES} bytes before the body"
-            raise rejection(431, message)
-        return None
 
     async def _serve(self, request: HttpRequest) -> None:
         self._is_body_read = request.content_length == 0

@@ -142,35 +142,31 @@ class AdmissionController:
         """Answer a JSON-RPC request or batch. `extra` holds the handlers that belong to
         the client's connection, such as eth_subscribe.
         """
-        if self.overload_rule is None:
-            return await self._answer(body, client, extra)
         began_at_s = time.monotonic()
-        loop = asyncio.get_running_loop()
-        # An eager task runs until it first has to wait, which is the time to charge.
-        task = asyncio.Task(
-            self._answer(body, client, extra), loop=loop, eager_start=True
-        )
-        self.overload_rule.charge(client, time.monotonic() - began_at_s)
-        return await task
-
-    async def _answer(
-        self, body: bytes, client: str, extra: HandlersByMethod | None
-    ) -> RpcReply:
-        message = self._dispatcher.parse_message(body)
-        if wait_s := self._charge_rate_limit(client, len(message.calls)):
-            return self._refusal_reply(message, "rate", math.ceil(wait_s))
         rule = self.overload_rule
-        refused = []
-        if rule and message.error is None:
-            refused = rule.refused_calls(message, client, self.is_overloaded)
-        sent = {i for i, name in enumerate(message.methods) if name in SEND_METHODS}
-        sent.difference_update(refused)
-        if refused and not sent:
-            return self._overload_reply(message)
-        refusals = refused and dict.fromkeys(refused, self._count_refusal("overload"))
-        response = await self._dispatcher.answer(
-            message, extra, refusals or None, rule and partial(rule.charge, client)
-        )
+        try:
+            message = self._dispatcher.parse_message(body)
+            if wait_s := self._charge_rate_limit(client, len(message.calls)):
+                return self._refusal_reply(message, "rate", math.ceil(wait_s))
+            refused = []
+            if rule and message.error is None:
+                refused = rule.refused_calls(message, client, self.is_overloaded)
+            sent = {i for i, name in enumerate(message.methods) if name in SEND_METHODS}
+            sent.difference_update(refused)
+            if refused and not sent:
+                return self._overload_reply(message)
+            refusals = {}
+            if refused:
+                refusals = dict.fromkeys(refused, self._count_refusal("overload"))
+            work = self._dispatcher.answer(
+                message, extra, refusals, rule and partial(rule.charge, client)
+            )
+            # An eager task runs until it first has to wait. That much is charged.
+            task = asyncio.Task(work, loop=asyncio.get_running_loop(), eager_start=True)
+        finally:
+            if rule:
+                rule.charge(client, time.monotonic() - began_at_s)
+        response = await task
         if response is None:
             return RpcReply(None)
         if sent and response.count(OVERLOAD_ERROR_MEMBERS) == len(sent) + len(refused):

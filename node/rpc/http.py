@@ -7,11 +7,12 @@ has a JSON-RPC error as its body.
 import asyncio
 import time
 import zlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass, field
 from email.utils import formatdate
 from functools import lru_cache
 from http import HTTPStatus
+from typing import NamedTuple
 from urllib.parse import unquote
 
 import httptools
@@ -26,6 +27,11 @@ SINGLE_HEADERS = frozenset({"authorization", "content-type", "host", "origin"})
 """The access checks read these headers. A request must not repeat them, because a proxy
 might then read another value than the node.
 """
+END_OF_HEAD = b"\r\n\r\n"
+MAX_HEAD_BYTES = 16_384
+"""Maximum total size of the request line and the headers."""
+SMALL_HEAD_BYTES, HEAD_CACHE_SIZE = 1_024, 256
+"""Small heads are cached, because a client's requests mostly repeat a few of them."""
 BODY_CHUNK_BYTES = 262_144
 """Chunk size for decompressing and writing bodies. Other work runs between chunks."""
 MAX_LINES_PARSED_AT_ONCE = 256
@@ -108,8 +114,7 @@ def _malformed(reason: object) -> RequestRejectedError:
     return rejection(400, f"this is not valid HTTP: {truncate_for_error(str(reason))}")
 
 
-@dataclass(slots=True)
-class HttpRequest:
+class HttpRequest(NamedTuple):
     """The head of a request. The names in `headers` are in lower case, and the values
     of a repeated header are joined by commas.
     """
@@ -117,7 +122,7 @@ class HttpRequest:
     method: str
     path: str
     query: str
-    headers: dict[str, str]
+    headers: Mapping[str, str]
     is_http_1_0: bool
     keep_alive: bool
     content_length: int | None
@@ -151,48 +156,62 @@ class _HeadFields:
         self.is_complete = True
 
 
-class HeadParser:
-    """Parses the head of one request. Its methods raise RequestRejectedError."""
+def _feed_head(fields: _HeadFields, data: bytes) -> httptools.HttpRequestParser:
+    parser = httptools.HttpRequestParser(fields)
+    try:
+        parser.feed_data(data)
+    except httptools.HttpParserUpgrade:
+        pass  # Only a WebSocket is accepted, and the server decides that.
+    except httptools.HttpParserError as error:
+        raise _malformed(error) from None
+    return parser
 
-    def __init__(self) -> None:
-        self._fields = _HeadFields()
-        self._parser = httptools.HttpRequestParser(self._fields)
-        self.fed_bytes = 0
 
-    def feed(self, data: bytes | bytearray) -> None:
-        """Parse the next bytes, which must not reach beyond the head."""
-        self.fed_bytes += len(data)
-        try:
-            self._parser.feed_data(data)
-        except httptools.HttpParserUpgrade:
-            pass  # Only a WebSocket is accepted, and the server decides that.
-        except httptools.HttpParserError as error:
-            raise _malformed(error) from None
+def take_head(buffer: bytearray) -> HttpRequest | None:
+    """Remove the next head from a buffer, or return None if it is incomplete. Raises
+    RequestRejectedError.
+    """
+    if buffer.startswith((b"\r", b"\n")):  # Some clients end a body with a line break.
+        buffer[:] = buffer.lstrip(b"\r\n")
+    if (found := buffer.find(END_OF_HEAD, 0, MAX_HEAD_BYTES)) >= 0:
+        head = bytes(buffer[: found + len(END_OF_HEAD)])
+        del buffer[: len(head)]
+        is_small = len(head) <= SMALL_HEAD_BYTES
+        return _parse_small_head(head) if is_small else _parse_head(head)
+    # Reject another protocol at once, because its client waits for an answer.
+    _feed_head(_HeadFields(), bytes(buffer[:SMALL_HEAD_BYTES]))
+    if len(buffer) >= MAX_HEAD_BYTES:
+        raise rejection(431, f"more than {MAX_HEAD_BYTES} bytes before the body")
+    return None
 
-    def request(self) -> HttpRequest:
-        """Return the request, once the empty line at its end has been fed."""
-        fields, parser = self._fields, self._parser
-        headers, version = fields.headers, parser.get_http_version()
-        if not fields.is_complete or version not in ("1.1", "1.0"):
-            raise _malformed("use HTTP/1.1")
-        if fields.repeated_name:
-            raise _malformed(f"the header {fields.repeated_name} is repeated")
-        if version == "1.1" and "host" not in headers:
-            raise _malformed("the header host is missing")
-        # The parser has checked the length, and that the two headers do not conflict.
-        length: int | None = int(headers.get("content-length", "").lstrip("0") or 0)
-        if "transfer-encoding" in headers:
-            if headers["transfer-encoding"].lower() != "chunked" or version == "1.0":
-                raise _malformed("the only transfer encoding is HTTP/1.1's chunked")
-            length = None
-        return HttpRequest(
-            parser.get_method().decode(),
-            *_split_target(fields.target),
-            headers,
-            is_http_1_0=version == "1.0",
-            keep_alive=_wants_keep_alive(headers, version),
-            content_length=length,
-        )
+
+def _parse_head(head: bytes) -> HttpRequest:
+    fields = _HeadFields()
+    parser = _feed_head(fields, head)
+    headers, version = fields.headers, parser.get_http_version()
+    if not fields.is_complete or version not in ("1.1", "1.0"):
+        raise _malformed("use HTTP/1.1")
+    if fields.repeated_name:
+        raise _malformed(f"the header {fields.repeated_name} is repeated")
+    if version == "1.1" and "host" not in headers:
+        raise _malformed("the header host is missing")
+    # The parser has checked the length, and that the two headers do not conflict.
+    length: int | None = int(headers.get("content-length", "").lstrip("0") or 0)
+    if "transfer-encoding" in headers:
+        if headers["transfer-encoding"].lower() != "chunked" or version == "1.0":
+            raise _malformed("the only transfer encoding is HTTP/1.1's chunked")
+        length = None
+    return HttpRequest(
+        parser.get_method().decode(),
+        *_split_target(fields.target),
+        headers,
+        is_http_1_0=version == "1.0",
+        keep_alive=_wants_keep_alive(headers, version),
+        content_length=length,
+    )
+
+
+_parse_small_head = lru_cache(HEAD_CACHE_SIZE)(_parse_head)
 
 
 def _wants_keep_alive(headers: dict[str, str], version: str) -> bool:

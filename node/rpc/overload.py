@@ -3,8 +3,8 @@
     refused = rule.refused_calls(message, client, is_overloaded)
     rule.charge(client, seconds)  # the time for which the answer blocked the event loop
 
-A node is late if its event loop is, or if the transactions of its last block waited too
-long. It then refuses reads. New transactions are refused later, once the pool is
+A node is late if its event loop is, or if its blocks are while many transactions
+wait. It then refuses reads. New transactions are refused later, once the pool is
 backlogged (`txpool/backlog.py`) or the event loop is very late. Calls that finish work
 are always served, and so is a transaction that the node has already accepted, because
 its sender might conclude that it has to pay a second time.
@@ -100,12 +100,11 @@ class _Allowance:
     def is_used_up(self, now_s: float) -> bool:
         return self._empty_at_s - now_s > ALLOWANCE_BURST_S / ALLOWANCE_SHARE
 
-    def charge(self, seconds: float, now_s: float) -> bool:
-        """Charge the time and return True, unless the allowance is used up."""
-        if self.is_used_up(now_s):
-            return False
-        self._empty_at_s = max(self._empty_at_s, now_s) + seconds / self._share
-        return True
+    def charge(self, seconds: float, now_s: float) -> None:
+        """Add time. The bucket overflows soon after it is used up."""
+        empty_at_s = max(self._empty_at_s, now_s) + seconds / self._share
+        full_s = (ALLOWANCE_BURST_S + MAX_CHARGE_S) / ALLOWANCE_SHARE
+        self._empty_at_s = min(empty_at_s, now_s + full_s)
 
 
 class OverloadRule:
@@ -132,7 +131,7 @@ class OverloadRule:
         delay_s = self._loop_delay_s(now_s)
         limit_s = OVERLOADED_LOOP_DELAY_S if is_overloaded else MAX_LOOP_DELAY_S
         is_late = (
-            delay_s > limit_s or self._chain.was_last_block_late()
+            delay_s > limit_s or self._chain.are_blocks_late()
         ) and self._is_allowance_used_up(client, now_s)
         is_very_late = is_late and delay_s > MAX_LOOP_DELAY_S
         return [
@@ -152,8 +151,10 @@ class OverloadRule:
                 self._allowances.clear()
             self._allowances[client] = _Allowance()
         seconds, now_s = min(seconds, MAX_CHARGE_S), time.monotonic()
-        if self._allowances[client].charge(seconds, now_s):
+        own = self._allowances[client]
+        if not own.is_used_up(now_s):
             self._shared_allowance.charge(seconds, now_s)
+        own.charge(seconds, now_s)
 
     def _is_allowance_used_up(self, client: str, now_s: float) -> bool:
         shared = self._shared_allowance

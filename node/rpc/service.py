@@ -144,7 +144,7 @@ class RpcService:
 
     def is_overloaded(self) -> bool:
         """Return whether the chain is late, or a port is refusing clients."""
-        return self._chain.was_last_block_late() or any(
+        return self._chain.are_blocks_late() or any(
             server.admission_controller.is_overloaded for server in self._servers
         )
 

@@ -19,10 +19,6 @@ from chandlery.node.txpool.queues import PoolEntry
 
 LATE_AFTER_MS = 500
 """A transaction is late after waiting this much longer than the chain's block time."""
-LATE_BLOCK_AFTER_MS = 1_000
-"""A block is late if most of its transactions waited this much longer than the block
-time. The node then refuses reads until the next block, but at most for MAX_WAIT_MS.
-"""
 MAX_WAIT_MS = 2_000
 """The longest expected wait of an accepted transaction, beyond two block times."""
 MIN_LIMIT = 128
@@ -42,8 +38,6 @@ class BacklogLimit:
         self._limit = math.inf
         self._expires_at_ms = self._late_after_ms = 0
         self._was_block_late = False
-        self.late_until_ms = 0
-        """The time until which the node counts as late because of its last block."""
         self.typical_tip = 0
         """The median priority fee in the last block. A higher one overtakes."""
 
@@ -62,7 +56,6 @@ class BacklogLimit:
         blocks.append((at_ms, len(included)))
         while len(blocks) > 2 and blocks[1][0] < at_ms - window_ms:
             blocks.popleft()
-        self.late_until_ms = 0
         if not included:
             return
         gas_by_sender: Counter[bytes] = Counter()
@@ -79,10 +72,18 @@ class BacklogLimit:
         entries = [entry for entry in included if entry is not None]
         wait_ms = at_ms - median_high(entry.at_ms for entry in entries)
         self._was_block_late = wait_ms > self._late_after_ms
-        if wait_ms > LATE_BLOCK_AFTER_MS + block_time_ms:
-            self.late_until_ms = at_ms + MAX_WAIT_MS
         self._expires_at_ms = at_ms + STALLED_AFTER_MS + 2 * block_time_ms
         self.typical_tip = median_low(entry.info.priority_fee for entry in entries)
+
+    def is_half_used(self, ahead: int, at_ms: int) -> bool:
+        """Return whether a late block has just left half as many transactions waiting
+        as the limit allows. A chain that has halted makes no such block.
+        """
+        return (
+            self._was_block_late
+            and 2 * ahead > self._limit
+            and at_ms < self._recent_blocks[-1][0] + MAX_WAIT_MS
+        )
 
     def is_exceeded(self, ahead: int, waiting_since_ms: int, at_ms: int) -> bool:
         """Return whether a transaction with `ahead` others before it waits too long."""

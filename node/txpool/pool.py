@@ -254,9 +254,9 @@ class TxPool:
             info.priority_fee
         )
 
-    def was_last_block_late(self, at_ms: int) -> bool:
-        """Return whether a recent block's transactions waited too long for it."""
-        return at_ms < self._backlog_limit.late_until_ms
+    def are_blocks_late(self, at_ms: int) -> bool:
+        """Return whether the chain is falling behind. That precedes `is_backlogged`."""
+        return self._backlog_limit.is_half_used(self._waiting_sender_count, at_ms)
 
     def is_backlogged(self, at_ms: int) -> bool:
         """Return whether the pool would refuse even a new sender for overload."""

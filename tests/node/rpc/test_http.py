@@ -436,7 +436,7 @@ async def test_node_stops_working_for_a_client_that_has_gone(
     served: Served, client: Client, monkeypatch: pytest.MonkeyPatch, is_reset: bool
 ) -> None:
     monkeypatch.setattr(connection_module, "HALF_CLOSED_TIMEOUT_S", 0.01)
-    chain = SimpleNamespace(was_last_block_late=lambda: False)
+    chain = SimpleNamespace(are_blocks_late=lambda: False)
     gate = served.server.admission_controller
     gate.overload_rule = OverloadRule(chain, lambda _: None)
     client.writer.write(post(body(1, "wait").ljust(MOST)))

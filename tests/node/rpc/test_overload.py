@@ -259,27 +259,26 @@ async def test_event_loop_that_one_sender_delays_refuses_no_transaction(
         assert ("error" in response) == is_refused
 
 
+@pytest.mark.usefixtures("tiny_backlog")
 async def test_reads_are_refused_after_a_late_block_but_not_while_the_chain_has_halted(
     tmp_path: Path, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(backlog, "LATE_BLOCK_AFTER_MS", 0)
+    monkeypatch.setattr(backlog, "MAX_WAIT_MS", 1_000)
     cluster = Cluster(tmp_path, 2)
     async with serving(cluster) as port:
         await cluster.nodes[1].kill()
         sent = [transfer(sender, 0) for sender in range(4)]
         await port.ask([call(SEND, raw) for raw in sent])
-        await asyncio.sleep(0.2)
+        pool, at_ms = port.node.pool, port.node.clock.monotonic_ms() + 60_000
         port.flood("")
+        assert not pool.are_blocks_late(at_ms)
         assert "result" in await port.ask(READ)
-        heads = news_of(port.chain.new_heads_topic)
-        await cluster.nodes[1].start()
-        while not (await heads.get()).block.transactions:
-            pass
+        entries = [pool.get_entry(keccak256(raw)) for raw in sent]
+        pool.measure_backlog(entries, [21_000] * 4, 0, 0, at_ms)
         assert port.service.is_overloaded()
         assert outcomes([await port.ask(READ)]) == [REFUSED]
         assert "result" in await port.ask(READ, "light")
-        at_ms = port.node.clock.monotonic_ms() + backlog.MAX_WAIT_MS
-        assert not port.node.pool.was_last_block_late(at_ms)
+        assert not pool.are_blocks_late(at_ms + backlog.MAX_WAIT_MS)
 
 
 def test_retry_after_grows_while_an_overload_lasts_and_starts_anew_after_it(
