@@ -282,7 +282,9 @@ async def _plan_for_validators(
     if account and not ADDRESS_PATTERN.fullmatch(account):
         raise BenchError("a customer of the chain is an address, such as 0x1234...")
     shop = contract.ShopContract(shop_address(folder))
-    nodes = NodeClient([endpoint.url for endpoint in descriptor.endpoints])
+    nodes = NodeClient(
+        [endpoint.url for endpoint in descriptor.endpoints]
+    ).with_retry_on_limits()
     await nodes.open()
     try:
         order_id = await contract.call_view(nodes, shop, "order_count")

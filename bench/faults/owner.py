@@ -206,7 +206,7 @@ async def owner_of(folder: Path) -> AsyncIterator[ContractOwner | ServiceOwner]:
     urls = [endpoint.url for endpoint in descriptor.endpoints]
     async with AsyncExitStack() as stack:
         if descriptor.world == "chain":
-            nodes = NodeClient(urls)
+            nodes = NodeClient(urls).with_retry_on_limits()
             watcher = BlockWatcher(nodes)
             await nodes.open()
             stack.push_async_callback(nodes.close)

@@ -159,7 +159,7 @@ class AdmissionController:
             if refused:
                 refusals = dict.fromkeys(refused, self._count_refusal("overload"))
             work = self._dispatcher.answer(
-                message, extra, refusals, rule and partial(rule.charge, client)
+                message, extra, refusals, partial(rule.charge, client) if rule else None
             )
             # An eager task runs until it first has to wait. That much is charged.
             task = asyncio.Task(work, loop=asyncio.get_running_loop(), eager_start=True)
