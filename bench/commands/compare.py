@@ -151,7 +151,7 @@ from chandlery.bench.workload.shop import SHOP_WORKLOAD
 from chandlery.common.disks import find_data_root
 from chandlery.common.durable_files import write_durably
 from chandlery.common.install_info import rust_extension_install_hint
-from chandlery.common.redaction import REDACTED
+from chandlery.common.redaction import REDACTED, redact_urls_in_text
 from chandlery.common.settings import format_redacted_value, suggest_closest_name
 
 SIGNAL_EXIT_BASE = 128  # Exit codes from 128 up mean that a signal stopped the run.
@@ -748,8 +748,10 @@ def scenario_without_secrets(scenario: Scenario, specs: list[TargetSpec]) -> Sce
     source = scenario.source
     for spec in specs:
         source = source.replace(spec.text, spec.redacted_text)
+    # The file may also have targets that `--target` has replaced, or comments.
+    source = redact_urls_in_text(source)
     redacted = {spec.text: spec.redacted_text for spec in specs}
-    targets = tuple(redacted.get(text, text) for text in scenario.targets)
+    targets = tuple(redact_urls_in_text(redacted.get(t, t)) for t in scenario.targets)
     return dataclasses.replace(scenario, source=source, targets=targets)
 
 

@@ -41,7 +41,7 @@ def test_resumed_run_needs_the_url_secrets_that_its_manifest_omits(
     scenario = dataclasses.replace(quick, source=source, targets=TEXTS)
     manifest = new_manifest(scenario, specs, 1, run)
     assert "hunter2" not in json.dumps(manifest)
-    assert "hunter2" not in scenario_without_secrets(scenario, specs).source
+    assert "hunter2" not in repr(scenario_without_secrets(scenario, specs[1:]))
     assert manifest["targets"] == ["chain-node.example", "single"]
     fields = BenchFieldReader(manifest, "manifest")
     assert stored_target_arguments(fields, TEXTS[:1]) == TEXTS
