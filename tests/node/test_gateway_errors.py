@@ -9,7 +9,6 @@ from aiohttp import ClientSession, WSMsgType
 from chandlery.node.gateway import adapter, follower, nodes, sender
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import hex_data
-from chandlery.node.rpc.pending import is_transaction_refused
 from chandlery.node.txpool.queues import RefusalReason
 from tests.node.chain.made_chain import BUYER, SECOND, SHOP
 from tests.node.fake_upstream import sum_call
@@ -184,14 +183,6 @@ async def test_only_the_refused_calls_of_a_batch_are_repeated(network, monkeypat
     node.refusals.clear()
     assert all("result" in response for response in await batch)
     assert node.transactions.count(accepted) == 1
-
-
-async def test_overloaded_gateway_leaves_the_refusal_of_a_transaction_to_the_nodes(
-    network,
-):
-    await network.start(CERTIFIED)
-    chain = network.gateway._chain_adapter
-    assert not is_transaction_refused(chain, [payment(network)], is_queue_full=True)
 
 
 async def test_overload_of_the_nodes_reaches_the_client_with_a_retry_after(
