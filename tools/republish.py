@@ -15,38 +15,31 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from chandlery.bench.analysis.findings import findings_of
-from chandlery.bench.analysis.latency.findings import analyse_latency
 from chandlery.bench.analysis.method import find_rerun_of_trial
 from chandlery.bench.analysis.published import read_run
 from chandlery.bench.analysis.run import RunResult
-from chandlery.bench.analysis.setups import run_setup
 from chandlery.bench.cli import DEFAULT_SCENARIO
 from chandlery.bench.commands.runs import publish_report
 from chandlery.bench.errors import BenchError
-from chandlery.bench.report.caveats import all_caveats
-from chandlery.bench.report.first_screen import choice_lines, first_screen
+from chandlery.bench.report.answer import answer
+from chandlery.bench.report.charts import trade_off_chart
+from chandlery.bench.report.first_screen import first_screen
 from chandlery.bench.report.markdown import escape_markdown, transform_report_text
 from chandlery.bench.report.page import (
     machine_label,
     markdown_report,
     release_label,
 )
-from chandlery.bench.report.trust import trust_note, trust_table
 from chandlery.bench.results.document import (
-    BulletList,
     Paragraph,
     ReportBlock,
-    ReportCell,
     ReportRow,
     ReportTable,
     Section,
     as_markdown,
-    format_count,
     format_number,
-    join_with_and,
 )
 from chandlery.bench.results.folder import RunFolder, read_json
-from chandlery.bench.workload.wording import capitalized
 from tools.contract_figures import comparison_blocks
 
 REPOSITORY_ROOT = Path(__file__).parents[1]
@@ -89,10 +82,9 @@ def render_pages(runs: RunsByScenario) -> dict[Path, str]:
         raise BenchError(f"first run `make results PARTS={DEFAULT_SCENARIO}`")
     readme = REPOSITORY_ROOT / "README.md"
     performance = REPOSITORY_ROOT / "docs" / "performance.md"
-    caveats = caveats_shared_by_runs(runs)
     return {
         **{
-            run.folder / "README.md": markdown_report(findings_of(run), caveats)
+            run.folder / "README.md": markdown_report(findings_of(run))
             for run in runs.values()
         },
         **_story_pages(runs[DEFAULT_SCENARIO]),
@@ -111,14 +103,10 @@ def render_pages(runs: RunsByScenario) -> dict[Path, str]:
 
 
 def _story_pages(run: RunResult) -> dict[Path, str]:
-    """Return the story's pages, which end with a run's choice for each need. The prices
-    would not fit on a slide.
-    """
-    lines = (re.sub(r" Price: .*", "", one) for one in choice_lines(findings_of(run)))
-    pairs = (html.escape(line).split(": ", 1) for line in lines)
+    """Return the story's pages, which end with the run's answer."""
     block = "".join(
-        f"      <dt>{need}</dt><dd>{capitalized(answer)}</dd>\n"
-        for need, answer in pairs
+        f"      <dt>{html.escape(need)}</dt><dd>{html.escape(text)}</dd>\n"
+        for need, text in answer(findings_of(run))
     )
     return {
         path: STORY_CHOICE_PATTERN.sub(
@@ -130,16 +118,16 @@ def _story_pages(run: RunResult) -> dict[Path, str]:
 
 def findings_blocks(run: RunResult) -> list[ReportBlock]:
     """Return the README's findings: the first screen of the default run's report."""
+    findings = findings_of(run)
+    folder = f"docs/results/{run.scenario.name}"
+    blocks = transform_report_text(first_screen(findings), escape_markdown)
+    if chart := trade_off_chart(findings):
+        picture = f"![{chart.title}]({folder}/{chart.svg_file_name})"
+        blocks.append(Paragraph(picture))
     source = (
-        f"This is the table of `make compare` on {machine_label(run.manifest)}, with "
-        f"{format_count(run.scenario.trials.count, 'trial')} for each price and "
-        f"{run.scenario.faults[0].repeats} for each fault. Orders and false answers "
-        "are summed over the trials, while downtime and buyers come from the worst "
-        "one. The [report]"
-        f"(docs/results/{run.scenario.name}/README.md) has the evidence, and "
-        "[longer runs](docs/results/README.md) add more disasters and overload."
+        f"The [report]({folder}/README.md) has the evidence, from "
+        f"{machine_label(run.manifest)}."
     )
-    blocks = transform_report_text(first_screen(findings_of(run)), escape_markdown)
     return [*blocks, Paragraph(source)]
 
 
@@ -155,17 +143,8 @@ def _replace_block(
 # The index of docs/results
 
 
-def caveats_shared_by_runs(runs: RunsByScenario) -> dict[str, list[str]]:
-    """Return each caveat that applies to several runs, with the names of those runs."""
-    names: dict[str, list[str]] = {}
-    for name, run in runs.items():
-        for line in all_caveats(findings_of(run)):
-            names.setdefault(line, []).append(name)
-    return {line: run_names for line, run_names in names.items() if len(run_names) > 1}
-
-
 def render_index_page(runs: RunsByScenario) -> str:
-    """Return the page that lists the runs, and holds what their pages would repeat."""
+    """Return the page that lists the runs."""
     rows: list[ReportRow] = [
         [
             f"[{name}]({name}/README.md)",
@@ -176,54 +155,17 @@ def render_index_page(runs: RunsByScenario) -> str:
         ]
         for name, run in runs.items()
     ]
-    caveats = [
-        line if len(names) == len(runs) else f"{line} (In {join_with_and(names)}.)"
-        for line, names in caveats_shared_by_runs(runs).items()
-    ]
     intro: list[ReportBlock] = [
         ReportTable(("run", "scenario", "release", "machine", "invalid trials"), rows),
         Paragraph(
             "`make results` measures and publishes these runs. A trial is repeated "
             "only if it was interrupted or [invalid](../methodology.md#valid-trials). "
-            "[Component performance](../performance.md) has the other figures."
+            "The [limits of the method](../methodology.md#limits-of-the-method) apply "
+            "to all of them. [Component performance](../performance.md) has the other "
+            "figures."
         ),
     ]
-    return "# Results\n\n" + as_markdown(
-        [
-            Section("", intro),
-            Section("Shared limits", [BulletList([*map(escape_markdown, caveats)])]),
-            Section(
-                "Trust",
-                [
-                    Paragraph(trust_note(run_setup(next(iter(runs.values()))))),
-                    _merged_trust_table(runs, slice(1, -1)),
-                    _merged_trust_table(runs, slice(-1, None)),
-                ],
-            ),
-        ]
-    )
-
-
-def _merged_trust_table(runs: RunsByScenario, columns: slice) -> ReportTable:
-    """Return some columns of the trust tables. Targets that agree share a row, and each
-    gets its figures from the first run that has it.
-    """
-    tables = [
-        trust_table(run_setup(run), analyse_latency(run, run_setup(run)))
-        for run in runs.values()
-    ]
-    by_target: dict[str, ReportRow] = {}
-    for table in tables:
-        for row in table.rows:
-            by_target.setdefault(str(row[0]), row)
-    names_by_cells: dict[tuple[ReportCell | str, ...], list[str]] = {}
-    for name, row in by_target.items():
-        names_by_cells.setdefault(tuple(row[columns]), []).append(name)
-    header = tables[0].header
-    return ReportTable(
-        (header[0], *header[columns]),
-        [[", ".join(names), *cells] for cells, names in names_by_cells.items()],
-    )
+    return "# Results\n\n" + as_markdown([Section("", intro)])
 
 
 def _invalid_trial_count_text(run: RunResult) -> str:

@@ -72,7 +72,7 @@ def findings_of(result: RunResult) -> RunFindings:
         verdict=analyse_verdict(result),
         latency=analyse_latency(result, run),
         regions=analyse_regions(result, run),
-        choice=analyse_choice(result, throughput, disasters),
+        choice=analyse_choice(result, throughput, disasters.faults),
         method=analyse_method(result, run),
         conditions=analyse_conditions(result, run),
         measurements=list_measurements(result),

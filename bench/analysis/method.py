@@ -40,8 +40,6 @@ class Method:
     machine: Mapping[str, Any]
     """The facts about the machine, as the run's release recorded them."""
     trials: Sequence[TrialRecord]
-    provisioning: Mapping[str, Mapping[str, float | None]]
-    """Each measured target's startup time and provisioning statistics."""
     scheduling_policies: Sequence[str]
     clock_offset_ms: float
     clock_uncertainty_ms: float
@@ -67,13 +65,6 @@ def analyse_method(result: RunResult, run: RunSetup) -> Method:
         trials=[
             _record(target, trial) for target in targets for trial in target.trials
         ],
-        provisioning={
-            target.name: {
-                "start_s": target.startup_duration_s,
-                **target.representative_trial.typed_metadata.provisioning,
-            }
-            for target in targets
-        },
         scheduling_policies=sorted({facts.generator_scheduling for facts in metadata}),
         clock_offset_ms=max((abs(g.clock_offset_ms) for g in generators), default=0.0),
         clock_uncertainty_ms=max(

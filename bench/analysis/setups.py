@@ -10,6 +10,7 @@ import. A test keeps both in agreement.
 """
 
 import math
+import re
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -18,6 +19,7 @@ from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.terms import workload_wording
 from chandlery.bench.results.allowance import CpuAllowance
 from chandlery.bench.results.descriptor import TargetDescriptor
+from chandlery.bench.results.document import format_count
 from chandlery.bench.results.records import Manifest
 from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.scenario import Scenario
@@ -30,12 +32,38 @@ STANDBY_STALENESS_S = 3.1
 CACHE_STALENESS_S = 2.0
 EDGE_STALENESS_S = 7.0
 
+TITLE_BY_TOPOLOGY = {
+    "single": "Single PostgreSQL server",
+    "three-servers": "Three PostgreSQL servers",
+    "database": "PostgreSQL on its own server",
+    "vertical": "PostgreSQL on larger servers",
+    "horizontal": "PostgreSQL behind a load balancer",
+    "replicated": "Replicated PostgreSQL",
+    "cached": "Replicated PostgreSQL with a cache",
+    "cdn": "Replicated PostgreSQL with a CDN",
+    "redundant": "Redundant PostgreSQL",
+    "multi-region": "Redundant PostgreSQL in two regions",
+}
+TITLE_SUFFIX_BY_NAME_PATTERN = {
+    r"-web-(\d+)\b": r"\1 web servers",
+    r"-size-(\d+)\b": r"\1x CPU",
+    r"-dbsize-(\d+)\b": r"\1x database CPU",
+    r"-pyevm\b": "py-evm",
+    r"-plain\b": "no TLS",
+    r"-proven\b": "verifying clients",
+    r"-nobackup\b": "no backup",
+    r"-detect-(\d+)s\b": r"\1 s timeout",
+}
+
 
 @dataclass(frozen=True, slots=True)
 class Deployment:
     """One target of a run. It has no `descriptor` if it never started."""
 
     name: str
+    """The name that commands and files use."""
+    title: str
+    """The full name that reports show. It is unique within the run."""
     descriptor: TargetDescriptor | None
     is_external: bool
     is_chain: bool
@@ -44,8 +72,6 @@ class Deployment:
     """The most that the main read may lag behind the latest write, or None if that is
     unknown. It is infinite on a chain, whose nodes have no limit on lag.
     """
-    audit_failure: str
-    """Why the target gets no credit for its figures, or ""."""
     has_verifying_clients: bool = False
 
 
@@ -60,6 +86,10 @@ class RunSetup:
     def deployment(self, name: str) -> Deployment:
         """Return the target with this name."""
         return next(one for one in self.deployments if one.name == name)
+
+    def title(self, name: str) -> str:
+        """Return the full name of a target."""
+        return self.deployment(name).title
 
     @property
     def measured(self) -> list[Deployment]:
@@ -96,20 +126,65 @@ class RunSetup:
 def run_setup(result: RunResult) -> RunSetup:
     """Describe a run's settings and targets."""
     manifest = result.typed_manifest
+    titles = _unique_titles(result)
     deployments = [
         Deployment(
             name=target.name,
+            title=titles[target.name],
             descriptor=target.descriptor,
             is_external=target.name in manifest.external_targets,
             is_chain=_is_chain_target(result, target),
             has_trials=bool(target.trials),
             staleness_s=_staleness_s(manifest, target),
-            audit_failure=_audit_failure(target),
             has_verifying_clients=target.has_verifying_clients,
         )
         for target in result.targets
     ]
     return RunSetup(result.scenario, manifest, deployments)
+
+
+def count_roles(descriptor: TargetDescriptor) -> Counter[str]:
+    """Count a target's servers by role, including validators that it only declares."""
+    counts = Counter(component.role for component in descriptor.components)
+    if descriptor.consensus is not None and descriptor.consensus.validators:
+        counts["validator"] = descriptor.consensus.validators
+    return counts
+
+
+def _unique_titles(result: RunResult) -> dict[str, str]:
+    external = result.typed_manifest.external_targets
+    titles = {t.name: _title(t, t.name in external) for t in result.targets}
+    uses = Counter(titles.values())
+    for name, title in titles.items():
+        if title != name and (uses[title] > 1 or name in external):
+            titles[name] = f"{title} ({name})"
+    return titles
+
+
+def _title(target: TargetResult, is_external: bool) -> str:
+    descriptor = target.descriptor
+    if descriptor is None or descriptor.rung == "synthetic":
+        return target.name
+    counts = count_roles(descriptor)
+    software = " ".join([descriptor.durability, *descriptor.software]).lower()
+    is_postgresql = counts and (not is_external or "postgres" in software)
+    if counts["validator"]:
+        title = f"{counts['validator']}-validator blockchain"
+    elif descriptor.world == "chain":
+        title = "External blockchain"
+    elif is_postgresql and descriptor.rung in TITLE_BY_TOPOLOGY:
+        title = TITLE_BY_TOPOLOGY[descriptor.rung]
+    else:
+        title = "External HTTP service"
+    # Users name external targets freely, so those names say nothing about the setup.
+    options = [
+        match.expand(suffix)
+        for pattern, suffix in TITLE_SUFFIX_BY_NAME_PATTERN.items()
+        if not is_external and (match := re.search(pattern, target.name))
+    ]
+    if counts["follower"]:
+        options.append(format_count(counts["follower"], "follower"))
+    return f"{title} ({', '.join(options)})" if options else title
 
 
 def _is_chain_target(result: RunResult, target: TargetResult) -> bool:
@@ -145,17 +220,3 @@ def _staleness_s(manifest: Manifest, target: TargetResult) -> float | None:
 def has_caching_edges(target: TargetResult) -> bool:
     """Return whether edges cached the catalogue."""
     return any(trial.edge_hit_ratio is not None for trial in target.trials)
-
-
-def _audit_failure(target: TargetResult) -> str:
-    verdicts = [load.order_verdict for load in target.audited_loads]
-    if any(verdict is not None and verdict.lost for verdict in verdicts):
-        return "lost acknowledged writes"
-    if target.has_wrong_answers:
-        return "gave wrong answers"
-    audited = (load for load in target.audited_loads if load.order_verdict is not None)
-    if any(verdict is not None and not verdict.passes for verdict in verdicts) or any(
-        not load.passes_all_checks for load in audited
-    ):
-        return "failed the audit"
-    return ""

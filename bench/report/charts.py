@@ -3,11 +3,13 @@ for backends, and every line or bar carries its target's name.
 """
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
-from chandlery.bench.analysis.latency.findings import Curve, Latency
+from chandlery.bench.analysis.findings import RunFindings
+from chandlery.bench.analysis.latency.findings import Latency
 from chandlery.bench.analysis.setups import RunSetup
 from chandlery.bench.analysis.terms import (
+    operation_label,
     throughput_excludes_reads,
 )
 from chandlery.bench.analysis.throughput.findings import (
@@ -42,7 +44,17 @@ FAILURE_SVG = "failure.svg"
 LATENCY_SVG = "latency.svg"
 DAILY_LOAD_SVG = "day.svg"
 SCALING_SVG = "scaling.svg"
-PUBLISHED_SVGS = (THROUGHPUT_SVG, FAILURE_SVG, LATENCY_SVG, DAILY_LOAD_SVG, SCALING_SVG)
+GOODPUT_SVG = "goodput.svg"
+TRADE_OFF_SVG = "trade-off.svg"
+PUBLISHED_SVGS = (
+    THROUGHPUT_SVG,
+    FAILURE_SVG,
+    LATENCY_SVG,
+    DAILY_LOAD_SVG,
+    SCALING_SVG,
+    GOODPUT_SVG,
+    TRADE_OFF_SVG,
+)
 
 
 def _chart(
@@ -76,12 +88,12 @@ def client_ladder_chart(throughput: Throughput, mix: str) -> Chart | None:
     colours = target_colours(throughput.run)
     plots = []
     for name in peaks:
-        plot = Plot(x, linear_axis(f"{name}: {unit}", rates), 90)
+        plot = Plot(x, linear_axis(f"{throughput.run.title(name)}: {unit}", rates), 90)
         plot.draw_line(ladders[name], colours[name], dots=4)
         plot.draw_dots(counts[name], colours[name], 9, opacity=0.5)
         plots.append(plot)
     rows: list[ReportRow] = [
-        [name, str(clients), format_number(rate, 2)]
+        [throughput.run.title(name), str(clients), format_number(rate, 2)]
         for name, ladder in ladders.items()
         for clients, rate in ladder
     ]
@@ -122,14 +134,18 @@ def load_sweep_chart(throughput: Throughput) -> Chart | None:
     plots = []
     # Each target has its own plot, because the curves of one colour would cross.
     for name, curve in curves.items():
-        title = f"{name}: {wording.singular_noun} latency, ms"
+        title = f"{throughput.run.title(name)}: {wording.singular_noun} latency, ms"
         plot = Plot(rate_axis, logarithmic_axis(title, latencies), 90)
         for limit in limits:
             plot.draw_horizontal_line(limit, "SLO" if limit == limits[-1] else "")
         _draw_load_sweep_curve(plot, curve, colours[name], tail_name)
         plots.append(plot)
     rows: list[ReportRow] = [
-        [name, *map(format_number, (x, p50, tail)), "yes" if ok else "no"]
+        [
+            throughput.run.title(name),
+            *map(format_number, (x, p50, tail)),
+            "yes" if ok else "no",
+        ]
         for name, curve in curves.items()
         for x, p50, tail, ok in curve
     ]
@@ -171,20 +187,6 @@ def _draw_load_sweep_curve(
             plot.draw_cross((x, ms), colour)
 
 
-def latency_chart(latency: Latency) -> Chart | None:
-    """Return a chart of the order latency's percentiles at the first load. Return None
-    if no target has enough orders for two percentiles.
-    """
-    load = next(iter(latency.loads.values()))
-    curves = {name: target.order_percentiles for name, target in load.targets.items()}
-    if all(len(curve) < 2 for curve in curves.values()):
-        return None
-    plot, data = _percentile_plot(curves, target_colours(latency.run), 170)
-    subject = f"{latency.run.wording.latency_label_prefix} latency"
-    caption = f"{subject} without faults, as the median over the valid trials."
-    return _chart(f"{subject} by percentile", caption, [plot], data, LATENCY_SVG)
-
-
 def daily_load_chart(latency: Latency) -> Chart | None:
     """Return a chart of order latency and throughput over time, from each target's
     first valid trial. Return None if the arrival rate was constant.
@@ -192,7 +194,9 @@ def daily_load_chart(latency: Latency) -> Chart | None:
     if not (periods := latency.periods):
         return None
     wording = latency.run.wording
-    points = [(name, p) for name, series in periods.items() for p in series]
+    points = [
+        (latency.run.title(name), p) for name, series in periods.items() for p in series
+    ]
     x = linear_axis(
         "seconds since the start of the load", (p.midpoint_s for _, p in points)
     )
@@ -205,13 +209,13 @@ def daily_load_chart(latency: Latency) -> Chart | None:
     )
     colours = target_colours(latency.run)
     for name, target_periods in periods.items():
-        colour = colours[name]
+        colour, title = colours[name], latency.run.title(name)
         medians = [(p.midpoint_s, p.p50_ms) for p in target_periods if p.p50_ms]
         tails = [(p.midpoint_s, p.p95_ms) for p in target_periods if p.p95_ms]
-        latency_plot.draw_line(medians, colour, dashed=True, name=f"{name} p50")
-        latency_plot.draw_line(tails, colour, name=f"{name} p95")
+        latency_plot.draw_line(medians, colour, dashed=True)
+        latency_plot.draw_line(tails, colour, name=title)
         rate_plot.draw_line(
-            [(p.midpoint_s, p.orders_per_s) for p in target_periods], colour, name=name
+            [(p.midpoint_s, p.orders_per_s) for p in target_periods], colour
         )
     rows: list[ReportRow] = [
         [name, *map(format_number, (p.midpoint_s, p.orders_per_s, p.p50_ms, p.p95_ms))]
@@ -230,64 +234,106 @@ def daily_load_chart(latency: Latency) -> Chart | None:
     )
 
 
-def percentile_chart(
-    latency: Latency, operation: str, load: str, title: str
-) -> Chart | None:
-    """Return a chart of latency by percentile. The x axis is logarithmic, so that 90 %,
-    99 % and 99.9 % are evenly spaced. Each curve ends at the highest percentile for
-    which there are enough samples. Return None if no curve has two points.
+def latency_chart(latency: Latency) -> Chart | None:
+    """Return a chart of latency by percentile at the main load, with one panel for each
+    operation. Return None if no curve has two points.
     """
-    distribution = latency.loads[load].distributions[operation]
-    if all(len(curve) < 2 for curve in distribution.curves.values()):
+    if latency.main is None:
         return None
-    source = "as the median over the trials"
-    if distribution.is_pooled:
-        source = "over the baselines of all trials"
-    plot, data = _percentile_plot(distribution.curves, target_colours(latency.run), 200)
-    return _chart(
-        title,
-        f"From the intended start to the acknowledgement, {source}. A line ends where "
-        "fewer than ten samples lie beyond it.",
-        [plot],
-        data,
-    )
+    run = latency.run
+    colours = target_colours(run)
+    shown = {
+        *run.workload.counted,
+        *(m.operation_name for m in latency.metrics.values()),
+    }
+    panels = []
+    rows: list[ReportRow] = []
+    for operation, curves in latency.loads[latency.main[0]].distributions.items():
+        if operation not in shown or all(len(curve) < 2 for curve in curves.values()):
+            continue
+        label = operation_label(run.workload, operation)
+        points = [(name, q, ms) for name, curve in curves.items() for q, ms in curve]
+        plot = Plot(
+            _percentile_axis(max(quantile for _, quantile, _ in points)),
+            logarithmic_axis(f"{label}, ms (log)", (ms for *_, ms in points)),
+        )
+        for name, curve in curves.items():
+            line = [(_nines(quantile), ms) for quantile, ms in curve]
+            plot.draw_line(line, colours[name], dots=5, name=run.title(name))
+        panels.append([plot])
+        rows += [
+            [run.title(name), label, quantile_name(q), format_number(ms)]
+            for name, q, ms in points
+        ]
+    if not panels:
+        return None
+    title = "Latency by percentile"
+    caption = "A line ends where fewer than ten samples lie beyond it."
+    data = ReportTable(("target", "operation", "percentile", "latency, ms"), rows)
+    return Chart(title, caption, Drawing(title, panels), data)
 
 
-def _percentile_plot(
-    curves: Mapping[str, Curve],
-    colours: Mapping[str, str],
-    height_px: int,
-) -> tuple[Plot, ReportTable]:
-    """Plot each target's (quantile, milliseconds) pairs, and list them in a table."""
-    points = [(name, q, ms) for name, curve in curves.items() for q, ms in curve]
-    highest_quantile = max([0.9, *(q for _, q, _ in points)])
-    max_nines = _count_nines_in_quantile(highest_quantile) * 1.03
-    # The label of p95 has room only on an axis that ends before p99.
-    labelled = (
-        QUANTILE_TICKS
-        if max_nines >= _count_nines_in_quantile(0.99)
-        else (0.5, 0.9, 0.95)
-    )
-    ticks = [
-        (_count_nines_in_quantile(q), f"{q * 100:g} %")
-        for q in labelled
-        if _count_nines_in_quantile(q) <= max_nines
-    ]
+def _percentile_axis(highest: float) -> Axis:
+    """Return an axis on which p90, p99 and p99.9 are evenly spaced."""
+    end = _nines(max(highest, 0.9)) * 1.03
+    ticks = [(_nines(q), quantile_name(q)) for q in QUANTILE_TICKS if _nines(q) <= end]
+    return Axis("percentile", 0, end, ticks)
+
+
+def _nines(quantile: float) -> float:
+    return -math.log10(1 - quantile)
+
+
+def goodput_chart(latency: Latency) -> Chart | None:
+    """Return a chart of goodput against offered load, if a load exceeded the peak."""
+    run, loads = latency.run, latency.loads.values()
+    if not any(load.level.is_overload for load in loads):
+        return None
+    curves = {
+        target: sorted(
+            (offered, at_load.medians["goodput_orders_per_s"].value or 0.0)
+            for at_load in (load.targets[target] for load in loads)
+            if (offered := at_load.offered_orders_per_s)
+        )
+        for target in (one.name for one in run.measured)
+    }
+    points = [(name, *point) for name, curve in curves.items() for point in curve]
+    unit = run.wording.rate_unit
     plot = Plot(
-        Axis("percentile", 0, max_nines, ticks),
-        logarithmic_axis("latency, ms (log)", (ms for *_, ms in points)),
-        height_px,
+        linear_axis(f"offered {unit}", (offered for _, offered, _ in points)),
+        linear_axis(f"completed {unit}", (goodput for *_, goodput in points)),
     )
     for name, curve in curves.items():
-        plot.draw_line(
-            [(_count_nines_in_quantile(q), ms) for q, ms in curve],
-            colours[name],
-            dots=5,
-            name=name,
-        )
-    rows = [[name, f"{q * 100:g} %", format_number(ms)] for name, q, ms in points]
-    return plot, ReportTable(("target", "percentile", "latency, ms"), rows)
+        plot.draw_line(curve, target_colours(run)[name], dots=6, name=run.title(name))
+    rows = [[run.title(name), *map(format_number, rates)] for name, *rates in points]
+    return _chart(
+        "Goodput against offered load",
+        "Beyond its peak, a target should stay level. A falling line is a collapse.",
+        [plot],
+        ReportTable(("target", f"offered {unit}", f"completed {unit}"), rows),
+        GOODPUT_SVG,
+    )
 
 
-def _count_nines_in_quantile(quantile: float) -> float:
-    return -math.log10(1 - quantile)
+def trade_off_chart(findings: RunFindings) -> Chart | None:
+    """Return a chart of the faults that each target survived against its latency."""
+    run, faults = findings.run, findings.choice.faults
+    latencies = findings.latency.comparable_latencies
+    if len(faults) < 2 or len(latencies) < 2:
+        return None
+    ticks = [(count, str(count)) for count in range(len(faults) + 1)]
+    plot = Plot(
+        linear_axis("median latency, ms", (one.value for one in latencies.values())),
+        Axis(f"faults survived, of {len(faults)}", -0.3, len(faults), ticks),
+        130,
+    )
+    for option in findings.choice.options:
+        if figure := latencies.get(option.name):
+            point = figure.value, len(option.survived)
+            colour = target_colours(run)[option.name]
+            plot.draw_line([point], colour, dots=12, name=run.title(option.name))
+    caption = "A target survives a fault if it keeps its data and recovers by itself."
+    no_data = ReportTable((), [])  # The first table has the figures.
+    return _chart(
+        "Fault tolerance against latency", caption, [plot], no_data, TRADE_OFF_SVG
+    )

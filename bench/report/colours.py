@@ -4,17 +4,16 @@ The colours are adapted from the Okabe-Ito palette. Colour-blind readers can dis
 them, on both white and near-black backgrounds.
 """
 
-from chandlery.bench.analysis.setups import Deployment, RunSetup
+from chandlery.bench.analysis.setups import RunSetup
 
-BACKEND_COLOURS = {"centralized": "#2E86C9", "chain": "#E69F00"}
+CENTRAL_COLOUR = "#2E86C9"
+CHAIN_COLOUR = "#E69F00"
 FAULT_COLOUR = "#C8374F"
-
-
-def backend_of(deployment: Deployment) -> str:
-    """Return a target's key in BACKEND_COLOURS."""
-    return "chain" if deployment.is_chain else "centralized"
 
 
 def target_colours(run: RunSetup) -> dict[str, str]:
     """Return the colour of each target's backend, by target name."""
-    return {one.name: BACKEND_COLOURS[backend_of(one)] for one in run.deployments}
+    return {
+        one.name: CHAIN_COLOUR if one.is_chain else CENTRAL_COLOUR
+        for one in run.deployments
+    }

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from chandlery.bench.analysis.findings import findings_of
 from chandlery.bench.analysis.run import analyse_unfinished_run
-from chandlery.bench.report.first_screen import comparison_table
+from chandlery.bench.report.first_screen import first_table
 from chandlery.bench.report.page import html_report
 from chandlery.bench.results.document import ReportTable
 from chandlery.bench.results.folder import TABLE_FILE, RunFolder, write_json
@@ -31,7 +31,7 @@ def write_early_report(folder: RunFolder) -> Path:
 
 def write_early_table(folder: RunFolder) -> ReportTable:
     """Return the first screen's table so far, and store its texts for the live page."""
-    table = comparison_table(findings_of(analyse_unfinished_run(folder)))
+    table = first_table(findings_of(analyse_unfinished_run(folder)))
     rows = [[getattr(cell, "text", cell) for cell in row] for row in table.rows]
     write_json(folder.path / TABLE_FILE, {"rows": [table.header, *rows]}, flush=False)
     return table

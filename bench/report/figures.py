@@ -12,6 +12,7 @@ from chandlery.bench.analysis.audit.promises import (
 )
 from chandlery.bench.analysis.failures.disasters import DisasterFindings
 from chandlery.bench.analysis.findings import RunFindings
+from chandlery.bench.analysis.judging.choice import ChoiceFindings, qualified
 from chandlery.bench.analysis.judging.conditions import TargetConditions
 from chandlery.bench.analysis.judging.findings import VerdictFindings
 from chandlery.bench.analysis.latency.findings import MetricMedian, TargetComparison
@@ -22,9 +23,8 @@ from chandlery.bench.analysis.metrics import (
 from chandlery.bench.analysis.setups import Deployment
 from chandlery.bench.analysis.throughput.findings import latency_limits_ms
 from chandlery.bench.analysis.throughput.sweep import MaxSustainedThroughput
+from chandlery.bench.report.answer import answer_text
 from chandlery.bench.report.audit import audit_summary
-from chandlery.bench.report.findings import finding_statements
-from chandlery.bench.report.first_screen import choice_lines
 from chandlery.bench.report.peak import machine_speed_as_json, peak_as_json
 from chandlery.bench.report.projection import capacity_projection_as_json
 from chandlery.bench.report.scaling import scaling_steps_as_json
@@ -115,18 +115,23 @@ def medians_as_json(findings: RunFindings) -> dict[str, Any]:
 def _answer_json(findings: RunFindings) -> dict[str, Any] | None:
     if not findings.run.measured:
         return None
-    sentences = [finding.sentence for finding in finding_statements(findings)]
+    choice = findings.choice
     return {
-        "headline": " ".join(choice_lines(findings)),
-        "reason": " ".join([*sentences, audit_summary(findings.audit)]).strip(),
-        "choices": [
-            {
-                "need": next(iter(choice.needs), None),
-                "chosen": [option.name for option in choice.chosen],
-                "next_cheaper": choice.next_cheaper and choice.next_cheaper.name,
-            }
-            for choice in findings.choice.choices
-        ],
+        "headline": answer_text(findings),
+        "reason": audit_summary(findings.audit),
+        "choices": [_choice_json(choice, need) for need in (None, *choice.faults)],
+    }
+
+
+def _choice_json(choice: ChoiceFindings, need: str | None) -> dict[str, Any]:
+    fit = qualified(choice.options, [need] if need else []) if choice.faults else []
+    cheaper = [option for option in choice.options if fit and option.cost < fit[0].cost]
+    dearest = max(cheaper, key=lambda option: (option.cost, option.name), default=None)
+    return {
+        "need": need,
+        "qualified": [option.name for option in fit],
+        "chosen": [option.name for option in fit if option.cost == fit[0].cost],
+        "next_cheaper": dearest and dearest.name,
     }
 
 

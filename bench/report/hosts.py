@@ -7,6 +7,7 @@ from chandlery.bench.analysis.method import Method
 from chandlery.bench.analysis.setups import RunSetup
 from chandlery.bench.analysis.throughput.hosts import have_equal_hardware
 from chandlery.bench.results.document import (
+    NOT_MEASURED,
     BulletList,
     GroupHeading,
     Paragraph,
@@ -17,11 +18,9 @@ from chandlery.bench.results.document import (
     format_count,
     format_milliseconds,
     format_number,
-    join_with_and,
 )
 
 HOSTS_SECTION_TITLE = "Hosts"
-NOT_MEASURED = "not measured"
 GIB = 2**30
 HostInfoByName = Mapping[str, Mapping[str, Any]]
 
@@ -36,22 +35,17 @@ def hardware_summary(cluster: Mapping[str, Any]) -> str:
     return f"{text} with {format_count(sum(machines.values()), 'core')} in all"
 
 
-def cluster_caveats(run: RunSetup, cluster: Mapping[str, Any]) -> Iterator[str]:
-    """Yield what a reader must know about the cluster to interpret the results."""
+def cluster_caveats(run: RunSetup) -> Iterator[str]:
+    """Yield the ways in which a cluster's placement affects the comparison."""
+    if (cluster := run.manifest.cluster) is None:
+        return
     placements = cluster["placements"]
-    parts = [f"The run used {hardware_summary(cluster)}"]
-    if shared := [
-        n
-        for n, host_of in placements.items()
-        if len({*host_of.values()}) < len(host_of)
-    ]:
-        parts.append(f"components of {join_with_and(shared)} shared hosts")
+    for name, host_of in placements.items():
+        if len({*host_of.values()}) < len(host_of):
+            yield f"{run.title(name)}: its components shared hosts."
     used_hosts = {host for host_of in placements.values() for host in host_of.values()}
     if used_hosts.intersection(cluster["generators"]):
-        parts.append("the load generator shared a host with the targets")
-    if external_names := [t.name for t in run.deployments if t.name not in placements]:
-        parts.append(f"{join_with_and(external_names)} ran on unknown hardware")
-    yield f"{'; '.join(parts)}."
+        yield "The load generator shared a host with the targets."
     if not have_equal_hardware(cluster):
         yield "The hosts' hardware differs, so the placement affects the comparison."
 
@@ -122,7 +116,7 @@ def _component_resource_use_table(
     rows: list[ReportRow] = []
     for target in method.run.measured:
         if target.name in placements:
-            rows.append(GroupHeading(target.name))
+            rows.append(GroupHeading(target.title))
             rows += [
                 [name, host, *map(_use_cell, method.use_per_order[target.name, name])]
                 for name, host in placements[target.name].items()

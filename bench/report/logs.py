@@ -27,7 +27,12 @@ LOG_NOTE = (
 def log_section(conditions: RunConditions) -> Section:
     """Return a table of each target's commonest errors. It is empty without any."""
     rows: list[ReportRow] = [
-        [target.name, error.source, number_cell(count), error.text]
+        [
+            conditions.run.title(target.name),
+            error.source,
+            number_cell(count),
+            error.text,
+        ]
         for target in conditions.targets
         for error, count in commonest_errors(
             target.logged_errors, ERRORS_PER_SOURCE_MAX

@@ -1,30 +1,61 @@
 // Applies the reader's needs, makes tables sortable, and unfolds details for printing.
 
-/** Grey out the setups that fall short, and mark the cheapest of the others. */
-function showChoice(table) {
-  const ticks = table.querySelectorAll("input:checked");
-  const needs = [...ticks].map((tick) => tick.closest("tr"));
-  const load = table.tFoot.querySelector("input").valueAsNumber;
-  const cells = [...table.tFoot.querySelectorAll("td")];
-  const shortfalls = cells.map(({ cellIndex, dataset }) =>
-    [
-      dataset.shortfall,
-      ...needs.map((row) => row.cells[cellIndex].dataset.shortfall),
-      load > Number(dataset.loadMax) && dataset.loadShortfall,
-    ].find(Boolean),
-  );
-  const ranks = cells.map((cell) => Number(cell.dataset.rank));
-  const best = Math.min(...ranks.filter((_, index) => !shortfalls[index]));
-  cells.forEach((cell, index) => {
-    const shortfall = shortfalls[index];
-    const isChosen = !shortfall && ranks[index] === best;
-    cell.textContent = shortfall ?? (isChosen ? "Your choice" : "Fits, but costs more");
-    for (const row of table.rows) {
-      row.cells[cell.cellIndex]?.classList.toggle("out", Boolean(shortfall));
-      row.cells[cell.cellIndex]?.classList.toggle("chosen", isChosen);
+/** Return a number field's value, or `fallback` if it is empty or absent. */
+function numberIn(input, fallback) {
+  return input?.value ? input.valueAsNumber : fallback;
+}
+
+/** Return what one target lacks for the reader's needs, and how badly. */
+function judge(table, footer) {
+  const { outage, load } = table.closest("form").elements;
+  const { cellIndex, dataset } = footer;
+  const shortfalls = dataset.shortfall ? [dataset.shortfall] : [];
+  let severity = 0;
+  for (const tick of table.querySelectorAll("input:checked")) {
+    const row = tick.closest("tr");
+    const cell = row.cells[cellIndex];
+    const { outage: seconds, grade = 9, harm = 0 } = cell.dataset;
+    if (seconds === undefined || Number(seconds) > numberIn(outage, Infinity)) {
+      const fault = row.cells[0].textContent.trim();
+      shortfalls.push(`${fault}: ${cell.textContent.trim()}`);
+      severity += Number(grade) + Number(harm) / 2 + Number(seconds ?? 0) / 1e4;
     }
-  });
-  table.querySelector("output").value = best < Infinity ? "" : "No target fits.";
+  }
+  if (numberIn(load, 0) > Number(dataset.loadMax)) {
+    shortfalls.push(`Peak: ${dataset.peak}`);
+    severity += 1 - Number(dataset.loadMax) / load.valueAsNumber;
+  }
+  const title = table.rows[0].cells[cellIndex].textContent;
+  const isBroken = Boolean(dataset.shortfall);
+  return { footer, title, shortfalls, isBroken, severity, rank: Number(dataset.rank) };
+}
+
+/** Name every target that qualifies, cheapest first, or else the closest one. */
+function showChoice(table) {
+  const targets = [...table.tFoot.querySelectorAll("td")].map((cell) =>
+    judge(table, cell),
+  );
+  targets.sort(
+    (a, b) =>
+      a.isBroken - b.isBroken ||
+      a.shortfalls.length - b.shortfalls.length ||
+      a.severity - b.severity ||
+      a.rank - b.rank,
+  );
+  const [best] = targets;
+  for (const { footer, shortfalls, rank } of targets) {
+    const isOut = shortfalls.length > 0;
+    const isChosen = !isOut && rank === best.rank;
+    footer.textContent = isOut ? "falls short" : isChosen ? "cheapest" : "qualifies";
+    for (const row of table.rows) {
+      row.cells[footer.cellIndex]?.classList.toggle("out", isOut);
+      row.cells[footer.cellIndex]?.classList.toggle("chosen", isChosen);
+    }
+  }
+  const fit = targets.filter(({ shortfalls }) => shortfalls.length === 0);
+  table.closest("form").elements.choice.value = fit.length
+    ? `Qualified, fewest servers first: ${fit.map(({ title }) => title).join("; ")}.`
+    : `None qualifies. ${best.title} comes closest. ${best.shortfalls.join(". ")}.`;
 }
 
 const comparison = document.querySelector("#comparison:has(tfoot)");

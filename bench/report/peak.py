@@ -1,14 +1,20 @@
 """Lists a sweep's loads: the rounds that counted a peak, and the open-loop steps."""
 
-from collections.abc import Iterator
 from typing import Any
 
-from chandlery.bench.analysis.judging.validity import COMPETING_LOAD_CPU_SHARE_MIN
-from chandlery.bench.analysis.throughput.findings import SweepStep, Throughput
+from chandlery.bench.analysis.throughput.findings import (
+    SweepStep,
+    Throughput,
+    latency_limits_ms,
+)
 from chandlery.bench.analysis.throughput.peak import Peak, PeakRound
-from chandlery.bench.report.cells import milliseconds_cell, percent_cell
+from chandlery.bench.report.cells import figure_row, milliseconds_cell, percent_cell
 from chandlery.bench.report.charts import slo_operation_names
-from chandlery.bench.report.throughput import peak_limit_text
+from chandlery.bench.report.throughput import (
+    peak_cell,
+    peak_limit_text,
+    throughput_cell,
+)
 from chandlery.bench.results.document import (
     NOT_AVAILABLE,
     GroupHeading,
@@ -17,43 +23,41 @@ from chandlery.bench.results.document import (
     ReportRow,
     ReportTable,
     Section,
-    format_count,
+    format_milliseconds,
     format_number,
-    join_with_and,
     number_cell,
     quantile_name,
 )
 from chandlery.bench.results.folder import to_json_data
 
 
-def disturbed_round_caveats(throughput: Throughput) -> Iterator[str]:
-    """Yield a warning if other programs competed with a target for the machine while
-    its peak was counted.
-    """
-    disturbed = []
-    for target in throughput.targets.values():
-        rounds = [one for one in target.rounds if not one.invalid_reason]
-        count = sum(
-            (one.competing_cpu_fraction or 0) >= COMPETING_LOAD_CPU_SHARE_MIN
-            for one in rounds
-        )
-        if count and not target.no_figure_reason:
-            total = format_count(len(rounds), "round")
-            disturbed.append(f"{count} of {total} on {target.name}")
-    if disturbed:
-        yield (
-            "Other programs or a hypervisor took at least "
-            f"{COMPETING_LOAD_CPU_SHARE_MIN * 100:.0f} % of a machine's CPU in "
-            f"{join_with_and(disturbed)}, which may have lowered the peak throughput."
-        )
-
-
 def peak_section(throughput: Throughput) -> Section:
+    """Return the range of each peak, and the throughput within each latency limit."""
+    run = throughput.run
+    if run.is_scaling_run:
+        return Section("Throughput", [])  # Its first table has these figures.
+    targets = throughput.targets.values()
+    rows: list[ReportRow] = []
+    for mix in run.scenario.mix_names:
+        label = f"Peak, {mix}" if run.scenario.mixes else "Peak"
+        rows += figure_row(f"{label} (range)", (peak_cell(t, mix) for t in targets))
+    quantile = quantile_name(run.scenario.slo_for_load_sweep.order_quantile)
+    for ms in latency_limits_ms(run.scenario):
+        label = f"Sustained with {quantile} within {format_milliseconds(ms)}"
+        rows += figure_row(label, (throughput_cell(t, ms) for t in targets))
+    header = [run.wording.rate_unit, *(target.title for target in run.deployments)]
+    table = ReportTable(header, rows, is_sortable=False, has_numeric_columns=True)
+    return Section("Throughput", [table], appears_in_markdown=True)
+
+
+def rounds_section(throughput: Throughput) -> Section:
     """Return the report's section with one row per round."""
     rows: list[ReportRow] = []
     for mix in throughput.run.scenario.mix_names:
         mix_rows = [
-            _round_row(target.name, counted, throughput.machine_speed)
+            _round_row(
+                throughput.run.title(target.name), counted, throughput.machine_speed
+            )
             for target in throughput.targets.values()
             for counted in target.rounds
             if counted.mix == mix and not target.no_figure_reason
@@ -61,8 +65,6 @@ def peak_section(throughput: Throughput) -> Section:
         if mix_rows and throughput.run.scenario.mixes:
             rows.append(GroupHeading(mix))
         rows += mix_rows
-    if not rows:
-        return Section("Peak throughput", [])
     header = (
         "target",
         "round",
@@ -79,12 +81,8 @@ def peak_section(throughput: Throughput) -> Section:
         "what succeeds. The other programs' share of the CPU is an estimate. The "
         "machine speed is sampled before the round, relative to the run's median."
     )
-    table = ReportTable(header, rows)
-    return Section(
-        "Peak throughput",
-        [table, Paragraph(explanation, "soft")],
-        appears_in_markdown=True,
-    )
+    blocks = ReportTable(header, rows), Paragraph(explanation, "soft")
+    return Section("Rounds", blocks if rows else [])
 
 
 def _round_row(name: str, counted: PeakRound, median_speed: float | None) -> ReportRow:
@@ -113,7 +111,7 @@ def sweep_section(throughput: Throughput) -> Section:
     run = throughput.run
     wording = run.wording
     rows = [
-        _probe_row(target.name, probe)
+        _probe_row(run.title(target.name), probe)
         for target in throughput.targets.values()
         if not (target.is_counted and target.no_figure_reason)
         for probe in target.probes
@@ -135,7 +133,7 @@ def sweep_section(throughput: Throughput) -> Section:
         "the backlog does not grow."
     )
     blocks = ReportTable(header, rows), Paragraph(explanation, "soft")
-    return Section("Load sweep", blocks if rows else [], appears_in_markdown=True)
+    return Section("Load sweep", blocks if rows else [])
 
 
 def _probe_row(name: str, probe: SweepStep) -> ReportRow:

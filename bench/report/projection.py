@@ -43,7 +43,9 @@ def capacity_projection_section(throughput: Throughput) -> Section:
         if len(throughput.run.scenario.mix_names) > 1:
             rows.append(GroupHeading(mix))
         rows += [
-            _projection_row(projection, errors[architecture_name(projection.target)])
+            _projection_row(
+                throughput, projection, errors[architecture_name(projection.target)]
+            )
             for projection in projections
             if projection.mix == mix
         ]
@@ -70,9 +72,11 @@ def capacity_projection_section(throughput: Throughput) -> Section:
     return Section("Projection", blocks, appears_in_markdown=True)
 
 
-def _projection_row(projection: CapacityProjection, error: float) -> ReportRow:
+def _projection_row(
+    throughput: Throughput, projection: CapacityProjection, error: float
+) -> ReportRow:
     return [
-        projection.target,
+        throughput.run.title(projection.target),
         format_core_count(projection.cores),
         *(
             format_count(count, "server") if count else "out of reach"

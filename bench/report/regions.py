@@ -10,20 +10,16 @@ from chandlery.bench.analysis.setups import Deployment, RunSetup
 from chandlery.bench.analysis.terms import (
     throughput_excludes_reads,
 )
-from chandlery.bench.report.setups import (
-    STALENESS_NOTE,
-    Setup,
-    describe_setups,
-    staleness_text,
-)
+from chandlery.bench.report.colours import target_colours
+from chandlery.bench.report.targets import STALENESS_NOTE, staleness_text
 from chandlery.bench.results.descriptor import TargetDescriptor, site_diagram_entries
 from chandlery.bench.results.document import (
     NOT_AVAILABLE,
     BulletList,
     Chart,
+    GroupHeading,
     Paragraph,
     ReportBlock,
-    ReportCell,
     ReportRow,
     ReportTable,
     Section,
@@ -64,16 +60,15 @@ def regions_section(regions: Regions) -> Section:
     run = regions.run
     if not run.scenario.sites:
         return Section(REGIONS_TITLE, [])
-    table = regions_table(regions)
     is_per_packet = regions.is_delayed_per_packet
     method = LINKS_DELAYED_PER_PACKET if is_per_packet else LINKS_DELAYED_BY_RELAY
     note = REGIONS_NOTE + LINK_DELAY_EXPLANATIONS[method]
     if throughput_excludes_reads(run.workload):
         note += f" {STALENESS_NOTE}"
     blocks: list[ReportBlock] = [
-        table,
+        regions_table(regions),
         Paragraph(note, "soft"),
-        _region_maps(regions, table),
+        _region_maps(regions),
         BulletList(placement_lines(run)),
         _round_trip_table(run),
     ]
@@ -85,7 +80,7 @@ def placement_lines(run: RunSetup) -> list[str]:
     in.
     """
     return [
-        f"{target.name}: {plan.explanation}"
+        f"{target.title}: {plan.explanation}"
         for target, _, plan in _target_placements(run)
     ]
 
@@ -105,74 +100,60 @@ def _target_placements(
 def regions_table(regions: Regions) -> ReportTable:
     """Return a table of each target's latencies in each region."""
     run = regions.run
-    header = ["region"]
-    rows: list[list[ReportCell | str]] = [[site.name] for site in run.scenario.sites]
+    header: list[str] = []
+    rows: list[ReportRow] = []
     for target in run.measured:
-        cells = [_cells(run, target, one) for one in regions.latencies[target.name]]
-        first, *others = (heading for heading, _ in cells[0])
-        header += [f"{target.name}: {first}", *others]
-        for row, own in zip(rows, cells, strict=True):
-            row += [cell for _, cell in own]
-    return ReportTable(header, rows)
+        rows.append(GroupHeading(target.title))
+        latencies = regions.latencies[target.name]
+        for site, region in zip(run.scenario.sites, latencies, strict=True):
+            cells = _cells(run, target, region)
+            header = ["region", *cells]
+            rows.append([site.name, *cells.values()])
+    return ReportTable(header, rows, has_numeric_columns=True)
 
 
-def _cells(
-    run: RunSetup, target: Deployment, region: RegionLatency
-) -> list[tuple[str, ReportCell]]:
-    """Return a target's cells for one region, each with its column's heading."""
-    columns = []
+def _cells(run: RunSetup, target: Deployment, region: RegionLatency) -> dict[str, str]:
+    """Return a target's cells for one region, by the headings of their columns."""
+    cells = {}
     if PAGE_LOAD_OPERATION in run.scenario.operations:
-        columns.append(("page", region.page_p50_ms))
+        cells["page"] = format_milliseconds(region.page_p50_ms)
     if throughput_excludes_reads(run.workload):
-        heading = f"read (staleness: {staleness_text(target)})"
-        columns.append((heading, region.read_p50_ms))
-    columns.append((run.wording.singular_noun, region.order_p50_ms))
-    cells = [(name, ReportCell(format_milliseconds(ms), ms)) for name, ms in columns]
-    if (count := region.sessions_after_fault) is not None:
-        served = region.sessions_served_after_fault
+        cells["read"] = format_milliseconds(region.read_p50_ms)
+        cells["its staleness"] = staleness_text(target)
+    cells[run.wording.singular_noun] = format_milliseconds(region.order_p50_ms)
+    if run.scenario.faults:
+        count, served = region.sessions_after_fault, region.sessions_served_after_fault
         text = f"{served:,} of {count:,}" if count else NOT_AVAILABLE
-        cells.append(("sessions served after the fault", ReportCell(text, served)))
+        cells["sessions served after the fault"] = text
     return cells
-
-
-def region_lines(regions: Regions) -> list[str]:
-    """Return one terminal line per region with each target's median order latency."""
-    subject = f"{regions.run.wording.latency_label_prefix} latency p50"
-    lines = []
-    for index, site in enumerate(regions.run.scenario.sites):
-        latencies = (
-            f"{name} {format_milliseconds(by_site[index].order_p50_ms)}"
-            for name, by_site in regions.latencies.items()
-        )
-        lines.append(f"{subject} from {site.name}: {', '.join(latencies)}")
-    return lines
 
 
 @dataclass(frozen=True, slots=True)
 class _RegionMaps:
     """One map per setup, which the browser draws with the live page's script."""
 
-    setups_with_sites: list[tuple[Setup, list[dict[str, Any]]]]
+    maps: list[tuple[str, str, list[dict[str, Any]]]]
+    """Each target's title, colour and sites."""
 
     def inline_svgs(self) -> list[str]:
         """Return the maps' elements and their script."""
         from chandlery.common.pages import bundle_modules
 
         script = bundle_modules(files("chandlery.bench.live") / "static", "map.js")
-        maps = self.setups_with_sites
-        return [render_template("report/region_maps.html", maps=maps, script=script)]
+        return [
+            render_template("report/region_maps.html", maps=self.maps, script=script)
+        ]
 
     def standalone_svg(self) -> str:
         """Return "", because the maps are not published as an image."""
         return ""
 
 
-def _region_maps(regions: Regions, table: ReportTable) -> Chart:
+def _region_maps(regions: Regions) -> Chart:
     """Return a map for each deployment that shows its regions and their order
     latency.
     """
     run = regions.run
-    setups = {setup.name: setup for setup in describe_setups(run)}
     maps = []
     for target, descriptor, plan in _target_placements(run):
         sites = site_diagram_entries(
@@ -180,13 +161,13 @@ def _region_maps(regions: Regions, table: ReportTable) -> Chart:
         )
         for entry, region in zip(sites, regions.latencies[target.name], strict=True):
             entry["said"] = format_milliseconds(region.order_p50_ms)
-        maps.append((setups[target.name], sites))
+        maps.append((target.title, target_colours(run)[target.name], sites))
     return Chart(
         f"{run.wording.latency_label_prefix} latency by region",
         f"Median {run.wording.singular_noun} latency, and the components in each "
         "region.",
         _RegionMaps(maps),
-        table,
+        ReportTable((), []),
     )
 
 

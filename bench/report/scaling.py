@@ -1,9 +1,8 @@
-"""Builds the parts of a report that show how throughput and CPU grow: the table and the
-chart of the scaling steps, each server's utilization, and the CPU curve.
+"""Builds the tables and the chart of the scaling steps: what each step bought, what it
+cost, and how busy each server was.
 """
 
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from typing import Any
 
 from chandlery.bench.analysis.setups import RunSetup
@@ -12,20 +11,15 @@ from chandlery.bench.analysis.throughput.projection import WORKLOADS_WITH_DAILY_
 from chandlery.bench.analysis.throughput.scaling import (
     BUSIEST_HOUR_TO_MEAN_RATIO,
     ScalingStep,
-    steps_with_equal_cores,
 )
 from chandlery.bench.report.bars import Bar, bar_canvas
 from chandlery.bench.report.charts import SCALING_SVG
-from chandlery.bench.report.colours import BACKEND_COLOURS, backend_of, target_colours
+from chandlery.bench.report.colours import target_colours
 from chandlery.bench.report.drawing import Drawing
-from chandlery.bench.report.plot import SVG_WIDTH_PX, Plot, linear_axis
-from chandlery.bench.report.setups import setup_names
-from chandlery.bench.report.standings import Finding
+from chandlery.bench.report.targets import staleness_text
 from chandlery.bench.report.throughput import (
-    bottleneck_cell,
-    format_core_count,
+    bottleneck_text,
     peak_cell,
-    servers_note,
     throughput_cell,
 )
 from chandlery.bench.results.document import (
@@ -37,13 +31,12 @@ from chandlery.bench.results.document import (
     ReportRow,
     ReportTable,
     Section,
+    format_milliseconds,
     format_number,
-    join_with_and,
 )
 from chandlery.bench.results.folder import to_json_data
 from chandlery.bench.workload.wording import capitalized
 
-BACKEND_HEADINGS = {"centralized": "Centralized", "chain": "Blockchain"}
 VISITS_PER_DAY_NOTE = (
     "Visits per day are extrapolated to a holiday whose busiest hour, at "
     f"{BUSIEST_HOUR_TO_MEAN_RATIO:.1f} times the mean, reaches the peak. The gain "
@@ -61,7 +54,9 @@ def scaling_table(throughput: Throughput) -> ReportTable:
             str(len(step.servers)) if step.servers else None,
             peak_cell(target, mix) or throughput_cell(target),
             *([_visits_per_day_cell(step)] if has_days else []),
-            step.saturated_role or bottleneck_cell(target, mix),
+            (step.peak and step.peak.lower_bound_reason)
+            or bottleneck_text(target.top_rates.get(mix))
+            or None,
             _gain_cell(step),
         ]
 
@@ -94,7 +89,7 @@ def table_of_steps(
             rows.append(GroupHeading(mix))
         for step in steps:
             texts = (NOT_AVAILABLE if c is None else c for c in cells(step, mix))
-            rows.append([f"{step.number}. {step.name}", *texts])
+            rows.append([f"{step.number}. {throughput.run.title(step.name)}", *texts])
     return ReportTable(("step", *header), rows, has_numeric_columns=True)
 
 
@@ -142,7 +137,7 @@ def utilization_section(throughput: Throughput) -> Section:
         "load generator."
     )
     blocks = (table_of_steps(throughput, header, cells), Paragraph(note, "soft"))
-    return Section(title, blocks, appears_in_markdown=throughput.run.is_scaling_run)
+    return Section(title, blocks)
 
 
 def _server_utilization_cell(step: ScalingStep) -> str:
@@ -174,54 +169,14 @@ def scaling_steps_as_json(throughput: Throughput) -> list[dict[str, Any]]:
     ]
 
 
-def scaling_finding(throughput: Throughput) -> Finding | None:
-    """Say how each backend's peak grew in a scaling run. Return None for another run,
-    or if no backend has two peaks.
-    """
-    growths = throughput.growths
-    if not (throughput.run.is_scaling_run and growths):
-        return None
-    clauses = []
-    means = []
-    for growth in growths:
-        bound = "at least " if growth.is_lower_bound else ""
-        change = "showed no clear gain"
-        if growth.factor is not None:
-            change = f"grew {bound}{growth.factor:.1f}-fold"
-        backend = "blockchain" if growth.is_chain else "centralized backend"
-        clauses.append(f"{change} on the {backend}")
-        first, best = map(format_number, growth.total_cores)
-        means.append(f"{first} to {best} on the {backend}")
-    notes = [f"The cores of all servers went from {', and from '.join(means)}."]
-    if equal := steps_with_equal_cores(throughput.steps):
-        cells = (
-            peak_cell(throughput.targets[s.name], throughput.mixes[0]) for s in equal
-        )
-        peaks = [f"{cell} on {s.name}" for s, cell in zip(equal, cells, strict=True)]
-        notes.append(
-            f"With an equal {format_core_count(equal[0].total_cores)}, the peak in "
-            f"{throughput.run.wording.rate_unit} was {join_with_and(peaks)}."
-        )
-    if len(throughput.mixes) > 1:
-        notes.append(f'This is in the mix "{throughput.mixes[0]}".')
-    if any(growth.omits_larger_servers for growth in growths):
-        notes.append("Only one backend got larger servers, so that step is left out.")
-    text = f"From the first target to the best, the peak {', and '.join(clauses)}."
-    return Finding("throughput", "Throughput", text, note=" ".join(notes))
-
-
 def scaling_chart(throughput: Throughput) -> Chart | None:
-    """Return a chart with one named bar per step and mix, grouped by backend. Return
-    None unless several targets had an equal allowance.
-    """
-    names = setup_names(throughput.run)
-    bars_by_mix = {}
-    for mix in throughput.run.scenario.mix_names:
-        steps = sorted(
-            throughput.steps_by_mix[mix],
-            key=lambda s: backend_of(throughput.run.deployment(s.name)),
-        )
-        bars_by_mix[mix] = [_bar(throughput, s, mix, names[s.name]) for s in steps]
+    """Return a scaling run's chart, with one bar for each step and mix."""
+    if not throughput.run.is_scaling_run:
+        return None
+    bars_by_mix = {
+        mix: [_bar(throughput, step, mix) for step in steps]
+        for mix, steps in throughput.steps_by_mix.items()
+    }
     all_bars = [bar for bars in bars_by_mix.values() for bar in bars]
     if len({bar.label for bar in all_bars if bar.value is not None}) < 2:
         return None
@@ -229,78 +184,55 @@ def scaling_chart(throughput: Throughput) -> Chart | None:
     panels = []
     for mix, bars in bars_by_mix.items():
         heading = f"{unit}: {mix}" if len(bars_by_mix) > 1 else unit
-        panels.append([bar_canvas(bars, heading, SVG_WIDTH_PX, scaled_with=all_bars)])
-    if throughput.has_peaks:
-        caption = "Bars: the median peak. Lines: its uncertainty, covering all rounds."
-    else:
-        caption = "Bars: the highest sustained rate. Lines reach the first missed rate."
-    size = format_core_count(throughput.run.allowance.cores)
+        panels.append([bar_canvas(bars, heading, scaled_with=all_bars)])
     title = "Throughput of each target"
     return Chart(
         title,
-        f"{caption} A standard server has {size}. The limit is the server that ran out "
-        "of CPU.",
+        "Bars show the median, and lines its uncertainty.",
         Drawing(title, panels),
-        scaling_table(throughput),
+        ReportTable((), []),
         SCALING_SVG,
     )
 
 
-def _bar(throughput: Throughput, step: ScalingStep, mix: str, label: str) -> Bar:
+def _bar(throughput: Throughput, step: ScalingStep, mix: str) -> Bar:
     """Return a step's bar in sessions per second, which are comparable across mixes."""
     target = throughput.targets[step.name]
-    backend = backend_of(throughput.run.deployment(step.name))
-    reason = target.no_figure_reason or NOT_MEASURED
-    colour = BACKEND_COLOURS[backend]
-    empty = Bar(label, None, reason, colour, group=BACKEND_HEADINGS[backend])
+    title = throughput.run.title(step.name)
+    colour = target_colours(throughput.run)[step.name]
     if not step.servers or (top := target.top_rates[mix]) is None:
-        return empty
-    orders = f"{format_number(top.figure.value)} {throughput.run.wording.rate_unit}"
-    text = f"{format_number(top.sessions_per_s)} ({orders})"
-    return replace(
-        empty,
-        value=top.sessions_per_s,
-        text=f"at least {text}" if top.figure.is_lower_bound else text,
-        spread=top.session_spread,
-        is_lower_bound=top.figure.is_lower_bound,
-        note=servers_note(top, step.servers),
-    )
+        return Bar(title, None, target.no_figure_reason or NOT_MEASURED, colour)
+    text = format_number(top.sessions_per_s)
+    text = f"at least {text}" if top.figure.is_lower_bound else text
+    return Bar(title, top.sessions_per_s, text, colour, top.session_spread)
 
 
-def cpu_versus_load_chart(throughput: Throughput) -> Chart | None:
-    """Return a chart of each target's CPU use against its load."""
-    curves = throughput.cpu_curves
-    wording = throughput.run.wording
-    rows = [
-        (name, source, point)
-        for name, series in curves.items()
-        for source, points in zip(("trial", "load sweep"), series, strict=True)
-        for point in points
-    ]
-    if all(len(trials) + len(probes) < 2 for trials, probes in curves.values()):
-        return None
-    plot = Plot(
-        linear_axis(wording.rate_unit, (point[0] for *_, point in rows)),
-        linear_axis("CPU of all servers, cores", (point[1] for *_, point in rows)),
-        210,
+def step_costs_section(throughput: Throughput) -> Section:
+    """Return each step's size, database load, read latency and hit ratios. The section
+    is empty unless the run has scaling steps, or a target with a cache.
+    """
+    title = "What each step cost"
+    usages = [r.tier_usage for t in throughput.targets.values() for r in t.rounds]
+    has_cache = any(usage.cache_hit_ratio is not None for usage in usages)
+    if not (usages and (throughput.run.is_scaling_run or has_cache)):
+        return Section(title, [])
+
+    def cells(step: ScalingStep, _mix: str) -> list[str | None]:
+        usage = step.tier_usage
+        shares = usage.standby_share, usage.cache_hit_ratio, usage.edge_hit_ratio
+        return [
+            format_number(step.total_cores) if step.servers else None,
+            format_milliseconds(step.database_cpu_ms_per_session),
+            format_milliseconds(step.read_latency_ms),
+            staleness_text(throughput.run.deployment(step.name)),
+            *("" if share is None else f"{share * 100:.0f} %" for share in shares),
+        ]
+
+    header = ("cores", "DB CPU", "read", "staleness", "standbys", "cache", "edges")
+    note = (
+        "DB CPU is per session at the peak, and the read latency is the median at a "
+        "light load. Standbys show their share of the transactions, and the cache and "
+        "the edges their hit ratios. A tier at 0 % is not used by the application."
     )
-    colours = target_colours(throughput.run)
-    for name, (trials, probes) in curves.items():
-        colour = colours[name]
-        plot.draw_line(trials, colour, dots=7, name=name)
-        plot.draw_line(probes, colour, dots=5, dashed=True, name=name)
-    title = "CPU against load"
-    return Chart(
-        title,
-        "Solid: idle, and the trials. Dashed: the sustained rates of the load sweep. A "
-        "chain that is short of CPU makes fewer blocks, and so needs less per "
-        f"{wording.singular_noun}.",
-        Drawing(title, [[plot]]),
-        ReportTable(
-            ("target", "measured in", wording.rate_unit, "cores"),
-            [
-                [name, source, *map(format_number, point)]
-                for name, source, point in rows
-            ],
-        ),
-    )
+    blocks = table_of_steps(throughput, header, cells), Paragraph(note, "soft")
+    return Section(title, blocks, appears_in_markdown=throughput.run.is_scaling_run)

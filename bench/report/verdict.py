@@ -103,7 +103,8 @@ def _audit_badge(judged: VerdictFindings) -> Badge:
     if not verdict.holds(Criterion.CHECKS):
         return Badge("failed", "audit FAILED", "bad")
     if verdict.holds(Criterion.AUDITED) and judged.is_audited:
-        text = "promises kept" if judged.has_trials_beyond_promise else "audit passed"
+        has_harm = judged.has_trials_beyond_promise
+        text = "audit passed outside the disasters" if has_harm else "audit passed"
         return Badge("passed", text, "good")
     if judged.has_any_audit:
         return Badge("unaudited", "in part not audited", "note")
@@ -125,16 +126,15 @@ def describe_run_problems(judged: VerdictFindings) -> list[str]:
         if is_undecided or (finding.threshold and finding.holds is False):
             subject, detail = describe_finding(judged, finding)
             trial = f", trial {finding.trial_number}" if finding.trial else ""
+            title = judged.run.title(finding.target_name)
             verb = "cannot decide" if is_undecided else "missed"
             subject = subject if finding.threshold else "SLO"
-            lines.append(
-                f"{finding.target_name}{trial} {verb} the {subject}: {detail}."
-            )
+            lines.append(f"{title}{trial} {verb} the {subject}: {detail}.")
     return lines
 
 
 def _target_problems(judged: VerdictFindings, target: TargetEvidence) -> Iterator[str]:
-    name = target.name
+    name = judged.run.title(target.name)
     if failure := target.second_server:
         yield (
             f"The application works on one server ({failure.works_on}), but fails "
@@ -151,7 +151,7 @@ def _target_problems(judged: VerdictFindings, target: TargetEvidence) -> Iterato
     elif target.has_sweep and target.sweep_problem:
         yield f"{name}: the load sweep is INVALID: it {target.sweep_problem}."
     if target.has_missed_slo:
-        yield _slo_miss_sentence(judged.verdict, target)
+        yield f"{name} {_slo_miss_text(judged.verdict, target)}"
     for number, check in target.failed_sweep_checks:
         yield (
             f"{name}, load {number} of the sweep FAILED the check '{check.name}': "
@@ -177,7 +177,7 @@ def two_server_advice(http_status: int | None) -> tuple[str, ...]:
     return SESSIONS_ADVICE if http_status in SIGNED_OUT_STATUSES else LOCAL_STATE_ADVICE
 
 
-def _slo_miss_sentence(verdict: RunVerdict, target: TargetEvidence) -> str:
+def _slo_miss_text(verdict: RunVerdict, target: TargetEvidence) -> str:
     outcomes = [
         finding
         for finding in verdict.findings
@@ -190,7 +190,7 @@ def _slo_miss_sentence(verdict: RunVerdict, target: TargetEvidence) -> str:
     loads = {trial.load_name for trial in target.trials}
     load = f' at the load "{first.load_name}"' if len(loads) > 1 else ""
     return (
-        f"{target.name} missed the SLO before any fault in {len(missed)} of "
+        f"missed the SLO before any fault in {len(missed)} of "
         f"{format_count(len(outcomes), 'trial')}: "
         f"{join_with_and([*first.slo.reasons_not_met])}{load}{reason}."
     )

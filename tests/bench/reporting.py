@@ -7,8 +7,11 @@ from chandlery.bench.analysis.comparing.baseline import compare_runs
 from chandlery.bench.analysis.comparing.changes import FigureChange
 from chandlery.bench.analysis.judging.findings import analyse_verdict
 from chandlery.bench.analysis.run import RunResult
+from chandlery.bench.analysis.throughput.peak import PeakRound
+from chandlery.bench.analysis.throughput.sweep import ServerLoad
 from chandlery.bench.report.condition import PassFailCondition
 from chandlery.bench.report.gate import gate_conditions
+from chandlery.bench.results.allowance import CPU_ALLOWANCE_KEY, CPU_LIMITED_BY_QUOTA
 from chandlery.bench.results.document import ReportBlock, _template_environment
 
 
@@ -43,3 +46,17 @@ def evaluate_gate_conditions(
 def metric_changes(before: RunResult, after: RunResult) -> list[FigureChange]:
     """Return the metrics that both runs measured under the same conditions."""
     return [c for c in compare_runs(before, after).changes if c.metric and c.ratio]
+
+
+def with_peaks(result, *rates, method=CPU_LIMITED_BY_QUOTA):
+    """Keep one target per rate, and give it two rounds around that rate."""
+    targets = []
+    servers = [ServerLoad(name, "server", 0.1, 0.2) for name in "ab"]
+    for target, rate in zip(result.targets, rates, strict=False):
+        rounds = [
+            PeakRound(number, "default", number, 8, rate + offset, rate, rate, servers)
+            for number, offset in enumerate((-2, 2), 1)
+        ]
+        targets.append(replace(target, peak_rounds=rounds))
+    manifest = result.manifest | {CPU_ALLOWANCE_KEY: {"method": method, "cores": 0.2}}
+    return replace(result, targets=targets, manifest=manifest)

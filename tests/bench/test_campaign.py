@@ -18,7 +18,7 @@ from chandlery.bench.analysis.run import RunResult, analyse_run
 from chandlery.bench.commands.compare import RunRequest, measure_all_targets, resume
 from chandlery.bench.errors import BenchError
 from chandlery.bench.progress import Terminal
-from chandlery.bench.report.caveats import all_caveats
+from chandlery.bench.report.caveats import run_warnings
 from chandlery.bench.report.page import summary_lines, write_html_report
 from chandlery.bench.results.folder import (
     MANIFEST_FILE,
@@ -275,7 +275,7 @@ def test_run_started_by_an_older_release_resumes_with_a_version_warning(
     tmp_path: Path,
 ) -> None:
     result = campaign(tiny(baseline_s="0.3"), tmp_path)
-    assert "began with chandlery" not in " ".join(all_caveats(findings_of(result)))
+    assert "began with chandlery" not in " ".join(run_warnings(findings_of(result)))
     path = result.folder / "manifest.json"
     manifest = read_json(path)
     manifest["packages"] |= {"chandlery": "0.1.0", "aiohttp": "0.0.1"}
@@ -284,7 +284,7 @@ def test_run_started_by_an_older_release_resumes_with_a_version_warning(
     run_event_loop(resume(result.folder, Terminal(io.StringIO())))
     result = analyse_run(RunFolder.open(result.folder))
     assert [trial.number for trial in result.targets[0].trials] == [2]
-    assert mentions(" ".join(all_caveats(findings_of(result))), "chandlery 0.1.0")
+    assert mentions(" ".join(run_warnings(findings_of(result))), "chandlery 0.1.0")
 
 
 @pytest.fixture

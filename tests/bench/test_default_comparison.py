@@ -17,7 +17,8 @@ import pytest
 from chandlery.bench.analysis.findings import findings_of
 from chandlery.bench.analysis.judging.verdict import Criterion, judge_run
 from chandlery.bench.analysis.run import analyse_run
-from chandlery.bench.report.first_screen import choice_lines, comparison_table
+from chandlery.bench.report.answer import answer_text
+from chandlery.bench.report.first_screen import first_table
 from chandlery.bench.results.document import NOT_MEASURED
 from chandlery.bench.results.folder import RunFolder
 from chandlery.bench.workload.reading import find_scenario, load_scenario
@@ -157,15 +158,14 @@ def test_throughput_latency_cost_and_downtime_are_measured(target) -> None:
 
 def test_report_and_summary_have_the_whole_table_and_the_choice(comparison) -> None:
     findings = findings_of(analyse_run(RunFolder(comparison.folder)))
-    rows = comparison_table(findings).rows
+    rows = first_table(findings).rows
     assert NOT_MEASURED not in str(rows)
-    for label in ("Servers", "at half the peak", "per core", "to verify"):
+    for label in ("Servers", "Median latency", "p99", "Peak", "CPU per order"):
         assert any(label in row[0] for row in rows)
-    for line in choice_lines(findings):
-        assert line in comparison.summary
-        assert line in html.unescape(comparison.page)
+    assert answer_text(findings) in " ".join(comparison.summary.split())
+    assert answer_text(findings) in html.unescape(re.sub("<.*?>", "", comparison.page))
     sections = set(re.findall(r'<section id="([^"]+)"', comparison.page))
-    assert sections >= {"throughput", "failures", "audit"}
+    assert sections >= {"throughput", "faults", "audit"}
     assert "report.html" in comparison.summary
 
 

@@ -12,7 +12,6 @@ from chandlery.bench.analysis.judging.slo import (
 )
 from chandlery.bench.commands.compare import _scenario_and_targets
 from chandlery.bench.errors import BenchError
-from chandlery.bench.report.overview import build_overview
 from chandlery.bench.report.page import html_report, markdown_report, summary_lines
 from chandlery.bench.running.planning import plan_run
 from chandlery.bench.targets.spec import parse_targets
@@ -91,19 +90,6 @@ def test_run_is_complete_without_the_skipped_measurements():
     unlimited = replace(run, scenario=replace(run.scenario, first_load_only=()))
     assert not unlimited.is_fully_measured(chain)
     assert disqualification_of(unlimited, chain) is Disqualification.INVALID_MEASUREMENT
-
-
-@pytest.mark.slow
-def test_summaries_do_not_dwell_on_the_skipped_measurements():
-    run, chain = with_limited_chain("standard")
-    unlimited = replace(run, scenario=replace(run.scenario, first_load_only=()))
-
-    def findings_with_chain(run):
-        findings = build_overview(findings_of(run)).findings
-        return [f.key for f in findings if chain.name in {bar.target for bar in f.bars}]
-
-    assert findings_with_chain(run) == ["latency"]
-    assert len(findings_with_chain(unlimited)) == 3
 
 
 @pytest.mark.slow

@@ -13,7 +13,6 @@ from chandlery.bench.analysis.costs.demand import (
     load_prices,
     save_costs,
 )
-from chandlery.bench.analysis.failures.failover import group_fault_experiments
 from chandlery.bench.analysis.failures.spof import (
     SPOF_FILE,
     SpofMatrix,
@@ -31,7 +30,6 @@ from chandlery.bench.errors import BenchError
 from chandlery.bench.progress import Terminal
 from chandlery.bench.report.condition import gate_exit_code
 from chandlery.bench.report.costs import cost_section
-from chandlery.bench.report.failures.finding import database_recovery_sentence
 from chandlery.bench.report.fitting import describe_load_fit, small_allowance_advice
 from chandlery.bench.report.page import summary_lines
 from chandlery.bench.report.regression import regression_conditions
@@ -201,33 +199,6 @@ def test_small_allowance_names_one_that_is_sufficient(run, cores, is_too_small):
     ) == is_too_small
 
 
-@pytest.mark.parametrize(
-    ("database_s", "service_s", "words"),
-    [
-        (22, 23, "after 22 s, and the application after 23 s"),
-        (22, 33, "after 22 s, but the application only after 33 s"),
-        (22, None, "after 22 s; the application was not"),
-        (35, None, "too late in the trial"),
-    ],
-)
-def test_application_is_blamed_only_if_it_had_time(run, database_s, service_s, words):
-    outage = group_fault_experiments(run)[0].worst_outage(run.targets[0].name)
-    assert database_recovery_sentence(findings_of(run).failures, outage) == ""
-    at_s = outage.impact.fault_injected_at_s
-    down_s = service_s or outage.observation_duration_s
-    periods = ((at_s, at_s + down_s),)
-    outage = replace(
-        outage,
-        fault=replace(outage.fault, database_back_at_s=at_s + database_s),
-        impact=replace(
-            outage.impact, downtime_periods_s=periods, last_disruption_s=down_s
-        ),
-        has_recovered=service_s is not None,
-    )
-    words = words.replace("the application", TOKENS.application_name)
-    assert words in database_recovery_sentence(findings_of(run).failures, outage)
-
-
 def test_scaling_does_not_name_a_workload_after_the_shops_mix():
     scaling = load_scenario(find_scenario("scaling"), workload=TOKENS)
     assert scaling.mix_names == ["default"]
@@ -290,7 +261,7 @@ def test_shops_tables_in_a_users_run_are_labelled(run, tmp_path, workload):
     save_costs(tmp_path / COST_FILE, costs, load_prices(None).toml_text)
     findings = findings_of(replace(run, folder=tmp_path, targets=[]))
     spof = spof_blocks(findings.failures.spof_matrices, run.workload)
-    for part in (cost_section(findings.cost, None), spof):
+    for part in (cost_section(findings.cost), spof):
         assert ("shop, not of this" in repr(part)) == (workload is None)
 
 

@@ -17,11 +17,11 @@ from chandlery.bench.analysis.published import read_run, save_results
 from chandlery.bench.analysis.run import SweepAudit, TargetResult, analyse_run
 from chandlery.bench.analysis.trial import analyse_trial
 from chandlery.bench.errors import BenchError
+from chandlery.bench.report.caveats import run_warnings
 from chandlery.bench.report.condition import gate_exit_code
 from chandlery.bench.report.difference import fault_differences
 from chandlery.bench.report.failures.tables import failure_summary_rows
 from chandlery.bench.report.figures import run_as_json
-from chandlery.bench.report.overview import build_overview
 from chandlery.bench.results.folder import RunFolder, read_json, write_json
 from chandlery.bench.results.history import read_trial
 from chandlery.bench.results.samples import (
@@ -247,7 +247,7 @@ def test_errors_that_retries_hide_are_counted_and_reported(sound):
     assert trial.slo_verdict.is_met
     rates = run_as_json(findings_of(result))["targets"][0]["error_rate_percent"]
     assert rates == {"declared": 25}
-    assert any("25 %" in line for line in build_overview(findings_of(result)).warnings)
+    assert any("25 %" in line for line in run_warnings(findings_of(result)))
 
 
 def test_generator_that_stalls_after_the_fault_invalidates_the_trial(sound):

@@ -38,3 +38,9 @@ def code_blocks(markdown: str) -> list[str]:
     """Return the code blocks of a Markdown page, whether fenced or indented."""
     blocks = CODE_BLOCK.findall(markdown)
     return [textwrap.dedent(fenced or indented) for fenced, indented in blocks]
+
+
+def count_words(text: str) -> int:
+    """Count the words and figures of a Markdown text, without its markup."""
+    text = re.sub(r"<!--.*?-->|\]\(.*?\)", "", text)
+    return sum(any(map(str.isalnum, word)) for word in text.split())

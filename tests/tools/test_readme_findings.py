@@ -4,7 +4,7 @@ import pytest
 
 from chandlery.bench.analysis.findings import findings_of
 from chandlery.bench.analysis.headline import headline_figures
-from chandlery.bench.report.first_screen import comparison_table
+from chandlery.bench.report.first_screen import first_table
 from chandlery.bench.results.document import NOT_AVAILABLE, NOT_MEASURED
 from tools.republish import REPOSITORY_ROOT, published_runs
 
@@ -19,7 +19,7 @@ def runs():
 def test_readme_has_every_row_of_the_default_run_and_no_empty_cell(runs):
     readme = (REPOSITORY_ROOT / "README.md").read_text()
     findings = readme.partition("<!-- findings")[2].partition("<!-- end of findings")[0]
-    for row in comparison_table(findings_of(runs["choose"])).rows:
+    for row in first_table(findings_of(runs["choose"])).rows:
         assert row[0] in findings
     assert NOT_MEASURED not in findings
     assert NOT_AVAILABLE not in findings
@@ -35,7 +35,7 @@ def test_no_published_trial_without_a_disaster_lost_an_order(runs):
 
 def test_first_table_shows_the_goodput_of_a_load_above_the_peak(runs):
     findings = findings_of(runs["overload"])
-    rows = {row[0]: row[1:] for row in comparison_table(findings).rows}
+    rows = {row[0]: row[1:] for row in first_table(findings).rows}
     targets = findings.latency.loads["twice the peak"].targets.values()
     goodputs = [target.medians["goodput_orders_per_s"].value for target in targets]
     cells = rows["Orders/s served at 200 % of the peak"]

@@ -127,8 +127,6 @@ class Comparison:
     """
     differing_conditions: Sequence[str] = ()
     """The settings that differ. If there are any, the figures were not compared."""
-    is_within_margin: bool = False
-    """Whether the figures are so close that their difference would not matter."""
 
 
 def compare(
@@ -175,7 +173,6 @@ def compare(
         ratio=ratio,
         detectable_ratio=factor,
         could_be_as_bad_as=(figure.value + resolution) * worsening - resolution,
-        is_within_margin=high <= margin * low,
     )
 
 
@@ -264,3 +261,17 @@ def _lower_quartile(values: Sequence[float]) -> float:
 
 def _assumed_standard_error(figure: Figure) -> float:
     return figure.assumed_deviation / math.sqrt(len(figure.measurements))
+
+
+def clear_winner(figures: Mapping[str, Figure], margin: float) -> str:
+    """Return the name of the figure that is better than all others, or "". A figure
+    that was measured only once ranks nothing.
+    """
+    if len(figures) < 2 or any(len(f.measurements) < 2 for f in figures.values()):
+        return ""
+    for name, figure in figures.items():
+        others = (other for key, other in figures.items() if key != name)
+        outcomes = {compare(figure, other, margin=margin).outcome for other in others}
+        if outcomes == {Outcome.BETTER}:
+            return name
+    return ""

@@ -1,6 +1,6 @@
 """Collects the CPU that a run's targets used, and the costs stored with the run."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import median
 
@@ -35,8 +35,6 @@ class CostFindings:
 
     run: RunSetup
     targets: Sequence[TargetUsage]
-    cpu_ms_per_order: Mapping[str, tuple[float, float]]
-    """Each target's CPU time per order, and the orders per second at which it holds."""
     central_cpu_ms_per_request: float | None
     """The CPU time that one more request costs the centralized targets."""
     priced: Sequence[CostResult]
@@ -46,17 +44,9 @@ class CostFindings:
 
 def analyse_cost(result: RunResult, run: RunSetup) -> CostFindings:
     """Compute a run's findings on resources and prices."""
-    shared_load = (result.equal_rate_load_names or result.load_level_names)[0]
-    cpu_ms_per_order = {}
-    for target in result.targets:
-        trials = target.valid_trials_at(shared_load)
-        if values_ms := metric_values(trials, METRICS_BY_NAME["cpu_ms_per_order"]):
-            rates = (t.offered_orders_per_s or t.goodput_orders_per_s for t in trials)
-            cpu_ms_per_order[target.name] = median(values_ms), median(rates)
     return CostFindings(
         run,
         [_usage(t, result.load_level_names[0]) for t in result.measured_targets],
-        cpu_ms_per_order,
         _central_cpu_ms_per_request(result),
         *load_run_costs(result.folder),
     )

@@ -11,6 +11,7 @@ from functools import cached_property
 from itertools import combinations
 from statistics import median
 
+from chandlery.bench.analysis.comparing.comparison import Figure
 from chandlery.bench.analysis.comparing.statistics import (
     QUANTILES,
     MedianComparison,
@@ -22,16 +23,14 @@ from chandlery.bench.analysis.comparing.statistics import (
 from chandlery.bench.analysis.headline import error_rate_percent, main_latency
 from chandlery.bench.analysis.metrics import (
     Metric,
-    metric_values,
+    figure_of_metric,
     pooled_latency,
 )
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.setups import (
     Deployment,
     RunSetup,
-    has_caching_edges,
 )
-from chandlery.bench.analysis.throughput.sweep import probes_by_rate
 from chandlery.bench.analysis.trial import OperationResult, OrdersInPeriod, TrialResult
 from chandlery.bench.workload.scenario import LoadLevel, Scenario, get_load_levels
 
@@ -51,8 +50,6 @@ class MetricMedian:
     """Whether there are trials and each has a value. A slow trial may complete too few
     orders to have a percentile, and leaving it out would bias the median.
     """
-    has_operations: bool
-    """Whether the operations that the metric is about were run at all."""
     has_too_many_failures: bool
     """Whether more requests failed than the SLO allows."""
 
@@ -67,22 +64,12 @@ class TargetAtLoad:
     """The figures of one target's valid trials at one load."""
 
     trial_count: int
+    offered_orders_per_s: float | None
     medians: Mapping[str, MetricMedian]
     error_rate_percent: float | None
-    machine_cpu_fraction: float | None
     is_metered: bool
     """Whether the resource use of all components was measured."""
     cores_used: float | None
-    order_percentiles: Curve
-
-
-@dataclass(frozen=True, slots=True)
-class Distribution:
-    """An operation's latency by percentile on each target."""
-
-    curves: Mapping[str, Curve]
-    is_pooled: bool
-    """False for a published run, which has percentiles but no histograms to pool."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,9 +81,8 @@ class LoadResults:
     offered_orders_per_s: float | None
     """It is None if no trial is valid."""
     is_machine_busy: bool
-    is_under_allowance: bool
-    all_kept_up: bool
-    distributions: Mapping[str, Distribution]
+    distributions: Mapping[str, Mapping[str, Curve]]
+    """Latency by percentile, by operation and then by target."""
 
     def can_compare(self, metric: Metric) -> bool:
         """Return whether the targets can be compared by a metric at this load."""
@@ -128,18 +114,24 @@ class Latency:
     """The load and the metric of the headline latency."""
     operations: Mapping[str, Sequence[OperationResult]]
     """The operations of one trial per target."""
-    trial_of_operations: Mapping[str, tuple[int, str]]
-    """The number and the load of that trial."""
     periods: Mapping[str, Sequence[OrdersInPeriod]]
     """The course of each target's first valid trial, if the arrival rate varied."""
-    at_first_sweep_rate: Mapping[str, tuple[float | None, float | None]]
-    """The median and the tail latency from a stored sweep, if trials had no p99."""
-    has_cdn_without_reads: bool
 
     @property
-    def common_load(self) -> LoadResults:
-        """The first load with the same rate for all targets, or else the first load."""
-        return min(self.loads.values(), key=lambda load: load.level.is_relative)
+    def comparable_latencies(self) -> dict[str, Figure]:
+        """The headline latency of each target that served its load. It is empty if the
+        loads differed or the machine was busy.
+        """
+        if self.main is None:
+            return {}
+        load, metric = self.loads[self.main[0]], self.main[1]
+        medians = {name: t.medians[metric.name] for name, t in load.targets.items()}
+        return {
+            name: figure_of_metric(metric, one.values)
+            for name, one in medians.items()
+            if load.can_compare(metric) and one.is_complete
+            if not one.has_too_many_failures
+        }
 
     def compare(
         self, load: LoadResults, metric: Metric, sides: Sequence[str]
@@ -182,42 +174,18 @@ def analyse_latency(result: RunResult, run: RunSetup) -> Latency:
         loads={level.name: _load_results(result, level) for level in levels},
         main=main_latency(result),
         operations={name: _operations(result.scenario, t) for name, t in shown.items()},
-        trial_of_operations={n: (t.number, t.load_name) for n, t in shown.items()},
         periods={
             target.name: trial.order_statistics_by_period
             for target in result.targets
             for trial in target.valid_trials_at(traced.name)[:1]
             if len(trial.order_statistics_by_period) > 1
         },
-        at_first_sweep_rate=_at_first_sweep_rate(result, run),
-        has_cdn_without_reads=any(
-            target.descriptor
-            and target.descriptor.rung == "cdn"
-            and target.name not in run.manifest.services
-            and not has_caching_edges(target)
-            for target in result.measured_targets
-        ),
     )
 
 
 def median_offered_orders_per_s(trials: Sequence[TrialResult]) -> float:
     """Return the offered load in orders per second, as the median over the trials."""
     return median(t.offered_orders_per_s or t.goodput_orders_per_s for t in trials)
-
-
-COMPLETED_ORDER_FRACTION_MIN = 0.95
-"""A deployment keeps up with the load if it completes at least this fraction of the
-offered orders. The fraction is below 1 because some orders are still in progress when
-the measurement ends.
-"""
-
-
-def target_kept_up_with_load(trial: TrialResult) -> bool:
-    """Return whether orders were completed as fast as they were offered."""
-    return (
-        trial.goodput_orders_per_s
-        >= COMPLETED_ORDER_FRACTION_MIN * trial.offered_orders_per_s
-    )
 
 
 def _load_results(result: RunResult, level: LoadLevel) -> LoadResults:
@@ -229,19 +197,15 @@ def _load_results(result: RunResult, level: LoadLevel) -> LoadResults:
         targets={t.name: _target_at_load(result, t, load) for t in result.targets},
         offered_orders_per_s=median_offered_orders_per_s(every) if every else None,
         is_machine_busy=result.is_machine_busy(load),
-        is_under_allowance=any(t.typed_metadata.server_cores for t in every),
-        all_kept_up=not level.is_relative and all(map(target_kept_up_with_load, every)),
         distributions={
-            name: _distribution(trials, name)
-            for name in (level.steps or result.scenario.operations)
+            operation: {name: _curve(own, operation) for name, own in trials.items()}
+            for operation in (level.steps or result.scenario.operations)
         },
     )
 
 
 def _target_at_load(result: RunResult, target: TargetResult, load: str) -> TargetAtLoad:
     trials = target.valid_trials_at(load)
-    orders = [one for trial in trials if (one := trial.throughput_operations_result)]
-    has_all_orders = len(orders) == len(trials)
     return TargetAtLoad(
         trial_count=len(trials),
         medians={
@@ -249,10 +213,9 @@ def _target_at_load(result: RunResult, target: TargetResult, load: str) -> Targe
             for name, metric in result.metrics.items()
         },
         error_rate_percent=error_rate_percent(trials),
-        machine_cpu_fraction=target.machine_cpu_fraction(load),
         is_metered=not target.unmetered_components_text,
         cores_used=known_median(t.machine_load.cores_used_by_target for t in trials),
-        order_percentiles=_median_percentiles(orders) if has_all_orders else [],
+        offered_orders_per_s=median_offered_orders_per_s(trials) if trials else None,
     )
 
 
@@ -275,7 +238,6 @@ def _metric_median(
         value=known_median(values),
         interval=median_interval(values),
         is_complete=0 < len(values) == len(trials),
-        has_operations=any(one.count for one in timed),
         has_too_many_failures=success_share < scenario.objective.success_share,
     )
 
@@ -286,23 +248,14 @@ def _success_share(operations: Sequence[OperationResult]) -> float:
     return (total - failed) / total if total else 1.0
 
 
-def _distribution(
-    trials_by_target: Mapping[str, Sequence[TrialResult]], operation: str
-) -> Distribution:
-    pooled: dict[str, Curve] = {}
-    medians = {}
-    for name, trials in trials_by_target.items():
-        having = [trial for trial in trials if operation in trial.operations]
-        pooled[name] = pooled_latency(having, operation).percentile_curve
-        medians[name] = _median_percentiles([t.operations[operation] for t in having])
-    is_pooled = any(pooled.values())
-    return Distribution(pooled if is_pooled else medians, is_pooled)
-
-
-def _median_percentiles(
-    results: Sequence[OperationResult],
-) -> Curve:
-    """Return the median over trials of each percentile that all of them have."""
+def _curve(trials: Sequence[TrialResult], operation: str) -> Curve:
+    """Pool an operation's latencies. A published run has no histograms, and gets the
+    median over its trials of each percentile that all of them have.
+    """
+    having = [trial for trial in trials if operation in trial.operations]
+    if pooled := pooled_latency(having, operation).percentile_curve:
+        return pooled
+    results = [trial.operations[operation] for trial in having]
     curve = []
     for quantile in QUANTILES:
         values = [ms for r in results if (ms := r.latency.quantiles_ms[quantile])]
@@ -314,28 +267,3 @@ def _median_percentiles(
 def _operations(scenario: Scenario, trial: TrialResult) -> list[OperationResult]:
     sessions = [trial.buyer_session_result] if scenario.requests_per_session > 1 else []
     return [*trial.operations.values(), *sessions]
-
-
-def _at_first_sweep_rate(
-    result: RunResult, run: RunSetup
-) -> dict[str, tuple[float | None, float | None]]:
-    """In a stored sweep without a peak, all targets share the first rate. A sweep under
-    a CPU allowance has no comparable latencies.
-    """
-    sweep = result.scenario.knee
-    p99 = result.metrics["order_latency_ms_p99"]
-    if sweep is None or run.allowance.method:
-        return {}
-    latencies = {}
-    for target in result.targets:
-        trials = target.valid_trials_at(result.load_level_names[0])
-        if target.peak_rounds or metric_values(trials, p99):
-            return {}
-        probes = probes_by_rate(target.probes).get(sweep.start_sessions_per_s, [])
-        p50 = [p.order_p50_ms for p in probes if p.is_valid]
-        tail = [p.latency_at_slo_quantile_ms for p in probes if p.is_valid]
-        latencies[target.name] = (
-            None if None in p50 else known_median(p50),
-            None if None in tail else known_median(tail),
-        )
-    return latencies

@@ -8,7 +8,7 @@ If no peak was counted, the highest sustained rate takes its place.
 """
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from statistics import median
 from typing import NamedTuple
@@ -19,7 +19,6 @@ from chandlery.bench.analysis.headline import (
     figure_of_peak,
     throughput_ranking_obstacle,
 )
-from chandlery.bench.analysis.metrics import METRICS_BY_NAME, metric_values
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.setups import RunSetup
 from chandlery.bench.analysis.throughput.peak import Peak, PeakRound
@@ -31,16 +30,12 @@ from chandlery.bench.analysis.throughput.projection import (
     project_architectures,
 )
 from chandlery.bench.analysis.throughput.scaling import (
-    Growth,
     ScalingStep,
-    backend_growths,
     is_mix_skipped,
     scaling_steps,
     session_rate_figure,
 )
 from chandlery.bench.analysis.throughput.sweep import (
-    SATURATED_CPU_FRACTION,
-    SHARED_CPU_LIMIT,
     STRICT_LATENCY_LIMIT_MS,
     MaxSustainedThroughput,
     ProbeResult,
@@ -51,21 +46,17 @@ from chandlery.bench.analysis.throughput.sweep import (
     probes_by_rate,
     why_rate_is_inconclusive,
 )
-from chandlery.bench.workload.scenario import Scenario, get_load_levels
-
-CpuPoint = tuple[float, float]
-"""A throughput in orders per second, and the cores that all servers used for it."""
+from chandlery.bench.workload.scenario import Scenario
 
 
 @dataclass(frozen=True, slots=True)
 class TopRate:
     """A target's peak under one mix, or its highest sustained rate if `peak` is None.
 
-    The spreads are the uncertainty of a peak, or else reach the first missed rate.
+    The spread is the uncertainty of a peak, or else reaches the first missed rate.
     """
 
     figure: Figure
-    spread: tuple[float, float] | None
     sessions_per_s: float
     session_spread: tuple[float, float]
     bottleneck: ServerLoad | None
@@ -83,7 +74,6 @@ class SweepStep(NamedTuple):
     busiest_server: ServerLoad | None
     reasons_not_sustained: Sequence[str]
     disturbance: str
-    peak_fraction: float | None
 
 
 class SweepPoint(NamedTuple):
@@ -113,12 +103,16 @@ class TargetThroughput:
     capacities: Mapping[float, MaxSustainedThroughput | None]
     """The throughput within each latency limit. Infinity stands for the SLO alone."""
     first_missed_orders_per_s: Mapping[float, float | None]
-    sweep_limit: ServerLoad | str
-    """The busiest server at the first missed rate, or what else limited the sweep."""
     curve: Sequence[SweepPoint]
     servers: Sequence[ServerLoad]
     """The servers that had a CPU allowance."""
     peak_cpu_ms_per_order: float | None
+    """The CPU time of all servers, and of the clients' gateway."""
+
+    @property
+    def top_rate(self) -> TopRate | None:
+        """The top rate under the main mix."""
+        return next(iter(self.top_rates.values()), None)
 
     @property
     def has_sweep(self) -> bool:
@@ -143,18 +137,23 @@ class Throughput:
     steps_by_mix: Mapping[str, Sequence[ScalingStep]]
     steps: Sequence[ScalingStep]
     """The scaling steps under the main mix."""
-    growths: Sequence[Growth]
     projections: Sequence[CapacityProjection]
     projection_checks: Sequence[ProjectionAccuracy]
     projection_errors: Mapping[str, float]
     """The largest error of each architecture that could be checked."""
-    cpu_curves: Mapping[str, tuple[Sequence[CpuPoint], Sequence[CpuPoint]]]
-    """Each metered target's CPU use in its trials, and in its sweep."""
 
     @property
     def has_sweep(self) -> bool:
         """Whether any target completed a load of its sweep."""
         return any(target.has_sweep for target in self.targets.values())
+
+    @property
+    def comparable_peaks(self) -> dict[str, Figure]:
+        """The top rate of each target that has one, if the servers had equal means."""
+        tops = {name: target.top_rate for name, target in self.targets.items()}
+        if self.ranking_obstacle:
+            return {}
+        return {name: top.figure for name, top in tops.items() if top}
 
     @property
     def has_peaks(self) -> bool:
@@ -176,18 +175,9 @@ def analyse_throughput(result: RunResult, run: RunSetup) -> Throughput:
         machine_drift=max(speeds) / min(speeds) - 1 if len(speeds) > 1 else None,
         steps_by_mix={mix: scaling_steps(result, mix) for mix in scenario.mix_names},
         steps=steps,
-        growths=backend_growths(steps, run.allowance.cores),
         projections=[*project_architectures(result)],
         projection_checks=[*check_projection_accuracy(result)],
         projection_errors=largest_projection_errors(result),
-        cpu_curves={
-            target.name: (
-                sorted(_cpu_points_from_trials(result, target)),
-                [*_cpu_points_from_sweep(target)],
-            )
-            for target in result.measured_targets
-            if not target.unmetered_components_text
-        },
     )
 
 
@@ -234,7 +224,6 @@ def target_throughput(scenario: Scenario, target: TargetResult) -> TargetThrough
         first_missed_orders_per_s={
             ms: _first_missed_orders_per_s(probes, per_session, ms) for ms in limits
         },
-        sweep_limit="" if target.is_sweep_aborted else _sweep_limit(probes),
         curve=[] if reason else _sweep_curve(probes),
         servers=cpu_limited_servers(target),
         peak_cpu_ms_per_order=_peak_cpu_ms_per_order(target),
@@ -248,7 +237,6 @@ def _top_rate(
         figure = figure_of_peak(peak)
         return TopRate(
             figure,
-            figure.uncertainty_range,
             peak.sessions_per_s,
             session_rate_figure(peak).uncertainty_range,
             peak.bottleneck,
@@ -261,7 +249,6 @@ def _top_rate(
     missed = capacity.unsustained_orders_per_s
     return TopRate(
         Figure([orders], more_is_better=True, is_lower_bound=missed is None),
-        None if missed is None else (orders, missed),
         sessions,
         (sessions, capacity.unsustained_sessions_per_s or sessions),
         capacity.bottleneck,
@@ -279,20 +266,6 @@ def _first_missed_orders_per_s(
     return min(missed, default=None)
 
 
-def _sweep_limit(probes: Sequence[ProbeResult]) -> ServerLoad | str:
-    if not (by_rate := probes_by_rate(probes)):
-        return ""
-    if (capacity := capacity_from_probes(probes, 1.0)) is None:
-        return why_rate_is_inconclusive(by_rate[min(by_rate)], math.inf)
-    if capacity.inconclusive_reason or capacity.bottleneck is None:
-        return capacity.inconclusive_reason
-    if capacity.bottleneck.utilization is not None:
-        return capacity.bottleneck
-    missed = by_rate[capacity.unsustained_sessions_per_s or 0.0]
-    busiest = max(probe.machine_cpu_fraction or 0 for probe in missed)
-    return SHARED_CPU_LIMIT if busiest >= SATURATED_CPU_FRACTION else ""
-
-
 def _sweep_step(probe: ProbeResult) -> SweepStep:
     return SweepStep(
         probe.sessions_per_s,
@@ -303,7 +276,6 @@ def _sweep_step(probe: ProbeResult) -> SweepStep:
         busiest_server(probe.server_loads),
         probe.reasons_not_sustained,
         probe.disturbance_reason,
-        probe.peak_fraction,
     )
 
 
@@ -333,28 +305,5 @@ def _peak_cpu_ms_per_order(target: TargetResult) -> float | None:
     if peak is None or not peak.server_loads or target.unmetered_components_text:
         return None
     cores = [sum(s.cores for s in counted.server_loads) for counted in peak.rounds]
-    return 1000 * median(cores) / peak.orders_per_s
-
-
-def _cpu_points_from_trials(
-    result: RunResult, target: TargetResult
-) -> Iterator[CpuPoint]:
-    if idle := metric_values(target.trials, METRICS_BY_NAME["idle_cores"]):
-        yield 0.0, median(idle)
-    for load in (load for load in get_load_levels(result.scenario) if not load.steps):
-        trials = target.valid_trials_at(load.name)
-        if cores := [
-            t.machine_load.cores_used_by_target
-            for t in trials
-            if t.machine_load.cores_used_by_target
-        ]:
-            yield median(t.goodput_orders_per_s for t in trials), median(cores)
-
-
-def _cpu_points_from_sweep(target: TargetResult) -> Iterator[CpuPoint]:
-    sustained = [
-        probe for probe in target.probes if probe.sustained and probe.server_loads
-    ]
-    for _, probes in sorted(probes_by_rate(sustained).items()):
-        cores = (sum(server.cores for server in probe.server_loads) for probe in probes)
-        yield median(probe.orders_per_s for probe in probes), median(cores)
+    servers_ms = 1000 * median(cores) / peak.orders_per_s
+    return servers_ms + (peak.gateway_cpu_ms_per_order or 0.0)

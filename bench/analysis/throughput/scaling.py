@@ -30,8 +30,6 @@ from chandlery.bench.workload.scenario import HOLIDAY_LOAD_CURVE, Scenario
 BUSIEST_HOUR_TO_MEAN_RATIO = max(HOLIDAY_LOAD_CURVE) / mean(HOLIDAY_LOAD_CURVE)
 DAILY_VISITS_TO_PEAK_RATE_FACTOR = BUSIEST_HOUR_TO_MEAN_RATIO / 86_400
 """The sessions per second at the holiday curve's peak, for each visit per day."""
-INDIVISIBLE_ROLES = ("database", "validator")
-"""The roles that handle every write, so that only larger servers relieve them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,14 +67,6 @@ class ScalingStep:
     def total_cores(self) -> float:
         """The CPU allowance of all servers together."""
         return sum(server.allowance or 0.0 for server in self.servers)
-
-    @property
-    def saturated_role(self) -> str:
-        """The role of the server whose CPU limited the peak, or ""."""
-        if self.peak is None or self.peak.lower_bound_reason:
-            return ""
-        server = self.peak.bottleneck
-        return server.role if server and server.is_saturated else ""
 
     @property
     def database_cpu_ms_per_session(self) -> float | None:
@@ -203,59 +193,3 @@ def scaling_steps(result: RunResult, mix: str | None = None) -> list[ScalingStep
         base = next(filter(step.extends, reversed(steps)), None)
         steps.append(replace(step, base=base))
     return steps
-
-
-@dataclass(frozen=True, slots=True)
-class Growth:
-    """How one backend's peak grew from its first step to its best."""
-
-    is_chain: bool
-    factor: float | None
-    """It is None if the two peaks do not differ."""
-    is_lower_bound: bool
-    omits_larger_servers: bool
-    total_cores: tuple[float, float]
-    """The CPU allowance of the first step, and of the best."""
-
-
-def backend_growths(
-    steps: Sequence[ScalingStep], standard_cores: float
-) -> list[Growth]:
-    """Return the growth of each backend that has two peaks. Steps that enlarge the
-    bottleneck count only if both backends have one, or the comparison would be unfair.
-    """
-    steps = [step for step in steps if step.peak and step.servers]
-    enlarged = [
-        step
-        for step in steps
-        for role in INDIVISIBLE_ROLES
-        if role in step.server_counts and step.cores_for(role) > standard_cores
-    ]
-    backends = {step.is_chain for step in steps}
-    is_one_sided = len({step.is_chain for step in enlarged}) == 1 < len(backends)
-    if is_one_sided:
-        steps = [step for step in steps if step not in enlarged]
-    growths = []
-    for is_chain in sorted(backends):
-        own = [step for step in steps if step.is_chain == is_chain]
-        peaks = [step.peak for step in own if step.peak]
-        if len(peaks) < 2:
-            continue
-        best = max(peaks, key=lambda peak: peak.sessions_per_s)
-        factor = None
-        if differ_clearly(peaks[0], best, steps[0].margin):
-            factor = best.sessions_per_s / peaks[0].sessions_per_s
-        is_bound = bool(best.lower_bound_reason)
-        cores = own[0].total_cores, own[peaks.index(best)].total_cores
-        growths.append(Growth(is_chain, factor, is_bound, is_one_sided, cores))
-    return growths
-
-
-def steps_with_equal_cores(steps: Sequence[ScalingStep]) -> list[ScalingStep]:
-    """Return the steps with the largest total allowance that both backends had."""
-    by_cores: dict[float, list[ScalingStep]] = {}
-    for step in steps:
-        if step.peak and step.servers:
-            by_cores.setdefault(round(step.total_cores, 6), []).append(step)
-    shared = [c for c, own in by_cores.items() if len({s.is_chain for s in own}) > 1]
-    return by_cores[max(shared)] if shared else []

@@ -5,8 +5,12 @@ import random
 
 import pytest
 
-from chandlery.bench.analysis.comparing.comparison import Figure, Outcome, compare
-from chandlery.bench.analysis.comparing.ranking import rank
+from chandlery.bench.analysis.comparing.comparison import (
+    Figure,
+    Outcome,
+    clear_winner,
+    compare,
+)
 from chandlery.bench.analysis.headline import (
     DETECTION_TIMEOUT_KEY,
     Quantity,
@@ -27,7 +31,7 @@ def share_ranked_apart(true_ratio, rounds, ratio_noise):
         return Figure(rates, more_is_better=True)
 
     runs = ({"a": peak(60), "b": peak(60 * true_ratio)} for _ in range(RUNS))
-    return sum(len(rank(figures)) == 2 for figures in runs) / RUNS
+    return sum(bool(clear_winner(figures, 1.1)) for figures in runs) / RUNS
 
 
 @pytest.mark.parametrize("rounds", [4, 5, 6])

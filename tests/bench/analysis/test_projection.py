@@ -20,17 +20,13 @@ from chandlery.bench.analysis.throughput.projection import (
 from chandlery.bench.analysis.throughput.scaling import DAILY_VISITS_TO_PEAK_RATE_FACTOR
 from chandlery.bench.analysis.throughput.sweep import ServerLoad
 from chandlery.bench.commands.runs import publish_report
-from chandlery.bench.report.caveats import main_caveats
 from chandlery.bench.report.figures import run_as_json
-from chandlery.bench.report.page import summary_lines
 from chandlery.bench.report.projection import capacity_projection_section
 from chandlery.bench.report.scaling import (
     scaling_chart,
-    scaling_finding,
     scaling_table,
     utilization_section,
 )
-from chandlery.bench.report.setups import setup_names
 from chandlery.bench.report.verdict import describe_run_problems
 from chandlery.bench.results.allowance import (
     CPU_ALLOWANCE_KEY,
@@ -161,10 +157,7 @@ def test_lower_bound_confirms_no_projection_and_is_marked_in_the_table(result):
 
 def test_chart_marks_a_peak_that_is_only_a_lower_bound(result):
     limited = changed(result, "validators-7", lower_bound_reason="machine out of CPU")
-    assert (
-        "7 servers · limit: machine"
-        in scaling_chart(findings_of(limited).throughput).svg
-    )
+    assert "at least 160" in scaling_chart(findings_of(limited).throughput).svg
     assert "at least" not in scaling_chart(findings_of(result).throughput).svg
 
 
@@ -181,8 +174,8 @@ def test_scaling_table_shows_servers_bottleneck_and_gain_of_each_step(result):
     rows = scaling_table(findings_of(result).throughput).rows
     no_gain = "availability, no clear gain"
     assert [(row[1], row[-2].split(",")[0], row[-1]) for row in rows] == [
-        ("3", "web", ""),
-        ("4", "web", "2.0 x step 1"),
+        ("3", "web server", ""),
+        ("4", "web server", "2.0 x step 1"),
         ("6", "database", "1.2 x step 2: no clear change"),
         ("8", "database", f"1.0 x step 3: {no_gain}"),
         ("4", "validator", ""),
@@ -215,15 +208,11 @@ def test_chart_has_one_named_bar_per_step_and_mix(result):
     )
     first, second = [panel[0] for panel in chart.drawing.panels]
     for canvas in (first, second):
-        assert {label.text for label in canvas.labels} >= {
-            *setup_names(run_setup(result)).values(),
-            "Centralized",
-            "Blockchain",
-            "6 servers · limit: database",
-        }
+        titles = {target.title for target in run_setup(result).deployments}
+        assert {label.text for label in canvas.labels} >= titles
     visits = [100, 200, 250, 250, 200, 160]
     visits += [3 * rate for rate in visits]
-    assert [int(n) for n in re.findall(r">(\d+) \(", chart.svg)] == visits
+    assert [int(n) for n in re.findall(r">(\d+)<", chart.svg)] == visits
     lengths = [
         max(x for x, _ in shape.outlines[0])
         for shape in first.shapes + second.shapes
@@ -232,29 +221,11 @@ def test_chart_has_one_named_bar_per_step_and_mix(result):
     assert [100 * length / lengths[0] for length in lengths] == pytest.approx(visits)
 
 
-def growth_sentence(result):
-    return scaling_finding(findings_of(result).throughput).sentence
-
-
-def test_sentence_gives_the_growth_of_each_backend_and_the_bars_their_limits(result):
-    central, chain = growth_sentence(result).split(", and ")
-    assert "2.5-fold on the centralized backend" in central
-    assert "no clear gain" in chain
-    assert len(growth_sentence(result).split()) <= 25
-    chart = scaling_chart(findings_of(result).throughput).svg
-    assert "6 servers · limit: database" in chart
-    assert "4 servers · limit: validator" in chart
-    close = changed(result, "validators-7", speed=1.3)
-    assert "no clear gain" in growth_sentence(close)
-
-
 def test_one_slow_round_does_not_hide_the_highest_peak(result):
     one, two, four = result.targets[:3]
     rounds = measured(four, speed=0.7).peak_rounds[:1] + four.peak_rounds[1:]
     four = dataclasses.replace(four, peak_rounds=rounds)
     noisy = dataclasses.replace(result, targets=[one, two, four])
-    [growth] = findings_of(noisy).throughput.growths
-    assert growth.factor == pytest.approx(2.5)
     assert (
         scaling_table(findings_of(noisy).throughput).rows[-1][-1]
         == "1.2 x step 2: no clear change"
@@ -279,10 +250,8 @@ def test_stored_sweep_without_a_peak_has_a_chart_but_no_projection(result):
         return dataclasses.replace(target, peak_rounds=[], probes=probes)
 
     stored = dataclasses.replace(result, targets=[*map(swept, result.targets)])
-    assert (
-        scaling_chart(findings_of(stored).throughput).data_table.rows[0][2]
-        == "50 to 60"
-    )
+    assert scaling_chart(findings_of(stored).throughput)
+    assert scaling_table(findings_of(stored).throughput).rows[0][2] == "50 to 60"
     assert not projected_targets(stored)
 
 
@@ -295,23 +264,9 @@ def test_report_marks_projected_throughput_as_such_and_gives_prediction_errors(
     assert len(run_as_json(findings_of(result))["projection"]["errors"]) == 8
     publish_report(result, tmp_path)
     assert (
-        setup_names(run_setup(result))["validators-7"]
+        run_setup(result).title("validators-7")
         in (tmp_path / "scaling.svg").read_text()
     )
-
-
-def test_targets_are_ranked_by_throughput_only_under_equal_cpu_limits(result):
-    result = changed(result, "replicated-web-4", speed=0.8)
-    assert "grew 2.5-fold" in run_as_json(findings_of(result))["answer"]["reason"]
-    manifest = result.manifest | {
-        CPU_ALLOWANCE_KEY: asdict(CpuAllowance(reason="no root"))
-    }
-    shared = dataclasses.replace(result, manifest=manifest)
-    assert not re.search(
-        "highest (peak )?throughput|grew",
-        run_as_json(findings_of(shared))["answer"]["reason"],
-    )
-    assert "not ranked" in " ".join(summary_lines(findings_of(shared)))
 
 
 def test_aborted_load_sweep_makes_the_run_invalid(result):
@@ -349,14 +304,3 @@ def test_latency_is_not_compared_if_over_half_of_the_host_cpu_was_busy(
     metrics = {pair.metric.name for pair in findings_of(loaded).latency.ratios}
     assert ("order_latency_ms_p50" in metrics) == is_compared
     assert "cpu_ms_per_order" in metrics
-
-
-def test_scaling_run_has_no_main_caveat_about_its_short_trials(result, monkeypatch):
-    monkeypatch.setattr(
-        "chandlery.bench.analysis.judging.validity.MachineLoad.is_busy", True
-    )
-    monkeypatch.setattr(type(result), "is_machine_busy", lambda *_: True)
-    caveats = " ".join(main_caveats(findings_of(result))).lower()
-    assert "shared one machine" in caveats
-    assert "latenc" not in caveats
-    assert "confidence interval" not in caveats

@@ -5,14 +5,15 @@ from pathlib import Path
 
 import pytest
 
+from chandlery.bench.analysis.findings import findings_of
 from chandlery.bench.analysis.judging.validity import ValidityCheck
 from chandlery.bench.analysis.run import RunResult, analyse_run
 from chandlery.bench.analysis.throughput.sweep import (
     ProbeResult,
 )
+from chandlery.bench.report.peak import peak_section
 from chandlery.bench.results.folder import MANUAL_ACTIONS_FILE
 from tests.bench.made_run import make_run, make_series
-from tests.bench.report.test_headline import cell
 
 FULL = [ValidityCheck("generator CPU", 0.93, 0.8, "of a core")]
 
@@ -44,18 +45,18 @@ MISSED = probe(400, why="slow")
 @pytest.mark.parametrize(
     ("probes", "shown"),
     [
-        ([probe(100), probe(200, 300), MISSED], ("50 to 100", "100 to 200", None)),
-        ([probe(200, 300), MISSED], ("below 100", "100 to 200", None)),
-        ([probe(100)], ("at least 50", "at least 50", "no higher rate was tried")),
+        ([probe(100), probe(200, 300), MISSED], ("50 to 100", "100 to 200")),
+        ([probe(200, 300), MISSED], ("below 100", "100 to 200")),
+        ([probe(100)], ("at least 50", "at least 50")),
         (
             [probe(100), probe(200, gates=FULL, why="slow")],
-            ("at least 50", "at least 50", "generator at its limit"),
+            ("at least 50", "at least 50"),
         ),
-        ([probe(200), MISSED, probe(400), MISSED], ("100 to 200", "100 to 200", None)),
-        ([MISSED], ("below 200", "below 200", None)),
+        ([probe(200), MISSED, probe(400), MISSED], ("100 to 200", "100 to 200")),
+        ([MISSED], ("below 200", "below 200")),
         (
             [probe(100, gates=FULL, why="slow")],
-            ("not measured", "not measured", "generator at its limit"),
+            ("not measured", "not measured"),
         ),
     ],
 )
@@ -64,8 +65,8 @@ def test_report_shows_max_throughput_for_each_latency_limit(
 ) -> None:
     target = replace(result.targets[0], probes=probes)
     run = replace(result, targets=[target])
-    labels = ("p95 within 100 ms", "p95 within 3 s", "Limited by")
-    assert tuple(cell(run, label, "single") for label in labels) == shown
+    [table] = peak_section(findings_of(run).throughput).blocks
+    assert tuple(cell for _, cell in table.rows) == shown
 
 
 def test_manual_fault_does_not_mark_the_machine_as_busy(tmp_path: Path) -> None:

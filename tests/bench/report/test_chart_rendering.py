@@ -1,17 +1,22 @@
 """Tests that a real browser draws the report, sorts its tables and shows a choice."""
 
+from dataclasses import replace
 from itertools import combinations
 from pathlib import Path
 
+import pytest
+
 from chandlery.bench.analysis.findings import findings_of
-from chandlery.bench.analysis.judging.choice import choose
+from chandlery.bench.analysis.judging.choice import qualified
 from chandlery.bench.analysis.run import analyse_run
 from chandlery.bench.report.page import write_html_report
 from chandlery.bench.results.document import GroupHeading, ReportTable
 from tests.bench.made_run import make_run
 from tests.bench.released_runs import released_run
+from tests.bench.report.test_first_screen import default_findings
 from tests.bench.reporting import as_html
 from tests.browser import PHONE, Chromium, set_size
+from tests.common.wording import mentions
 from tests.shop_contract.storefront.conftest import (
     chromium,  # noqa: F401 - a fixture
 )
@@ -34,7 +39,7 @@ table.querySelector("th button").click();
 return [...table.querySelectorAll("tbody tr")].map((row) => row.textContent);
 """
 UNIT_LINES = """
-return [...document.querySelectorAll("#key-figures td .unit")].map(
+return [...document.querySelectorAll("#comparison td .unit")].map(
   (unit) => unit.getClientRects().length);
 """
 
@@ -55,7 +60,7 @@ def test_html_report_renders_all_charts_without_overflow_on_a_phone_screen(
     lines_per_figure = driver.execute_script(UNIT_LINES)
     logged = driver.get_log("browser")
     chromium.close_window(window)
-    assert charts == drawn > 4
+    assert charts == drawn > 2
     assert not has_wrong_words
     assert not has_wrong_places
     assert overflow <= 0
@@ -84,41 +89,73 @@ def test_click_on_a_column_sorts_each_group_of_rows_by_value(
 
 
 ENTER_NEEDS = """
-const [needs, load] = arguments;
-const table = document.querySelector("#comparison");
-table.querySelectorAll("[type=checkbox]").forEach((tick, index) => {
-  if (tick.checked !== needs.includes(index)) tick.click();
+const [ticks, outage, load] = arguments;
+const form = document.querySelector("form");
+form.querySelectorAll("[type=checkbox]").forEach((tick, index) => {
+  tick.checked = ticks.includes(index);
 });
-const field = table.querySelector("[type=number]");
-field.value = load;
-field.dispatchEvent(new Event("input", { bubbles: true }));
-const names = (kind) =>
-  [...table.querySelectorAll(`thead .${kind}`)].map((cell) => cell.dataset.target);
-return [names("chosen").sort(), names("out").sort(), table.tFoot.textContent];
+form.elements.outage.value = outage;
+form.elements.load.value = load;
+form.dispatchEvent(new Event("input"));
+const fit = [...form.querySelectorAll("[data-target]:not(.out)")];
+return [fit.map((cell) => cell.dataset.target), form.elements.choice.value];
 """
 
 
-def test_page_makes_the_same_choice_as_the_analysis_for_any_ticks_and_load(
+def test_page_applies_the_faults_the_outage_and_the_load_of_its_reader(
     chromium: Chromium,  # noqa: F811
     tmp_path: Path,
 ) -> None:
-    findings = findings_of(released_run("standard"))
-    options, needs = findings.choice.options, findings.choice.needs
+    findings = default_findings(tmp_path)
+    options, faults = findings.choice.options, findings.choice.faults
     window = chromium.open_window()
     driver = chromium.at(window)
     driver.get(write_html_report(findings, tmp_path / "report.html").as_uri())
-    reasons = ""
-    for load in (0, 150, 10**6):
-        fast_enough = [one for one in options if load <= one.orders_per_s_max]
-        for count in range(len(needs) + 1):
-            for ticks in combinations(range(len(needs)), count):
-                ticked = [needs[index] for index in ticks]
-                chosen, out, text = driver.execute_script(ENTER_NEEDS, ticks, load)
-                assert chosen == [o.name for o in choose(fast_enough, ticked).chosen]
-                fit = {o.name for o in fast_enough if choose([o], ticked).chosen}
-                assert out == sorted({one.name for one in options} - fit)
-                assert ("No target fits" in text) is (not fit)
-                reasons += text
+
+    def enter(ticks=(), outage="", load=""):
+        return driver.execute_script(ENTER_NEEDS, ticks, outage, load)
+
+    for ticks in [(), *zip(range(len(faults))), *combinations(range(len(faults)), 2)]:
+        names, text = enter(ticks)
+        fit = qualified(options, [faults[index] for index in ticks])
+        assert {*names} == {option.name for option in fit}
+        assert "; ".join(findings.run.title(option.name) for option in fit) in text
+    chains = ["validators-4", "validators-4-proven"]
+    assert enter([0], outage=22)[0] == ["replicated", *chains]
+    assert enter([0], outage=21)[0] == chains
+    assert enter(load=313)[0] == ["validators-4"]
+    too_much, mistake = enter(load=314)[1], enter([2])[1]
     chromium.close_window(window)
-    assert "node failure: did not recover" in reasons
-    assert "shown only up to" in reasons
+    assert mentions(too_much, "7-validator blockchain comes closest", "313")
+    assert mentions(mistake, "Single PostgreSQL server comes closest", "until repaired")
+
+
+LABELS_IN_VIEW = """
+const table = document.querySelector("#comparison");
+const last = table.tBodies[0].lastElementChild;
+last.lastElementChild.scrollIntoView({ block: "nearest", inline: "end" });
+const isVisible = (element) => {
+  const box = element.getBoundingClientRect();
+  const found = document.elementFromPoint(box.left + 5, box.top + box.height / 2);
+  return element.contains(found) && box.right <= innerWidth + 1;
+};
+return [last.cells[0].firstElementChild, table.rows[0].lastElementChild].map(isVisible);
+"""
+
+
+@pytest.mark.parametrize("count", [5, 8])
+def test_first_table_keeps_its_labels_when_a_phone_scrolls_to_its_last_cell(
+    chromium: Chromium,  # noqa: F811
+    tmp_path: Path,
+    count: int,
+) -> None:
+    run = released_run("standard")
+    targets = [replace(run.targets[n % 4], name=f"t{n}") for n in range(count)]
+    findings = findings_of(replace(run, targets=targets))
+    window = chromium.open_window()
+    driver = chromium.at(window)
+    set_size(driver, PHONE)
+    driver.get(write_html_report(findings, tmp_path / "report.html").as_uri())
+    visible = driver.execute_script(LABELS_IN_VIEW)
+    chromium.close_window(window)
+    assert visible == [True, True]

@@ -13,10 +13,10 @@ import pytest
 from chandlery.bench.analysis.audit.orders import CheckResult
 from chandlery.bench.analysis.failures.disasters import analyse_disasters
 from chandlery.bench.analysis.findings import findings_of
-from chandlery.bench.analysis.judging.choice import analyse_choice, choose
+from chandlery.bench.analysis.judging.choice import analyse_choice, qualified
 from chandlery.bench.analysis.run import RunResult, analyse_run
+from chandlery.bench.report.answer import answer_text
 from chandlery.bench.report.figures import run_as_json
-from chandlery.bench.report.first_screen import choice_lines
 from chandlery.bench.report.page import markdown_report
 from chandlery.bench.results.folder import (
     MANIFEST_FILE,
@@ -179,8 +179,9 @@ Chosen = list[list[str]]
 
 def chosen_in(result: RunResult) -> Chosen:
     """Return the names of the chosen targets without faults, and for each fault."""
-    choices = findings_of(result).choice.choices
-    return [[option.name for option in choice.chosen] for choice in choices]
+    choice = findings_of(result).choice
+    fits = (qualified(choice.options, needs) for needs in [(), *zip(choice.faults)])
+    return [[one.name for one in fit if one.cost == fit[0].cost] for fit in fits]
 
 
 def shows_candles(line: dict[str, Any]) -> dict[str, Any]:
@@ -261,21 +262,19 @@ def test_one_changed_outcome_in_a_stored_run_changes_the_choice_and_its_reason(
         "v": replace(SURVIVING_CHAIN, validators=7),
     }
     result = make(tmp_path, shops)
-    assert choice_lines(findings_of(result)) == [
-        "No fault: Single PostgreSQL server meets the SLO.",
-        "Process kill: Replicated PostgreSQL survives (down 15 s), unlike Single "
-        "PostgreSQL server (did not recover). Price: 4 servers against 1, 15 ms "
-        "against 10 ms.",
-    ]
+    before = answer_text(findings_of(result))
+    assert mentions(before, "choose replicated PostgreSQL", "15 s", "avoid that outage")
     loses_an_order(result.folder / "targets/replicated/trial-1")
     findings = findings_of(analyse_run(RunFolder.open(result.folder)))
     assert run_as_json(findings)["answer"]["choices"][1] == {
         "need": "process kill",
+        "qualified": ["v"],
         "chosen": ["v"],
         "next_cheaper": "replicated",
     }
-    line = choice_lines(findings)[1]
-    assert mentions(line, "(unnoticed)", "(failed a check)", "7 servers against 4")
+    line = answer_text(findings)
+    assert mentions(line, "choose the 7-validator blockchain", "8 times the latency")
+    assert "replicated" not in line
     assert line in markdown_report(findings)
     assert line in " ".join(bench("report", str(result.folder)).stdout.split())
 
@@ -284,14 +283,15 @@ def test_one_changed_outcome_in_a_stored_run_changes_the_choice_and_its_reason(
     ("waits_ms", "is_named"),
     [((10.0, 10.0), True), ((70.0, 70.0), False), ((10.0,), False)],
 )
-def test_costlier_setup_is_named_only_if_it_is_clearly_faster(
+def test_run_without_faults_chooses_nothing_and_names_only_a_clear_winner(
     tmp_path, waits_ms, is_named
 ):
     chain = Shop((80.0,) * len(waits_ms), validators=1)
     shops = {"v": chain, "replicated": Shop(waits_ms)}
-    [line] = choice_lines(findings_of(make(tmp_path, shops)))
-    assert line.startswith("No fault: 1-validator blockchain")
-    assert line.endswith("Lower latency: Replicated PostgreSQL.") is is_named
+    answer = run_as_json(findings_of(make(tmp_path, shops)))["answer"]
+    assert "choose" not in answer["headline"]
+    assert answer["choices"][0]["chosen"] == []
+    assert ("Replicated PostgreSQL had the lowest" in answer["headline"]) is is_named
 
 
 def with_faults(trial, **changes):
@@ -331,12 +331,12 @@ def test_worse_evidence_never_gives_a_better_choice(tmp_path):
     outcomes = set()
 
     def fit(result):
-        choice = analyse_choice(result, throughput, analyse_disasters(result))
+        choice = analyse_choice(result, throughput, analyse_disasters(result).faults)
         return {
             (option.name, needs)
             for option in choice.options
             for needs in [(), ("process kill",)]
-            if choose([option], needs).chosen
+            if qualified([option], needs)
         }
 
     steps = [*product(range(len(shops)), range(len(twice)), WORSENINGS)]
@@ -355,22 +355,17 @@ def test_worse_evidence_never_gives_a_better_choice(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("worsen", "cell"),
+    "worsen",
     [
-        (invalid, "no valid trial"),
-        (lambda trial: replace(trial, order_verdict=None), "not read back"),
-        (
-            lambda t: with_faults(t, impact=None, not_injected_reason="no"),
-            "not measured",
-        ),
+        invalid,
+        lambda trial: replace(trial, order_verdict=None),
+        lambda trial: with_faults(trial, impact=None, not_injected_reason="no"),
     ],
 )
-def test_survival_needs_a_valid_and_audited_trial_with_the_fault(
-    tmp_path, worsen, cell
-):
+def test_survival_needs_a_valid_and_audited_trial_with_the_fault(tmp_path, worsen):
     result = make(tmp_path, {"v": SURVIVING_CHAIN})
     assert chosen_in(result)[1] == ["v"]
     trials = result.targets[0].trials
     trials[:] = map(worsen, trials)
     assert chosen_in(result)[1] == []
-    assert f"| Process kill | {cell} |" in markdown_report(findings_of(result))
+    assert "It survived" not in answer_text(findings_of(result))

@@ -65,7 +65,7 @@ def test_every_format_shows_the_same_loss(tmp_path, target, component, promised)
     findings = findings_of(disaster_run(tmp_path, target, events, {3, 4}, HEALTH))
     report = markdown_report(findings)
     for text in (html_report(findings), report, "".join(summary_lines(findings))):
-        assert "2 of 760 orders lost" in text
+        assert "0.26 % of orders lost" in re.sub("<.*?>", "", text)
     assert f"| {target} | {promised} | it took effect | 2 s |  | none | 9 s |" in report
     assert "not audited" not in report
     audit = html_report(findings).partition('<section id="audit">')[2]
@@ -79,7 +79,7 @@ def test_fault_without_evidence_is_not_shown_as_survived(tmp_path):
     events = fault_events("power-loss", "server1")[:1]
     report = markdown_report(findings_of(disaster_run(tmp_path, "single", events)))
     assert "| Power loss | not measured |" in report
-    assert "Power loss: no target" in report
+    assert "does not show that it survives" in report
 
 
 @pytest.mark.slow

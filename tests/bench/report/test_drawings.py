@@ -11,25 +11,21 @@ import pytest
 
 from chandlery.bench.analysis.findings import findings_of
 from chandlery.bench.analysis.run import analyse_run
-from chandlery.bench.analysis.setups import run_setup
-from chandlery.bench.report.bars import Bar, bar_canvas, bar_drawing
-from chandlery.bench.report.charts import load_sweep_chart, percentile_chart
-from chandlery.bench.report.colours import BACKEND_COLOURS
+from chandlery.bench.report.bars import Bar, bar_canvas
+from chandlery.bench.report.charts import latency_chart, load_sweep_chart
+from chandlery.bench.report.colours import CENTRAL_COLOUR
 from chandlery.bench.report.drawing import Drawing
 from chandlery.bench.report.plot import Plot, linear_axis, logarithmic_axis
-from chandlery.bench.report.setups import describe_setups
-from chandlery.bench.results.descriptor import COMPONENTS_BY_TOPOLOGY, Component
-from chandlery.bench.workload.chain_settings import ConsensusSettings
 from tests.bench.made_run import make_series
 from tests.bench.released_runs import released_run
 
-BLUE = BACKEND_COLOURS["centralized"]
+BLUE = CENTRAL_COLOUR
 PRINT_LATENCY_CHART = """
 import sys
 from pathlib import Path
 from chandlery.bench.analysis.findings import findings_of
 from chandlery.bench.analysis.run import analyse_run
-from chandlery.bench.report.charts import percentile_chart
+from chandlery.bench.report.charts import latency_chart
 from chandlery.bench.report.page import markdown_report, summary_lines
 from chandlery.bench.results.folder import RunFolder
 
@@ -39,7 +35,7 @@ markdown_report(findings_of(result))
 assert "matplotlib" not in sys.modules
 from chandlery.bench.analysis.findings import findings_of
 latency = findings_of(result).latency
-print(percentile_chart(latency, "place_order", "low", "Latency").svg, end="")
+print(latency_chart(latency).svg, end="")
 assert "matplotlib.pyplot" not in sys.modules
 """
 
@@ -61,30 +57,18 @@ def lines_named(names):
     return Drawing(names[0], [[plot]])
 
 
-def setups_of(result, *descriptor_changes):
-    [target] = result.targets
-    targets = [
-        replace(target, name=f"t{n}", descriptor=replace(target.descriptor, **changes))
-        for n, changes in enumerate(descriptor_changes)
-    ]
-    return describe_setups(run_setup(replace(result, targets=targets)))
-
-
-def test_bars_are_to_scale_and_open_figures_end_in_an_arrow():
+def test_bars_are_to_scale():
     canvas = bar_canvas(
         [
             Bar("a", 10, "10", BLUE, spread=(5, 40)),
-            Bar("b", 20, "at least 20", BLUE, is_lower_bound=True),
+            Bar("b", 20, "at least 20", BLUE),
             Bar("c", None, "not measured", BLUE),
-            Bar("d", 100, "no recovery", BLUE, is_endless=True),
         ]
     )
-    plain, spread, bound, endless = (shape.outlines[0] for shape in canvas.shapes)
+    plain, spread, bound = (shape.outlines[0] for shape in canvas.shapes)
     unit = plain[1][0] / 10
     assert [x / unit for x, _ in (*spread, bound[1])] == pytest.approx([5, 40, 20])
-    assert [len(plain), len(bound), len(endless)] == [4, 5, 5]
-    assert endless[1][0] / unit == pytest.approx(100)
-    assert {"not measured", "no recovery"} < {label.text for label in canvas.labels}
+    assert "not measured" in {label.text for label in canvas.labels}
 
 
 @pytest.mark.filterwarnings("error")
@@ -94,7 +78,10 @@ def test_bars_are_to_scale_and_open_figures_end_in_an_arrow():
 )
 def test_users_text_stays_text(name):
     expected = "".join(c for c in name if c.isprintable() and c != " ")
-    for drawing in (bar_drawing(name, [Bar(name, 1, "", BLUE)]), lines_named([name])):
+    for drawing in (
+        Drawing(name, [[bar_canvas([Bar(name, 1, "", BLUE)])]]),
+        lines_named([name]),
+    ):
         svg = parsed(drawing)
         assert expected in "".join(svg.itertext()).replace(" ", "")
         assert {element.tag for element in svg} == {"path", "text"}
@@ -129,41 +116,7 @@ def test_chart_ignores_the_users_matplotlib_settings_and_needs_no_home(
         check=False,
     )
     assert (ran.returncode, ran.stderr) == (0, "")
-    assert (
-        ran.stdout
-        == percentile_chart(
-            findings_of(result).latency, "place_order", "low", "Latency"
-        ).svg
-    )
-
-
-def test_each_topology_has_its_own_title_and_a_diagram_of_all_its_servers(result):
-    topologies = [
-        {
-            "rung": rung,
-            "components": [Component(*c) for c in roles.items() if c[0] != "primary"],
-        }
-        for rung, roles in COMPONENTS_BY_TOPOLOGY.items()
-    ]
-    setups = setups_of(result, *topologies)
-    assert len({setup.title for setup in setups}) == len(topologies)
-    for setup, topology in zip(setups, topologies, strict=True):
-        [[canvas]] = setup.diagram.panels
-        icons = sum(len(s.outlines) for s in canvas.shapes if s.colour == BLUE)
-        assert icons == len(topology["components"])
-        assert "PostgreSQL" in setup.title
-
-
-def test_target_given_by_url_is_described_only_by_what_is_known(result):
-    by_url = {"rung": "by URL", "components": ()}
-    chain = by_url | {"world": "chain"}
-    service, unknown, declared = setups_of(
-        result, by_url, chain, chain | {"consensus": ConsensusSettings(500)}
-    )
-    assert "PostgreSQL" not in service.title + service.description
-    assert "validator" not in unknown.title + unknown.description
-    assert "500 validators" in parsed(declared.diagram).itertext()
-    assert service.colour != unknown.colour == declared.colour
+    assert ran.stdout == latency_chart(findings_of(result).latency).svg
 
 
 def test_logarithmic_x_axis_spaces_powers_of_ten_equally():

@@ -9,6 +9,7 @@ import pytest
 from chandlery.bench.analysis.findings import findings_of
 from chandlery.bench.analysis.published import read_run
 from chandlery.bench.analysis.run import RunResult, analyse_run
+from chandlery.bench.analysis.setups import run_setup
 from chandlery.bench.commands.runs import publish_report
 from chandlery.bench.report.figures import run_as_json
 from chandlery.bench.report.page import (
@@ -16,6 +17,7 @@ from chandlery.bench.report.page import (
     summary_lines,
     write_html_report,
 )
+from chandlery.bench.report.targets import targets_section
 from chandlery.bench.results.folder import (
     MANIFEST_FILE,
     RunFolder,
@@ -53,20 +55,20 @@ def target_of(result: RunResult, name: str) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(
-    ("consensus", "tolerated"),
+    ("consensus", "trusted"),
     [
-        ({"validators": 4}, "0 (1 of 4 if clients verify)"),
-        ({"validators": 3}, "0"),
-        ({"validators": 7, "protocol": "clique"}, "0"),
+        ({"validators": 4}, "3 of 4 operators"),
+        ({"validators": 3}, "every validator"),
+        ({"validators": 7, "protocol": "clique"}, "every validator"),
         (None, "unknown"),
     ],
 )
 def test_external_chain_counts_as_bft_only_with_four_or_more_bft_validators(
-    tmp_path, consensus, tolerated
+    tmp_path, consensus, trusted
 ) -> None:
     run = external(tmp_path, CHAIN, BY_URL | {"consensus": consensus}, chain_ms=10.0)
-    result = analyse_run(run)
-    assert cell(result, "Byzantine", CHAIN) == tolerated
+    table = targets_section(run_setup(analyse_run(run))).blocks[0]
+    assert table.rows[-1][-1].startswith(trusted)
 
 
 @pytest.mark.parametrize(

@@ -1,67 +1,137 @@
-"""Tests that the default scenario's first screen is short and fits a terminal."""
+"""Tests of the first screen: its table, its length and the names of its targets."""
 
-from dataclasses import replace
+import re
+from dataclasses import dataclass, replace
+from pathlib import Path
 
 import pytest
 
-from chandlery.bench.analysis.failures.disasters import DisasterFindings, FaultTrial
-from chandlery.bench.analysis.findings import findings_of
-from chandlery.bench.analysis.judging.choice import analyse_choice
-from chandlery.bench.report.page import markdown_report, summary_lines
+from chandlery.bench.analysis.failures.outcome import FaultHarm, FaultOutcome, Grade
+from chandlery.bench.analysis.findings import RunFindings, findings_of
+from chandlery.bench.analysis.run import analyse_run
+from chandlery.bench.analysis.setups import TITLE_BY_TOPOLOGY, run_setup
+from chandlery.bench.report.answer import NOUN_BY_FAULT_TRIAL, answer_text
+from chandlery.bench.report.first_screen import first_table, table_notes
+from chandlery.bench.report.page import html_report, markdown_report, summary_lines
+from chandlery.bench.report.targets import targets_section
+from chandlery.bench.results.descriptor import COMPONENTS_BY_TOPOLOGY, ConsensusSettings
 from chandlery.bench.workload.reading import find_scenario, load_scenario
+from tests.bench.made_run import make_run
+from tests.bench.released_runs import RELEASED_SCENARIO_NAMES, released_run
 from tests.bench.report.test_choice import CHAIN, Shop, make
-from tests.bench.report.test_disaster_table import FAILED, WHOLE
-from tests.bench.report.test_findings import with_peaks
+from tests.bench.reporting import with_peaks
+from tests.common.wording import count_words, mentions
 
 pytestmark = pytest.mark.slow
 
-WORDS_MAX = 150
-DOWN = replace(WHOLE, has_stopped=True, turned_away_count=178)
-SLOW = replace(WHOLE, downtime_s=0.6, delayed_count=11)
-LOSS = replace(WHOLE, **FAILED, lost_count=6, money_lost_share=0.07)
-EFFECTS = [
-    (DOWN, SLOW, SLOW, SLOW),
-    (LOSS, SLOW, WHOLE, WHOLE),
-    (LOSS, LOSS, LOSS, LOSS),
-    (LOSS, LOSS, LOSS, SLOW),
+FINE = FaultOutcome(Grade.NO_EFFECT)
+PAUSE = FaultOutcome(Grade.RECOVERED, 0.6)
+OUTAGE = FaultOutcome(Grade.RECOVERED, 22.3)
+REPAIRED = FaultOutcome(Grade.NEEDED_OPERATOR, 40.0)
+LOSS = FaultOutcome(Grade.HARMED, harm=FaultHarm(lost_share=0.02))
+OUTCOMES = [
+    (REPAIRED, OUTAGE, PAUSE, PAUSE),
+    (LOSS, OUTAGE, PAUSE, PAUSE),
+    (REPAIRED, LOSS, LOSS, LOSS),
+    (LOSS, LOSS, LOSS, FINE),
     (LOSS, LOSS, LOSS, LOSS),
 ]
 """The usual kinds of outcome, by fault trial and target."""
 
 
-@pytest.fixture(scope="module")
-def findings(tmp_path_factory):
+@dataclass(frozen=True)
+class GivenFault:
+    name: str
+    outcomes: dict[str, FaultOutcome]
+
+    def worst(self, target):
+        return self.outcomes[target]
+
+
+def default_findings(folder: Path) -> RunFindings:
+    """Return findings of the shape that the default scenario gives."""
     shops = {
         "single": Shop(),
-        "replicated": Shop(),
-        "validators-4": replace(CHAIN, clients_verify=False),
-        "validators-4-proven": CHAIN,
+        "replicated": Shop((20.0,)),
+        "validators-4": replace(CHAIN, clients_verify=False, validators=7),
+        "validators-4-proven": replace(CHAIN, validators=7),
     }
-    result = with_peaks(make(tmp_path_factory.mktemp("run"), shops), 89, 225, 280, 113)
-    for target in result.targets:
-        target.descriptor.software["backup"] = "daily"
-    replicated = result.targets[1].descriptor
-    larger = replace(replicated, components=replicated.components * 2)
-    result.targets[1] = replace(result.targets[1], descriptor=larger)
+    found = findings_of(with_peaks(make(folder, shops), 89, 225, 313, 113))
     names = load_scenario(find_scenario("choose")).fault_trial_names
-    disasters = DisasterFindings(
-        [
-            FaultTrial(name, dict(zip(shops, effects, strict=True)))
-            for name, effects in zip(names, EFFECTS, strict=True)
-        ]
-    )
-    found = findings_of(result)
-    choice = analyse_choice(result, found.throughput, disasters)
-    return replace(found, disasters=disasters, choice=choice)
+    faults = [
+        GivenFault(name, dict(zip(shops, row, strict=True)))
+        for name, row in zip(names, OUTCOMES, strict=True)
+    ]
+    options = [
+        replace(option, outcomes={f.name: f.worst(option.name) for f in faults})
+        for option in found.choice.options
+    ]
+    choice = replace(found.choice, options=options, faults=names)
+    given = type("GivenFindings", (RunFindings,), {"faults": faults})
+    parts = {name: getattr(found, name) for name in RunFindings.__slots__}
+    return given(**parts | {"choice": choice})
 
 
-def test_first_screen_has_few_words_beside_its_table(findings):
-    screen = markdown_report(findings).partition("## Findings")[0]
-    text = " ".join(line for line in screen.splitlines() if not line.startswith("|"))
-    assert "113 orders/s against 280" in text
-    assert sum(word not in "#-·" for word in text.split()) <= WORDS_MAX
+def test_all_formats_open_with_the_same_short_screen(tmp_path):
+    findings = default_findings(tmp_path)
+    answer = answer_text(findings)
+    assert mentions(answer, "single PostgreSQL", "22 s", "verifying clients", "4 times")
+    screen = markdown_report(findings).partition("\n## ")[0]
+    assert count_words(screen) <= 300
+    terminal = summary_lines(findings)
+    assert ["Servers", "1", "4", "7", "7"] in [line.split() for line in terminal]
+    header = html_report(findings).partition("<body>")[2].partition("</header>")[0]
+    page = re.sub("<.*?>", "", header).replace("&#39;", "'")
+    for text in (screen, " ".join(terminal), page):
+        for part in (answer, *table_notes(findings)):
+            assert part in " ".join(text.split())
 
 
-def test_terminal_shows_the_four_setups_side_by_side(findings):
-    rows = [line.split() for line in summary_lines(findings)]
-    assert ["Servers", "1", "8", "4", "4"] in rows
+@pytest.mark.parametrize("scenario", ["choose", "disasters"])
+def test_answer_has_a_noun_for_each_shipped_fault_trial(scenario):
+    names = load_scenario(find_scenario(scenario)).fault_trial_names
+    assert {*names} <= NOUN_BY_FAULT_TRIAL.keys()
+
+
+@pytest.mark.parametrize("scenario", RELEASED_SCENARIO_NAMES)
+def test_report_calls_a_target_by_its_short_name_only_where_it_explains_it(scenario):
+    findings = findings_of(released_run(scenario))
+    assert "validators-4" not in " ".join(summary_lines(findings))
+
+
+def test_cpu_per_order_includes_the_gateway():
+    run = released_run("standard")
+    target = run.targets[0]
+    cores = target.peak().orders_per_s * 0.005
+    rounds = [replace(one, gateway_cores=cores) for one in target.peak_rounds]
+    targets = [target, replace(target, name="other", peak_rounds=rounds)]
+    rows = first_table(findings_of(replace(run, targets=targets))).rows
+    [(_, *cells)] = [row for row in rows if row[0].startswith("CPU per order")]
+    plain, verified = (float(cell.removesuffix(" ms")) for cell in cells)
+    assert verified - plain == pytest.approx(5, abs=0.02)
+
+
+def test_peaks_without_an_equal_allowance_are_not_compared(tmp_path):
+    result = make(tmp_path, {"single": Shop(), "replicated": Shop()})
+    assert "highest" in answer_text(findings_of(with_peaks(result, 50, 500)))
+    findings = findings_of(with_peaks(result, 50, 500, method=""))
+    assert "highest" not in answer_text(findings)
+    assert "not comparable" in table_notes(findings)[0]
+
+
+def test_target_given_by_url_is_described_only_by_what_is_known(tmp_path):
+    assert TITLE_BY_TOPOLOGY.keys() >= COMPONENTS_BY_TOPOLOGY.keys()
+    result = analyse_run(make_run(tmp_path))
+    target = result.targets[0]
+    by_url = replace(target.descriptor, rung="by URL", components=())
+    chain = replace(by_url, world="chain")
+    descriptors = by_url, chain, replace(chain, consensus=ConsensusSettings(500))
+    targets = [
+        replace(target, name=f"t{n}", descriptor=one)
+        for n, one in enumerate(descriptors)
+    ]
+    section = targets_section(run_setup(replace(result, targets=targets)))
+    service, unknown, declared = map(" ".join, section.blocks[0].rows)
+    assert "PostgreSQL" not in service
+    assert "validator" not in unknown
+    assert "500 validators" in declared

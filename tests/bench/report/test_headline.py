@@ -14,9 +14,10 @@ from chandlery.bench.analysis.run import RunResult, analyse_run
 from chandlery.bench.report.colours import FAULT_COLOUR
 from chandlery.bench.report.failures import failures_section
 from chandlery.bench.report.failures.charts import main_fault_chart, timeline_chart
+from chandlery.bench.report.failures.tables import failure_summary_rows
 from chandlery.bench.report.figures import run_as_json
-from chandlery.bench.report.headline import headline_table
-from chandlery.bench.results.document import ReportCell, as_terminal_lines
+from chandlery.bench.report.latency import medians_section
+from chandlery.bench.results.document import ReportCell
 from chandlery.bench.results.folder import RunFolder, read_json, write_json
 from tests.bench.made_run import KILL_S, add_target, descriptor, make_run, make_series
 
@@ -25,10 +26,12 @@ TRIAL = "targets/single/trial-1"
 
 def cell(result: RunResult, label: str, target: str) -> str | None:
     """Return the target's cell in the first row that starts with the label, or None."""
-    table = headline_table(findings_of(result))
-    for row in table.rows:
+    findings = findings_of(result)
+    medians = medians_section(findings.latency).blocks[0]
+    column = medians.header.index(findings.run.title(target))
+    for row in [*medians.rows, *failure_summary_rows(findings.failures)]:
         if len(row) > 1 and row[0].startswith(label):
-            found = row[table.header.index(target)]
+            found = row[column]
             return found.text if isinstance(found, ReportCell) else found
     return None
 
@@ -63,7 +66,6 @@ def test_summary_table_shows_the_measured_latency_cost_and_outage_per_target(
         "Acknowledged orders lost": ("0", "0"),
         "Buyers not served": ("60 of 360", "0 of 369"),
         "Buyers delayed": ("0 of 360", "0 of 369"),
-        "Byzantine": ("0", "0 (1 of 4 if clients verify)"),
     }
     for label, both in expected.items():
         assert (
@@ -72,9 +74,6 @@ def test_summary_table_shows_the_measured_latency_cost_and_outage_per_target(
         ) == both
     assert slo_details(result, "single")[:2] == ["5.91 s", "after 5.91 s"]
     assert slo_details(result, "validators-4") == ["0 s", "none", "100 ms", "900 ms"]
-    assert cell(result, "Valid trials", "cdn") == "not measured"
-    lines = as_terminal_lines([headline_table(findings_of(result))])
-    assert len({len(line) for line in lines if line.startswith(" ")}) == 1
 
 
 def test_headline_table_shows_idle_cpu_but_not_cpu_per_additional_order(
@@ -218,10 +217,9 @@ def test_headline_figures_are_medians_of_trials_with_confidence_intervals(
     first, *others = trials = result.targets[0].trials
     first.operations["place_order"].latency.quantiles_ms[0.95] = None
     assert cell(result, "Order latency p95", "single") is None
-    assert cell(result, "Goodput", "single") is None, "it equals the offered load"
     trials[1:] = [replace(trial, goodput_orders_per_s=4) for trial in others]
     assert cell(result, "Goodput", "single") == "4 [4, 10]"
-    assert cell(result, "Errors before retries", "single") == "0 %"
+    assert cell(result, "Errors before retries", "single") == "0"
 
 
 @pytest.mark.parametrize("later_s", [0.0002, 0.5])

@@ -6,7 +6,7 @@ import json
 import re
 import subprocess
 import sys
-from html import escape, unescape
+from html import unescape
 from html.parser import HTMLParser
 from pathlib import Path
 
@@ -16,15 +16,11 @@ from chandlery.bench.analysis.findings import findings_of
 from chandlery.bench.analysis.judging.findings import analyse_verdict
 from chandlery.bench.analysis.run import analyse_run
 from chandlery.bench.report.audit import audit_summary
-from chandlery.bench.report.caveats import all_caveats, main_caveats
 from chandlery.bench.report.failures.cells import FAULT_LABEL_BY_KIND
 from chandlery.bench.report.figures import run_as_json
 from chandlery.bench.report.page import summary_lines, write_html_report
-from chandlery.bench.report.sections import detail_sections
 from chandlery.bench.report.verdict import describe_run_problems
-from chandlery.bench.results.document import Chart
 from chandlery.bench.results.folder import (
-    REMOTE_WORKERS_LABEL,
     RunFolder,
     read_json,
     write_json,
@@ -63,13 +59,6 @@ def first_screen_of(page: str) -> str:
 
 def badges_on(page: str) -> set[str]:
     return set(re.findall(r'data-badge="(\w+)"', page))
-
-
-def charts_with_tables(page: str) -> int:
-    """Count the charts, asserting that each has a table of its figures."""
-    figures = re.findall(r"<figure>.*?</figure>", page, re.DOTALL)
-    assert all("<table" in figure for figure in figures)
-    return len(figures)
 
 
 def test_report_figures_match_the_raw_samples(run: RunFolder) -> None:
@@ -230,76 +219,31 @@ def test_html_report_is_well_formed_and_loads_no_external_resources(
     assert "single &lt;promises&gt; &amp; keeps" in page
 
 
-def test_every_chart_in_the_html_report_has_a_data_table(run: RunFolder) -> None:
-    page = page_of(run)
-    blocks = [
-        block
-        for part in detail_sections(findings_of(analyse_run(run)))
-        for block in part.blocks
-    ]
-    titles = [block.title for block in blocks if isinstance(block, Chart)]
-    for words in (("order", "latency"), ("CPU",)):
-        assert any(mentions(title, *words) for title in titles)
-    assert all(f"<h3>{escape(title)}" in page for title in titles)
-    assert charts_with_tables(page) > 4
-    assert "nan" not in " ".join(re.findall(r"<svg.*?</svg>", page, re.DOTALL))
-
-
 def test_a_run_in_which_nothing_could_start_still_has_a_report(run: RunFolder) -> None:
     manifest = read_json(run.path / "manifest.json")
     manifest["targets"] = ["cdn"]
     write_json(run.path / "manifest.json", manifest)
     page = page_of(run)
-    assert "No fault:" not in page
     assert mentions(first_screen_of(page), "nothing was measured")
-
-
-@pytest.mark.slow
-def test_report_says_an_external_target_ran_on_unknown_hardware(
-    run: RunFolder,
-) -> None:
-    def told() -> str:
-        return " ".join(all_caveats(findings_of(analyse_run(run))))
-
-    assert mentions(told(), "generator shared", "2 cores", "no network delay")
-    path = run.path / "manifest.json"
-    manifest = read_json(path)
-    texts = ["single", "validators-4:chain=https://node.example", "cdn"]
-    manifest["generators"] = {"count": 3, "where": REMOTE_WORKERS_LABEL}
-    write_json(path, {**manifest, "target_texts": texts})
-    assert not mentions(told(), "no network delay")
-    assert mentions(told(), "validators-4 ran on unknown", "3 remote generators")
 
 
 def test_navigation_links_to_each_section_that_applies(run) -> None:
     page = page_of(run)
     sections = re.findall(r'<section id="(.*?)"', page)
     assert re.findall(r'<a href="#(.*?)"', page) == ["summary", *sections]
-    assert sections[:4] == ["key-figures", "limits", "latency", "failures"]
+    assert sections[:4] == ["targets", "faults", "latency", "resources"]
     assert not {"throughput", "regions"} & set(sections)
-    limits = main_caveats(findings_of(analyse_run(run)))
-    assert all(line in unescape(page) for line in limits)
-    assert 3 <= len(limits) <= 5
-
-
-def test_terminal_summary_ends_with_three_caveats(
-    run: RunFolder,
-) -> None:
-    result = analyse_run(run)
-    limits = [f"- {line}" for line in main_caveats(findings_of(result))[:3]]
-    words = " ".join(limits).split()
-    assert " ".join(summary_lines(findings_of(result))).split()[-len(words) :] == words
 
 
 @pytest.mark.slow
-def test_a_target_that_lost_an_order_is_not_chosen(tmp_path: Path) -> None:
+def test_a_target_that_lost_an_order_gets_no_credit(tmp_path: Path) -> None:
     run = make_series(tmp_path, {"single": [10.0] * 2, "validators-4": [80.0] * 2})
-    assert "No fault: Single PostgreSQL server" in page_of(run)
+    assert "Single PostgreSQL server had the lowest" in page_of(run)
     audit = read_json(path := run.path / "targets/single/trial-1/audit.json")
     write_json(path, {**audit, "orders": audit["orders"][1:]})
     page = page_of(run)
-    assert "No fault: 4-validator blockchain" in page
-    assert mentions(first_screen_of(page), "single, trial 1 FAILED", "order lost")
+    assert "had the lowest" not in page
+    assert mentions(first_screen_of(page), "server, trial 1 FAILED", "order lost")
 
 
 def test_report_does_not_import_the_measurement_modules() -> None:

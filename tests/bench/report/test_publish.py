@@ -12,11 +12,9 @@ from chandlery.bench.analysis.findings import findings_of
 from chandlery.bench.analysis.published import read_run
 from chandlery.bench.analysis.run import analyse_run
 from chandlery.bench.commands.runs import publish_report
-from chandlery.bench.report.caveats import all_caveats
 from chandlery.bench.report.charts import daily_load_chart
 from chandlery.bench.report.figures import medians_as_json
-from chandlery.bench.report.markdown import escape_markdown
-from chandlery.bench.report.page import headline_charts, html_report, markdown_report
+from chandlery.bench.report.page import html_report, markdown_report, published_charts
 from chandlery.bench.results.folder import (
     FIGURES_FILE,
     RESULTS_FILE,
@@ -49,7 +47,7 @@ def test_published_reports_match_those_regenerated_from_stored_results(runs) -> 
         assert read_json(run.folder / FIGURES_FILE) == medians
         charts = {
             chart.svg_file_name: chart.svg
-            for chart in headline_charts(findings_of(run))
+            for chart in published_charts(findings_of(run))
         }
         assert charts
         assert {svg.name: svg.read_text() for svg in run.folder.glob("*.svg")} == charts
@@ -94,16 +92,6 @@ def test_docs_contain_no_measured_figures_outside_their_generated_section(
     typed, blocks = generated.subn("", (ROOT / page).read_text())
     assert blocks == 1
     assert re.findall(r"\d (?:[µm]?s|orders/s|Mi?B|%|times)(?!\w)", typed) == []
-
-
-@pytest.mark.slow
-def test_each_caveat_of_a_published_run_appears_once(runs) -> None:
-    pages = republish.render_pages(runs)
-    index = pages[republish.RESULTS_DIR / "README.md"]
-    for run in runs.values():
-        both = index + pages[run.folder / "README.md"]
-        lines = map(escape_markdown, all_caveats(findings_of(run)))
-        assert {both.count(f"\n- {line}") for line in lines} == {1}
 
 
 def test_published_component_benchmarks_state_the_commit_they_measured(
@@ -154,7 +142,7 @@ def test_report_lists_each_invalid_trial_with_the_trial_that_replaced_it(
         path.write_text(json.dumps(facts))
     result = analyse_run(run)
     rows = re.findall(
-        r"\| single \| (\d) \| low \|.*\| (.*) \|", markdown_report(findings_of(result))
+        r"server \| (\d) \| low \|.*\| (.*) \|", markdown_report(findings_of(result))
     )
     assert rows == [("1", "as trial 2"), ("3", "no")]
     assert "| 2 of 3; 1 repeated |" in republish.render_index_page({"series": result})
@@ -212,10 +200,8 @@ def test_released_results_keep_their_sustained_rates_and_longest_stalls(tmp_path
         markdown_report(findings_of(result)),
         html_report(findings_of(result)),
     ):
-        for text in ("Maximum sustained", "90.1 to 100", "longest stall 22.5 s"):
+        for text in ("Sustained", "90.1 to 100", "longest stall 22.5 s"):
             assert text in page
-    stalls = "| no recovery within 42 s | not measured (longest stall 22.5 s) |"
-    assert stalls in markdown_report(findings_of(result))
     assert bench("gate", str(tmp_path)).returncode == 0
 
 
@@ -223,7 +209,7 @@ def test_released_results_keep_their_sustained_rates_and_longest_stalls(tmp_path
     ("name", "figures"),
     [
         ("scaling", "| 6 | 133 (94 to 160) | 13 million | database |"),
-        ("world", "| 32 s | no recovery within 100 s | 1.3 s |"),
+        ("world", "| down until repaired | outage 1.3 s |"),
     ],
 )
 def test_results_of_format_3_keep_their_peaks_and_downtimes(tmp_path, name, figures):
@@ -240,7 +226,7 @@ def test_results_of_format_5_keep_their_peaks_and_downtimes():
     assert read_json(result.folder / RESULTS_FILE)["schema"] == 5
     page = markdown_report(findings_of(result))
     assert "| 71.3 (63 to 83) | 148 (120 to 170) | 66.4 (57 to 75) |" in page
-    assert "| 22.5 s, 206 not served | n/a | 0.5 s |" in page
+    assert "| outage 22 s | not measured |" in page
 
 
 @pytest.mark.lint
@@ -261,7 +247,9 @@ def test_report_command_opens_published_results_without_changing_them(
     monkeypatch.setattr("webbrowser.open", opened.append)
     assert main(["report", str(page), "--open"]) == 0
     assert opened == [(page / "report.html").as_uri()]
-    assert "No fault: Single PostgreSQL server" in (page / "report.html").read_text()
+    assert (
+        "Single PostgreSQL server had the lowest" in (page / "report.html").read_text()
+    )
     assert (page / FIGURES_FILE).read_text() == before
     assert bench("gate", str(run.path), "--against", str(page)).returncode == 0
 

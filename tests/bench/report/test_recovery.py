@@ -7,7 +7,6 @@ outcome. Arrivals are random, but seeded.
 import json
 import math
 import random
-import re
 from dataclasses import replace
 from itertools import count
 
@@ -34,14 +33,13 @@ from chandlery.bench.analysis.latency.objective import judged_load_names
 from chandlery.bench.analysis.published import read_run, save_results
 from chandlery.bench.analysis.run import analyse_run
 from chandlery.bench.analysis.trial import analyse_trial
+from chandlery.bench.report.caveats import run_warnings
 from chandlery.bench.report.condition import gate_exit_code
 from chandlery.bench.report.failures.charts import main_fault_chart
-from chandlery.bench.report.failures.finding import failure_finding
 from chandlery.bench.report.failures.tables import failure_summary_rows
 from chandlery.bench.report.figures import run_as_json
-from chandlery.bench.report.latency import latency_finding
-from chandlery.bench.report.overview import build_overview
 from chandlery.bench.report.page import summary_lines
+from chandlery.bench.report.verdict import describe_run_problems
 from chandlery.bench.results.folder import RunFolder
 from chandlery.bench.results.history import read_trial
 from chandlery.bench.results.samples import AuditSnapshot, StoredOrder
@@ -49,7 +47,7 @@ from chandlery.bench.workload.scenario import LoadLevel, OperationThreshold, Tra
 from tests.bench.live.test_customer_stats import written
 from tests.bench.made_run import KILL_S, SCENARIO, attempted, make_run
 from tests.bench.report.test_figures import check_against_reference
-from tests.bench.reporting import evaluate_gate_conditions, repeated
+from tests.bench.reporting import evaluate_gate_conditions
 from tests.common.wording import mentions
 
 FAST = 0.01, "ok"
@@ -187,11 +185,7 @@ def test_collapsed_target_is_never_normal_although_orders_complete(simulate):
     result = simulate(fails(0.7))
     assert summary(result)["Back to normal after"] == "never in 36 s"
     assert outage_of(result).served_share == pytest.approx(0.3, abs=0.03)
-    finding = failure_finding(findings_of(result).failures)
-    assert mentions(finding.sentence, "70 %", "did not recover")
-    assert mentions(
-        " ".join(summary_lines(findings_of(result))), "did not recover", "turned away"
-    )
+    assert mentions(" ".join(summary_lines(findings_of(result))), "did not survive")
     assert gate(result, max_downtime_s=1000) == 1
 
 
@@ -211,10 +205,6 @@ def test_operation_that_keeps_failing_is_named_everywhere(
 
     result = simulate(target(), of_peak=of_peak)
     assert summary(result)["Still failing"] == "track"
-    assert "did not recover" in failure_finding(findings_of(result).failures).sentence
-    assert re.search(
-        "track did not recover", "\n".join(summary_lines(findings_of(result)))
-    )
     (outage,) = run_as_json(findings_of(result))["targets"][0]["outages"]
     assert (outage["recovered"], outage["failing_operations"]) == (False, ["track"])
     assert gate(result, max_downtime_s=1000) == 1
@@ -256,16 +246,6 @@ def test_rare_operation_that_was_not_called_since_the_outage_is_not_named():
     assert impact.failing_operations == ()
 
 
-def test_setups_are_ranked_by_the_buyers_that_they_served(simulate):
-    def places(*targets):
-        bars = failure_finding(findings_of(repeated(simulate(*targets))).failures).bars
-        return [(bar.label.partition(":")[0], bar.target) for bar in bars]
-
-    chain_first = [("1st", "validators-4"), ("2nd", "single")]
-    assert places(fails(0.5, to_s=20), slow) == chain_first
-    assert places(fails(1, "track"), down_for(10)) == chain_first
-
-
 @pytest.mark.parametrize("of_peak", [None, 0.7])
 def test_gate_fails_on_lost_buyers_but_not_on_slowness(simulate, of_peak):
     serving = simulate(slow, of_peak=of_peak)
@@ -284,17 +264,12 @@ def backlog(operation, at_s):
 def test_fault_is_not_blamed_for_an_earlier_overload(simulate, make_target, evidence):
     result = simulate(make_target(), down_for(4))
     assert summary(result)["Buyers served"] == ALREADY_OVERLOADED
-    finding = failure_finding(findings_of(result).failures)
-    assert mentions(finding.sentence, "overloaded before the fault")
-    assert mentions(finding.caveat, "already overloaded", evidence)
-    assert not any("1st" in bar.label for bar in finding.bars)
     assert gate(result, max_downtime_s=1000) == 5
 
 
 def test_overloaded_trial_is_named_and_cannot_open_the_gate(simulate):
     result = simulate([down_for(4), fails(0.7, from_s=-10)])
     assert summary(result)["Back to normal after"] == "4 s"
-    assert "Trial 2 is left out" in failure_finding(findings_of(result).failures).caveat
     assert gate(result, max_downtime_s=1000) == 5
     assert gate(result, simulate(down_for(4))) == 5
 
@@ -314,11 +289,6 @@ def test_valid_repeat_does_not_hide_a_collapse_that_made_a_trial_invalid(simulat
         return replace(result, targets=[replace(target, trials=[first, repeat])])
 
     result = with_invalid_first_trial(fails(0.7), down_for(4))
-    assert mentions(
-        failure_finding(findings_of(result).failures).caveat,
-        "Trial 1",
-        "did not recover",
-    )
     assert gate(result, max_downtime_s=1000) == 5
     assert gate(result, simulate(down_for(4))) == 5
     recovered = with_invalid_first_trial(down_for(4), down_for(4))
@@ -334,14 +304,10 @@ def test_slo_does_not_apply_to_a_load_above_the_peak(simulate, factor, is_overlo
     trace = TracePoint(0, 1), TracePoint(5, factor)
     load = LoadLevel(name, None, None, with_fault=True, of_peak=0.5, trace=trace)
     result = replace(result, scenario=replace(result.scenario, loads=(load,)))
-    overview = build_overview(findings_of(result))
-    text = " ".join([*overview.problems, *overview.warnings])
-    assert mentions(text, "200 % of the peak", "of the sessions") is is_overload
-    assert mentions(text, "error rate") is not is_overload
+    findings = findings_of(result)
+    text = " ".join([*describe_run_problems(findings.verdict), *run_warnings(findings)])
+    assert mentions(text, "had an error") is not is_overload
     assert mentions(text, "missed the SLO") is not is_overload
-    assert (
-        "under the CPU allowance" in latency_finding(findings_of(result).latency).note
-    )
     conditions = evaluate_gate_conditions(result, None)
     objective = [c for c in conditions if "objective" in c.name]
     assert gate_exit_code(objective) == (5 if is_overload else 1)
@@ -384,7 +350,9 @@ def test_every_load_below_the_peak_is_judged(
     assert verdict.exit_code == (0 if holds else 1)
     assert gate_exit_code(evaluate_gate_conditions(result, None)) == verdict.exit_code
     assert (
-        mentions(" ".join(build_overview(findings_of(result)).problems), "SLO", "busy")
+        mentions(
+            " ".join(describe_run_problems(findings_of(result).verdict)), "SLO", "busy"
+        )
         is not holds
     )
 
@@ -398,10 +366,6 @@ def test_only_load_is_judged_although_its_trace_exceeds_the_sustained_rate(simul
 def test_target_that_was_slow_before_the_fault_is_still_judged(simulate):
     result = simulate(both(down_for(4), lambda *_: (4, "ok")))
     assert not outage_of(result).not_judged_reason
-    assert (
-        "missed the SLO before the fault"
-        in failure_finding(findings_of(result).failures).caveat
-    )
 
 
 @pytest.mark.parametrize(
@@ -424,16 +388,6 @@ def test_requests_that_the_generator_could_not_send_cost_no_buyers(simulate):
     assert (outage.served_share, outage.time_to_normal_s) == (1, 0)
 
 
-def test_only_a_light_load_is_called_light(simulate):
-    assert (
-        "light load"
-        in failure_finding(findings_of(simulate(slow, of_peak=None)).failures).note
-    )
-    assert (
-        "light load" not in failure_finding(findings_of(simulate(slow)).failures).note
-    )
-
-
 def test_chart_and_figures_survive_publishing(simulate, tmp_path):
     result = simulate(fails(0.7), slow)
     for name in ("manifest.json", "scenario.toml"):
@@ -441,9 +395,6 @@ def test_chart_and_figures_survive_publishing(simulate, tmp_path):
     (tmp_path / "figures.json").write_text("{}")
     save_results(result, tmp_path)
     published = read_run(RunFolder(tmp_path))
-    assert failure_finding(findings_of(published).failures) == failure_finding(
-        findings_of(result).failures
-    )
     check_against_reference(json.loads(json.dumps(run_as_json(findings_of(published)))))
     rows = [
         row

@@ -19,8 +19,8 @@ from chandlery.bench.analysis.throughput.scaling import scaling_steps
 from chandlery.bench.analysis.throughput.sweep import ServerLoad
 from chandlery.bench.analysis.throughput.tiers import TierUsage
 from chandlery.bench.errors import BenchError
-from chandlery.bench.report.setups import NODE_LAG, staleness_text
-from chandlery.bench.report.step_costs import explain_steps, step_costs_table
+from chandlery.bench.report.scaling import step_costs_section
+from chandlery.bench.report.targets import staleness_text
 from chandlery.bench.targets.spec import (
     parse_target,
     server_sizes,
@@ -37,7 +37,6 @@ from chandlery.central_baseline.web.catalogue import (
     EDGE_REFRESH_S_MAX,
 )
 from tests.bench.released_runs import released_run
-from tests.common.wording import mentions
 
 SCALING = load_scenario(find_scenario("scaling"))
 CORES = 0.15
@@ -68,32 +67,14 @@ def run_of(*targets: TargetResult) -> RunResult:
     )
 
 
-def test_steps_say_which_tier_an_application_does_not_use() -> None:
-    idle_cache = {"cache_hit_ratio": 0.0, "cache_lookups_per_session": 0.0}
-    result = run_of(
-        measured("horizontal", 100, "web"),
-        measured("replicated", 100, "web", standby_share=0.001),
-        measured("cached", 100, "web", standby_share=0.001, **idle_cache),
-        measured("cdn", 100, "web", edge_hit_ratio=0.0, **idle_cache),
-    )
-    standbys, cache, edges = explain_steps(findings_of(result).throughput)
-    assert mentions(
-        standbys, "Step 2", "web servers", "does not read from the standbys"
-    )
-    assert mentions(cache, "Step 3", "does not read from the cache")
-    assert mentions(edges, "Step 4", "Cache-Control")
-    assert "standbys" not in cache + edges
-
-
-def test_step_with_a_gain_has_its_costs_and_needs_no_excuse() -> None:
+def test_step_with_a_gain_has_its_costs() -> None:
     result = run_of(
         measured("cached", 100, "web", standby_share=0.5, cache_hit_ratio=0.9),
         measured("cdn", 300, "edge", edge_hit_ratio=0.8),
     )
-    cached, cdn = step_costs_table(findings_of(result).throughput).rows
+    cached, cdn = step_costs_section(findings_of(result).throughput).blocks[0].rows
     assert cached[1:3] == ["1.05", "3.6 ms"]
     assert (cached[-3:], cdn[-1]) == (["50 %", "90 %", ""], "80 %")
-    assert not [*explain_steps(findings_of(result).throughput)]
 
 
 def test_larger_database_is_a_step_and_not_the_limit_merely_for_its_size() -> None:
@@ -103,21 +84,9 @@ def test_larger_database_is_a_step_and_not_the_limit_merely_for_its_size() -> No
     )
     _, database, cdn = scaling_steps(result)
     assert (database.base.number, cdn.base.number) == (1, 1)
-    assert database.saturated_role == "web"
+    assert database.peak.bottleneck.role == "web"
     with pytest.raises(BenchError, match="no database server"):
         parse_target("validators-4-dbsize-2")
-
-
-def test_best_peaks_stand_side_by_side_only_if_both_bottlenecks_were_enlarged() -> None:
-    targets = [
-        measured("horizontal", 100, "database"),
-        measured("validators-4", 100, "validator"),
-        measured("validators-4-size-2", 444, "validator"),
-    ]
-    assert findings_of(run_of(*targets)).throughput.growths == []
-    larger = measured("horizontal-dbsize-2", 666, "database")
-    growths = findings_of(run_of(*targets, larger)).throughput.growths
-    assert [growth.factor for growth in growths] == pytest.approx([6.66, 4.44])
 
 
 def test_mix_measures_only_its_targets_unless_the_run_has_others(
@@ -160,5 +129,5 @@ def test_staleness_of_a_cdn_depends_on_whether_its_edges_cached_reads() -> None:
             for one in run_setup(replace(result, targets=targets)).deployments
         ]
 
-    assert texts(0.5) == ["0.1 s", "3.1 s", "7 s", NODE_LAG]
+    assert texts(0.5) == ["0.1 s", "3.1 s", "7 s", "node lag"]
     assert texts(None)[2] == "2 s"

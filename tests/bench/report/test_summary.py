@@ -1,13 +1,13 @@
-"""Tests of the report's first sentence, its ratios and the trust assumptions."""
+"""Tests of the report's medians, intervals and ratios."""
 
 import json
-import re
 from dataclasses import replace
 from pathlib import Path
 from statistics import median
 
 import pytest
 
+from chandlery.bench.analysis.comparing.comparison import clear_winner
 from chandlery.bench.analysis.comparing.statistics import (
     ComparisonOutcome,
     median_interval,
@@ -22,25 +22,15 @@ from chandlery.bench.analysis.metrics import (
 from chandlery.bench.analysis.run import RunResult, analyse_run
 from chandlery.bench.report.failures import total_failures
 from chandlery.bench.report.figures import run_as_json
-from chandlery.bench.report.latency import latency_finding
 from chandlery.bench.report.page import (
     markdown_report,
-    summary_lines,
     write_html_report,
 )
-from chandlery.bench.report.trust import (
-    count_colluders_to_halt_and_fork,
-    describe_operator_risk,
-    quorum_size,
-    trust_assumptions,
-)
-from chandlery.bench.results.descriptor import parse_descriptor
 from chandlery.bench.workload.scenario import LoadLevel
-from chandlery.node.chain.validators import quorum as quorum_of_nodes
-from tests.bench.made_run import descriptor, make_run, make_series
-from tests.bench.report.test_page import Loads, charts_with_tables, words_of
+from tests.bench.made_run import make_run, make_series
+from tests.bench.report.test_page import words_of
 from tests.bench.reporting import metric_changes
-from tests.common.wording import figures_in, mentions
+from tests.common.wording import mentions
 
 CENTRAL = [10.0, 10.2, 9.9, 10.1, 10.3, 9.8]
 CHAIN = [90.0, 95.0, 92.0, 97.0, 88.0, 91.0]
@@ -65,13 +55,6 @@ def test_median_comes_with_a_rank_based_confidence_interval(result: RunResult) -
     assert found.low == pytest.approx(88.0, rel=0.001)
     assert found.high == pytest.approx(97.0, rel=0.001)
     assert found.confidence == pytest.approx(0.969, abs=0.001)
-
-
-def test_summary_names_a_run_with_a_single_trial(tmp_path: Path) -> None:
-    result = analyse_run(make_run(tmp_path))
-    assert summary_lines(findings_of(result))[1].startswith("One trial per target")
-    smoke = replace(result, scenario=replace(result.scenario, name="smoke"))
-    assert summary_lines(findings_of(smoke))[1].startswith("Smoke run")
 
 
 @pytest.mark.parametrize(
@@ -124,7 +107,7 @@ def test_invalid_trial_is_listed_with_its_reason_but_excluded_from_results(
     )
     assert mentions(page, "INVALID: generator lag", "p99 30 ms")
     assert "| Valid trials | 5 | 6 |" in markdown_report(findings_of(result))
-    assert "| single | 2 | low | generator lag" in markdown_report(findings_of(result))
+    assert "server | 2 | low | generator lag" in markdown_report(findings_of(result))
 
 
 @pytest.mark.slow
@@ -132,21 +115,19 @@ def test_latency_ratio_in_the_summary_is_recomputed_when_raw_samples_change(
     tmp_path: Path,
 ) -> None:
     run = make_series(tmp_path, {"single": CENTRAL, "validators-4": CHAIN})
-    before = markdown_report(findings_of(analyse_run(run)))
+    before = run_as_json(findings_of(analyse_run(run)))
     for number in range(1, 7):
         path = run.path / f"targets/validators-4/trial-{number}/history.jsonl"
         data = [json.loads(line) for line in path.read_text().splitlines()]
         for item in data:
             item["final_ns"] += 100_000_000
         path.write_text("".join(json.dumps(item) + "\n" for item in data))
-    after = markdown_report(findings_of(analyse_run(run)))
+    after = run_as_json(findings_of(analyse_run(run)))
     for page, added_ms in ((before, 0), (after, 100)):
-        [ratio] = re.findall(
-            r"Order latency p50 \| validators-4 \| single \| (\S+)", page
-        )
+        ratio = page["ratios"][0]["ratio"]
         pairs = zip(CHAIN, CENTRAL, strict=True)
         expected = median((chain + added_ms) / central for chain, central in pairs)
-        assert float(ratio) == pytest.approx(expected, rel=0.005)
+        assert ratio == pytest.approx(expected, rel=0.005)
 
 
 def test_reported_latency_percentiles_match_a_recomputation_from_raw_samples(
@@ -181,65 +162,6 @@ def test_latency_pooled_across_trials_includes_every_sample(result: RunResult) -
     assert metric_values(trials, METRICS_BY_NAME["order_latency_ms_p99"]) == []
 
 
-def test_report_is_self_contained_and_each_chart_has_a_table(result: RunResult) -> None:
-    page = write_html_report(findings_of(result), result.folder / "r.html").read_text()
-    parser = Loads()
-    parser.feed(page)
-    assert parser.fetched == []
-    assert parser.open == []
-    assert charts_with_tables(page) > 4
-
-
-def crash(*roles: str) -> tuple[str, str]:
-    """Return the crashes that the shop survives, and those that stop it."""
-    trust = trust_assumptions(parse_descriptor(descriptor("central", "r", list(roles))))
-    survived, _, fatal = trust.crash_tolerance.partition(" (")
-    return survived, fatal
-
-
-def test_unreplicated_component_is_a_single_point_of_failure() -> None:
-    for roles in (("server",), ("web", "database")):
-        survived, fatal = crash(*roles)
-        assert survived == "none"
-        assert mentions(fatal, *roles)
-
-
-def test_replicated_components_and_the_cache_tolerate_one_crash() -> None:
-    survived, fatal = crash("database", "database", "balancer", "cache")
-    assert mentions(survived, "one database", "one cache")
-    assert [role in fatal for role in ("balancer", "database", "cache")] == [
-        True,
-        False,
-        False,
-    ]
-
-
-def test_chain_tolerates_faults_in_under_a_third_of_validators() -> None:
-    for count, survived in ((1, []), (3, []), (4, [1, 4])):
-        chain = parse_descriptor(descriptor("chain", "v", ["validator"] * count))
-        assert figures_in(trust_assumptions(chain).crash_tolerance) == survived
-
-
-def harm(count: int, is_verified: bool = True) -> str:
-    chain = parse_descriptor(descriptor("chain", "v", ["validator"] * count))
-    return describe_operator_risk(chain, is_verified)
-
-
-def test_number_of_validators_needed_to_halt_or_fork_matches_the_qbft_quorum() -> None:
-    assert [quorum_size(n) for n in range(1, 30)] == [
-        quorum_of_nodes(n) for n in range(1, 30)
-    ]
-    needed = {count: count_colluders_to_halt_and_fork(count) for count in (2, 3, 4, 7)}
-    assert needed == {2: (1, 2), 3: (2, 1), 4: (2, 2), 7: (3, 3)}
-    assert mentions(harm(1), "operator", "rewrite")
-    assert [figures_in(harm(n)) for n in (2, 3, 4)] == [[1, 2, 2], [2, 3, 1], [2, 4]]
-
-
-def test_report_warns_when_clients_did_not_verify_responses() -> None:
-    assert mentions(harm(4, is_verified=False), "did not verify")
-    assert not mentions(harm(4), "did not verify")
-
-
 def test_failures_in_invalid_trials_are_listed_separately(tmp_path: Path) -> None:
     single = analyse_run(make_run(tmp_path)).targets[0]
     late = replace(
@@ -262,7 +184,7 @@ def test_ranking_ratio_and_diff_agree_on_whether_two_latencies_differ(
 ) -> None:
     result = result_of(tmp_path, CENTRAL[: len(chain)], chain)
     metric = "order_latency_ms_p50"
-    first_bar = latency_finding(findings_of(result).latency).bars[0]
+    winner = clear_winner(findings_of(result).latency.comparable_latencies, 1.1)
     [ratio] = [
         one
         for one in run_as_json(findings_of(result))["ratios"]
@@ -270,6 +192,6 @@ def test_ranking_ratio_and_diff_agree_on_whether_two_latencies_differ(
     ]
     variants = [replace(result, targets=[target]) for target in result.targets]
     [change] = [d for d in metric_changes(*variants) if d.metric.name == metric]
-    assert first_bar.label.startswith("1st:") is is_ranked
+    assert (winner == "single") is is_ranked
     assert (ratio["finding"] == "higher") is is_ranked
     assert change.ratio.outcome == ratio["finding"]

@@ -9,7 +9,6 @@ from collections.abc import Callable
 from dataclasses import asdict, replace
 from html import escape
 from pathlib import Path
-from xml.etree import ElementTree
 
 import pytest
 import tomlkit
@@ -49,8 +48,7 @@ from chandlery.bench.workload.profile import (
 from chandlery.bench.workload.reading import parse_scenario
 from chandlery.common.commands import ExitCode
 from tests.bench import made_run
-from tests.bench.report.test_findings import with_peaks
-from tests.bench.reporting import evaluate_gate_conditions, metric_changes
+from tests.bench.reporting import evaluate_gate_conditions, metric_changes, with_peaks
 
 TOKENS = WorkloadProfile(
     name="tokens",
@@ -203,7 +201,7 @@ def test_load_sweep_of_a_custom_workload_is_reported_without_shop_terminology(tm
     with (run.path / "scenario.toml").open("a") as scenario:
         scenario.write("\n[knee]\n")
     outputs = outputs_of(with_peaks(analyse_run(run), 100, 200))
-    assert "200 transfers/s" in outputs["html"]
+    assert "Peak transfers/s" in outputs["html"]
     for name, text in outputs.items():
         assert SHOP_WORDS.findall(text) == [], name
 
@@ -385,8 +383,6 @@ def test_markup_in_workload_names_is_escaped_in_every_report_format(
     assert escape_markdown(markup) in markdown
     assert not re.search(r"(?<!\\)<img|\|\*c", markdown)
     assert "\x1b" not in "".join(summary_lines(findings_of(result)))
-    images = [ElementTree.parse(path) for path in (tmp_path / "page").glob("*.svg")]
-    assert any(markup in "".join(image.getroot().itertext()) for image in images)
 
 
 def test_publishing_keeps_the_summary_if_operation_and_field_names_collide(

@@ -1,0 +1,117 @@
+"""Property tests of the answer, which read its sentences back as a reader would."""
+
+import random
+import re
+from collections import Counter
+from dataclasses import replace
+
+from chandlery.bench.analysis.comparing.comparison import Figure
+from chandlery.bench.analysis.failures.outcome import FaultOutcome, Grade
+from chandlery.bench.analysis.judging.choice import ChoiceFindings, Option, qualified
+from chandlery.bench.analysis.judging.slo import Disqualification
+from chandlery.bench.report.answer import choice_sentences
+
+FAULTS = ("f0", "f1", "f2")
+RUNS = 3000
+
+
+def random_choice(generator: random.Random) -> ChoiceFindings:
+    options = [
+        Option(
+            name=f"t{number}",
+            is_chain=generator.random() < 0.5,
+            server_count=None,
+            cost=(generator.randint(1, 4),),
+            disqualification=generator.choice([None] * 6 + [*Disqualification][:1]),
+            outcomes={
+                fault: FaultOutcome(
+                    generator.choice([*Grade, Grade.RECOVERED]),
+                    generator.choice([0.4, 1.26, 9.0, 23.7]),
+                )
+                for fault in FAULTS
+                if generator.random() < 0.9
+            },
+        )
+        for number in range(generator.randint(1, 5))
+    ]
+    return ChoiceFindings(options, FAULTS)
+
+
+def survives(option: Option, fault: str) -> bool:
+    outcome = option.outcomes.get(fault)
+    return outcome is not None and outcome.grade <= Grade.RECOVERED
+
+
+def longest_outage_s(option: Option, faults) -> float:
+    outcomes = [option.outcomes[fault] for fault in faults if survives(option, fault)]
+    return max((o.downtime_s for o in outcomes if o.grade), default=0.0)
+
+
+def check_advice(text, option, previous, latencies) -> None:
+    assert option.disqualification is None
+    assert all(survives(option, fault) for fault in re.findall(r"f\d", text))
+    stated = re.search(r"outage (?:of up to|to) ([\d.]+) s", text)
+    outage_s = longest_outage_s(option, FAULTS)
+    assert float(stated[1] if stated else 0) == float(f"{outage_s:.2g}")
+    if "that outage" in text:
+        before = [fault for fault in FAULTS if survives(previous, fault)]
+        assert all(survives(option, fault) for fault in before)
+        assert outage_s < longest_outage_s(previous, before) / 2
+    if factor := re.search(r"(\d+) times the latency", text):
+        ratio = latencies[option.name].value / latencies[previous.name].value
+        assert abs(int(factor[1]) - ratio) <= 0.5
+
+
+def test_each_sentence_is_true_of_the_outcomes():
+    generator = random.Random(1)
+    seen = Counter()
+    for _ in range(RUNS):
+        choice = random_choice(generator)
+        options = {option.name: option for option in choice.options}
+        latencies = {name: Figure([generator.uniform(1, 30)]) for name in options}
+        sentences = choice_sentences(choice, {n: n for n in options}, latencies)
+        assert 1 <= len(sentences) <= 4
+        previous = None
+        for _, text in sentences:
+            faults = re.findall(r"f\d", text)
+            pairs = [(option, fault) for option in options.values() for fault in faults]
+            if text.startswith("No target was shown"):
+                assert all(option.disqualification for option in options.values())
+            elif text.startswith(("None survived", "It did not survive")):
+                assert all(o.outcomes[f].grade > Grade.RECOVERED for o, f in pairs)
+            elif text.startswith("The run does not show"):
+                assert not any(survives(*pair) for pair in pairs)
+            elif text == "t0 met the SLO.":
+                assert options["t0"].disqualification is None
+            else:
+                name = "t0" if text.startswith("It") else re.search(r"t\d", text)[0]
+                check_advice(text, options[name], previous, latencies)
+                previous = options[name]
+            seen.update(re.findall(r"^\w+ \w+|that outage|times", text))
+    assert len(seen) == 12, "each kind of sentence must occur"
+
+
+def worsened(option: Option, generator: random.Random) -> Option:
+    fault = generator.choice(FAULTS)
+    outcomes = dict(option.outcomes)
+    if generator.random() < 0.1:
+        return replace(option, disqualification=Disqualification.MISSED_SLO)
+    if (outcome := outcomes.pop(fault, None)) and generator.random() < 0.8:
+        grade = Grade(generator.randint(outcome.grade, Grade.HARMED))
+        outcomes[fault] = FaultOutcome(grade, 2 * outcome.downtime_s)
+    return replace(option, outcomes=outcomes)
+
+
+def test_worse_outcomes_never_qualify_a_target_or_move_it_forward():
+    generator = random.Random(2)
+    dropped = 0
+    for _ in range(RUNS):
+        first, *others = random_choice(generator).options
+        needs = generator.sample(FAULTS, generator.randint(0, 2))
+        before, after = (
+            [option.name for option in qualified([one, *others], needs)]
+            for one in (first, worsened(first, generator))
+        )
+        assert after in (before, [name for name in before if name != first.name])
+        dropped += after != before
+    assert dropped > 100
