@@ -38,8 +38,10 @@ from chandlery.bench.results.document import (
     Section,
     as_markdown,
     format_number,
+    join_with_and,
 )
 from chandlery.bench.results.folder import RunFolder, read_json
+from chandlery.bench.workload.reading import find_scenario, load_scenario
 from tools.contract_figures import comparison_blocks
 
 REPOSITORY_ROOT = Path(__file__).parents[1]
@@ -128,6 +130,13 @@ def findings_blocks(run: RunResult) -> list[ReportBlock]:
         f"The [report]({folder}/README.md) has the evidence, from "
         f"{machine_label(run.manifest)}."
     )
+    measured = {target.name for target in run.targets}
+    today = load_scenario(find_scenario(DEFAULT_SCENARIO)).targets
+    if added := [f"`{name}`" for name in today if name not in measured]:
+        source += (
+            f" That run is older than the target {join_with_and(added)}, which "
+            "`make compare` measures today, so your answer may differ."
+        )
     return [*blocks, Paragraph(source)]
 
 

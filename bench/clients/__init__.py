@@ -1,1 +1,4 @@
-"""Benchmark clients for the centralized shop (HTTP) and the chain (JSON-RPC)."""
+"""How one request reaches a target: HTTP, JSON-RPC, signing, nonces and failover.
+
+The shop and users' workloads share these connections. `load` decides when to use them.
+"""

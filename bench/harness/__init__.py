@@ -1,1 +1,5 @@
-"""Runs a workload's code: its base classes, its users, and the loading of its file."""
+"""The API for workload files: their base classes and users, and how they are loaded.
+
+It turns a user's Python class into operations that `load` can call. Those operations
+reach the target through `clients`.
+"""

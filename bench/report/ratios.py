@@ -12,7 +12,7 @@ from chandlery.bench.results.document import (
 COMPARISON_OUTCOME_LABELS = {
     outcome: outcome.value for outcome in ComparisonOutcome
 } | {
-    ComparisonOutcome.NOT_SIGNIFICANT: "not significant",
+    ComparisonOutcome.NOT_SIGNIFICANT: "not distinguished",
     ComparisonOutcome.TOO_FEW_TRIALS: "too few trials",
 }
 """The text that the report shows for each outcome of a statistical comparison."""

@@ -176,7 +176,7 @@ def test_each_row_of_faults_appears_before_the_load_sweep(comparison) -> None:
 
 
 def test_early_report_has_all_setups_and_is_replaced_at_the_end(comparison) -> None:
-    setups = re.findall(r'data-setup="([^"]+)"', comparison.early_page)
+    setups = re.findall(r'data-target="([^"]+)"', comparison.early_page)
     assert set(setups) == set(FAILING_ROLE_BY_TARGET)
     assert 'data-badge="running"' in comparison.early_page
     assert "load sweep" in comparison.later_progress

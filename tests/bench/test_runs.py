@@ -58,7 +58,7 @@ def test_diff_labels_higher_latency_as_worse_only_if_statistically_significant(
     metric = "order_latency_ms_p50"
     assert "2 times, worse; ratio in [" in found(before, slower, metric)
     assert "0.5 times, better" in found(slower, before, metric)
-    assert "not significant; ratio in [" in found(before, wild, metric)
+    assert "not distinguished; ratio in [" in found(before, wild, metric)
     assert found(before, few, metric).endswith("worse")
     assert "too few trials" in found(few, few, metric)
     assert "equivalent" in found(before, slower, "goodput_orders_per_s")

@@ -6,6 +6,7 @@ from chandlery.bench.analysis.findings import findings_of
 from chandlery.bench.analysis.headline import headline_figures
 from chandlery.bench.report.first_screen import first_table
 from chandlery.bench.results.document import NOT_AVAILABLE, NOT_MEASURED
+from tests.common.wording import count_words
 from tools.republish import REPOSITORY_ROOT, published_runs
 
 pytestmark = pytest.mark.lint
@@ -41,3 +42,8 @@ def test_first_table_shows_the_goodput_of_a_load_above_the_peak(runs):
     cells = rows["Orders/s served at 200 % of the peak"]
     assert [*map(float, cells)] == pytest.approx(goodputs, rel=0.01)
     assert "Orders/s served at 50 % of the peak" not in rows
+
+
+def test_readme_has_at_most_300_words_before_its_picture():
+    readme = (REPOSITORY_ROOT / "README.md").read_text()
+    assert count_words(readme.partition("![")[0]) <= 300

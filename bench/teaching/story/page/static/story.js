@@ -308,7 +308,7 @@ function growOn() {
     });
     return answer;
   });
-  const basis = make("p", "total", "The published comparison measured this. Each choice has the fewest servers that suffice.");
+  const basis = make("p", "total", "The published comparison measured this.");
   return [make("h2", "", source.book.question), basis, make("div", "answers needs", ...answers), advice];
 }
 
