@@ -6,7 +6,6 @@ from pathlib import Path
 from chandlery.bench.results.document import join_with_and
 from chandlery.bench.running.planning import plan_fault_trials
 from chandlery.bench.targets.spec import TargetSpec
-from chandlery.bench.workload.adapting import needs_shop
 from chandlery.bench.workload.reading import user_setting_names
 from chandlery.bench.workload.scenario import Fault, Scenario, faults_for_target
 from chandlery.bench.workload.settings import fill_in_scenario_defaults
@@ -35,21 +34,18 @@ def find_unmet_requests(
     asked = fill_in_scenario_defaults(parse_toml(read_text(path), path.name), path.name)
     if "knee" in asked and scenario.knee is None:
         yield "the load sweep, which saturates external targets only with your [knee]"
-    if not scenario.workload.is_builtin:
-        parts = [fault["kind"] for fault in asked.get("fault", ()) if needs_shop(fault)]
-        parts += {"designs"}.intersection(user_setting_names(path))
-        if parts:
-            names = join_with_and([*dict.fromkeys(parts)])
-            yield f"{names}, which only the built-in shop has"
-        if len(asked.get("load", ())) > len(scenario.loads):
-            yield "a [[load]] of operations of a kind that the workload lacks"
+    kinds = {fault["kind"] for fault in asked.get("fault", ())}
+    if dropped := sorted(kinds - {fault.kind for fault in scenario.faults}):
+        yield f"{join_with_and(dropped)}, which cannot be injected with this workload"
+    if len(asked.get("load", ())) > len(scenario.loads):
+        yield "a [[load]] of operations of a kind that the workload lacks"
     if scenario.backups and is_cluster:
         yield "backups, which targets on a cluster lack"
     planned = {
         (t.target, t.load_level.name) for t in plan_fault_trials(scenario, specs, 0)
     }
     # A shipped scenario gives each of its own targets the trials that suit it.
-    is_as_shipped = not user_setting_names(path) and scenario.workload.is_builtin
+    is_as_shipped = not (user_setting_names(path) or any(s.application for s in specs))
     if is_as_shipped and scenario.has_own_targets(spec.name for spec in specs):
         return
     for spec in specs:

@@ -45,17 +45,19 @@ def adapt_scenario_to_workload(
         loads = [_adapt_load_to_workload(load, workload) for load in tables["load"]]
         tables["load"] = [load for load in loads if load.get("steps") != []]
     if isinstance(faults := tables.get("fault"), list):
-        if "fault" in user_tables and (unfit := next(filter(needs_shop, faults), None)):
+        if "fault" in user_tables and (
+            unfit := next(filter(_needs_shop, faults), None)
+        ):
             raise BenchError(
                 f"{where}.fault: {unfit['kind']} needs the built-in shop; remove that "
                 "fault, or leave out --workload"
             )
-        tables["fault"] = [fault for fault in faults if not needs_shop(fault)]
+        tables["fault"] = [fault for fault in faults if not _needs_shop(fault)]
     # The round trip through JSON converts tuples to lists, which TOML needs.
     return tables | {"workload": json.loads(json.dumps(asdict(workload)))}
 
 
-def needs_shop(fault: object) -> bool:
+def _needs_shop(fault: object) -> bool:
     """Return whether a table of `[[fault]]`, which may be invalid, needs the shop."""
     if not isinstance(fault, dict) or "inject" in fault:
         return False
