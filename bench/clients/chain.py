@@ -57,12 +57,17 @@ class Gateway:
     """The URL and process id of `chandlery gateway`, a client-side JSON-RPC proxy.
 
     The proxy verifies the nodes' responses and fails over between nodes. Targets such
-    as `validators-4-proven` use it. Its CPU time is attributed to the clients, not to
-    the shop.
+    as `validators-4-proven` use it. All simulated customers share one, and its CPU time
+    counts as the target's cost.
     """
 
     url: str
     pid: int
+
+    def cpu_s(self) -> float:
+        """Return the CPU time that it has used so far. Raises psutil.Error."""
+        times = psutil.Process(self.pid).cpu_times()
+        return float(times.user + times.system)
 
 
 def read_gateway_file(folder: Path) -> Gateway | None:
@@ -82,9 +87,7 @@ class GatewayCpuSampler:
     def open(self) -> None:
         """Start sampling CPU time, if the target uses a verifying proxy."""
         if self._gateway is not None:
-            self._sampling_task = asyncio.create_task(
-                self._sample_cpu(self._gateway.pid)
-            )
+            self._sampling_task = asyncio.create_task(self._sample_cpu(self._gateway))
 
     async def close(self) -> None:
         """Stop sampling."""
@@ -92,12 +95,11 @@ class GatewayCpuSampler:
             self._sampling_task.cancel()
             await asyncio.gather(self._sampling_task, return_exceptions=True)
 
-    async def _sample_cpu(self, pid: int) -> None:
+    async def _sample_cpu(self, gateway: Gateway) -> None:
         with suppress(psutil.Error):  # the gateway is remote or has exited
-            process = psutil.Process(pid)
             while True:
-                cpu_times = process.cpu_times()
-                sample = {"verifying_cpu_s": cpu_times.user + cpu_times.system}
+                size = psutil.Process(gateway.pid).memory_info().rss
+                sample = {"verifying_cpu_s": gateway.cpu_s(), "rss_bytes": size}
                 self.cpu_samples.append({"at_ns": time.monotonic_ns(), **sample})
                 await asyncio.sleep(GATEWAY_CPU_SAMPLE_INTERVAL_S)
 

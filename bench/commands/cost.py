@@ -20,10 +20,12 @@ from chandlery.bench.analysis.audit.answers import (
 )
 from chandlery.bench.analysis.costs.demand import (
     COST_FILE,
+    GATEWAY,
     CostResult,
     ResourceUsage,
     compute_resource_demand,
     cost_as_json,
+    gateway_usage,
     load_prices,
     save_costs,
     usage_between,
@@ -141,14 +143,21 @@ async def _measure_load_and_idle(
     seconds: float,
     progress: ProgressCallback,
 ) -> CostResult:
+    # This import is deferred because the signing libraries load slowly.
+    from chandlery.bench.clients.chain import read_gateway_file
+
     counters, not_measured = _kernel_counters(session, stack)
+    gateway = read_gateway_file(session.running_target.folder)
 
     async def measure_usage(seconds: float) -> dict[str, ResourceUsage]:
         before = await sample_resources(session.supervisor, **counters)
+        gateway_s = gateway.cpu_s() if gateway else 0.0
         await asyncio.sleep(seconds)
-        return usage_between(
-            before, await sample_resources(session.supervisor, **counters)
-        )
+        after = await sample_resources(session.supervisor, **counters)
+        usages = usage_between(before, after)
+        if gateway:
+            usages[GATEWAY] = gateway_usage(seconds, gateway.cpu_s() - gateway_s)
+        return usages
 
     workload = session.scenario.workload
     await session.wait(WARMUP_S)

@@ -64,7 +64,7 @@ def _administrator(folder: Path) -> AbstractAsyncContextManager[Any]:
 async def mistaken_write(
     folder: Path, operator: Operator, report: FaultReport
 ) -> AsyncIterator[None]:
-    """Make the mistake in a local deployment, and restore its backup afterwards."""
+    """Make the mistake in a local deployment, and then undo it from the backup."""
     descriptor = own_deployment(folder, needs_shop=False)
     if descriptor.world == "chain":
         async with owner_of(folder) as owner:
@@ -83,7 +83,8 @@ async def mistaken_write(
         # Foreign keys and triggers are off, so that the order of the tables is free.
         await database.execute("SET session_replication_role = replica")
         before = await database.fetchval("SELECT clock_timestamp()")
-        tags = [await database.execute(f"DELETE FROM {table}") for table in tables]
+        async with database.transaction():
+            tags = [await database.execute(f"DELETE FROM {table}") for table in tables]
     if not (row_count := sum(int(tag.split()[1]) for tag in tags)):
         raise BenchError("the database has no row to delete yet")
     where = tables[0] if len(tables) == 1 else format_count(len(tables), "table")
@@ -91,7 +92,7 @@ async def mistaken_write(
     report.evidence.append(f"the administrator deleted {rows} from {where}")
     yield
     if operator.has_backup:
-        await operator.restore(before.timestamp())
+        await operator.undelete(before)
 
 
 @asynccontextmanager

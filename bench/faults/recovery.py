@@ -13,7 +13,7 @@ import tempfile
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
+from datetime import datetime
 from pathlib import Path
 
 from chandlery.bench.clients.control import SupervisorClient
@@ -63,10 +63,16 @@ class Operator:
             raise BenchError("the target has no backup")
         return self.storage.backup_folder
 
-    async def restore(self, time_s: float | None = None) -> None:
-        """Restore a running target to a Unix time, or to the backup's latest moment,
-        and start it again. A chain can only go back to its snapshots.
-        """
+    async def undelete(self, before: datetime) -> None:
+        """Bring back the rows that a running shop has deleted since a moment."""
+        options = ["--dir", self.storage.root, "--time", before.isoformat()]
+        await self._run("central", "undelete", *options)
+        self.report.record_step(
+            "restored the deleted rows with `central undelete`", restored_data=True
+        )
+
+    async def _restore_backup(self) -> None:
+        """Restore a running target from its backup, and start it again."""
         backup = self._backup
         servers = [name for name in self.storage.role_by_component if name != PRIMARY]
         await self._kill(servers)
@@ -75,7 +81,7 @@ class Operator:
                 if self.storage.with_role(NODE_ROLES):
                     await self._roll_chain_back(backup)
                 else:
-                    await self._restore_database(backup, time_s)
+                    await self._restore_database(backup)
         finally:
             with suppress(RestartFailed):  # The caller sees which servers run.
                 await self.processes.restart_dead_components(self.control, servers)
@@ -85,17 +91,14 @@ class Operator:
             await self.processes.begin_fault(self.control, name, ProcessFaultKind.KILL)
             await self.processes.end_fault(self.control, name, ProcessFaultKind.KILL)
 
-    async def _restore_database(self, backup: Path, time_s: float | None) -> None:
+    async def _restore_database(self, backup: Path) -> None:
         """Restore into another directory, and move the result into the stopped servers.
         The manual's `down` and `up` would change the ports that the load uses.
         """
         storage = self.storage
-        options = []
-        if time_s is not None:
-            options = ["--time", datetime.fromtimestamp(time_s, UTC).isoformat()]
         restored = Path(tempfile.mkdtemp(dir=backup.parent))
         restored.chmod(0o711)  # PostgreSQL may run as another user.
-        await self._run("central", "restore", backup, "--dir", restored, *options)
+        await self._run("central", "restore", backup, "--dir", restored)
         databases = storage.with_role(DATABASE_ROLES)
         for name in databases:
             replaced = (storage.folder_of(name) / part for part in REPLACED_BY_RESTORE)
@@ -103,9 +106,8 @@ class Operator:
         first = storage.folder_of(databases[0])
         for path in (restored / first.name).iterdir():
             await asyncio.to_thread(shutil.move, path, first / path.name)
-        moment = "its latest moment" if time_s is None else "an earlier moment"
         self.report.record_step(
-            f"restored the backup to {moment} with `central restore`",
+            "restored the backup with `central restore`",
             restored_data=True,
         )
 
@@ -131,7 +133,7 @@ class Operator:
         if any(map(self.storage.is_node, self.lost_folders)):
             await self._replace_nodes()
         elif not survivors and self.has_backup:
-            await self._restore_database(self._backup, None)
+            await self._restore_database(self._backup)
         elif not survivors:
             await self._allow_empty_database(next(iter(self.lost_folders)))
         elif 2 * len(survivors) <= len(databases):
@@ -250,7 +252,7 @@ class Operator:
             with file_errors_as_bench_errors():
                 await self.refill_from_peers([copy.name for copy in broken])
         elif self.has_backup:
-            await self.restore()
+            await self._restore_backup()
         elif isinstance(broken[0], DatabaseCopy):
             await broken[0].salvage()
             self.report.record_step(

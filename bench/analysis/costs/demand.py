@@ -40,6 +40,7 @@ from chandlery.common.settings import suggest_closest_name
 
 DEFAULT_PRICES_PATH = Path(__file__).with_name("prices.toml")
 DEFAULT_ROLE = "default"
+GATEWAY = "gateway"
 PRICE_FILE_BYTES_MAX = 1024 * 1024
 
 
@@ -136,6 +137,13 @@ class ResourceUsage:
             None if self.sent_bytes is None else self.sent_bytes * factor,
             None if self.fsyncs is None else self.fsyncs * factor,
         )
+
+
+def gateway_usage(seconds: float, cpu_s: float) -> ResourceUsage:
+    """Return the use of the clients' gateway. Only its CPU time counts, because it
+    stores no blocks, and no client's traffic is counted.
+    """
+    return ResourceUsage(GATEWAY, seconds, cpu_s, 0.0, 0.0, 0.0)
 
 
 def usage_between(

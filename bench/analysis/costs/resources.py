@@ -1,13 +1,15 @@
 """Computes the CPU time and disk writes of a trial's components.
 
 Resource use is measured over the baseline, the steady phase before any fault. All of it
-is attributed to the workload's counted operations, which the fields call orders.
+is attributed to the workload's counted operations, which the fields call orders. Every
+process counts: etcd with its database, the backup, and the clients' gateway.
 """
 
 from dataclasses import dataclass
 from typing import Any
 
-from chandlery.bench.analysis.costs.demand import usage_between
+from chandlery.bench.analysis.costs.demand import GATEWAY, gateway_usage, usage_between
+from chandlery.bench.analysis.observations import gateway_cores_between
 from chandlery.bench.results.history import RawTrial
 from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.shop import SHOP_WORKLOAD
@@ -80,7 +82,13 @@ def baseline_resource_usage(
         and first["at_ns"] <= record.final_ns < last["at_ns"]
         for record in raw.records
     )
+    seconds = (last["at_ns"] - first["at_ns"]) / 1e9
+    usages = usage_between(first, last)
     rss_bytes = {c["name"]: c["rss_bytes"] for c in last["components"]}
+    if gateway_cores := gateway_cores_between(raw, first["at_ns"], last["at_ns"]):
+        usages[GATEWAY] = gateway_usage(seconds, seconds * gateway_cores)
+        sizes = (line.get("rss_bytes", 0) for line in raw.client_observations)
+        rss_bytes[GATEWAY] = max(sizes)
     components = tuple(
         ComponentResourceUsage(
             name,
@@ -96,13 +104,12 @@ def baseline_resource_usage(
             if orders and usage.sent_bytes is not None
             else None,
         )
-        for name, usage in usage_between(first, last).items()
+        for name, usage in usages.items()
     )
     blocks = sum(
         first["at_ns"] <= line.get("final_ns", -1) < last["at_ns"]
         for line in raw.client_observations
     )
-    seconds = (last["at_ns"] - first["at_ns"]) / 1e9
     return BaselineResourceUsage(seconds, orders, components, block_count=blocks)
 
 

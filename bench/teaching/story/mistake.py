@@ -4,7 +4,6 @@ import asyncio
 
 from chandlery.bench.clients.superuser import database_addresses, superuser_session
 from chandlery.bench.faults.injector import FaultInjector
-from chandlery.bench.results.document import format_count
 from chandlery.bench.results.samples import NS_PER_S
 from chandlery.bench.running.session import SteadyLoadSession
 from chandlery.bench.teaching.story.event import PresenterAction
@@ -45,10 +44,6 @@ class Mistake:
         await self.restore_request.wait()
         await self._injector.end()
         lost_count = await audit()
-        all_lost = (await book.check(records)).lost
-        book.written_off |= {*all_lost}
-        later = format_count(len(all_lost) - lost_count, "order")
-        action.order_audit_sentence += f" The restore dropped {later} from after it."
         if not any(kept) and not lost_count:
             action.freeze_outcome("restored", "The backup brought them back.")
         else:

@@ -109,7 +109,7 @@ RECENT_OPERATIONS_TO_SEARCH = 200
 PRESIGNED_SESSIONS_MAX = 50
 CHAIN_SHOP_MODULE_NAME = "chandlery.bench.shop.chain"
 NEW_SHOP_MESSAGE = "This shop is new, so it started without orders."
-RESTORING_MESSAGE = "The shop is closed while the backup is restored."
+RESTORING_MESSAGE = "The shop stays open while the orders are restored."
 DOUBLE_SPEND_PREVENTED_OUTCOME = ("one-order", "Only one counts.")
 
 

@@ -97,13 +97,16 @@ async def test_a_mistaken_delete_without_a_backup_loses_all_earlier_orders(tmp_p
 
 
 @system
-@pytest.mark.parametrize("target", ["single", pytest.param("redundant", marks=long)])
-async def test_a_restore_undoes_a_mistaken_delete_and_keeps_all_earlier_orders(
+@pytest.mark.parametrize(
+    "target", ["single", pytest.param("three-servers", marks=long)]
+)
+async def test_the_backup_undoes_a_mistaken_delete_and_keeps_all_orders(
     target, tmp_path
 ):
     outcome = await measure(target, "mistaken-write", tmp_path, has_backup=True)
     assert outcome.events["operator"]["steps"].startswith("restored")
-    assert not outcome.earlier & set(outcome.verdict.lost)
+    assert outcome.events["operator"]["restored_data"]
+    assert not outcome.failed_checks
 
 
 @system

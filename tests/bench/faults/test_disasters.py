@@ -1,8 +1,6 @@
 """Disk loss, power loss and corruption under load, on real servers of both backends."""
 
-import asyncio
 import re
-import time
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 
@@ -11,7 +9,6 @@ import pytest
 from chandlery.bench.analysis.audit.orders import OrderVerdict, run_correctness_checks
 from chandlery.bench.analysis.costs.resources import baseline_resource_usage
 from chandlery.bench.clients.superuser import database_addresses, superuser_session
-from chandlery.bench.faults import effects
 from chandlery.bench.faults.devices import compile_preload_library
 from chandlery.bench.faults.loop_disk import why_no_loop_disk
 from chandlery.bench.results.history import RawTrial, read_trial
@@ -285,30 +282,6 @@ async def test_operator_restores_earlier_orders_from_the_backup(
     usage = baseline_resource_usage(outcome.trial)
     (backup,) = (one for one in usage.components if one.role == "backup")
     assert backup.cpu_s > 0
-
-
-@long
-@pytest.mark.parametrize("target", ["single", "redundant", "validators-4"])
-async def test_running_target_is_restored_to_an_earlier_time(
-    target, tmp_path, monkeypatch
-):
-    async def go_back(fault):
-        time_s = time.time()
-        await asyncio.sleep(2)
-        fault.report.evidence.append("two seconds have passed")
-        await effects._operator_of(fault).restore(time_s)
-
-    monkeypatch.setitem(effects.EFFECT_BY_KIND, "disk-loss", go_back)
-    outcome = await measure(
-        target, "disk-loss", tmp_path, backup=True, after_s=50, rate=4
-    )
-    lost = set(outcome.verdict.lost)
-    assert lost - outcome.earlier_orders
-    assert outcome.verdict.stored_count > len(outcome.earlier_orders - lost)
-    if target == "validators-4":  # Its snapshot is from before the load.
-        assert outcome.earlier_orders <= lost
-    else:
-        assert not outcome.earlier_orders & lost
 
 
 # Corruption
