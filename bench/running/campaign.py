@@ -7,7 +7,7 @@ Such a trial runs under the sweep's CPU allowance.
 
 An INVALID trial is repeated as often as the scenario and the time budget allow, and its
 samples are kept. Targets run one at a time, so that they do not compete for the
-machine. The exception is described in `side_by_side`.
+machine. The exceptions to both rules are described in `side_by_side`.
 
 Once every target has a trial, an early report is written before the next measurement.
 """
@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any
 
 from chandlery.bench.analysis.judging.validity import SIDE_BY_SIDE_KEY
 from chandlery.bench.analysis.trial import TrialResult, analyse_trial
+from chandlery.bench.clients.control import wait_for_standbys
 from chandlery.bench.errors import BenchError, StorageError
 from chandlery.bench.harness.mistakes import format_error_summary
 from chandlery.bench.load.actors import WorkerLost
@@ -64,7 +65,11 @@ from chandlery.bench.running.resuming import (
     save_target_progress,
 )
 from chandlery.bench.running.rounds import SweepRounds
-from chandlery.bench.running.side_by_side import Rendezvous, group_trials
+from chandlery.bench.running.side_by_side import (
+    Rendezvous,
+    group_trials,
+    may_reuse_target,
+)
 from chandlery.bench.running.target_runner import (
     StartedTarget,
     TargetRunner,
@@ -115,6 +120,8 @@ class Campaign:
         self._terminal = terminal
         self._shown_rows: list[ReportRow] = []
         self._planned_trials = plan_run(self._run.scenario, specs, self._run.seed)
+        self._kept_targets: dict[str, tuple[StartedTarget, AsyncExitStack]] = {}
+        """The targets that await their next trial, with what stops them."""
         # `run` creates these, because the attributes above are set until then.
         self._runner: TargetRunner
         self._rounds: SweepRounds
@@ -149,6 +156,7 @@ class Campaign:
             async with AsyncExitStack() as stack:
                 stack.enter_context(self._runner.exit_stack)
                 stack.push_async_callback(self._rounds.stop_waiting_targets)
+                stack.push_async_callback(self._stop_kept_targets)
                 if actors is not None:
                     await stack.enter_async_context(actors.cancel_on_worker_loss())
                 await stack.enter_async_context(open_sinks(self._declared_env_values()))
@@ -201,9 +209,15 @@ class Campaign:
             # Other runs have too many samples to analyse them again for each row.
             if is_row_complete and self._run.scenario.trials.side_by_side:
                 await self._show_new_rows()
+        await self._stop_kept_targets()
         if self._rounds.has_pending_rounds:
             await self._write_early_report_if_due()
         await self._rounds.run_all()
+
+    async def _stop_kept_targets(self) -> None:
+        async with AsyncExitStack() as stack:
+            while self._kept_targets:
+                stack.push_async_exit(self._kept_targets.popitem()[1][1])
 
     async def _write_early_report_if_due(self) -> None:
         """Write the early report if every target has a trial or has been abandoned.
@@ -357,11 +371,15 @@ class Campaign:
         scenario = trial.scenario(self._run.scenario, rate)
         began_s = time.monotonic()
         async with AsyncExitStack() as stack:
-            target = await stack.enter_async_context(
-                self._runner.start(state, scenario, scenario.faults)
-            )
-            if scenario.past_orders and not state.spec.is_remote:
-                await preload_orders(target.running, scenario, self._terminal)
+            if trial.target in self._kept_targets:
+                target, stopping = self._kept_targets.pop(trial.target)
+                stack.push_async_exit(stopping)
+            else:
+                target = await stack.enter_async_context(
+                    self._runner.start(state, scenario, scenario.faults)
+                )
+                if scenario.past_orders and not state.spec.is_remote:
+                    await preload_orders(target.running, scenario, self._terminal)
             state.last_trial_number += 1
             folder = self._run.folder.trial_folder(
                 trial.target, state.last_trial_number
@@ -387,6 +405,15 @@ class Campaign:
             is_separate = load.name in self._run.scenario.fault_trial_names
             is_sound = result.is_valid and result.passes_all_checks
             if (
+                is_sound
+                and is_shared
+                and result.order_verdict is not None
+                and not raw.list_reasons_for_event("not_recovered")
+                and may_reuse_target(self._run.scenario, self._trial_groups(), trial)
+                and await wait_for_standbys(target.running.folder, self._terminal)
+            ):
+                self._kept_targets[trial.target] = target, stack.pop_all()
+            elif (
                 is_sound
                 and not is_separate
                 and await self._rounds.can_follow_trial(target)

@@ -3,16 +3,23 @@
 A fault trial mostly waits, for a lease or for an operator. With `trials.side_by_side`,
 the targets share that wait. Starting a target and analysing a trial need much CPU, so
 the loads begin together, and nothing is analysed or stopped until all have ended.
+A target that a fault has left intact may be kept for the next one, to save its start.
 """
 
 import asyncio
 from collections.abc import Iterable, Sequence
-from itertools import groupby
+from itertools import groupby, pairwise
 
 from chandlery.bench.running.planning import PlannedTrial
 from chandlery.bench.targets.spec import TargetSpec
+from chandlery.bench.workload.fault_kinds import DISK_LOSS_FAULT, MISTAKEN_WRITE_FAULT
 from chandlery.bench.workload.scenario import Scenario
 from chandlery.bench.workload.shop import SHOP_WORKLOAD
+
+FAULTS_FOR_USED_TARGETS = (DISK_LOSS_FAULT, MISTAKEN_WRITE_FAULT)
+"""These need nothing prepared at the target's start, and their harm is counted in the
+trial's own orders. A thief would also take the money of earlier trials.
+"""
 
 
 def group_trials(
@@ -34,6 +41,22 @@ def group_trials(
         return trial.key if may_share and is_light else trial
 
     return [list(group) for _, group in groupby(trials, group_key)]
+
+
+def may_reuse_target(
+    scenario: Scenario, groups: Sequence[Sequence[PlannedTrial]], trial: PlannedTrial
+) -> bool:
+    """Return whether the next group may use a target that `trial` has left intact."""
+    following = next((after for group, after in pairwise(groups) if trial in group), ())
+    faults = [
+        fault
+        for other in following
+        if other.target == trial.target and len(following) > 1
+        for fault in other.scenario(scenario).faults
+    ]
+    is_retimed = any(f.detection_s for f in (*faults, *trial.scenario(scenario).faults))
+    suits = all(fault.kind in FAULTS_FOR_USED_TARGETS for fault in faults)
+    return bool(faults) and suits and not is_retimed
 
 
 class Rendezvous:

@@ -22,6 +22,7 @@ from pathlib import Path
 from time import monotonic
 from typing import Any
 
+from chandlery.bench.analysis.judging.validity import SIDE_BY_SIDE_KEY
 from chandlery.bench.analysis.throughput.peak import (
     CLIENT_LIMIT_REASON,
     RATE_LIMIT_REASON,
@@ -83,7 +84,11 @@ from chandlery.bench.running.saturation import ClientController, OutOfSessions
 from chandlery.bench.running.session import LoadSession
 from chandlery.bench.running.tier_counters import counter_increases, read_tier_counters
 from chandlery.bench.targets.launch import RunningTarget
-from chandlery.bench.workload.fault_kinds import KIND_BY_NAME
+from chandlery.bench.workload.fault_kinds import (
+    KIND_BY_NAME,
+    InjectionTool,
+    fault_kinds_injectable_by,
+)
 from chandlery.bench.workload.profile import AUDIT_UNSUPPORTED_MESSAGE
 from chandlery.bench.workload.scenario import CLIENTS_MAX, Scenario
 from chandlery.bench.workload.schedule import Session as Visit
@@ -108,6 +113,7 @@ IDLE_DURATION_AS_SHARE_OF_BASELINE = 0.12
 the duration of the fault-free phase. The result is clamped between
 IDLE_DURATION_S_MIN and IDLE_DURATION_S_MAX seconds.
 """
+RESTORED_FAULTS = fault_kinds_injectable_by(InjectionTool.DATA_FILES)
 LoadSource = LoadGenerator | DistributedLoadGenerator
 
 
@@ -216,10 +222,14 @@ async def _measure_trial(plan: TrialPlan, session: LoadSession) -> None:
         began_s = monotonic()
         provisioning = await load.provision(plan.report_progress)
         provisioning["provisioning_s"] = monotonic() - began_s
-        if not plan.is_part_of_sweep:
-            if (snapshots := plan.running_target.snapshots) is not None:
-                plan.report_progress("backing up the nodes")
-                await snapshots.take()
+        # A trial that shares the machine gives no cost, so it needs only its remedy.
+        is_costed = not (plan.is_part_of_sweep or SIDE_BY_SIDE_KEY in plan.metadata)
+        may_restore = any(f.kind in RESTORED_FAULTS for f in plan.scenario.faults)
+        snapshots = plan.running_target.snapshots
+        if snapshots is not None and (is_costed or may_restore):
+            plan.report_progress("backing up the nodes")
+            await snapshots.take()
+        if is_costed:
             provisioning |= await _measure_cpu_at_idle_and_per_read(session, sessions)
         start_metadata = {
             **plan.metadata,

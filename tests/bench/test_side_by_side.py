@@ -21,7 +21,7 @@ from chandlery.bench.progress import Terminal
 from chandlery.bench.running import target_runner
 from chandlery.bench.running.planning import plan_run
 from chandlery.bench.running.session import run_event_loop
-from chandlery.bench.running.side_by_side import group_trials
+from chandlery.bench.running.side_by_side import group_trials, may_reuse_target
 from chandlery.bench.running.time_estimate import expected_run_minutes
 from chandlery.bench.running.trial import TrialPlan, run_trial
 from chandlery.bench.targets.launch import Launcher
@@ -50,6 +50,17 @@ def group_sizes(scenario, *targets: str) -> list[int]:
 def test_choose_measures_latency_alone_and_five_faults_side_by_side() -> None:
     assert group_sizes(CHOOSE) == [1] * 4 + [4] * 5
     assert expected_run_minutes(CHOOSE, CHOOSE.targets) <= 12
+
+
+def test_intact_targets_are_reused_only_for_a_lost_disk_and_a_mistake() -> None:
+    specs = parse_targets(CHOOSE.targets)
+    groups = group_trials(CHOOSE, specs, plan_run(CHOOSE, specs, 1))
+    kept_after = [
+        group[0].load_level.name
+        for group in groups
+        if any(may_reuse_target(CHOOSE, groups, trial) for trial in group[1:])
+    ]
+    assert kept_after == ["one machine is lost", "one disk is lost"]
 
 
 @pytest.mark.parametrize(
