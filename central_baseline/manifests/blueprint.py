@@ -534,7 +534,7 @@ def database_node_deployment_unit(
         (
             "python",
             "-m",
-            "chandlery.central_baseline.servers.watchdog",
+            "chandlery.central_baseline.servers.patroni_patches",
             f"{CONFIG_DIR}/patroni.json",
         ),
         HealthProbe("http", PATRONI_API_PORT, "/liveness"),

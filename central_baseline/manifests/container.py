@@ -73,7 +73,7 @@ def exec_etcd(config: dict[str, Any], identity_dir: Path) -> int:
         return error.exit_code
     # This port serves only /health and /metrics.
     health = f"--listen-metrics-urls=http://{config['listen']}:{config['health_port']}"
-    argv = ["etcd", *member.options(), *cluster_options, health]
+    argv = ["etcd", *member.options(Path("etcd")), *cluster_options, health]
     os.execvpe(argv[0], argv, {**os.environ, **etcd.ENVIRONMENT})
 
 

@@ -3,15 +3,23 @@
 A member without data has forgotten its votes, so it must not simply start. It asks the
 others first, and meanwhile tells them that it is empty:
 
-- If all members are empty, they found a new store. Patroni then elects the database
-  node with the newest data (see `patroni_election`).
+- If all members are empty, the first one founds a new store with a random token, so
+  that etcd never mixes it with an earlier store. The others read the token from their
+  names in its member list. Patroni then elects the database node with the newest data
+  (see `patroni_election`).
 - If the store has seen this member run, the others remove it and add it as a new one.
   That needs a majority of them.
 
-Source: etcd documentation, "Runtime reconfiguration"; etcdserver/api/etcdhttp/peer.go.
+A member's data is deleted if a majority runs without listing it, because it belongs to
+an earlier store, or to a member that was replaced while its disk was missing.
+
+Source: etcd documentation, "Runtime reconfiguration"; etcdserver/api/etcdhttp/peer.go;
+wal/wal.go (Create).
 """
 
 import asyncio
+import re
+import secrets
 import shutil
 import signal
 import ssl
@@ -20,13 +28,18 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import aiohttp
 from aiohttp import web
 
-from chandlery.central_baseline.servers.binaries import ETCD, ThirdPartyServer
+from chandlery.central_baseline.servers.binaries import (
+    ETCD,
+    ThirdPartyServer,
+    read_executable_version,
+)
 from chandlery.central_baseline.servers.etcd_identity import CERTIFICATE_FILE, KEY_FILE
+from chandlery.common.durable_files import rename_durably
 from chandlery.common.processes.children import Command, ProcessStartError
 from chandlery.common.processes.component import CommandRunner
 
@@ -38,12 +51,17 @@ POLL_INTERVAL_S = 0.1
 ELECTION_TIMEOUT_MS = 500
 """A new leader of etcd restarts every lease, so its election prolongs a failover."""
 MULTI_REGION_ELECTION_TIMEOUT_MS = 1000
-ENVIRONMENT = {
-    # A peer proves itself with the key. Its packets may come from another address than
-    # the one in the certificate, as a pod's do.
-    "ETCD_EXPERIMENTAL_PEER_SKIP_CLIENT_SAN_VERIFICATION": "true",
-    "NO_PROXY": "*",
-}
+ENVIRONMENT = {"NO_PROXY": "*"}
+UNDECIDED_VERSIONS = ("not_decided", "3.0.0")
+"""A new store reports these until its leader has reached every member. Patroni would
+choose an API that the server does not have.
+"""
+VARINT = rb"[\x80-\xff]*[\x00-\x7f]"
+WAL_METADATA = re.compile(
+    rb"\x08\x01\x10%b\x1a.\x08(%b)\x10(%b)" % (VARINT, VARINT, VARINT), re.DOTALL
+)
+"""The protobuf record of type 1 in a log file's header, with a `StoredIdentity`."""
+WAL_HEADER_BYTES = 128
 REQUEST_ERRORS = (aiohttp.ClientError, TimeoutError)
 
 MemberRecord = dict[str, Any]
@@ -96,9 +114,12 @@ class MemberConfig:
     def others(self) -> list[Member]:
         return [member for member in self.members if member != self.own]
 
-    def options(self) -> list[str]:
-        """Return etcd's options, except for those of `Membership.wait_for_place`."""
+    def options(self, etcd: Path) -> list[str]:
+        """Return the options for this executable, except for those of
+        `Membership.wait_for_place`.
+        """
         own = self.own
+        is_old = read_executable_version(etcd).startswith(("3.4.", "3.5."))
         options = {
             "name": own.name,
             "data-dir": self.data_dir,
@@ -115,6 +136,9 @@ class MemberConfig:
             "strict-reconfig-check": "false",
             # Patroni writes every second, which would fill the storage quota.
             "auto-compaction-retention": "1h",
+            # A peer proves itself with the key. Its packets may come from another
+            # address than the one in the certificate, as a pod's do.
+            f"{'experimental-' * is_old}peer-skip-client-san-verification": "true",
             "logger": "zap",
             "log-outputs": "stderr",
             "log-level": "error",
@@ -129,9 +153,32 @@ class MemberConfig:
         return [f"--{name}={value}" for name, value in options.items()]
 
 
-def has_member_data(data_dir: Path) -> bool:
-    """Return whether a member has a log. etcd creates that atomically."""
-    return any(data_dir.glob("member/wal/*.wal"))
+class StoredIdentity(NamedTuple):
+    """The ids of the member that has written a log, and of its store."""
+
+    member: int
+    store: int
+
+
+def read_identity(data_dir: Path) -> StoredIdentity | None:
+    """Return whose log a directory has, or None if it has no readable one."""
+    for log in sorted(data_dir.glob("member/wal/*.wal")):
+        with log.open("rb") as file:
+            if match := WAL_METADATA.search(file.read(WAL_HEADER_BYTES)):
+                return StoredIdentity(*map(_decode_varint, match.groups()))
+    return None
+
+
+def _decode_varint(data: bytes) -> int:
+    return sum((byte & 0x7F) << 7 * index for index, byte in enumerate(data))
+
+
+def delete_member_data(data_dir: Path) -> None:
+    """Delete a member's data, if any. If that is interrupted, no log remains."""
+    for log in data_dir.glob("member/wal"):
+        rename_durably(log, log.with_name("discarded"))
+    if data_dir.exists():
+        shutil.rmtree(data_dir)
 
 
 class _NotYet(Exception):
@@ -157,11 +204,10 @@ class Membership:
         """Return the options with which the member may start, once it may. Raises
         ProcessStartError.
         """
-        data_dir = self._config.data_dir
-        if has_member_data(data_dir):
-            return self._founding_options()  # etcd takes the members from its log.
-        if data_dir.exists():
-            await asyncio.to_thread(shutil.rmtree, data_dir)
+        data_dir, members = self._config.data_dir, self._config.members
+        if read_identity(data_dir) and 2 * await self.count_deniers() <= len(members):
+            return []  # etcd takes the members from its log.
+        await asyncio.to_thread(delete_member_data, data_dir)
         deadline_s = time.monotonic() + timeout_s
         async with self._saying_that_it_is_empty():
             while True:
@@ -177,10 +223,24 @@ class Membership:
                         ) from None
                 await asyncio.sleep(POLL_INTERVAL_S)
 
+    async def count_deniers(self) -> int:
+        """Count the running members that do not list the owner of this one's data."""
+        if (identity := read_identity(self._config.data_dir)) is None:
+            return 0
+        views = await asyncio.gather(*map(self._ask_for_members, self._config.others))
+        return sum(
+            all(record["id"] != identity.member for record in view)
+            for view in views
+            if view
+        )
+
     @asynccontextmanager
     async def _saying_that_it_is_empty(self) -> AsyncIterator[None]:
         async def answer(_: web.BaseRequest) -> web.Response:
-            return web.json_response(None)
+            # A connection can outlive this server, and etcd's peers would reuse it.
+            response = web.json_response(None)
+            response.force_close()
+            return response
 
         config = self._config
         runner = web.ServerRunner(web.Server(answer, access_log=None))
@@ -196,16 +256,15 @@ class Membership:
     async def _find_place(self) -> list[str]:
         own, others = self._config.own, self._config.others
         answers = await asyncio.gather(*map(self._ask_for_members, others))
-        if all(answer is None for answer in answers):
-            return self._founding_options()
+        if own == self._config.members[0] and all(one is None for one in answers):
+            return self._founding_options(secrets.token_hex(8))
         views = {one: view for one, view in zip(others, answers, strict=True) if view}
         if not views:
             raise _NotYet("not all other members respond")
-        records = [own.find_in(view) for view in views.values()]
-        if all(
-            one and one.get("name") and not one.get("clientURLs") for one in records
-        ):
-            return self._founding_options()  # The others have just founded the store.
+        records = [own.find_in(view) or {} for view in views.values()]
+        if all(one.get("name") and not one.get("clientURLs") for one in records):
+            # The others have just founded the store.
+            return self._founding_options(records[0]["name"].partition("@")[2])
         for member, view in views.items():
             try:
                 return await self._join(member, view)
@@ -237,23 +296,28 @@ class Membership:
         cluster = ",".join(f"{names.get(url, ids[url])}={url}" for url in ids)
         return [f"--initial-cluster={cluster}", "--initial-cluster-state=existing"]
 
-    def _founding_options(self) -> list[str]:
-        members = self._config.members
-        cluster = ",".join(f"{member.name}={member.peer_url}" for member in members)
-        return [f"--initial-cluster={cluster}"]
+    def _founding_options(self, token: str) -> list[str]:
+        own, members = self._config.own, self._config.members
+        cluster = ",".join(f"{one.name}@{token}={one.peer_url}" for one in members)
+        return [
+            f"--name={own.name}@{token}",
+            f"--initial-cluster={cluster}",
+            f"--initial-cluster-token={token}",
+        ]
 
     async def is_serving(self) -> bool:
         """Return whether the member and a majority can answer a request. The first
         member also removes those that the shop has given up, which count as failed.
         """
+        url = self._config.own.client_url
         try:
-            url = f"{self._config.own.client_url}/v3/kv/range"
-            await self._request(url, {"key": "AA=="})
+            await self._request(f"{url}/v3/kv/range", {"key": "AA=="})
+            version = await self._request(f"{url}/version")
             if self._config.own == self._config.members[0]:
                 await self._remove_surplus_members()
         except REQUEST_ERRORS:
             return False
-        return True
+        return version["etcdcluster"] not in UNDECIDED_VERSIONS
 
     async def _remove_surplus_members(self) -> None:
         own = self._config.own
@@ -306,8 +370,12 @@ class EtcdServer(ThirdPartyServer):
         self._cluster_options = await self._membership.wait_for_place()
 
     def command(self) -> Command:
-        command = self.build_command(*self._config.options(), *self._cluster_options)
-        return replace(command, env=ENVIRONMENT)
+        options = *self._config.options(self.executable), *self._cluster_options
+        return replace(self.build_command(*options), env=ENVIRONMENT)
+
+    async def is_worth_restarting(self) -> bool:
+        """etcd exits when it learns that it was replaced. `prepare` then sees that."""
+        return await self._membership.count_deniers() > 0
 
     async def is_ready(self) -> bool:
         return await self._membership.is_serving()

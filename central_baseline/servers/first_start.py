@@ -6,10 +6,10 @@ reset: the rest of its setup is repeated at every start.
 """
 
 import os
-import shutil
 import signal
 import subprocess
 import sys
+from collections import Counter
 from pathlib import Path
 
 from chandlery.central_baseline.config import (
@@ -23,7 +23,11 @@ from chandlery.central_baseline.servers.environment import (
     ETCD_LOGIN_VARIABLES,
     exported,
 )
-from chandlery.central_baseline.servers.etcd import STORE_FOLDER, has_member_data
+from chandlery.central_baseline.servers.etcd import (
+    STORE_FOLDER,
+    delete_member_data,
+    read_identity,
+)
 from chandlery.central_baseline.servers.lost_data import (
     MAY_LEAD_FILE,
     mark_if_shop_has_run,
@@ -39,7 +43,7 @@ from chandlery.central_baseline.servers.unfinished import (
     paths_to_set_aside,
     read_system_id,
 )
-from chandlery.common.durable_files import rename_durably, write_durably
+from chandlery.common.durable_files import write_durably
 from chandlery.common.install_info import PYTHON_MODULE_COMMAND
 from chandlery.common.processes.children import ProcessStartError
 from chandlery.common.redaction import redact_urls_in_text
@@ -75,8 +79,8 @@ def discard_unusable_lease_store(
     """Delete the data of the etcd members on this machine that cannot continue.
 
     The store continues if the shop was last up with it, and a majority of its members
-    has data. Otherwise all members begin empty, which loses no order. After an
-    interruption, the same condition holds again.
+    has data of one founding. Otherwise all members begin empty, which loses no order.
+    After an interruption, the same condition holds again.
 
     If the only data is a base backup that the operator has put there, the store
     describes other data. It begins empty too, and that node may lead.
@@ -87,9 +91,11 @@ def discard_unusable_lease_store(
     count = settings.database_node_count
     last_count = layout.node_count_of_last_start() or count
     wanted = [layout.folder / f"db{n}" / STORE_FOLDER for n in range(1, count + 1)]
+    stores = {folder: ids.store for folder in wanted if (ids := read_identity(folder))}
+    sizes = Counter(stores.values())
+    kept = [folder for folder, store in stores.items() if 2 * sizes[store] > last_count]
     continues = settings.dcs == layout.dcs_of_last_start() and (
-        settings.uses_external_etcd
-        or 2 * sum(map(has_member_data, wanted)) > last_count
+        settings.uses_external_etcd or bool(kept)
     )
     copies = [path.parent for path in layout.folder.glob("db[0-9]/data/PG_VERSION")]
     if not continues and count != last_count and len(copies) > 1:
@@ -102,11 +108,8 @@ def discard_unusable_lease_store(
         write_durably(copies[0].with_name(MAY_LEAD_FILE), "")
         continues = False
     for folder in layout.folder.glob(f"db[0-9]/{STORE_FOLDER}"):
-        if not (continues and folder in wanted):
-            # Without its log, a member deletes the rest.
-            for log in folder.glob("member/wal"):
-                rename_durably(log, log.with_name("discarded"))
-            shutil.rmtree(folder)
+        if not (continues and folder in kept):
+            delete_member_data(folder)
 
 
 def refuse_lost_database(layout: DirectoryLayout) -> None:

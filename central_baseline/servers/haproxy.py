@@ -608,7 +608,7 @@ def database_proxy_config(
     option srvtcpka
     http-check expect status 200
     timeout check {checks.response_timeout_ms}ms
-    default-server {checks.haproxy_options} downinter 200ms rise 1 \
+    default-server {checks.haproxy_options} downinter 500ms rise 1 \
 on-marked-down shutdown-sessions{options}
 {servers}"""
     standbys = f"""

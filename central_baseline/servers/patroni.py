@@ -109,7 +109,7 @@ PGPASS_FILE = "pgpass"
 REST_API_USER = "operator"
 PATRONI_COMMAND = (
     *PYTHON_MODULE_COMMAND,
-    "chandlery.central_baseline.servers.watchdog",
+    "chandlery.central_baseline.servers.patroni_patches",
 )
 
 
@@ -228,8 +228,7 @@ class PatroniServer(ThirdPartyServer):
     name = "patroni"
     program = POSTGRES
     # Patroni gets SIGQUIT instead of SIGTERM when the whole cluster is being stopped.
-    # On SIGTERM, Patroni would wait for another node to take over. A patch in
-    # servers/patroni_patches.py makes Patroni skip that wait on SIGQUIT.
+    # On SIGTERM, Patroni would wait for another node to take over.
     quit_signal = signal.SIGQUIT
     start_timeout_s = 90.0
     has_config_per_start = False

@@ -86,8 +86,10 @@ class DamageGuard:
 
     def must_yield(self, ha: Any) -> bool:
         """Return whether the node must leave an election to an intact one."""
+        # With equal WAL, a node of lower priority would wait for this one.
         return self.is_damaged and any(
-            status.wal_position >= ha.state_handler.last_operation()
+            (status.wal_position, status.failover_priority)
+            >= (ha.state_handler.last_operation(), ha.patroni.failover_priority)
             for status in _intact_candidates(ha)
         )
 

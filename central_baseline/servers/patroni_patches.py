@@ -1,72 +1,141 @@
-"""Corrects Patroni with monkey patches. Those of elections are in `patroni_election`.
+"""Runs Patroni with six patches, which `PatchedNode.patches` lists.
 
-Rewind: If pg_rewind is interrupted because its source server fails, the target's data
-is inconsistent, and PostgreSQL's manual says to discard it. Patroni keeps the data and
-starts a server that waits forever, so the node never rejoins the cluster. The patch
-marks the data as damaged. Patroni then removes the data
-(`remove_data_directory_on_rewind_failure`) and clones the next primary.
+    python -m chandlery.central_baseline.servers.patroni_patches FILE
 
-Start: A new cluster should replicate synchronously from its first write. Patroni sets
-`synchronous_standby_names` to "ANY None (*)", which PostgreSQL rejects. The primary
-would therefore acknowledge orders alone until a standby joins. The patch sets
-"ANY 1 (*)", which makes commits wait for a standby.
+- `Ha.bootstrap` creates no empty cluster in place of a lost one (`patroni_bootstrap`).
+- `Ha._is_healthiest_node` elects no node that may lack orders (`patroni_election`), and
+  prefers one with intact data (`patroni_damage`).
+- `Ha.run_cycle` replaces damaged data, and lets the `watchdog` fail over a server that
+  hangs or whose disk stalls.
+- `RestApiHandler.get_postgresql_status` reports what those rules need from other nodes.
+- `Rewind.pg_rewind` discards half-rewound data, as PostgreSQL's manual demands. If the
+  source fails during a rewind, Patroni would start a server that waits forever.
+- Patroni's minimum timeouts are lifted, only in the experiment with a short lease.
 
-Shutdown: On SIGTERM, a standby waits until it is no longer synchronous, and a primary
-waits until another node can take over. Both waits need a majority of running nodes, so
-they always time out when the whole cluster stops. For that case, the patch adds a
-SIGQUIT handler that stops PostgreSQL without waiting and lets the leader lease expire.
-
-New etcd: Until its leader has reached every member, a new etcd reports a placeholder as
-its cluster version. Patroni then chooses an API that the server does not have, and
-crashes. The patch replaces the placeholder with the version of the server.
-
-Health checks: The proxies' checks are answered without a query (see `patroni_health`).
-
-The patch `lift_minimum_timeouts` is applied only in experiments with a short lease.
-
-Source: patroni/postgresql/rewind.py (execute), patroni/ha.py (shutdown), PostgreSQL
-manual, pg_rewind ("Warning"); patroni/dcs/etcd3.py (_ensure_version_prefix), etcd's
-etcdserver/server.go (monitorVersions).
+Source: patroni/postgresql/rewind.py (execute), patroni/config.py
+(_validate_and_adjust_timeouts); PostgreSQL manual, pg_rewind ("Warning").
 """
 
 import os
 import signal
+import sys
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-import patroni.postgresql.rewind  # Must precede patroni.ha to avoid a circular import.
+# isort: off
+from patroni.postgresql.rewind import Rewind  # It must be imported before patroni.ha.
+from patroni.__main__ import main as run_patroni
+from patroni.api import RestApiHandler
 from patroni.config import Config
-from patroni.dcs.etcd3 import Etcd3Client
 from patroni.ha import Ha
-from patroni.postgresql.sync import SyncHandler
+from patroni.postgresql.postmaster import PostmasterProcess
 
-from chandlery.central_baseline.servers.patroni_health import answer_checks_from_lease
+# isort: on
+from chandlery.central_baseline.servers import watchdog
+from chandlery.central_baseline.servers.lost_data import refuse_interrupted_restore
+from chandlery.central_baseline.servers.patroni_bootstrap import BootstrapGuard
+from chandlery.central_baseline.servers.patroni_damage import DamageGuard
+from chandlery.central_baseline.servers.patroni_election import (
+    ElectionGuard,
+    is_replaying,
+    store_can_decide,
+)
+from chandlery.central_baseline.servers.unfinished import set_aside_unfinished_clone
+from chandlery.common.documents import read_json
 
-PatroniRewind = patroni.postgresql.rewind.Rewind
-
-_ORIGINAL_PG_REWIND = PatroniRewind.pg_rewind
-_ORIGINAL_SET_STANDBY_NAMES = SyncHandler.set_synchronous_standby_names
-_ORIGINAL_RAISE_TO_MINIMUM = Config._Config__get_and_maybe_adjust_int_value
-_ORIGINAL_READ_ETCD_RESPONSE = Etcd3Client._handle_server_response
-NEW_ETCD_CLUSTER_VERSIONS = ("not_decided", "3.0.0")
 PATRONI_MIN_TTL_S = 20
 LIFTED_MINIMUMS_S = {"ttl": 3, "retry_timeout": 1}
+RAISE_TO_MINIMUM = "_Config__get_and_maybe_adjust_int_value"
+
+type Method = Callable[..., Any]
 
 
-def run_pg_rewind(patronis: Any, connection: Any) -> bool:
-    """Run pg_rewind through Patroni, and return True if it succeeds.
-
-    A failed pg_rewind may leave the data directory inconsistent. If any files were
-    changed, delete PostgreSQL's `pg_control` file so that Patroni treats the data as
-    damaged.
+class PatchedNode:
+    """The patches for the node with this Patroni configuration. Each one gets Patroni's
+    object, then the original method, and then that method's arguments.
     """
-    data_dir = Path(patronis._postgresql.data_dir)
-    before = _file_versions(data_dir)
-    if _ORIGINAL_PG_REWIND(patronis, connection):
-        return True
-    if _file_versions(data_dir) != before:
-        (data_dir / "global" / "pg_control").unlink(missing_ok=True)
-    return False
+
+    def __init__(self, config: dict[str, Any]) -> None:
+        self._server = config["postgresql"]
+        self._data_dir = Path(self._server["data_dir"])
+        self._lease_s = config["bootstrap"]["dcs"]["ttl"]
+        node_count = config["chandlery"]["node_count"]
+        self._bootstrap = BootstrapGuard(self._data_dir, node_count)
+        self._election = ElectionGuard(self._data_dir.parent, node_count)
+        self._damage = DamageGuard(self._server)
+        self._is_watched = False
+
+    def patches(self) -> dict[tuple[type, str], Method]:
+        """Return the replacement of each patched method, by its class and name."""
+        wrappers: dict[tuple[type, str], Method] = {
+            (Ha, "bootstrap"): self._bootstrap.bootstrap,
+            (Ha, "_is_healthiest_node"): self._is_healthiest,
+            (Ha, "run_cycle"): self._run_cycle,
+            (RestApiHandler, "get_postgresql_status"): self._get_status,
+            (Rewind, "pg_rewind"): self._rewind,
+        }
+        if self._lease_s < PATRONI_MIN_TTL_S:
+            wrappers[Config, RAISE_TO_MINIMUM] = _raise_to_lifted_minimum
+        return {
+            place: _as_method(wrapper, getattr(*place))
+            for place, wrapper in wrappers.items()
+        }
+
+    def _is_healthiest(
+        self, ha: Any, original: Method, *arguments: Any, **options: Any
+    ) -> bool:
+        if self._damage.must_yield(ha):
+            return False
+        if store_can_decide(ha.cluster):
+            return bool(original(ha, *arguments, **options))
+        return self._election.may_lead(ha)
+
+    def _run_cycle(self, ha: Any, original: Method) -> str:
+        # As a container's first process, Patroni forks. Threads belong in the child.
+        if not self._is_watched:
+            self._is_watched = True
+            # A busy server can look like a hung one, so a short lease does not apply.
+            hang_timeout_s = max(self._lease_s, PATRONI_MIN_TTL_S)
+            watchdog.start_threads(
+                partial(watchdog.kill_postgres_on_hang, self._server, hang_timeout_s),
+                partial(watchdog.replace_primary_on_stall, ha, self._lease_s),
+                partial(self._damage.watch, ha),
+            )
+        if watchdog.KILL_IN_PROGRESS.locked():
+            return watchdog.wait_without_lease(ha)
+        self._bootstrap.record_data_once_present()
+        self._election.use_up_permission(ha)
+        outcome = str(original(ha))
+        if not watchdog.KILL_IN_PROGRESS.locked():
+            self._damage.act(ha)
+        return outcome
+
+    def _get_status(self, handler: Any, original: Method, retry: bool = False) -> Any:
+        if handler.path != "/patroni":
+            return original(handler, retry)
+        if watchdog.DISK_PROBE in handler.path_query:
+            return {watchdog.DISK_PROBE: watchdog.flushes_in_time(self._data_dir)}
+        # The position is read afterwards, so that it includes all replayed WAL.
+        has_position = not is_replaying(handler.server)
+        status = original(handler, retry)
+        if not has_position:
+            status.get("xlog", {}).clear()
+        return status | {"is_damaged": self._damage.is_damaged}
+
+    def _rewind(self, rewind: Any, original: Method, connection: Any) -> bool:
+        """Without `pg_control`, Patroni removes the data and clones the primary."""
+        before = _file_versions(self._data_dir)
+        if original(rewind, connection):
+            return True
+        if _file_versions(self._data_dir) != before:
+            (self._data_dir / "global/pg_control").unlink(missing_ok=True)
+        return False
+
+
+def _as_method(wrapper: Method, original: Method) -> Method:
+    return lambda owner, *args, **options: wrapper(owner, original, *args, **options)
 
 
 def _file_versions(folder: Path) -> dict[Path, tuple[int, int]]:
@@ -75,59 +144,34 @@ def _file_versions(folder: Path) -> dict[Path, tuple[int, int]]:
     return {path: (stat.st_ctime_ns, stat.st_size) for path, stat in stats.items()}
 
 
-def set_synchronous_standbys(handler: Any, names: Any, count: int | None = None) -> Any:
-    """Set PostgreSQL's `synchronous_standby_names` through Patroni's original method.
+def _raise_to_lifted_minimum(
+    config: Any, original: Method, settings: Any, name: str, minimum: int
+) -> Any:
+    """Patroni still enforces `loop_wait + 2 * retry_timeout <= ttl`."""
+    return original(config, settings, name, LIFTED_MINIMUMS_S.get(name, minimum))
 
-    Patroni may pass the wildcard "*" (any standby) without the number of required
-    standbys. In that case, this wrapper sets the number to 1.
+
+def stop_with_the_cluster(data_dir: Path, *_: object) -> None:
+    """Shut PostgreSQL down, and exit. This handles SIGQUIT, which all nodes get at
+    once. On SIGTERM, each would wait for the others to take over.
     """
-    return _ORIGINAL_SET_STANDBY_NAMES(
-        handler, names, 1 if count is None and "*" in names else count
-    )
+    if postmaster := PostmasterProcess.from_pidfile(str(data_dir)):
+        postmaster.signal_stop("fast")
+        postmaster.wait()
+    os._exit(0)
 
 
-def on_sigquit(*_: object) -> None:
-    """Handle SIGQUIT by shutting Patroni down without waiting for another node to take
-    over.
-    """
-    Ha.shutdown = shutdown_without_failover
-    os.kill(os.getpid(), signal.SIGTERM)
+def main(path: Path) -> None:
+    """Run a node with this Patroni configuration."""
+    config = read_json(path)
+    data_dir = Path(config["postgresql"]["data_dir"])
+    refuse_interrupted_restore(data_dir.parent)
+    set_aside_unfinished_clone(data_dir)
+    for (owner, name), patch in PatchedNode(config).patches().items():
+        setattr(owner, name, patch)
+    signal.signal(signal.SIGQUIT, partial(stop_with_the_cluster, data_dir))
+    run_patroni()
 
 
-def shutdown_without_failover(ha: Any) -> None:
-    """Stop PostgreSQL without contacting other nodes. This replaces `Ha.shutdown`."""
-    ha._async_executor.cancel()
-    ha.state_handler.stop(checkpoint=False, stop_timeout=ha.primary_stop_timeout())
-
-
-def read_etcd_response(client: Any, response: Any) -> Any:
-    """Return the body of etcd's response, with a usable cluster version."""
-    body = _ORIGINAL_READ_ETCD_RESPONSE(client, response)
-    if body.get("etcdcluster") in NEW_ETCD_CLUSTER_VERSIONS:
-        body["etcdcluster"] = body["etcdserver"]
-    return body
-
-
-def lift_minimum_timeouts() -> None:
-    """Stop Patroni from raising `ttl` to 20 s and `retry_timeout` to 3 s.
-
-    Patroni still enforces `loop_wait + 2 * retry_timeout <= ttl`. Source:
-    patroni/config.py (_validate_and_adjust_timeouts).
-    """
-
-    def raise_to_minimum(config: Any, settings: Any, name: str, minimum: int) -> Any:
-        lifted = LIFTED_MINIMUMS_S.get(name, minimum)
-        return _ORIGINAL_RAISE_TO_MINIMUM(config, settings, name, lifted)
-
-    Config._Config__get_and_maybe_adjust_int_value = raise_to_minimum
-
-
-def apply_patches(lease_s: int = PATRONI_MIN_TTL_S) -> None:
-    """Patch Patroni in this process, for a node that is configured with this lease."""
-    if lease_s < PATRONI_MIN_TTL_S:
-        lift_minimum_timeouts()
-    signal.signal(signal.SIGQUIT, on_sigquit)
-    PatroniRewind.pg_rewind = run_pg_rewind
-    SyncHandler.set_synchronous_standby_names = set_synchronous_standbys
-    Etcd3Client._handle_server_response = read_etcd_response
-    answer_checks_from_lease()
+if __name__ == "__main__":
+    main(Path(sys.argv[1]))

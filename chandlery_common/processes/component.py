@@ -381,6 +381,11 @@ class Component:
         deadline = time.monotonic() + timeout_s
         interval_s = READY_POLL_INTERVAL_S
         while not await server.is_ready():
+            # Some servers know a cause of an early exit that `prepare` can remove.
+            may_retry = getattr(server, "is_worth_restarting", None)
+            if child.exit_code_future.done() and may_retry and await may_retry():
+                await self._start_server(server)
+                return
             if child.exit_code_future.done() or time.monotonic() > deadline:
                 cause = (
                     f"ended with {describe_exit(child.exit_code_future.result())}"

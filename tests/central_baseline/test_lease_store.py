@@ -15,7 +15,7 @@ import pytest
 from chandlery.bench.faults.loop_disk import LoopDisk, why_no_loop_disk
 from chandlery.central_baseline import daemon
 from chandlery.central_baseline.config import DeploymentSettings, read_json_object
-from chandlery.central_baseline.servers.etcd import STORE_FOLDER, has_member_data
+from chandlery.central_baseline.servers.etcd import STORE_FOLDER, read_identity
 from chandlery.central_baseline.servers.etcd_identity import (
     CERTIFICATE_FILE,
     KEY_FILE,
@@ -59,7 +59,10 @@ async def ask(method: str, url: str, identity: Path | None = None, body=None):
 async def member_ids(folder: Path) -> dict[str, int]:
     [port] = read_json_object(folder / "ports.json")["db1-etcd-peer"]
     url = f"https://{LOOPBACK_HOST}:{port}/members"
-    return {one["name"]: one["id"] for one in await ask("GET", url, folder / "db1")}
+    return {
+        one["name"].partition("@")[0]: one["id"]
+        for one in await ask("GET", url, folder / "db1")
+    }
 
 
 async def test_control_ports_are_on_loopback_and_obey_only_with_the_secret(
@@ -156,7 +159,7 @@ async def test_store_continues_when_members_are_replaced_added_and_removed(
             assert len(members) == replicas + 1
         finally:
             daemon.stop_deployment(folder)
-    assert not has_member_data(folder / "db4" / STORE_FOLDER)
+    assert not read_identity(folder / "db4" / STORE_FOLDER)
 
 
 def write_back_some_pages(folder: Path, random: Random) -> int:

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import asyncpg
+import psutil
 import pytest
 
 from chandlery.bench.faults.replay import paused_replay
@@ -17,7 +18,10 @@ from chandlery.central_baseline.db.database import (
     ReadRouter,
 )
 from chandlery.central_baseline.operations import deployment_status
-from chandlery.central_baseline.servers.patroni import fetch_replication_status
+from chandlery.central_baseline.servers.patroni import (
+    PATRONI_LOOP_WAIT_S,
+    fetch_replication_status,
+)
 from tests.central_baseline.client import (
     Client,
     UpRung,
@@ -204,6 +208,38 @@ async def test_no_order_is_lost_when_the_primary_postgres_process_dies(
         # the standby set. No standby may then take over, and the same node restarts.
         await shoppers.until_acknowledged(len(tokens) + 20)
     print(f"write outage {shoppers.history.longest_gap_s(killed_at):.2f} s")
+    await until_healthy(client)
+    await assert_books_match(client, shoppers.history)
+
+
+async def test_lagging_standby_is_not_promoted_after_the_other_has_failed(
+    client: Client,
+) -> None:
+    rung, tokens = client.rung, await client.provision()
+    first = await primary(rung)
+    slow, fast = (node for node in NODES if node != first)
+    admins = {
+        node: await asyncpg.connect(superuser_dsn(rung.layout, dsns(rung)[node]))
+        for node in (first, slow)
+    }
+    pid = await admins[slow].fetchval("SELECT pid FROM pg_stat_wal_receiver")
+    receiver = psutil.Process(pid)
+    receiver.suspend()
+    try:
+        # This is more than the sockets hold, but not a lag that forbids a promotion.
+        bulk = "SELECT pg_logical_emit_message(true, '', repeat('x', 12 << 20))"
+        await admins[first].execute(bulk)
+        async with Shoppers(client, tokens) as shoppers:
+            await shoppers.until_acknowledged(1)
+        await rung.control("kill", component=fast, restart_after_s=-1)
+        await asyncio.sleep(3 * PATRONI_LOOP_WAIT_S)  # Patroni may change its voters.
+        await rung.control("kill", component=first, process="postgres")
+    finally:
+        receiver.resume()
+        for connection in admins.values():
+            connection.terminate()
+    await primary(rung)
+    await rung.control("restart", component=fast)
     await until_healthy(client)
     await assert_books_match(client, shoppers.history)
 

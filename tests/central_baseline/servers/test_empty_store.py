@@ -1,6 +1,7 @@
 """Tests of which node may lead with an empty lease store, and of when it is emptied."""
 
 import json
+import sys
 from types import SimpleNamespace
 
 import pytest
@@ -8,51 +9,41 @@ from patroni.dcs import Member
 
 from chandlery.central_baseline.config import DeploymentSettings, DirectoryLayout
 from chandlery.central_baseline.errors import UnsafeOperationError
-from chandlery.central_baseline.servers import patroni_election
 from chandlery.central_baseline.servers.etcd import STORE_FOLDER
 from chandlery.central_baseline.servers.first_start import discard_unusable_lease_store
 from chandlery.central_baseline.servers.patroni_election import (
     MAY_LEAD_FILE,
-    EmptyStoreGuard,
-    fetch_node_statuses,
+    ElectionGuard,
 )
-from tests.central_baseline.servers.test_patroni_patches import MemberStatus
+from chandlery.central_baseline.servers.patroni_patches import Ha
 
+MemberStatus = sys.modules[Ha.__module__]._MemberStatus
 OWN = {"timeline": 2, "position": 100}
 AHEAD = OWN | {"position": 101}
 
 
-@pytest.fixture
-def node_among(monkeypatch):
-    """Return a function that builds the node `OWN`, given the others' answers."""
-
-    def build(answers, is_store_empty=True):
-        members = [
-            Member(0, f"db{n}", None, {"api_url": "url"}) for n in range(len(answers))
-        ]
-        statuses = [
-            MemberStatus(member, True, True, answer["position"], answer)
-            if answer
-            else MemberStatus.unknown(member)
-            for member, answer in zip(members, answers, strict=True)
-        ]
-        monkeypatch.setattr(
-            patroni_election, "_ORIGINAL_FETCH_STATUSES", lambda *_: statuses
-        )
-        sync = SimpleNamespace(is_empty=is_store_empty)
-        ha = SimpleNamespace(
-            cluster=SimpleNamespace(sync=sync, members=members),
-            state_handler=SimpleNamespace(
-                name="own",
-                role="replica",
-                get_replica_timeline=lambda: OWN["timeline"],
-                last_operation=lambda: OWN["position"],
-            ),
-            fetch_nodes_statuses=lambda members: fetch_node_statuses(ha, members),
-        )
-        return ha
-
-    return build
+def node_among(answers, is_store_empty=True):
+    """Return the node `OWN`, given the others' answers."""
+    members = [
+        Member(0, f"db{n}", None, {"api_url": "url", **(answer or {})})
+        for n, answer in enumerate(answers)
+    ]
+    statuses = [
+        MemberStatus(member, True, "primary" not in answer, answer["position"], answer)
+        if answer
+        else MemberStatus.unknown(member)
+        for member, answer in zip(members, answers, strict=True)
+    ]
+    sync = SimpleNamespace(is_empty=is_store_empty)
+    return SimpleNamespace(
+        cluster=SimpleNamespace(sync=sync, members=members, timeline=OWN["timeline"]),
+        state_handler=SimpleNamespace(
+            name="own",
+            get_replica_timeline=lambda: OWN["timeline"],
+            last_operation=lambda: OWN["position"],
+        ),
+        fetch_nodes_statuses=lambda _: statuses,
+    )
 
 
 @pytest.mark.parametrize(
@@ -64,22 +55,21 @@ def node_among(monkeypatch):
         ([{"timeline": 3, "position": 5}, None], False),
         ([{"timeline": 1, "position": 500}, None], True),
         ([{"timeline": None, "position": 5}, None], False),
-        ([{"timeline": 2, "position": 5, "is_replaying": True}, None], False),
+        ([{"timeline": 2, "position": 0}, None], False),
+        ([OWN, {"timeline": 2, "position": 0, "primary": True}], False),
         ([OWN, OWN, None, None], False),
         ([OWN, OWN, OWN, None], True),
     ],
 )
 def test_node_leads_only_if_none_of_all_nodes_but_one_is_ahead(
-    tmp_path, node_among, answers, may_lead
+    tmp_path, answers, may_lead
 ):
-    guard = EmptyStoreGuard(tmp_path, len(answers) + 1)
+    guard = ElectionGuard(tmp_path, len(answers) + 1)
     assert guard.may_lead(node_among(answers)) is may_lead
 
 
-def test_operators_permission_is_valid_once_and_not_against_a_newer_node(
-    tmp_path, node_among
-):
-    guard = EmptyStoreGuard(tmp_path, 3)
+def test_operators_permission_is_valid_once_and_not_against_a_newer_node(tmp_path):
+    guard = ElectionGuard(tmp_path, 3)
     (tmp_path / MAY_LEAD_FILE).touch()
     guard.use_up_permission(node_among([None, None]))
     assert not guard.may_lead(node_among([AHEAD, None]))
@@ -95,10 +85,12 @@ def stored_shop(folder, dcs, node_count, members_with_data):
     for node in nodes:
         (folder / node / "data").mkdir(parents=True)
         (folder / node / "data/PG_VERSION").touch()
-    for number in members_with_data:
-        wal = folder / f"db{number}" / STORE_FOLDER / "member/wal"
-        wal.mkdir(parents=True)
-        (wal / "0.wal").touch()
+    for store, numbers in enumerate(members_with_data.split("|")):
+        for number in numbers:
+            wal = folder / f"db{number}" / STORE_FOLDER / "member/wal"
+            wal.mkdir(parents=True)
+            metadata = bytes([8, 1, 16, 0, 26, 4, 8, int(number), 16, store])
+            (wal / "0.wal").write_bytes(metadata)
     return DirectoryLayout(folder)
 
 
@@ -112,6 +104,8 @@ def members_in(folder):
         (("own", 3), ("own", 3), "123", "123"),
         (("own", 3), ("own", 3), "13", "13"),
         (("own", 3), ("own", 3), "2", ""),
+        (("own", 3), ("own", 3), "1|23", "23"),  # Two foundings.
+        (("own", 3), ("own", 3), "1|2", ""),
         (("own", 3), ("own", 5), "13", "13"),
         (("own", 5), ("own", 3), "12345", "123"),
         (("raft", 3), ("own", 3), "123", ""),

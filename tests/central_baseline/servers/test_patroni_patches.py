@@ -1,171 +1,158 @@
-"""Tests of the patches to Patroni.
+"""Tests that each patch is needed: Patroni's own method fails where the patch works."""
 
-The patched agent distrusts half-rewound data, compares timelines before WAL positions,
-requests a standby from the start, and can stop without contacting its peers.
-"""
-
-import subprocess
-import sys
-from pathlib import Path
+from contextlib import nullcontext
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
-from patroni.dcs import Member
 
-from chandlery.central_baseline.servers import patroni_election, patroni_patches
-
-MemberStatus = sys.modules[patroni_patches.Ha.__module__]._MemberStatus
-SEEN = """
-import signal
+from chandlery.central_baseline.servers import patroni_patches, watchdog
+from chandlery.central_baseline.servers.lost_data import HAS_DATA_MARKER
 from chandlery.central_baseline.servers.patroni_patches import (
-    on_sigquit, apply_patches, set_synchronous_standbys, run_pg_rewind,
-    shutdown_without_failover
+    Config,
+    Ha,
+    PatchedNode,
+    RestApiHandler,
+    Rewind,
 )
-apply_patches()
-from patroni.ha import Ha
-from patroni.postgresql.rewind import Rewind
-from patroni.postgresql.sync import SyncHandler
-print(Rewind.pg_rewind is run_pg_rewind)
-print(SyncHandler.set_synchronous_standby_names is set_synchronous_standbys)
-print(Ha.shutdown is not shutdown_without_failover)  # until the cluster ends
-report = lambda *_: print(Ha.shutdown is shutdown_without_failover)
-signal.signal(signal.SIGTERM, report)
-signal.raise_signal(signal.SIGQUIT)
-"""
+from tests.central_baseline.servers.test_empty_store import OWN, node_among
 
-
-def test_applying_patches_replaces_the_patroni_methods() -> None:
-    """This runs in a subprocess, because the patches last for the life of
-    the process.
-    """
-    seen = subprocess.run(
-        [sys.executable, "-c", SEEN], capture_output=True, text=True, check=True
-    )
-    assert seen.stdout.split() == ["True"] * 4
-
-
-@pytest.mark.parametrize("ended", [True, False])
-@pytest.mark.parametrize("began", [True, False])
-def test_pg_control_is_removed_only_if_pg_rewind_fails_after_changing_files(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, began: bool, ended: bool
-) -> None:
-    control = tmp_path / "global" / "pg_control"
-    control.parent.mkdir()
-    control.write_bytes(b"control")
-    segment = tmp_path / "segment"
-    segment.write_bytes(b"log")
-
-    def pg_rewind(patronis: object, connection: object) -> bool:
-        if began:
-            segment.write_bytes(b"rewound")
-        return ended
-
-    monkeypatch.setattr(patroni_patches, "_ORIGINAL_PG_REWIND", pg_rewind)
-    patronis = SimpleNamespace(_postgresql=SimpleNamespace(data_dir=str(tmp_path)))
-    assert patroni_patches.run_pg_rewind(patronis, {}) is ended
-    assert control.exists() == (ended or not began)
-
-
-def status(timeline: int, position: int, in_recovery: bool = True) -> MemberStatus:
-    member = Member.from_node(1, "db9", None, "{}")
-    return MemberStatus(member, True, in_recovery, position, {"timeline": timeline})
-
-
-@pytest.mark.parametrize(
-    ("theirs", "position", "is_ahead"),
-    [(3, 500, False), (3, 5000, True), (2, 5000, False), (4, 500, True)],
+pytestmark = pytest.mark.parametrize(
+    "is_patched", [False, True], ids=["own", "patched"]
 )
-def test_newer_timeline_outranks_a_higher_wal_position(
-    theirs: int, position: int, is_ahead: bool
-) -> None:
-    """The comparison is made by a standby on timeline 3 at position 1000."""
-    seen = patroni_election.adjust_wal_position_for_timeline(
-        status(theirs, position), 3
-    )
-    assert (seen.wal_position > 1000) == is_ahead
-    assert seen.wal_position > 0, "it runs, and has a vote"
 
 
-def test_failover_ranking_keeps_wal_position_of_primary_down_and_unknown_nodes() -> (
-    None
+class Fake(SimpleNamespace):
+    """Its other attributes are methods that do nothing."""
+
+    def __getattr__(self, name):
+        return lambda *_, **__: None
+
+
+@pytest.fixture
+def start_node(tmp_path, monkeypatch, is_patched):
+    def start(lease_s=20):
+        config = {
+            "postgresql": {"data_dir": str(tmp_path / "data")},
+            "bootstrap": {"dcs": {"ttl": lease_s}},
+            "chandlery": {"node_count": 3},
+        }
+        patches = PatchedNode(config).patches()
+        assert len(patches) <= 6
+        for (owner, name), patch in patches.items() if is_patched else ():
+            monkeypatch.setattr(owner, name, patch)
+
+    return start
+
+
+def test_node_that_has_lost_its_data_creates_no_cluster(
+    start_node, tmp_path, is_patched
 ):
-    down = status(2, 0)
-    assert patroni_election.adjust_wal_position_for_timeline(down, 3) is down
-    leading = status(2, 0, in_recovery=False)
-    assert patroni_election.adjust_wal_position_for_timeline(leading, 3) is leading
-    other = status(2, 70)
-    assert patroni_election.adjust_wal_position_for_timeline(other, None) is other
-    unknown = MemberStatus.unknown(other.member)
-    assert patroni_election.adjust_wal_position_for_timeline(unknown, 3) is unknown
+    (tmp_path / HAS_DATA_MARKER).touch()
+    start_node()
+    attempts = []
+    ha = Fake(
+        cluster=Fake(is_unlocked=lambda: True, initialize=None, members=[]),
+        patroni=Fake(nofailover=False, config={"bootstrap": {}}),
+        dcs=Fake(initialize=lambda **_: attempts.append("initdb")),
+    )
+    Ha.bootstrap(ha)
+    assert bool(attempts) is not is_patched
+
+
+def electorate(answers, **store):
+    """Return a node with all that Patroni's own election reads."""
+    ha = node_among(answers, **store)
+    cluster = Fake(**vars(ha.cluster), history=None, failover=None)
+    cluster.status = Fake(current_site=None)
+    handler = Fake(**vars(ha.state_handler))
+    handler.replica_cached_timeline = lambda _: OWN["timeline"]
+    return Fake(**vars(ha) | {"cluster": cluster, "state_handler": handler})
 
 
 @pytest.mark.parametrize(
-    ("names", "count", "passed"),
-    [({"*"}, None, 1), ({"db2"}, None, None), (set(), None, None), ({"*"}, 2, 2)],
+    ("answers", "store"),
+    [
+        pytest.param([None, None], {}, id="alone in a new store"),
+        pytest.param(
+            [{"timeline": 3, "position": 5}, None],
+            {"is_store_empty": False},
+            id="a newer timeline is not yet recorded",
+        ),
+    ],
 )
-def test_new_cluster_requires_a_synchronous_standby_from_the_start(
-    monkeypatch: pytest.MonkeyPatch,
-    names: set[str],
-    count: int | None,
-    passed: int | None,
-) -> None:
+def test_node_that_may_lack_orders_is_not_elected(
+    start_node, is_patched, answers, store
+):
+    start_node()
+    ha = electorate(answers, **store)
+    assert Ha._is_healthiest_node(ha, ha.cluster.members) is not is_patched
+
+
+def test_lease_is_released_while_killed_processes_have_not_exited(
+    start_node, monkeypatch, is_patched
+):
+    start_node()
+    monkeypatch.setattr(watchdog, "start_threads", lambda *_: None)
+    steps = []
+    ha = Fake(
+        _async_executor=nullcontext(),
+        _run_cycle=lambda: steps.append("restart") or "",
+        is_leader=lambda: True,
+        watchdog=Fake(),
+        release_leader_key_voluntarily=partial(steps.append, "release"),
+    )
+    unkillable = Fake(signal_kill=lambda: Ha.run_cycle(ha))
     monkeypatch.setattr(
-        patroni_patches,
-        "_ORIGINAL_SET_STANDBY_NAMES",
-        lambda handler, names, count: count,
+        watchdog.PostmasterProcess, "from_pidfile", lambda _: unkillable
     )
-    assert patroni_patches.set_synchronous_standbys(None, names, count) == passed
+    watchdog.kill_postgres("data", "the disk has stalled")
+    assert steps == ["release" if is_patched else "restart"]
 
 
-def test_only_standbys_discount_the_wal_position_of_peers_on_an_older_timeline(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    other = status(2, 70)
-    monkeypatch.setattr(
-        patroni_election, "_ORIGINAL_FETCH_STATUSES", lambda ha, members: [other]
+def test_standby_reports_no_position_while_it_replays_its_own_wal(
+    start_node, is_patched
+):
+    start_node()
+    database = Fake(state="running", role="replica", major_version=180000)
+    database.POSTMASTER_START_TIME = database.TL_LSN = ""
+    node = Fake(postgresql=database, dcs=Fake(cluster=None), ha=Fake())
+    handler = Fake(
+        path="/patroni",
+        path_query={},
+        server=Fake(patroni=node, query=lambda _: [[False]]),
+        query=lambda *_, **__: [[None, 0, None, 100, *[None] * 9]],
     )
-    leads = SimpleNamespace(role="primary", get_replica_timeline=lambda: 3)
-    follows = SimpleNamespace(role="replica", get_replica_timeline=lambda: 3)
-    assert patroni_election.fetch_node_statuses(
-        SimpleNamespace(state_handler=leads), []
-    ) == [other]
-    [seen] = patroni_election.fetch_node_statuses(
-        SimpleNamespace(state_handler=follows), []
+    status = RestApiHandler.get_postgresql_status(handler)
+    assert status["xlog"].get("replayed_location") == (None if is_patched else 100)
+
+
+@pytest.mark.parametrize("has_begun", [False, True])
+def test_half_rewound_data_is_marked_as_unusable(
+    start_node, tmp_path, is_patched, has_begun
+):
+    control = tmp_path / "data/global/pg_control"
+    control.parent.mkdir(parents=True)
+    control.touch()
+    start_node()
+
+    def run_until_the_source_fails(*_, **__):
+        if has_begun:
+            (tmp_path / "data/table").write_text("rewound")
+
+    database = Fake(
+        major_version=180000,
+        config=Fake(write_pgpass=lambda _: {}, get=lambda *_: []),
+        cancellable=Fake(call=run_until_the_source_fails),
     )
-    assert seen.wal_position == patroni_election.MIN_WAL_POSITION
+    assert not Rewind.pg_rewind(Fake(_postgresql=database), {})
+    assert control.exists() is not (has_begun and is_patched)
 
 
-def test_patched_shutdown_stops_postgres_without_contacting_other_nodes() -> None:
-    """The test provides no lease store, so any attempt to contact one would fail."""
-    done: list[str] = []
-
-    def stop(checkpoint: bool, stop_timeout: int) -> bool:
-        done.append(f"stop, at most {stop_timeout} s")
-        return True
-
-    patroni_patches.shutdown_without_failover(
-        SimpleNamespace(
-            _async_executor=SimpleNamespace(cancel=lambda: done.append("cancel")),
-            state_handler=SimpleNamespace(stop=stop),
-            primary_stop_timeout=lambda: 7,
-        )
-    )
-    assert done == ["cancel", "stop, at most 7 s"]
-
-
-TIMEOUTS_IN_EFFECT = """
-import sys
-from chandlery.central_baseline.servers.patroni_patches import Config, apply_patches
-apply_patches(int(sys.argv[1]))
-config = Config("", validator=None)
-config.set_dynamic_configuration({"ttl": 3, "loop_wait": 1, "retry_timeout": 3})
-print(config["ttl"], config["retry_timeout"])
-"""
-
-
-@pytest.mark.parametrize(("lease_s", "expected"), [("3", "3 1"), ("20", "20 3")])
-def test_patroni_minimum_is_lifted_only_on_a_node_with_a_short_lease(
-    lease_s: str, expected: str
-) -> None:
-    command = [sys.executable, "-c", TIMEOUTS_IN_EFFECT, lease_s]
-    assert subprocess.check_output(command, text=True).strip() == expected
+@pytest.mark.parametrize("lease_s", [3, patroni_patches.PATRONI_MIN_TTL_S])
+def test_minimum_is_lifted_only_for_a_short_lease(start_node, is_patched, lease_s):
+    start_node(lease_s)
+    config = Config("", validator=None)
+    config.set_dynamic_configuration({"ttl": 3, "loop_wait": 1, "retry_timeout": 3})
+    expected = (3, 1) if is_patched and lease_s == 3 else (20, 3)
+    assert (config["ttl"], config["retry_timeout"]) == expected

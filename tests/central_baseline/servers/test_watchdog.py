@@ -1,6 +1,7 @@
 """Tests that the watchdog detects a hang or a stalled disk, but not a slow server."""
 
 import socket
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -65,12 +66,13 @@ def test_server_with_a_working_disk_has_no_stall(samples: list) -> None:
 
 
 def primary_with_standbys(disk_statuses: dict, is_possible: bool = True):
-    """Return Patroni's `Ha` for a primary whose standbys answer `GET /disk` so."""
+    """Return Patroni's `Ha` for a primary whose standbys answer a disk probe so."""
 
-    def request(member, *_, **__):
-        if disk_statuses[member.name] in ("silent", "unreachable"):
+    def request(_, url, **__):
+        answer = disk_statuses[url.partition("?")[0]]
+        if answer in ("silent", "unreachable"):
             raise watchdog.HTTPError
-        return SimpleNamespace(status=disk_statuses[member.name])
+        return SimpleNamespace(json=lambda: {watchdog.DISK_PROBE: answer})
 
     def status_of(member):
         return SimpleNamespace(
@@ -78,74 +80,30 @@ def primary_with_standbys(disk_statuses: dict, is_possible: bool = True):
             failover_limitation=lambda: disk_statuses[member.name] == "unreachable",
         )
 
-    members = [SimpleNamespace(name=name) for name in disk_statuses]
+    members = [SimpleNamespace(name=name, api_url=name) for name in disk_statuses]
     return SimpleNamespace(
         get_failover_candidates=lambda _: members,
         fetch_nodes_statuses=lambda members: map(status_of, members),
         is_failover_possible=lambda: is_possible,
-        patroni=SimpleNamespace(request=request),
+        patroni=SimpleNamespace(request=SimpleNamespace(request=request)),
     )
 
 
-@pytest.mark.parametrize(
-    ("is_stalled", "disk_statuses", "continues"),
-    [
-        (False, {"db2": 200, "db3": 200}, True),
-        (True, {"db2": 200, "db3": 200}, False),
-        (True, {"db2": 200, "db3": 503}, True),
-        (True, {"db2": "silent", "db3": "silent"}, True),
-        (True, {}, True),
-    ],
-)
-def test_stalled_primary_leaves_failsafe_mode_only_if_its_standbys_can_write(
-    monkeypatch: pytest.MonkeyPatch,
-    is_stalled: bool,
-    disk_statuses: dict,
-    continues: bool,
-) -> None:
-    callers = []
-
-    def call_standbys(ha) -> bool:
-        callers.append(ha)
-        return True
-
-    monkeypatch.setattr(watchdog, "_ORIGINAL_CHECK_FAILSAFE", call_standbys)
-    hung_s = watchdog.REPORTED_STALL_S if is_stalled else 0
-    monkeypatch.setattr(watchdog.STALL_TIMER, "hung_s", hung_s)
-    ha = primary_with_standbys(disk_statuses)
-    assert watchdog.check_failsafe_topology(ha) is continues
-    assert bool(callers) is continues, "a call makes the standbys wait for a lease"
-
-
-def test_lease_is_released_while_killed_processes_have_not_exited(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    steps: list[str] = []
-    ha = SimpleNamespace(
-        is_leader=lambda: "release" not in steps,
-        watchdog=SimpleNamespace(disable=lambda: None),
-        release_leader_key_voluntarily=lambda: steps.append("release"),
-    )
-    unkillable = SimpleNamespace(
-        signal_kill=lambda: [watchdog.run_cycle(ha) for _ in range(2)]
-    )
-    monkeypatch.setattr(watchdog, "_ORIGINAL_RUN_CYCLE", lambda _: steps.append("run"))
-    monkeypatch.setattr(
-        watchdog.PostmasterProcess, "from_pidfile", lambda _: unkillable
-    )
-    watchdog.kill_postgres("data", "the disk has stalled")
-    watchdog.run_cycle(ha)
-    assert steps == ["release", "run"]
+def test_stalled_primary_is_replaced_early_only_in_failsafe_mode() -> None:
+    for is_failsafe in (False, True):
+        ha = SimpleNamespace(failsafe_is_active=partial(bool, is_failsafe))
+        verdicts = [watchdog.is_stall_too_long(ha, s, 20) for s in (0, 5, 20)]
+        assert verdicts == [False, is_failsafe, True]
 
 
 @pytest.mark.parametrize(
     ("disk_statuses", "is_possible", "expected"),
     [
-        ({"db2": 200, "db3": 200}, True, True),
-        ({"db2": 200, "db3": 503}, True, False),
-        ({"db2": 200, "db3": "silent"}, True, False),
-        ({"db2": 200, "db3": 200, "db4": "unreachable"}, True, True),
-        ({"db2": 200, "db3": 200}, False, False),
+        ({"db2": True, "db3": True}, True, True),
+        ({"db2": True, "db3": False}, True, False),
+        ({"db2": True, "db3": "silent"}, True, False),
+        ({"db2": True, "db3": True, "db4": "unreachable"}, True, True),
+        ({"db2": True, "db3": True}, False, False),
         # The standbys are back when Patroni asks them, but have proved nothing.
         ({"db2": "unreachable", "db3": "unreachable"}, True, False),
     ],
