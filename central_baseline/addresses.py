@@ -5,8 +5,11 @@ The validation lets a command report bad arguments before it starts any server.
 
 import asyncio
 import errno
+import hmac
+import ipaddress
 import re
 import socket
+from collections.abc import Sequence
 
 from chandlery.central_baseline.dsn import (
     DEFAULT_DATABASE_NAMES,
@@ -19,6 +22,7 @@ from chandlery.common.ports import LOOPBACK_HOST, find_bind_error, find_free_por
 from chandlery.common.settings import FieldCheck, FieldReader
 
 MAX_HOSTNAME_LENGTH = 253  # This is the length limit of a DNS name.
+EDGE_KEY_HEADER = "X-Edge-Key"
 
 
 def choose_free_port(port: int | None, host: str = LOOPBACK_HOST) -> int:
@@ -57,6 +61,29 @@ def check_host(host: str) -> None:
             "--host must be an IPv4 address or a name of this machine, without a port, "
             "or 0.0.0.0 for all of its addresses"
         )
+
+
+def is_network_list(value: object) -> bool:
+    """Return whether a value is a list of IP addresses and CIDR ranges."""
+    try:
+        return isinstance(value, list | tuple) and all(
+            isinstance(entry, str) and ipaddress.ip_network(entry) for entry in value
+        )
+    except ValueError:
+        return False
+
+
+def check_trusted_proxies(proxies: Sequence[str]) -> None:
+    """Raise UsageError unless these values of `--trusted-proxy` are valid."""
+    if not is_network_list(proxies):
+        raise UsageError(
+            "--trusted-proxy must be an IP address or a CIDR range, such as 10.0.0.0/8"
+        )
+
+
+def derive_edge_key(admin_token: str) -> str:
+    """Return the key with which a shop's edges identify themselves to its servers."""
+    return hmac.digest(admin_token.encode(), b"edge", "sha256").hex()
 
 
 def is_port(value: object) -> bool:

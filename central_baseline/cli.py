@@ -73,8 +73,8 @@ def _add_up_command(commands: Subparsers) -> None:
     _add_address_options(up)
     up.add_argument(
         "--dcs",
-        choices=("own", "etcd3", "raft"),
-        help="where Patroni stores its leader lease: own (or raft), an etcd that runs "
+        choices=("own", "etcd3"),
+        help="where Patroni stores its leader lease: own, an etcd that runs "
         "on the database nodes, or etcd3, the etcd named in CHANDLERY_ETCD_HOSTS "
         "(default: the shop's present choice, and own for a new shop)",
     )
@@ -196,6 +196,18 @@ def _add_address_options(up: argparse.ArgumentParser) -> None:
     up.add_argument(
         "--port", type=int, help="public HTTP port (default: any free port)"
     )
+    _add_trusted_proxy_option(up)
+
+
+def _add_trusted_proxy_option(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--trusted-proxy",
+        metavar="CIDR",
+        action="append",
+        default=[],
+        help="the address or range of your proxy in front of the shop, whose "
+        "X-Forwarded-For header names the client (repeatable)",
+    )
 
 
 def _add_manifests_command(commands: Subparsers) -> None:
@@ -217,7 +229,7 @@ def _add_manifests_command(commands: Subparsers) -> None:
     _add_server_count_options(manifests)
     manifests.add_argument(
         "--dcs",
-        choices=("own", "etcd3", "raft"),
+        choices=("own", "etcd3"),
         help="each value adds three etcd members for Patroni's leader lease, unless "
         "--etcd is given (default: the choice of the manifests in --out, and own for "
         "new ones)",
@@ -251,6 +263,7 @@ def _add_manifests_command(commands: Subparsers) -> None:
         help="the shop's domain name, for cdn and multi-region (default: shop.test)",
     )
     _add_benchmark_host_option(manifests)
+    _add_trusted_proxy_option(manifests)
     add_backup_options(manifests)
     manifests.set_defaults(run=run_manifests)
 
@@ -499,6 +512,7 @@ def run_up(arguments: argparse.Namespace) -> int:
         database_name=arguments.database_name,
         balancers=arguments.balancers,
         host=arguments.host,
+        trusted_proxies=arguments.trusted_proxy,
         cores=arguments.cores,
         backup=arguments.backup,
         backup_days=arguments.backup_days,
@@ -632,6 +646,7 @@ def run_manifests(arguments: argparse.Namespace) -> int:
             arguments.database_name, arguments.database_dsn
         ),
         benchmark_target_hosts=tuple(map(parse_advertised_host, arguments.host)),
+        trusted_proxies=tuple(arguments.trusted_proxy),
         backup=arguments.backup,
         backup_days=arguments.backup_days,
         no_backup=arguments.no_backup,

@@ -11,6 +11,7 @@ import os
 import re
 import secrets
 import shlex
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field, fields
 from pathlib import Path
 from typing import IO, Any
@@ -18,6 +19,7 @@ from typing import IO, Any
 from chandlery.central_baseline.addresses import (
     check_dsn,
     check_host,
+    check_trusted_proxies,
     choose_free_port,
     is_port,
     parse_database_names,
@@ -80,6 +82,7 @@ class DeploymentSettings:
     host: str = (
         LOOPBACK_HOST  # The public port and the admin ports listen on this address.
     )
+    trusted_proxies: Sequence[str] = ()
     cores: float | None = None  # The CPU allowance to which each server is sized.
     # The backup directory and its retention. None keeps the shop's present choice.
     backup: str | None = None
@@ -137,6 +140,9 @@ class DeploymentSettings:
                     f"to deploy it, use `chandlery central manifests {topology.name}`"
                 )
             check_host(self.host)
+        check_trusted_proxies(self.trusted_proxies)
+        if self.trusted_proxies and self.service is not None:
+            raise UsageError("--trusted-proxy is for the shop; configure your service")
         if self.database_dsn is not None:
             check_dsn(self.database_dsn)
         parse_database_names(self.database_name, self.database_dsn)

@@ -1,10 +1,12 @@
 """Asks a deployment's running database servers for problems that a supervisor cannot
-see: a stalled disk, damaged data, a standby that does not replicate, or a PostgreSQL
-server that is down while its Patroni runs.
+see: a stalled or full disk, damaged data, a standby that does not replicate, or a
+PostgreSQL server that is down while its Patroni runs.
 """
 
 import asyncio
+import shutil
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 import asyncpg
@@ -31,6 +33,8 @@ from chandlery.central_baseline.servers.postgres import SUPERUSER
 
 DATABASE_ROLES = ("database", "server")
 STALLED_DISK = "disk stalled"
+FULL_DISK = "disk full"
+WAL_SEGMENT_BYTES = 16 << 20
 NO_ANSWER = "not answering"
 DAMAGED_DATA = "damaged data"
 NOT_REPLICATING = "not replicating"
@@ -69,6 +73,24 @@ async def find_database_problems(
         elif standbys is None and views and not any(name in view for view in views):
             problems[name] = NOT_REPLICATING
     return problems
+
+
+def find_full_disks(
+    layout: DirectoryLayout, components: Sequence[Mapping[str, Any]]
+) -> dict[str, str]:
+    """Return FULL_DISK for each server, running or not, that has no room for WAL."""
+    return {
+        entry["name"]: FULL_DISK
+        for entry in components
+        if entry["role"] in DATABASE_ROLES
+        for part in ("", "data", "data/pg_wal")  # Each may be a disk of its own.
+        if (path := _folder_of(layout, entry["name"]) / part).exists()
+        and shutil.disk_usage(path).free < WAL_SEGMENT_BYTES
+    }
+
+
+def _folder_of(layout: DirectoryLayout, name: str) -> Path:
+    return layout.folder / ("database" if name == "server" else name)
 
 
 async def _examine(
@@ -114,6 +136,11 @@ def describe_database_problems(
         log = layout.log_file(name if is_cluster else "database")
         if problem == NO_ANSWER:
             sentences.append(f"PostgreSQL on {name} does not answer; see {log}")
+        elif problem == FULL_DISK:
+            sentences.append(
+                f"the disk is full, so PostgreSQL on {name} stops when it needs more "
+                f"room, until you free space for {_folder_of(layout, name)}"
+            )
         elif problem == DAMAGED_DATA:
             remedy = (
                 "it is rebuilt as soon as an intact node can be the primary"

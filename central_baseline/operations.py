@@ -34,6 +34,7 @@ from chandlery.central_baseline.database_status import (
     DAMAGED_DATA,
     describe_database_problems,
     find_database_problems,
+    find_full_disks,
 )
 from chandlery.central_baseline.db.database import (
     ELECTION_TIMEOUT_S,
@@ -75,7 +76,7 @@ def deployment_status(folder: Path) -> dict[str, Any]:
     The keys are "up", "urls", "components" (the state of each server) and "meaning"
     (sentences that explain any outages). If there is a database cluster with a primary,
     "primary" holds the primary's name and "copies" lists its synchronous standbys. If a
-    running database has a problem, "database_problems" maps its name to the problem.
+    database has a problem, "database_problems" maps its name to the problem.
     A shop with a backup directory has "backup" (see `backup.component.read_status`).
     """
     layout = DirectoryLayout(folder)
@@ -93,8 +94,6 @@ def deployment_status(folder: Path) -> dict[str, Any]:
     patroni_urls = admin_config.get("agents", {})
     status = {"up": True, "urls": urls, "components": components}
     problems = asyncio.run(find_database_problems(layout, components, admin_config))
-    if problems:
-        status["database_problems"] = problems
     # A node with a problem is asked last, because its view of the cluster may be old.
     agents = dict(sorted(patroni_urls.items(), key=lambda agent: agent[0] in problems))
     replication = asyncio.run(fetch_replication_status(agents)) if agents else None
@@ -111,6 +110,8 @@ def deployment_status(folder: Path) -> dict[str, Any]:
     if replication is not None and replication.primary in alive:
         standbys = [name for name in replication.synchronous_standbys if name in alive]
         status |= {"primary": replication.primary, "copies": standbys}
+    if problems := problems | find_full_disks(layout, components):
+        status["database_problems"] = problems
     meaning = describe_database_problems(problems, layout, admin_config, primary)
     meaning += describe_outage_impact(
         components,
@@ -240,11 +241,10 @@ def _describe_cluster_health(
     also requires a majority of the nodes. An external etcd does not.
     """
     alive = [name for name, is_up in nodes.items() if is_up]
-    majority = len(nodes) // 2 + 1
-    quorum = majority if dcs == "own" else 2
+    quorum = len(nodes) // 2 + 1 if dcs == "own" else 2
     if len(alive) < quorum:
         return [
-            f"{len(alive)} of {len(nodes)} database nodes are running, but orders "
+            f"{len(alive)} of {len(nodes)} database nodes work, but orders "
             f"need {quorum}, so none is accepted until more are back. Nothing "
             "acknowledged is lost. After the primary stops, orders stay readable for "
             f"{ELECTION_TIMEOUT_S:.0f} s and the catalogue for "
@@ -255,15 +255,11 @@ def _describe_cluster_health(
         or replication.primary is None
         or not nodes.get(replication.primary)
     ):
-        if len(alive) < majority:
-            return [
-                "no primary: no order is accepted until a standby takes over, which "
-                "may need more database nodes to be back"
-            ]
+        # Whether a node can be elected depends on data that only the nodes compare.
         return [
-            "no primary: a standby will take over, at the latest when the lease "
-            f"expires ({leader_lease_s} s); until then no order is accepted, but reads "
-            "continue"
+            "no primary: no order is accepted unless a standby that has all orders "
+            "takes over. If none has done so soon after the lease has expired "
+            f"({leader_lease_s} s), bring the failed nodes back, and see their logs"
         ]
     standbys = [name for name in replication.synchronous_standbys if nodes.get(name)]
     if not standbys:

@@ -109,6 +109,7 @@ def build_deployment_plan(
         )
     tier.public_origins = _list_failover_urls(topology, entry_points, port)
     tier.listen_addresses = addressing
+    tier.trusted_proxies = tuple(settings.trusted_proxies)
     graph = _build_server_graph(settings, topology, tier, entry_points)
     if cache is not None:
         graph.parallel_startup_groups.append([[Component("cache", "cache", [cache])]])
@@ -197,13 +198,7 @@ def _add_edges_and_name_servers(
     topology = tier.topology
     edges = EdgeTier()
     if topology.edge_regions:
-        edges = build_edge_tier(
-            tier.layout,
-            topology.edge_regions,
-            port,
-            tier.detection_timeouts,
-            topology.runs_custom_app,
-        )
+        edges = build_edge_tier(tier, port)
         graph.parallel_startup_groups.append([edges.edges, edges.name_servers])
     elif topology.web_regions:
         edges = build_regional_dns(tier.layout, topology, port, tier.detection_timeouts)

@@ -39,7 +39,7 @@ from typing import Any
 
 import aiohttp
 
-from chandlery.central_baseline.addresses import fetch_http_status
+from chandlery.central_baseline.addresses import derive_edge_key, fetch_http_status
 from chandlery.central_baseline.composition.addressing import (
     LOOPBACK_ADDRESSES,
     ListenAddresses,
@@ -244,6 +244,7 @@ class WebTier:
     listen_addresses: ListenAddresses = LOOPBACK_ADDRESSES
     # The path of the health check, if the app servers run a user's service.
     custom_app_health_path: str | None = None
+    trusted_proxies: tuple[str, ...] = ()
     # The app server and the error that made `is_serving` return False.
     serving_problem: str = field(default="the app servers are not ready", init=False)
     _name_by_admin_url: dict[str, str] = field(default_factory=dict, init=False)
@@ -280,6 +281,7 @@ class WebTier:
                 reading_connections=size.pool_size_for_reads_on_primary,
                 drain_s=DRAIN_DURATION_S if self.topology.has_load_balancer else 0.0,
                 is_behind_balancer=self.topology.has_load_balancer,
+                trusted_proxies=self.trusted_proxies,
                 share_port=size.worker_count > 1,
                 replica_dsns=self.database.replica_dsns,
                 cache_address=self.cache_address,
@@ -688,23 +690,17 @@ def edge_hosts(regions: tuple[str, ...]) -> dict[str, str]:
     return {region: f"127.0.1.{n}" for n, region in enumerate(regions, start=1)}
 
 
-def build_edge_tier(
-    layout: DirectoryLayout,
-    regions: tuple[str, ...],
-    origin_port: int,
-    detection: DetectionTimeouts = DEFAULT_DETECTION_TIMEOUTS,
-    runs_custom_app: bool = False,
-) -> EdgeTier:
+def build_edge_tier(web: WebTier, origin_port: int) -> EdgeTier:
     """Build an edge cache for each region, and the DNS servers.
 
     The edge caches listen on the same port number as the origin server. DNS can direct
     a client to any of these servers, but cannot tell the client which port to use.
     """
-    tier = EdgeTier()
+    tier, layout = EdgeTier(), web.layout
     edges = {}
     setting = os.environ.get(EDGE_UPSTREAMS_ENV_VAR, "")
     upstreams = dict(item.split("=", 1) for item in setting.split(",") if "=" in item)
-    for region, host in edge_hosts(regions).items():
+    for region, host in edge_hosts(web.topology.edge_regions).items():
         name = f"edge-{region}"
         folder = layout.runtime_dir / name
         location = EdgeServerSettings(
@@ -714,7 +710,8 @@ def build_edge_tier(
             upstreams.get(name, f"{LOOPBACK_HOST}:{origin_port}"),
             folder,
             layout.log_file(name),
-            runs_custom_app,
+            web.topology.runs_custom_app,
+            derive_edge_key(web.secrets.admin_token),
         )
         edges[name] = EdgeAddress(region, host, origin_port)
         tier.edges.append(Component(name, "edge", [EdgeServer(location)]))
@@ -722,7 +719,7 @@ def build_edge_tier(
         tier.network_links.append(
             LinkBetweenServers(name, "balancer", f"{LOOPBACK_HOST}:{origin_port}")
         )
-    _add_name_servers(tier, layout, edges, detection)
+    _add_name_servers(tier, layout, edges, web.detection_timeouts)
     return tier
 
 

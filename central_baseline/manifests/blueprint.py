@@ -23,7 +23,11 @@ from pathlib import Path
 from signal import SIGINT, SIGTERM, SIGUSR1, Signals
 from urllib.parse import quote
 
-from chandlery.central_baseline.addresses import EDGE_HEALTH_PATH, check_dsn
+from chandlery.central_baseline.addresses import (
+    EDGE_HEALTH_PATH,
+    check_dsn,
+    derive_edge_key,
+)
 from chandlery.central_baseline.composition.databases import (
     EXISTING_SERVER_DURABILITY_TEXT,
     REPLICATED_DURABILITY_TEXT,
@@ -307,6 +311,7 @@ class ManifestOptions:
     includes_etcd: bool | None = None
     # The addresses at which the benchmark reaches the deployment.
     benchmark_target_hosts: tuple[str, ...] = ()
+    trusted_proxies: tuple[str, ...] = ()
     # The backup options, as in `DeploymentSettings`.
     backup: str | None = None
     backup_days: float | None = None
@@ -645,7 +650,7 @@ dir {SCRATCH_DIR}
     )
 
 
-def edge_cache_deployment_unit(region: str, address: str) -> DeploymentUnit:
+def edge_cache_deployment_unit(region: str, address: str, key: str) -> DeploymentUnit:
     """Return the deployment unit for one region's nginx edge cache."""
     settings = EdgeServerSettings(
         region,
@@ -654,6 +659,7 @@ def edge_cache_deployment_unit(region: str, address: str) -> DeploymentUnit:
         f"balancer:{WEB_PORT}",
         Path(SCRATCH_DIR),
         Path("/dev/stdout"),
+        edge_key=key,
     )
     nginx = Container(
         "nginx",
@@ -662,6 +668,7 @@ def edge_cache_deployment_unit(region: str, address: str) -> DeploymentUnit:
         (
             ConfigFile("nginx.conf", edge_config(settings)),
             ConfigFile("static.conf", static_cache_config(settings)),
+            ConfigFile("key.conf", settings.key_config, secret=True),
             ConfigFile("start.sh", edge_start_script(settings, CONFIG_DIR)),
         ),
         memory_mb=EDGE_MEMORY_MB,
@@ -928,7 +935,9 @@ class _DeploymentModelBuilder:
         for region in topology.edge_regions:
             self._units.append(
                 edge_cache_deployment_unit(
-                    region, self._options.public_ip_by_region[region]
+                    region,
+                    self._options.public_ip_by_region[region],
+                    derive_edge_key(self._secrets.rung.admin_token),
                 )
             )
         edges = self._unit_names_with_role("edge")
@@ -971,6 +980,7 @@ class _DeploymentModelBuilder:
             reading_connections=topology.web_sizing.pool_size_for_reads_on_primary,
             drain_s=DRAIN_DURATION_S if topology.has_load_balancer else 0.0,
             is_behind_balancer=topology.has_load_balancer,
+            trusted_proxies=self._options.trusted_proxies,
             share_port=workers > 1,
             replica_dsns=tuple(
                 self._format_shop_dsn("shop", secrets.rung.shop, node.postgres_address)

@@ -17,6 +17,7 @@ from pathlib import Path
 
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
+from chandlery.central_baseline.addresses import check_trusted_proxies
 from chandlery.central_baseline.backup.component import CHOICE_FILE, choose_backup
 from chandlery.central_baseline.config import (
     DeploymentSecrets,
@@ -175,6 +176,7 @@ def write_manifests(options: ManifestOptions, form: str, folder: Path) -> list[P
     descriptor for the benchmark.
     """
     reject_inapplicable_options(options)
+    check_trusted_proxies(options.trusted_proxies)
     options = replace(
         _resolve_region_ip_options(options, form), has_dynamic_ips=form == "compose"
     )

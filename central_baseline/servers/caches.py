@@ -25,11 +25,15 @@ Source: ngx_http_proxy_module (proxy_cache_path: an entry that is not requested 
 """
 
 import signal
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from shlex import quote
 
-from chandlery.central_baseline.addresses import EDGE_HEALTH_PATH, fetch_http_status
+from chandlery.central_baseline.addresses import (
+    EDGE_HEALTH_PATH,
+    EDGE_KEY_HEADER,
+    fetch_http_status,
+)
 from chandlery.central_baseline.servers.binaries import NGINX, VALKEY, ThirdPartyServer
 from chandlery.central_baseline.shop.catalogue_view import ReadThroughCache
 from chandlery.common.ports import LOOPBACK_HOST
@@ -67,6 +71,12 @@ class EdgeServerSettings:
     state_dir: Path
     log_path: Path
     runs_custom_app: bool = False
+    edge_key: str = field(default="", repr=False)
+
+    @property
+    def key_config(self) -> str:
+        """The content of key.conf, which is secret, unlike the other files."""
+        return f'proxy_set_header {EDGE_KEY_HEADER} "{self.edge_key}";\n'
 
 
 class EdgeServer(ThirdPartyServer):
@@ -89,6 +99,7 @@ class EdgeServer(ThirdPartyServer):
         return {
             "nginx.conf": edge_config(self._settings),
             "static.conf": static_cache_config(self._settings),
+            "key.conf": self._settings.key_config,
         }
 
     def command(self) -> Command:
@@ -228,6 +239,8 @@ http {{
     proxy_http_version 1.1;
     proxy_set_header Connection "";
     proxy_set_header Host $host;
+    proxy_set_header X-Forwarded-For $proxy_add_x_forwarded_for;
+    include key.conf;
     # Never retry a request, because that could repeat a purchase.
     proxy_next_upstream off;
     proxy_connect_timeout 1s;

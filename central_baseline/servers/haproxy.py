@@ -263,8 +263,8 @@ SHOP_BACKEND_CONFIG = """\
     http-check expect status 200
 """
 CLIENT_ADDRESS_RULE = """\
-    # Wrong passwords are counted per address, so a client must not choose its own.
-    http-request set-header X-Forwarded-For %[src]
+    # Wrong passwords are counted per address. App servers trust this last entry.
+    http-request add-header X-Forwarded-For %[src]
 """
 CUSTOM_APP_BACKEND_CONFIG = """\
     # The service may close idle connections, and any of its routes may be a write.

@@ -20,6 +20,7 @@ from chandlery.central_baseline.db.logins import (
     admit_login_attempt,
 )
 from chandlery.central_baseline.web import sessions
+from chandlery.central_baseline.web.client_address import client_address
 from chandlery.central_baseline.web.messages import (
     BOOLEAN_FIELD,
     DELIVERY_ADDRESS_FIELD,
@@ -223,9 +224,7 @@ async def _authenticate_with_password(
     is_match = await services.password_verifier.is_password_correct(
         password, password_hash
     )
-    address = request.remote or ""
-    if services.settings.is_behind_balancer:
-        address = request.headers.get("X-Forwarded-For", address)
+    address = client_address(request, services.settings)
     if not await admit_login_attempt(
         services.primary_database, normalize_login_name(name), address, is_match
     ):

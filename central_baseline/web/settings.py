@@ -15,6 +15,7 @@ from chandlery.central_baseline.addresses import (
     PORT_FIELD_CHECK,
     ServerSettingsReader,
     check_dsn,
+    is_network_list,
 )
 from chandlery.central_baseline.errors import UsageError
 from chandlery.common.documents import read_json
@@ -67,6 +68,7 @@ CACHE_ADDRESS_FIELD_CHECK = FieldCheck(
     lambda value: isinstance(value, str),
     "a socket's path, valkey://:PASSWORD@HOST:PORT or null",
 )
+NETWORKS_FIELD_CHECK = FieldCheck(is_network_list, "a list of addresses or CIDR ranges")
 STOREFRONT_CONFIG_FIELD_CHECK = FieldCheck(
     _is_storefront_config, "an object; its entrances are a list of https://HOST"
 )
@@ -92,8 +94,10 @@ class WebSettings:
     # This gives the load balancer time to stop routing to it. Use 0 if there is no load
     # balancer.
     drain_s: Annotated[float, DURATION_FIELD_CHECK] = 0.0
-    # True if only load balancers reach the port. They set X-Forwarded-For.
+    # True if only load balancers reach the port. They append to X-Forwarded-For.
     is_behind_balancer: bool = False
+    # The operator's proxies in front of the shop, which append to it too.
+    trusted_proxies: Annotated[tuple[str, ...], NETWORKS_FIELD_CHECK] = ()
     # The accounts up to this id have been copied to another shop. Unless it is 0, they
     # can only read, and nobody can register.
     last_moved_account: int = 0

@@ -23,6 +23,10 @@ from tests.browser import (
     assert_clean,
 )
 from tests.central_baseline.client import DESIGN, Answer, Client, UpRung, client_of
+from tests.central_baseline.web.test_logins import (
+    assert_guesses_lock_out_only_the_guesser,
+    register,
+)
 from tests.common.wording import mentions
 from tests.secrets.marked import found_in, parts_of, told_by
 from tests.shop_contract.storefront.conftest import notice, order_number, until_kept
@@ -118,6 +122,14 @@ async def test_edge_caches_only_public_data_and_hides_admin_routes(
     assert len(accounts) == 2
     assert (await from_edge(client, "eu", "/admin/ledger")).status == 404
     assert (await from_edge(client, "eu", "/metrics")).status == 404
+
+
+async def test_edge_passes_on_the_address_of_its_visitor(client: Client) -> None:
+    await register(client, "carla")
+    guesser = "127.0.9.1", lambda number: {"X-Forwarded-For": f"192.0.2.{number}"}
+    owner = "127.0.9.2", lambda _: {}
+    url = edge_url(client, "eu", "")
+    await assert_guesses_lock_out_only_the_guesser(url, "carla", guesser, owner)
 
 
 async def test_dns_fails_over_from_a_dead_edge_to_the_next_nearest(

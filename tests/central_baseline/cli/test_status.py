@@ -1,7 +1,9 @@
 """Tests of what `status` reports when a component is down."""
 
 import json
+import shutil
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -121,12 +123,22 @@ def test_status_of_five_database_nodes_uses_the_deployed_lease_and_dcs(
     assert expected in sentence
 
 
-def test_status_promises_no_failover_without_a_majority_of_database_nodes() -> None:
-    rows = [
-        {"name": f"db{n}", "role": "database", "state": "running" if n < 3 else "dead"}
-        for n in range(1, 6)
-    ]
-    [serving] = describe_outage_impact(rows, WHOLE, dcs="etcd3")
-    assert "everything is served" in serving
-    [leaderless] = describe_outage_impact(rows, None, dcs="etcd3")
-    assert "will take over" not in leaderless
+def test_status_promises_no_failover() -> None:
+    """The remaining standby may lack orders, and then must not take over."""
+    assert "will" not in said({"db1"})
+
+
+@pytest.mark.parametrize("free_mib", [1, 100])
+def test_status_names_the_full_disk_of_a_server_that_has_stopped(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, free_mib: int
+) -> None:
+    (tmp_path / "database").mkdir()
+    row = {"name": "server", "role": "server", "state": "dead"}
+    monkeypatch.setattr(DirectoryLayout, "is_locked", lambda _: True)
+    monkeypatch.setattr(
+        operations, "send_blocking_request", lambda *_: {"components": [row]}
+    )
+    usage = SimpleNamespace(free=free_mib << 20)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
+    meaning = " ".join(operations.deployment_status(tmp_path)["meaning"])
+    assert ("disk is full" in meaning) is (free_mib == 1)

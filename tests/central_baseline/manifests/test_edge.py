@@ -25,7 +25,7 @@ from tests.programs import judge
 
 DEADLINE_S = 30
 UNSHARE = ("unshare", "--map-root-user", "--mount", "--pid", "--kill-child")
-[EDGE] = edge_cache_deployment_unit("eu", "203.0.113.11").containers
+[EDGE] = edge_cache_deployment_unit("eu", "203.0.113.11", "key").containers
 
 
 class Origin(BaseHTTPRequestHandler):

@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import socket
 import subprocess
 import sys
@@ -80,6 +81,7 @@ def test_nginx_accepts_its_generated_configuration(
     (tmp_path / "nginx.conf").write_text(text.replace("balancer:", "127.0.0.1:"))
     static = (folder / "config/edge-eu/nginx-static.conf").read_text()
     (tmp_path / "static.conf").write_text(static)
+    shutil.copy(folder / "secrets/edge-eu/nginx-key.conf", tmp_path / "key.conf")
     (tmp_path / "temp").mkdir()
     account = find_non_root_account(find_executable(NGINX))
     seen = run(

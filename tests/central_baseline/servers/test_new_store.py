@@ -16,6 +16,7 @@ from chandlery.common.ports import LOOPBACK_HOST, find_free_ports
 from chandlery.common.processes.children import ProcessManager
 from chandlery.common.processes.component import Component
 from chandlery.common.processes.meter import ResourceMeter
+from tests.central_baseline.test_lease_store import ask
 
 pytestmark = pytest.mark.system
 
@@ -42,7 +43,10 @@ async def machines(tmp_path):
 async def run_once(machines, folder):
     """Start and stop all members, and return the identity of each."""
     await asyncio.gather(*(machine.start() for machine in machines))
-    await asyncio.gather(*(machine.stop() for machine in machines))
+    for machine in machines:  # A write also flushes what a member knows as committed.
+        url = f"https://{machine.server_processes[0].address}/v3/kv/put"
+        assert await ask("POST", url, folder, {"key": "AQ=="})
+    await asyncio.gather(*(machine.kill() for machine in machines))
     return [read_identity(folder / machine.name) for machine in machines]
 
 

@@ -7,9 +7,10 @@ import aiohttp
 import pytest
 
 from chandlery.central_baseline import daemon
+from chandlery.central_baseline.config import DeploymentSettings
 from chandlery.central_baseline.operations import owner_login_url
-from tests.central_baseline.client import Client, client_of
-from tests.central_baseline.conftest import up
+from tests.central_baseline.client import Client, UpRung, client_of
+from tests.central_baseline.conftest import UP_TIMEOUT_S
 
 pytestmark = pytest.mark.system
 PASSWORD = "correct horse battery"
@@ -18,7 +19,11 @@ PASSWORD = "correct horse battery"
 @pytest.fixture(scope="module")
 def rung(tmp_path_factory):
     folder = tmp_path_factory.mktemp("logins")
-    yield up(folder, "horizontal", servers=2)
+    settings = DeploymentSettings(
+        "horizontal", folder, trusted_proxies=["127.0.8.0/24"]
+    )
+    daemon.start_daemon(settings, UP_TIMEOUT_S)
+    yield UpRung("horizontal", folder)
     daemon.stop_deployment(folder)
 
 
@@ -76,7 +81,12 @@ async def test_provisioning_a_registered_name_is_refused_and_changes_nothing(sho
 async def test_guesses_are_limited_across_servers_and_lock_only_their_address(shop):
     await register(shop, "anna")
     guesses = [
-        log_in(shop, "anna", "wrong", {"X-Forwarded-For": f"192.0.2.{number}"})
+        log_in(
+            shop,
+            "anna",
+            "wrong",
+            {"X-Forwarded-For": f"192.0.2.{number}", "X-Edge-Key": "é"},
+        )
         for number in range(12)
     ]
     assert sorted(await asyncio.gather(*guesses)) == [401] * 5 + [429] * 7
@@ -85,6 +95,30 @@ async def test_guesses_are_limited_across_servers_and_lock_only_their_address(sh
     async with aiohttp.ClientSession(connector=connector) as http:
         logins = [log_in(Client(shop.rung, http), "anna", PASSWORD) for _ in range(8)]
         assert await asyncio.gather(*logins) == [200] * 8
+
+
+async def assert_guesses_lock_out_only_the_guesser(url, name, guesser, owner):
+    """Each visitor is a source address, and a function from a number to headers."""
+
+    async def attempt(visitor, password, number):
+        source, headers = visitor
+        connector = aiohttp.TCPConnector(local_addr=(source, 0))
+        login = {"name": name, "password": password}
+        async with (
+            aiohttp.ClientSession(connector=connector, headers=headers(number)) as http,
+            http.post(f"{url}/api/session", json=login) as response,
+        ):
+            return response.status
+
+    assert [await attempt(guesser, "wrong", n) for n in range(6)] == [401] * 5 + [429]
+    assert await attempt(owner, PASSWORD, 0) == 200
+
+
+async def test_declared_proxy_passes_on_the_address_that_it_has_seen(shop):
+    await register(shop, "berta")
+    guesser = "127.0.8.1", lambda n: {"X-Forwarded-For": f"192.0.2.{n}, 203.0.113.1"}
+    owner = "127.0.8.1", lambda _: {"X-Forwarded-For": "203.0.113.2"}
+    await assert_guesses_lock_out_only_the_guesser(shop.url, "berta", guesser, owner)
 
 
 @pytest.mark.parametrize(
