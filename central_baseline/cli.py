@@ -230,9 +230,9 @@ def _add_manifests_command(commands: Subparsers) -> None:
     manifests.add_argument(
         "--dcs",
         choices=("own", "etcd3"),
-        help="each value adds three etcd members for Patroni's leader lease, unless "
-        "--etcd is given (default: the choice of the manifests in --out, and own for "
-        "new ones)",
+        help="store Patroni's leader lease in the deployment's own etcd, unless --etcd "
+        "is given; both values mean this (default: the choice of the manifests in "
+        "--out, and own for new ones)",
     )
     manifests.add_argument(
         "--etcd",

@@ -212,7 +212,7 @@ def _staleness_s(manifest: Manifest, target: TargetResult) -> float | None:
     roles = Counter(component.role for component in descriptor.components)
     if has_caching_edges(target):
         return EDGE_STALENESS_S
-    if roles["cache"]:
+    if descriptor.count_running("cache"):
         return CACHE_STALENESS_S
     return STANDBY_STALENESS_S if roles["database"] > 1 else WEB_SERVER_STALENESS_S
 

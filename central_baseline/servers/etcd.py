@@ -224,10 +224,12 @@ class Membership:
                 await asyncio.sleep(POLL_INTERVAL_S)
 
     async def count_deniers(self) -> int:
-        """Count the running members that do not list the owner of this one's data."""
-        if (identity := read_identity(self._config.data_dir)) is None:
-            return 0
+        """Count the running members that do not list the owner of this one's data. If
+        it has none, count those that know that it had some.
+        """
         views = await asyncio.gather(*map(self._ask_for_members, self._config.others))
+        if (identity := read_identity(self._config.data_dir)) is None:
+            return sum(self._config.own.has_run_in(view or []) for view in views)
         return sum(
             all(record["id"] != identity.member for record in view)
             for view in views
@@ -374,7 +376,9 @@ class EtcdServer(ThirdPartyServer):
         return replace(self.build_command(*options), env=ENVIRONMENT)
 
     async def is_worth_restarting(self) -> bool:
-        """etcd exits when it learns that it was replaced. `prepare` then sees that."""
+        """etcd exits when it learns that it has been replaced, or that it has run
+        before. The others cannot tell `prepare` so until they have replayed their logs.
+        """
         return await self._membership.count_deniers() > 0
 
     async def is_ready(self) -> bool:

@@ -49,8 +49,8 @@ def second_server_failure(
 
 
 def _web_server_count(target: TargetResult) -> int:
-    components = target.descriptor.components if target.descriptor else ()
-    return sum(component.role in ("web", "server") for component in components)
+    descriptor = target.descriptor
+    return sum(map(descriptor.count_running, ("web", "server"))) if descriptor else 0
 
 
 def _refusals(
