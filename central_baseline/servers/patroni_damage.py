@@ -103,7 +103,7 @@ class DamageGuard:
             if candidates := _intact_candidates(ha):
                 best = max(candidates, key=lambda one: one.failover_priority).member
                 LOG.error("switching over to %s, whose data is intact", best.name)
-                ha.dcs.manual_failover(ha.state_handler.name, best.name)
+                ha.dcs.manual_failover(ha.state_handler.name, best.name, site=None)
             return
         leader = ha.fetch_node_status(ha.cluster.leader.member)
         if leader.reachable and leader.in_recovery is False and not _is_damaged(leader):

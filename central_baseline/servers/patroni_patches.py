@@ -155,7 +155,7 @@ def stop_with_the_cluster(data_dir: Path, *_: object) -> None:
     """Shut PostgreSQL down, and exit. This handles SIGQUIT, which all nodes get at
     once. On SIGTERM, each would wait for the others to take over.
     """
-    if postmaster := PostmasterProcess.from_pidfile(str(data_dir)):
+    if postmaster := PostmasterProcess.from_pidfile("postgres", str(data_dir)):
         postmaster.signal_stop("fast")
         postmaster.wait()
     os._exit(0)

@@ -101,7 +101,7 @@ def kill_postgres_on_hang(server: dict[str, Any], timeout_s: float) -> None:
 
 def kill_postgres(data_dir: str, reason: str) -> None:
     """Kill the server in a data directory, and wait until its processes have exited."""
-    if postmaster := PostmasterProcess.from_pidfile(data_dir):
+    if postmaster := PostmasterProcess.from_pidfile("postgres", data_dir):
         LOG.error("%s; killing it", reason)
         with KILL_IN_PROGRESS:
             postmaster.signal_kill()

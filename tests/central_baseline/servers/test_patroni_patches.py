@@ -102,9 +102,11 @@ def test_lease_is_released_while_killed_processes_have_not_exited(
         watchdog=Fake(),
         release_leader_key_voluntarily=partial(steps.append, "release"),
     )
-    unkillable = Fake(signal_kill=lambda: Ha.run_cycle(ha))
+    unkillable = Fake(
+        _is_postmaster_process=lambda *_: True, signal_kill=lambda: Ha.run_cycle(ha)
+    )
     monkeypatch.setattr(
-        watchdog.PostmasterProcess, "from_pidfile", lambda _: unkillable
+        watchdog.PostmasterProcess, "_from_pidfile", lambda _: unkillable
     )
     watchdog.kill_postgres("data", "the disk has stalled")
     assert steps == ["release" if is_patched else "restart"]
