@@ -102,6 +102,18 @@ def test_cost_includes_all_cpu_time_of_a_component_started_mid_baseline() -> Non
     assert cost.cpu_s == pytest.approx(0.4)
 
 
+def test_cost_includes_the_gateway_of_verifying_clients() -> None:
+    trial = raw(
+        sample("baseline_start", 2.0, {"a": 1.0}),
+        sample("baseline_end", 6.0, {"a": 1.4}),
+    )
+    trial.client_observations.extend(
+        {"at_ns": second * 10**9, "verifying_cpu_s": 0.2 * second}
+        for second in range(9)
+    )
+    assert baseline_resource_usage(trial).cpu_ms_per_order == pytest.approx(10 + 20)
+
+
 def test_cost_is_not_computed_without_a_resource_sample_at_the_end_of_baseline() -> (
     None
 ):
