@@ -553,20 +553,20 @@ class LoadGenerator:
     ) -> OperationRecord:
         """Attempt an operation until it succeeds or the customer gives up."""
         deadline_ns = intended_ns + int(self._scenario.patience_ms * NS_PER_MS)
+        clock = self._clock
+        journal = RequestJournal(self._scenario.retry, clock.start_ns, deadline_ns)
         if self._scenario.workload.file:  # A file's methods retry their own requests.
-            return await self._run_workload_method(operation, intended_ns, deadline_ns)
-        attempts: list[RequestAttempt] = []
-        sent_ns = intended_ns
+            operation.journal = journal
+        attempts = journal.retried_attempts
         result = INTERRUPTED_RESULT
         try:
             while True:
-                sent_ns = self._clock.now_ns()
+                journal.attempt_began_ns = clock.now_ns()
                 result = INTERRUPTED_RESULT
-                result = await self._attempt_operation(operation, deadline_ns - sent_ns)
+                result = await self._attempt_operation(operation, deadline_ns)
+                ended_ns = self._attempt_ended_at_ns(result)
                 attempts.append(
-                    _build_attempt_record(
-                        sent_ns, self._attempt_ended_at_ns(result), result
-                    )
+                    _build_attempt_record(journal.attempt_began_ns, ended_ns, result)
                 )
                 if not await self._back_off_for_retry(operation, result, deadline_ns):
                     break
@@ -575,7 +575,9 @@ class LoadGenerator:
             # outcome, because it may have had an effect.
             if result is INTERRUPTED_RESULT:
                 attempts.append(
-                    _build_attempt_record(sent_ns, self._clock.now_ns(), result)
+                    _build_attempt_record(
+                        journal.attempt_began_ns, clock.now_ns(), result
+                    )
                 )
             self._history_writer.write_operation(
                 self._build_operation_record(
@@ -585,48 +587,16 @@ class LoadGenerator:
             raise
         return self._build_operation_record(operation, result, attempts, intended_ns)
 
-    async def _run_workload_method(
-        self, operation: Operation, intended_ns: int, deadline_ns: int
-    ) -> OperationRecord:
-        """Run an operation of a user's workload, which retries single requests."""
-        clock = self._clock
-        journal = RequestJournal(
-            self._scenario.retry, clock.start_ns, deadline_ns, clock.now_ns()
-        )
-        operation.journal = journal
-        operation.attempt_number = 1
-
-        def build_record(result: AttemptResult, ended_ns: int) -> OperationRecord:
-            last = _build_attempt_record(journal.attempt_began_ns, ended_ns, result)
-            attempts = [*journal.retried_attempts, last]
-            return self._build_operation_record(
-                operation, result, attempts, intended_ns
-            )
-
-        try:
-            with self._deadlines.timeout((deadline_ns - clock.now_ns()) / NS_PER_S):
-                result = await self._adapter.perform(operation)
-            ended_ns = self._attempt_ended_at_ns(result)
-            if result.retryable:
-                # No retry fitted in, so the latency covers the client's whole timeout.
-                await clock.sleep_until(deadline_ns)
-        except TimeoutError:
-            timeout = AttemptResult(RequestOutcome.UNKNOWN, error="timeout")
-            return build_record(timeout, clock.now_ns())
-        except asyncio.CancelledError:
-            record = build_record(INTERRUPTED_RESULT, clock.now_ns())
-            self._history_writer.write_operation(record)
-            raise
-        return build_record(result, ended_ns)
-
     async def _attempt_operation(
-        self, operation: Operation, left_ns: int
+        self, operation: Operation, deadline_ns: int
     ) -> AttemptResult:
         """Make one attempt, limited by its timeout and the operation's deadline."""
         operation.attempt_number += 1
-        timeout_s = self._scenario.retry.attempt_timeout_ms / 1000
+        timeout_s = (deadline_ns - self._clock.now_ns()) / NS_PER_S
+        if operation.journal is None:  # Otherwise each request has that timeout.
+            timeout_s = min(timeout_s, self._scenario.retry.attempt_timeout_ms / 1000)
         try:
-            with self._deadlines.timeout(min(timeout_s, left_ns / NS_PER_S)):
+            with self._deadlines.timeout(timeout_s):
                 return await self._adapter.perform(operation)
         except TimeoutError:
             return AttemptResult(
@@ -645,9 +615,12 @@ class LoadGenerator:
             operation.attempt_number,
             result.retry_after_s,
         )
-        if delay_ns is None:
+        if operation.journal is not None:
+            retry_ns = deadline_ns  # Its requests were retried until time ran out.
+        elif delay_ns is None:
             return False
-        retry_ns = self._clock.now_ns() + delay_ns
+        else:
+            retry_ns = self._clock.now_ns() + delay_ns
         if retry_ns >= deadline_ns:
             # The next retry would start after the operation's deadline. Wait until that
             # deadline anyway, so that the recorded latency covers the client's whole
