@@ -284,8 +284,6 @@ these methods. A node keeps a limited number of filters, and anonymous clients c
 them all up.
 """
 
-log = logging.getLogger(__name__)
-
 
 class CertificateUnusable(Exception):
     """The public port's TLS certificate is unusable. The message gives the reason."""
@@ -355,10 +353,10 @@ class AutoReloadingCertificate:
                 self._latest_tls_context = self._load_tls_context()
             # A certificate renewal may still be writing the files.
             except CertificateUnusable as error:
-                log.warning("%s; the former certificate is still used", error)
+                logger.warning("%s; the former certificate is still used", error)
             else:
                 self._file_mtimes = mtimes
-                log.info("the certificate was renewed")
+                logger.info("the certificate was renewed")
         connection.context = self._latest_tls_context
 
     def _read_mtimes(self) -> tuple[int, ...]:

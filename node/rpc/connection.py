@@ -21,7 +21,6 @@ from chandlery.node.rpc.errors import (
     encode_error_response,
 )
 from chandlery.node.rpc.gate import (
-    REFUSAL_MESSAGES,
     UNMETERED_BYTES_PER_REQUEST,
     AdmissionController,
 )
@@ -75,6 +74,12 @@ class HttpServer:
         self.open_connections: set[HttpConnection] = set()
         self.running_requests: set[asyncio.Task[None]] = set()
         self.is_closing = False
+        self.max_connections = 0
+
+    @property
+    def free_connection_count(self) -> int:
+        """The number of further clients that can be served."""
+        return self.max_connections - len(self.open_connections)
 
     def __call__(self) -> HttpConnection:
         return HttpConnection(self)
@@ -102,23 +107,30 @@ class HttpConnection(asyncio.Protocol):
         self._idle_since_s: float | None = time.monotonic()
         """None while a request is in progress."""
         self._request_task: asyncio.Task[None] | None = None
-        self._waiter: asyncio.Future[None] | None = None
+        self._has_news = asyncio.Event()
         """Wakes the request's task when it can read or write again."""
-        self._has_input_ended = self._is_reading_paused = False
+        self._has_input_ended = False
         self._half_closed_timer: asyncio.TimerHandle | None = None
         self._slow_reader_timer: asyncio.TimerHandle | None = None
         """Set while the client has not read enough of what was written."""
         self._upgraded: asyncio.Protocol | None = None
-        self.remote_address = ""
+        self._idle_timer: asyncio.TimerHandle | None = None
+        self.is_refused = False
+        """Whether the connection exceeded the server's limit."""
 
     # --- Events of the transport ---
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # uvloop's transports do not subclass asyncio.Transport.
         self._transport = cast("asyncio.Transport", transport)
-        self.remote_address = (transport.get_extra_info("peername") or ("",))[0]
-        self._server.open_connections.add(self)
+        self.remote_address: str = (transport.get_extra_info("peername") or ("",))[0]
         self._abort_if_idle()
+        self.is_refused = self._server.free_connection_count <= 0
+        if self.is_refused:
+            message = f"{self._server.max_connections} connections already"
+            self._close_with(error_response(503, message, LIMIT_EXCEEDED))
+        else:
+            self._server.open_connections.add(self)
 
     def connection_lost(self, exc: BaseException | None) -> None:
         self._server.open_connections.discard(self)
@@ -127,23 +139,23 @@ class HttpConnection(asyncio.Protocol):
         for timer in self._idle_timer, self._half_closed_timer, self._slow_reader_timer:
             if timer is not None:
                 timer.cancel()
-        self._wake()
+        self._has_news.set()
         if self._upgraded is not None:
             self._upgraded.connection_lost(cast("Exception | None", exc))
             self._upgraded = None
         # Only a node cancels. A dev chain's methods change its state in several steps.
         elif self._request_task is not None and self._server.gate.overload_rule:
             self._request_task.cancel()
+        self._request_task = None
 
     def data_received(self, data: bytes) -> None:
         if self._upgraded is not None:
             self._upgraded.data_received(data)
             return
         self._buffer += data
-        self._wake()
+        self._has_news.set()
         self._start_next_request()
-        if len(self._buffer) > MAX_BUFFERED_BYTES and not self._is_reading_paused:
-            self._is_reading_paused = True
+        if len(self._buffer) > MAX_BUFFERED_BYTES:
             self._transport.pause_reading()
 
     def eof_received(self) -> bool:
@@ -157,7 +169,7 @@ class HttpConnection(asyncio.Protocol):
             self._half_closed_timer = self._loop.call_later(
                 HALF_CLOSED_TIMEOUT_S, self._close_unless_sending
             )
-        self._wake()
+        self._has_news.set()
         self._start_next_request()
         return True
 
@@ -170,7 +182,7 @@ class HttpConnection(asyncio.Protocol):
         if self._slow_reader_timer is not None:
             self._slow_reader_timer.cancel()
         self._slow_reader_timer = None
-        self._wake()
+        self._has_news.set()
         if self._upgraded is not None:
             self._upgraded.resume_writing()
 
@@ -183,10 +195,10 @@ class HttpConnection(asyncio.Protocol):
     def _abort_if_idle(self) -> None:
         now_s = time.monotonic()
         left_s = (self._idle_since_s or now_s) + KEEPALIVE_TIMEOUT_S - now_s
-        self._idle_timer = self._loop.call_later(left_s, self._abort_if_idle)
         if left_s <= 0:
-            self._idle_timer.cancel()
             self.abort()
+        else:
+            self._idle_timer = self._loop.call_later(left_s, self._abort_if_idle)
 
     def _abort_if_slow_reader(self, unread_before: float) -> None:
         unread = self._transport.get_write_buffer_size()
@@ -210,25 +222,20 @@ class HttpConnection(asyncio.Protocol):
         try:
             request = take_head(self._buffer)
         except RequestRejectedError as error:
-            self._transport.write(encode_last_response(error.response))
-            self._transport.close()
+            self._close_with(error.response)
             return
         if request is None:
-            self._resume_reading()
             if self._has_input_ended:
                 self._transport.close()
+            else:
+                self._transport.resume_reading()
             return
         self._idle_since_s = None
         task = asyncio.Task(self._serve(request), loop=self._loop, eager_start=True)
         if not task.done():
             self._request_task = task
             self._server.running_requests.add(task)
-            task.add_done_callback(self._on_request_done)
-
-    def _on_request_done(self, task: asyncio.Task[None]) -> None:
-        self._server.running_requests.discard(task)
-        if task is self._request_task:
-            self._request_task = None
+            task.add_done_callback(self._server.running_requests.discard)
 
     async def _serve(self, request: HttpRequest) -> None:
         self._is_body_read = request.content_length == 0
@@ -242,8 +249,7 @@ class HttpConnection(asyncio.Protocol):
         except Exception:
             logger.exception("a %s request failed", request.method)
             message = "internal error; see the node's log"
-            response = error_response(500, message, INTERNAL_ERROR)
-            self._transport.write(encode_last_response(response))
+            self._close_with(error_response(500, message, INTERNAL_ERROR))
         finally:
             self._idle_since_s = time.monotonic()
             if not is_kept:
@@ -251,7 +257,7 @@ class HttpConnection(asyncio.Protocol):
             elif self._buffer or self._has_input_ended:
                 self._loop.call_soon(self._start_next_request)
             else:
-                self._resume_reading()
+                self._transport.resume_reading()
 
     async def read_body(self, request: HttpRequest, max_bytes: int) -> bytes:
         """Read and decompress the body. Raise RequestRejectedError if it is invalid or
@@ -275,28 +281,24 @@ class HttpConnection(asyncio.Protocol):
             self._is_body_read = True
             return self._take(length)
         gate = self._server.gate
-        chunks: list[bytes] = []
-        size = 0
+        budget = gate.request_memory_budget
+        body = bytearray()
         try:
             async for chunk in decode_body(
                 request, self._read_chunks(length, max_bytes)
             ):
-                _check_body_size(size + len(chunk), max_bytes)
-                if not gate.request_memory_budget.resize_reservation(
-                    size, size + len(chunk)
-                ):
-                    gate.refusal_counts["request_memory"] += 1
-                    message = REFUSAL_MESSAGES["request_memory"]
-                    body = encode_error_response(LIMIT_EXCEEDED, message)
-                    raise RequestRejectedError(retry_later_response(body))
-                chunks.append(chunk)
-                size += len(chunk)
+                _check_body_size(len(body) + len(chunk), max_bytes)
+                if not budget.resize_reservation(len(body), len(body) + len(chunk)):
+                    error = gate.count_refusal("request_memory")
+                    encoded = encode_error_response(error.code, error.message)
+                    raise RequestRejectedError(retry_later_response(encoded))
+                body += chunk
         except BaseException:
-            gate.request_memory_budget.resize_reservation(size, 0)
+            budget.resize_reservation(len(body), 0)
             # Free the body now, because the traceback keeps local variables alive.
-            chunks.clear()
+            body.clear()
             raise
-        return b"".join(chunks)
+        return bytes(body)
 
     async def _read_chunks(
         self, length: int | None, max_bytes: int
@@ -311,7 +313,7 @@ class HttpConnection(asyncio.Protocol):
                 yield chunk
         else:
             parser = ChunkedBodyParser()
-            while not parser.is_complete:
+            while not parser.fields.is_complete:
                 await self._wait_for_body(deadline_s)
                 size += len(chunk := parser.take_content(self._buffer))
                 _check_body_size(size, max_bytes)
@@ -332,7 +334,7 @@ class HttpConnection(asyncio.Protocol):
     async def _wait_for_input(self) -> None:
         if self._has_input_ended:
             raise ConnectionError("the client has stopped sending")
-        self._resume_reading()
+        self._transport.resume_reading()
         await self._wait()
 
     def _take(self, size: int) -> bytes:
@@ -340,31 +342,27 @@ class HttpConnection(asyncio.Protocol):
         del self._buffer[:size]
         return data
 
-    def _resume_reading(self) -> None:
-        if self._is_reading_paused:
-            self._is_reading_paused = False
-            self._transport.resume_reading()
-
-    def _wait(self) -> asyncio.Future[None]:
-        self._waiter = self._loop.create_future()
-        return self._waiter
-
-    def _wake(self) -> None:
-        if self._waiter is not None and not self._waiter.done():
-            self._waiter.set_result(None)
+    async def _wait(self) -> None:
+        self._has_news.clear()
+        await self._has_news.wait()
 
     async def upgrade(self, protocol: asyncio.Protocol, head: bytes) -> None:
         """Pass the connection to another protocol, which first receives `head`, and
         wait until it is closed. The limits on connections and slow readers still apply.
         """
         self._upgraded = protocol
-        self._resume_reading()
+        self._transport.resume_reading()
         protocol.connection_made(self._transport)
         protocol.data_received(head + self._take(len(self._buffer)))
         while self._upgraded is not None:
             await self._wait()
 
     # --- Responses ---
+
+    def _close_with(self, error: HttpResponse) -> None:
+        error.headers["Connection"] = "close"
+        self._transport.write(error.encode_head() + error.body)
+        self._transport.close()
 
     async def _respond(self, request: HttpRequest, response: HttpResponse) -> bool:
         """Send a response, and return whether another request may follow."""
@@ -417,12 +415,6 @@ class HttpConnection(asyncio.Protocol):
             await self._wait()
         if self._transport.is_closing():
             raise ConnectionError("the connection is closed")
-
-
-def encode_last_response(response: HttpResponse) -> bytes:
-    """Return the bytes of a response after which the server closes the connection."""
-    response.headers["Connection"] = "close"
-    return response.encode_head() + response.body
 
 
 def _check_body_size(size: int, max_bytes: int) -> None:

@@ -303,15 +303,8 @@ class Dispatcher:
             results = await self._bulk_handlers[name](
                 [request.get("params") for request in requests]
             )
-        except DataDamaged as error:
-            results = [server_error(str(error))] * len(indices)
-        except Exception:
-            # A bug in a handler must not close the client's connection.
-            logger.exception("%s failed for %d requests", name, len(indices))
-            internal_error = RpcError(
-                INTERNAL_ERROR, "internal error; see the node's log"
-            )
-            results = [internal_error] * len(indices)
+        except Exception as error:
+            results = [_as_rpc_error(name, error)] * len(indices)
         for index, request, result in zip(indices, requests, results, strict=True):
             stored = self._cache_result(name, request.get("params"), result, block_hash)
             if "id" in request:
@@ -339,20 +332,8 @@ class Dispatcher:
                 else None
             )
             result = self._cache_result(name, params, await handler(params), block_hash)
-        except RpcError as error:
-            return _error_response(request_id, error) if "id" in request else None
-        except DataDamaged as error:
-            damaged = server_error(str(error))
-            return _error_response(request_id, damaged) if "id" in request else None
-        except Exception:
-            # A bug in a handler must not stop the node or close the connection.
-            logger.exception("%s failed", name)
-            internal_error = RpcError(
-                INTERNAL_ERROR, "internal error; see the node's log"
-            )
-            return (
-                _error_response(request_id, internal_error) if "id" in request else None
-            )
+        except Exception as error:
+            result = _as_rpc_error(name, error)
         return (
             _result_or_error_response(request_id, result) if "id" in request else None
         )
@@ -490,15 +471,23 @@ def _parse_oversized_message(body: bytes) -> RpcMessage:
 
 
 def _has_too_many_json_values(body: bytes) -> bool:
+    """Estimate the number of JSON values by counting commas and brackets."""
     return (
         len(body) > MAX_JSON_VALUES
-        and _estimate_json_value_count(body) > MAX_JSON_VALUES
+        and 1 + sum(map(body.count, (b",", b"[", b"{"))) > MAX_JSON_VALUES
     )
 
 
-def _estimate_json_value_count(body: bytes) -> int:
-    """Estimate the number of JSON values by counting commas and brackets."""
-    return 1 + sum(map(body.count, (b",", b"[", b"{")))
+def _as_rpc_error(method: str, error: Exception) -> RpcError:
+    """Return the error that a client gets for the exception of a handler."""
+    if isinstance(error, RpcError):
+        # The traceback would refer back to the caller's result.
+        return error.with_traceback(None)
+    if isinstance(error, DataDamaged):
+        return server_error(str(error))
+    # A bug in a handler must not stop the node or close the connection.
+    logger.error("%s failed", method, exc_info=error)
+    return RpcError(INTERNAL_ERROR, "internal error; see the node's log")
 
 
 def _is_slow_method(name: str) -> bool:

@@ -157,7 +157,7 @@ class AdmissionController:
                 return self._overload_reply(message)
             refusals = {}
             if refused:
-                refusals = dict.fromkeys(refused, self._count_refusal("overload"))
+                refusals = dict.fromkeys(refused, self.count_refusal("overload"))
             work = self._dispatcher.answer(
                 message, extra, refusals, partial(rule.charge, client) if rule else None
             )
@@ -204,10 +204,10 @@ class AdmissionController:
         self, message: RpcMessage, reason: str, retry_after_s: int = 1
     ) -> RpcReply:
         return RpcReply(
-            message.error_response(self._count_refusal(reason)), retry_after_s
+            message.error_response(self.count_refusal(reason)), retry_after_s
         )
 
-    def _count_refusal(self, reason: str) -> RpcError:
+    def count_refusal(self, reason: str) -> RpcError:
         """Count a refusal for the metrics, and return its error."""
         self.refusal_counts[reason] += 1
         return RpcError(LIMIT_EXCEEDED, REFUSAL_MESSAGES[reason])

@@ -201,22 +201,19 @@ def _parse_head(head: bytes) -> HttpRequest:
         if headers["transfer-encoding"].lower() != "chunked" or version == "1.0":
             raise _malformed("the only transfer encoding is HTTP/1.1's chunked")
         length = None
+    options = headers.get("connection", "").lower()
     return HttpRequest(
         parser.get_method().decode(),
         *_split_target(fields.target),
         headers,
         is_http_1_0=version == "1.0",
-        keep_alive=_wants_keep_alive(headers, version),
+        keep_alive="close" not in options
+        and (version == "1.1" or "keep-alive" in options),
         content_length=length,
     )
 
 
 _parse_small_head = lru_cache(HEAD_CACHE_SIZE)(_parse_head)
-
-
-def _wants_keep_alive(headers: dict[str, str], version: str) -> bool:
-    options = headers.get("connection", "").lower()
-    return "close" not in options and (version == "1.1" or "keep-alive" in options)
 
 
 def _split_target(target: bytes) -> tuple[str, str]:
@@ -249,16 +246,11 @@ class ChunkedBodyParser:
     """Removes the framing of one chunked body."""
 
     def __init__(self) -> None:
-        self._fields = _ChunkFields()
-        self._parser = httptools.HttpRequestParser(self._fields)
+        self.fields = _ChunkFields()
+        self._parser = httptools.HttpRequestParser(self.fields)
         # The request's own head would not do: httptools skips the body of a request
         # with an Upgrade header, such as Java's client sends.
         self._parser.feed_data(b"POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n")
-
-    @property
-    def is_complete(self) -> bool:
-        """Whether the body has ended."""
-        return self._fields.is_complete
 
     def take_content(self, buffer: bytearray) -> bytes:
         """Remove some of the body's bytes from `buffer`, and return their content.
@@ -272,9 +264,9 @@ class ChunkedBodyParser:
             except httptools.HttpParserError as error:
                 raise _malformed(error) from None
             del buffer[:end]
-            if not buffer or self.is_complete:
+            if not buffer or self.fields.is_complete:
                 break
-        content, self._fields.content = self._fields.content, bytearray()
+        content, self.fields.content = self.fields.content, bytearray()
         return bytes(content)
 
 

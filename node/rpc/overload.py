@@ -20,6 +20,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+from chandlery.common.timing import TokenBucket, TokenBucketMap
 from chandlery.node.chain.transaction import decode_transaction
 from chandlery.node.damage import DataDamaged
 from chandlery.node.primitives.keccak import keccak256
@@ -90,23 +91,6 @@ class OverloadBackoff:
         return wait_s
 
 
-class _Allowance:
-    """A leaky bucket of seconds, which is emptied at `share` seconds per second."""
-
-    def __init__(self, scale: int = 1) -> None:
-        self._share = scale * ALLOWANCE_SHARE
-        self._empty_at_s = -math.inf
-
-    def is_used_up(self, now_s: float) -> bool:
-        return self._empty_at_s - now_s > ALLOWANCE_BURST_S / ALLOWANCE_SHARE
-
-    def charge(self, seconds: float, now_s: float) -> None:
-        """Add time. The bucket overflows soon after it is used up."""
-        empty_at_s = max(self._empty_at_s, now_s) + seconds / self._share
-        full_s = (ALLOWANCE_BURST_S + MAX_CHARGE_S) / ALLOWANCE_SHARE
-        self._empty_at_s = min(empty_at_s, now_s + full_s)
-
-
 class OverloadRule:
     """Decides which calls one port of a node refuses. Each port has its own allowances,
     so a flood on the public port cannot get the operator's requests refused.
@@ -118,8 +102,10 @@ class OverloadRule:
         self._report_loop_delay = on_loop_delay
         self._iteration_began_at_s: float | None = None
         self._last_iteration_s = self._last_iteration_ended_at_s = 0.0
-        self._shared_allowance = _Allowance(2)
-        self._allowances: dict[str, _Allowance] = {}
+        self._shared_allowance = TokenBucket(2 * ALLOWANCE_SHARE, 2 * ALLOWANCE_BURST_S)
+        self._allowances = TokenBucketMap(
+            MAX_TRACKED_CLIENTS, ALLOWANCE_SHARE, ALLOWANCE_BURST_S
+        )
 
     def refused_calls(
         self, message: RpcMessage, client: str, is_overloaded: bool
@@ -132,7 +118,7 @@ class OverloadRule:
         limit_s = OVERLOADED_LOOP_DELAY_S if is_overloaded else MAX_LOOP_DELAY_S
         is_late = (
             delay_s > limit_s or self._chain.are_blocks_late()
-        ) and self._is_allowance_used_up(client, now_s)
+        ) and self._is_allowance_used_up(client)
         is_very_late = is_late and delay_s > MAX_LOOP_DELAY_S
         return [
             index
@@ -146,20 +132,13 @@ class OverloadRule:
 
     def charge(self, client: str, seconds: float) -> None:
         """Record that a client's request has blocked the event loop."""
-        if client not in self._allowances:
-            if len(self._allowances) >= MAX_TRACKED_CLIENTS:
-                self._allowances.clear()
-            self._allowances[client] = _Allowance()
-        seconds, now_s = min(seconds, MAX_CHARGE_S), time.monotonic()
-        own = self._allowances[client]
-        if not own.is_used_up(now_s):
-            self._shared_allowance.charge(seconds, now_s)
-        own.charge(seconds, now_s)
+        seconds = min(seconds, MAX_CHARGE_S)
+        if _charge(self._allowances[client], seconds):
+            _charge(self._shared_allowance, seconds)
 
-    def _is_allowance_used_up(self, client: str, now_s: float) -> bool:
-        shared = self._shared_allowance
-        own = self._allowances.get(client, shared)
-        return shared.is_used_up(now_s) or own.is_used_up(now_s)
+    def _is_allowance_used_up(self, client: str) -> bool:
+        buckets = self._allowances[client], self._shared_allowance
+        return any(bucket.take_with_overdraft(0) for bucket in buckets)
 
     def _loop_delay_s(self, now_s: float) -> float:
         """Return how long a request that is read now may have waited in its socket."""
@@ -196,3 +175,13 @@ class OverloadRule:
         # The handler names the fault, and a final transaction shows by its nonce.
         except RpcError, ValueError, DataDamaged:
             return False
+
+
+def _charge(allowance: TokenBucket, seconds: float) -> bool:
+    """Take time from an allowance, and return whether it had any left. Its debt is
+    limited, so that it recovers soon after a flood.
+    """
+    wait_s = allowance.take_with_overdraft(0)
+    if wait_s < MAX_CHARGE_S / ALLOWANCE_SHARE:
+        allowance.take_with_overdraft(seconds)
+    return not wait_s

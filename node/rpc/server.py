@@ -9,7 +9,6 @@ import asyncio
 import contextlib
 import resource
 import ssl
-from collections.abc import Callable
 from typing import cast
 
 from chandlery.common.connections import wrap_server_tls
@@ -34,10 +33,8 @@ from chandlery.node.rpc.chain import Chain
 from chandlery.node.rpc.connection import (
     HttpConnection,
     HttpServer,
-    encode_last_response,
 )
 from chandlery.node.rpc.dispatch import Dispatcher
-from chandlery.node.rpc.errors import LIMIT_EXCEEDED
 from chandlery.node.rpc.gate import AdmissionController
 from chandlery.node.rpc.http import (
     HttpRequest,
@@ -88,40 +85,15 @@ def listen_with_connection_limit(
     Any further client gets an error and is disconnected. The limit keeps file
     descriptors free for the node's peer connections and files.
     """
-
-    def make_protocol() -> asyncio.Protocol:
-        if len(http.open_connections) >= limit:
-            return _TooManyConnectionsProtocol(limit)
-        return http()
-
-    entrance = (
-        _PlainEntrance(make_protocol)
-        if tls is None
-        else _TlsHandshakeLimiter(
-            make_protocol, tls, lambda: limit - len(http.open_connections)
-        )
-    )
+    http.max_connections = limit
+    limiter = tls and _TlsHandshakeLimiter(http, tls)
     sockets = (
         [listen_dual_stack(port, LISTEN_BACKLOG)]
         if host in WILDCARD_HOSTS
         else bind_all_addresses(host, port, LISTEN_BACKLOG)
     )
     # Connections that are not counted yet hold file descriptors too.
-    return TcpListener(lambda: entrance, sockets, 1 + limit // 4)
-
-
-class _PlainEntrance(asyncio.Protocol):
-    """Chooses each connection's protocol only once the connection is made. By then, the
-    others that were accepted with it count towards the connection limit.
-    """
-
-    def __init__(self, protocol_factory: Callable[[], asyncio.Protocol]) -> None:
-        self._protocol_factory = protocol_factory
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        protocol = self._protocol_factory()
-        transport.set_protocol(protocol)
-        protocol.connection_made(transport)
+    return TcpListener(lambda: limiter or http(), sockets, 1 + limit // 4)
 
 
 class _TlsHandshakeLimiter(asyncio.Protocol):
@@ -132,15 +104,9 @@ class _TlsHandshakeLimiter(asyncio.Protocol):
     therefore cannot lock out other clients.
     """
 
-    def __init__(
-        self,
-        protocol_factory: Callable[[], asyncio.Protocol],
-        context: ssl.SSLContext,
-        free_slots: Callable[[], int],
-    ) -> None:
-        self._protocol_factory = protocol_factory
+    def __init__(self, http: HttpServer, context: ssl.SSLContext) -> None:
+        self._http = http
         self._tls_context = context
-        self._count_free_connection_slots = free_slots
         self._unserved_connections: dict[asyncio.Transport, None] = {}
         """The connections that are not being served, oldest first. Each one is either
         still in its TLS handshake or was refused at the connection limit.
@@ -148,7 +114,7 @@ class _TlsHandshakeLimiter(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         while len(self._unserved_connections) >= max(
-            self._count_free_connection_slots(), RESERVED_TLS_HANDSHAKE_SLOTS
+            self._http.free_connection_count, RESERVED_TLS_HANDSHAKE_SLOTS
         ):
             oldest = next(iter(self._unserved_connections))
             del self._unserved_connections[oldest]
@@ -156,15 +122,13 @@ class _TlsHandshakeLimiter(asyncio.Protocol):
         # uvloop's transports do not subclass asyncio.Transport.
         connection = cast("asyncio.Transport", transport)
         self._unserved_connections[connection] = None
-        application = self._protocol_factory()
+        application = self._http()
 
         def on_end(done: asyncio.Future[None]) -> None:
             # Stop tracking the connection, unless it was refused at the connection
             # limit. A refused client may never disconnect, so the server may have to
             # abort its connection later.
-            if done.exception() or not isinstance(
-                application, _TooManyConnectionsProtocol
-            ):
+            if done.exception() or not application.is_refused:
                 self._unserved_connections.pop(connection, None)
 
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -172,24 +136,6 @@ class _TlsHandshakeLimiter(asyncio.Protocol):
         tls = wrap_server_tls(application, self._tls_context, done)
         connection.set_protocol(tls)
         tls.connection_made(connection)
-
-
-class _TooManyConnectionsProtocol(asyncio.Protocol):
-    """The protocol for clients beyond the connection limit: it sends HTTP 503 and
-    disconnects.
-    """
-
-    def __init__(self, max_connections: int) -> None:
-        self._max_connections = max_connections
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        message = f"{self._max_connections} connections already"
-        # uvloop's transports do not subclass asyncio.Transport.
-        connection = cast("asyncio.Transport", transport)
-        connection.write(
-            encode_last_response(error_response(503, message, LIMIT_EXCEEDED))
-        )
-        connection.close()
 
 
 SHUTDOWN_TIMEOUT_S = 3.0
@@ -240,19 +186,9 @@ class RpcServer:
         self.admission_controller = gate or AdmissionController(
             dispatcher, config.rate_per_s
         )
-        self._http_server = HttpServer(self._handle_request, self.admission_controller)
-        self._websockets = WebSocketServer(chain, self.admission_controller, config)
+        self.http = HttpServer(self._handle_request, self.admission_controller)
+        self.websockets = WebSocketServer(chain, self.admission_controller, config)
         self.port = config.port
-
-    @property
-    def connection_count(self) -> int:
-        """The number of open connections."""
-        return len(self._http_server.open_connections)
-
-    @property
-    def websocket_count(self) -> int:
-        """The number of open WebSocket connections."""
-        return len(self._websockets.clients)
 
     async def start(self) -> None:
         """Bind and serve. Raises RpcPortUnavailableError."""
@@ -261,7 +197,7 @@ class RpcServer:
         try:
             limit = connection_limit()
             self._listener = listen_with_connection_limit(
-                self._http_server, host, port, limit, self._tls_context
+                self.http, host, port, limit, self._tls_context
             )
         except OSError as error:
             raise RpcPortUnavailableError(
@@ -278,8 +214,8 @@ class RpcServer:
         await self._listener.close()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(SHUTDOWN_TIMEOUT_S):
-                await self._websockets.close()
-        await self._http_server.close(SHUTDOWN_TIMEOUT_S)
+                await self.websockets.close()
+        await self.http.close(SHUTDOWN_TIMEOUT_S)
 
     async def _handle_request(
         self, connection: HttpConnection, request: HttpRequest
@@ -369,7 +305,7 @@ class RpcServer:
         client = self._trusted_proxies.client_address(
             connection.remote_address, request
         )
-        return await self._websockets.serve(connection, request, client)
+        return await self.websockets.serve(connection, request, client)
 
 
 def _is_health_check(request: HttpRequest) -> bool:

@@ -25,7 +25,6 @@ from chandlery.node.rpc.methods.state import StateMethods
 from chandlery.node.rpc.methods.tracing import TracingMethods
 from chandlery.node.rpc.methods.transactions import TransactionMethods
 from chandlery.node.rpc.overload import OverloadRule
-from chandlery.node.rpc.pending import ReceiptPolls
 from chandlery.node.rpc.simulate import SimulationMethods
 
 if TYPE_CHECKING:
@@ -59,7 +58,6 @@ class RpcService:
         self._public_port_config = public if public and public.port else None
         blocks = BlockMethods(chain)
         self._transaction_methods = TransactionMethods(chain, blocks.find_receipt)
-        self._receipt_polls = ReceiptPolls(chain, blocks.find_receipt)
         self._log_methods = LogMethods(
             chain, config.max_log_blocks, config.max_log_results
         )
@@ -75,7 +73,6 @@ class RpcService:
             TracingMethods(chain, *limits).method_table(),
             EthUtilityMethods(chain, config.call_gas_cap).method_table(),
             self._transaction_methods.method_table(),
-            {"eth_getTransactionReceipt": self._receipt_polls.get_receipt},
             self._log_methods.method_table(),
             more_methods or {},
         ):
@@ -137,9 +134,8 @@ class RpcService:
         """Whether any client may be waiting for the chain's `new_heads_topic`."""
         return bool(
             self._log_methods.filter_count
-            or self._transaction_methods.awaited_receipt_count
-            or self._receipt_polls.held_count
-            or any(server.websocket_count for server in self._servers)
+            or self._transaction_methods.waiter_count
+            or any(server.websockets.clients for server in self._servers)
         )
 
     def is_overloaded(self) -> bool:
@@ -183,7 +179,6 @@ class RpcService:
         """Close connections and subscriptions."""
         self._transaction_methods.unsubscribe_from_heads()
         self._transaction_methods.unsubscribe_from_drops()
-        self._receipt_polls.stop()
         self._log_methods.stop()
         for server in self._servers:
             await server.stop()
@@ -191,7 +186,9 @@ class RpcService:
     def _new_admission_controller(
         self, dispatcher: Dispatcher, config: RpcConfig
     ) -> AdmissionController:
-        rule = self._new_overload_rule()
         return AdmissionController(
-            dispatcher, config.rate_per_s, rule, self.refusal_counts
+            dispatcher,
+            config.rate_per_s,
+            self._new_overload_rule(),
+            self.refusal_counts,
         )

@@ -2,8 +2,8 @@
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from typing import Any
 
 from chandlery.node.chain.transaction import decode_transaction
@@ -28,6 +28,10 @@ from chandlery.node.rpc.params import Params
 DEFAULT_RECEIPT_TIMEOUT_MS = 30_000
 MAX_RECEIPT_TIMEOUT_MS = 300_000
 MAX_RECEIPT_WAITERS = 10_000
+MAX_POLL_HOLD_S = 1.0
+"""Maximum time for which a poll for a pending transaction waits for its block. Its
+client then needs one poll instead of several, and gets the receipt sooner.
+"""
 
 ReceiptGetter = Callable[[Hash32], Awaitable[dict[str, Any] | None]]
 
@@ -43,17 +47,15 @@ class TransactionMethods:
         self.unsubscribe_from_drops = chain.dropped_txs_topic.subscribe(
             lambda dropped: self._wake_receipt_waiters(dropped.hash)
         )
-
-    @property
-    def awaited_receipt_count(self) -> int:
-        """The number of transactions whose receipts clients are waiting for."""
-        return len(self._receipt_waiters)
+        self.waiter_count = 0
+        """The number of requests that are waiting for a receipt."""
 
     def method_table(self) -> HandlersByMethod:
         """Return the handlers by method name."""
         return {
             "eth_sendRawTransaction": self.send_raw_transaction,
             "eth_sendRawTransactionSync": self.send_raw_transaction_sync,
+            "eth_getTransactionReceipt": self.get_receipt,
             "chandlery_getTransactionStatus": self.transaction_status,
             "txpool_status": self.txpool_status,
             "txpool_content": self.txpool_content,
@@ -120,7 +122,7 @@ class TransactionMethods:
         """
         params = Params(raw, 2)
         timeout_ms = parse_receipt_timeout_ms(params)
-        if len(self._receipt_waiters) >= MAX_RECEIPT_WAITERS:
+        if self.waiter_count >= MAX_RECEIPT_WAITERS:
             raise server_error(f"more than {MAX_RECEIPT_WAITERS} clients wait already")
         transaction = params.hex_bytes(0)
         expected = None
@@ -143,27 +145,38 @@ class TransactionMethods:
         is_refused = tx.nonce > expected and chain.pooled_transaction(tx.hash) is None
         return expected if is_refused else None
 
+    async def get_receipt(self, raw: Any) -> dict[str, Any] | None:
+        """Return a transaction's receipt, or null. For a pending transaction, a node
+        first waits up to one second for its block. Params: [hash].
+        """
+        tx_hash = Params(raw, 1).hash(0)
+        # Polls leave half of the places to those who must wait.
+        may_wait = 2 * self.waiter_count < MAX_RECEIPT_WAITERS
+        if may_wait and self._chain.holds_receipt_polls:
+            pending = self._chain.pooled_transaction(tx_hash)
+            if pending is not None and pending.is_executable:
+                with self._watching(tx_hash) as has_news, suppress(TimeoutError):
+                    await asyncio.wait_for(has_news.wait(), MAX_POLL_HOLD_S)
+        return await self._get_receipt(tx_hash)
+
     async def wait_for_receipt(
         self, tx_hash: Hash32, timeout_ms: int
     ) -> dict[str, Any]:
         """Return an accepted transaction's receipt once it is final. Raises RpcError
         with code 4 as soon as the transaction is dropped, or after the timeout.
         """
-        has_news = asyncio.Event()
-        self._receipt_waiters[tx_hash].append(has_news)
         deadline_s = asyncio.get_running_loop().time() + timeout_ms / 1000
         try:
-            # Look before waiting, because the outcome may be known already.
-            while (receipt := await self._get_receipt(tx_hash)) is None:
-                await self._raise_if_dropped(tx_hash)
-                async with asyncio.timeout_at(deadline_s):
-                    await has_news.wait()
-                has_news.clear()
+            with self._watching(tx_hash) as has_news:
+                # Look before waiting, because the outcome may be known already.
+                while (receipt := await self._get_receipt(tx_hash)) is None:
+                    await self._raise_if_dropped(tx_hash)
+                    async with asyncio.timeout_at(deadline_s):
+                        await has_news.wait()
+                    has_news.clear()
         except TimeoutError:
             status = await self._lookup_transaction_status(tx_hash)
             raise receipt_timeout_error(hex_data(tx_hash), timeout_ms, status) from None
-        finally:
-            self._remove_receipt_waiter(tx_hash, has_news)
         return receipt
 
     async def _raise_if_dropped(self, tx_hash: Hash32) -> None:
@@ -192,10 +205,19 @@ class TransactionMethods:
         for waiter in self._receipt_waiters.get(tx_hash, ()):
             waiter.set()
 
-    def _remove_receipt_waiter(self, tx_hash: Hash32, waiter: asyncio.Event) -> None:
-        self._receipt_waiters[tx_hash].remove(waiter)
-        if not self._receipt_waiters[tx_hash]:
-            del self._receipt_waiters[tx_hash]
+    @contextmanager
+    def _watching(self, tx_hash: Hash32) -> Iterator[asyncio.Event]:
+        """Yield an event that is set when a transaction is included or dropped."""
+        waiters = self._receipt_waiters[tx_hash]
+        waiters.append(has_news := asyncio.Event())
+        self.waiter_count += 1
+        try:
+            yield has_news
+        finally:
+            self.waiter_count -= 1
+            waiters.remove(has_news)
+            if not waiters:
+                del self._receipt_waiters[tx_hash]
 
     async def transaction_status(self, raw: Any) -> dict[str, Any]:
         """Return what this node knows about a transaction. Params: [hash].

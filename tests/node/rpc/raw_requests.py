@@ -208,7 +208,7 @@ async def fuzz(folder: Path, seed: int, count: int, seconds: float = 600) -> set
             if time.monotonic() > deadline_s:
                 print(f"{visits:,} connections")
                 break
-        await eventually(lambda: not any(s.connection_count for s in servers))
+        await eventually(lambda: not any(s.http.open_connections for s in servers))
         for server, tls in ports:
             assert (await exchange(server.port, [LAST_REQUEST], tls, 20))[
                 0
@@ -216,7 +216,7 @@ async def fuzz(folder: Path, seed: int, count: int, seconds: float = 600) -> set
             gate = server.admission_controller
             assert not gate.request_memory_budget.held_bytes
             assert not gate.response_memory_budget.held_bytes
-            assert not server.websocket_count
+            assert not server.websockets.clients
     finally:
         logging.getLogger().removeHandler(handler)
         for server in servers:

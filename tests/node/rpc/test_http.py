@@ -410,7 +410,7 @@ async def test_server_frees_connection_and_memory_after_a_malformed_request(
     served: Served, name: str
 ) -> None:
     await told(served.server.port, NO_REQUESTS[name])
-    await eventually(lambda: not served.server.connection_count)
+    await eventually(lambda: not served.server.http.open_connections)
     assert served.server.admission_controller.request_memory_budget.held_bytes == 0
 
 
@@ -423,7 +423,7 @@ async def test_internal_exception_is_logged_and_returns_status_500(
     status, answer = await told(served.server.port, post(body(1)))
     assert (status, json.loads(answer)["error"]["code"]) == (500, -32603)
     assert "ZeroDivisionError" in caplog.text
-    await eventually(lambda: not served.server.connection_count)
+    await eventually(lambda: not served.server.http.open_connections)
 
 
 async def test_half_closed_connection_still_gets_its_responses(served: Served) -> None:

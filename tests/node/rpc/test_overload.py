@@ -15,7 +15,8 @@ from chandlery.node.app.chain import NodeChain
 from chandlery.node.config import RpcConfig
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import hex_data
-from chandlery.node.rpc import overload, pending
+from chandlery.node.rpc import overload
+from chandlery.node.rpc.methods import transactions
 from chandlery.node.rpc.overload import OverloadBackoff, OverloadRule
 from chandlery.node.rpc.service import RpcService
 from chandlery.node.txpool import backlog
@@ -55,6 +56,7 @@ class Clock:
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     clock = Clock()
     monkeypatch.setattr(overload, "time", clock)
+    monkeypatch.setattr("chandlery.common.timing.time", clock)
     return clock
 
 
@@ -115,7 +117,7 @@ async def serving(cluster: Cluster) -> AsyncIterator[Port]:
 
 @pytest.fixture
 def endless_hold(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pending, "MAX_POLL_HOLD_S", 2 * DEADLINE_S)
+    monkeypatch.setattr(transactions, "MAX_POLL_HOLD_S", 2 * DEADLINE_S)
 
 
 @pytest.fixture
@@ -159,7 +161,7 @@ async def test_poll_is_not_held_for_a_transaction_that_no_block_can_include(
 async def test_node_without_a_quorum_accepts_transactions_and_ends_each_hold(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pending, "MAX_POLL_HOLD_S", 0.02)
+    monkeypatch.setattr(transactions, "MAX_POLL_HOLD_S", 0.02)
     cluster = Cluster(tmp_path, 2)
     async with serving(cluster) as port:
         await port.node.reach(4)

@@ -208,4 +208,4 @@ async def test_client_that_does_not_answer_a_ping_is_disconnected(
         served.session.ws_connect(served.url, autoping=False) as client,
     ):
         assert (await client.receive()).type is aiohttp.WSMsgType.PING
-        await eventually(lambda: not served.server.websocket_count)
+        await eventually(lambda: not served.server.websockets.clients)
