@@ -13,6 +13,7 @@ from random import Random
 
 import pytest
 
+from chandlery.node.rpc.errors import UNAUTHORIZED
 from chandlery.node.transport.certificates import client_tls_context, create_certificate
 from tests.node.network.test_mixed_releases import ROOT, check_out
 from tests.node.rpc.raw_requests import (
@@ -59,7 +60,9 @@ def essence(answers: list[Answer]) -> object:
     if final.status == 431 or b"not valid HTTP" in final.body or b"URL" in final.body:
         return "malformed"  # The two parsers word their reasons differently.
     headers = {k: v for k, v in final.headers.items() if k not in IGNORED_HEADERS}
-    return answers[0].status, final.status, headers, final.body
+    # The code of a missing token has changed since, to follow EIP-1474.
+    body = final.body.replace(b'"code":-32006', b'"code":%d' % UNAUTHORIZED)
+    return answers[0].status, final.status, headers, body
 
 
 def deliberate_difference(request: bytes, old: list[Answer], new: list[Answer]) -> str:
