@@ -31,8 +31,11 @@ NOUN_BY_FAULT_TRIAL = {
     "two operators are dishonest": "two dishonest operators",
     "the owner's credentials are stolen": "stolen credentials",
     "machine loss": "a lost machine",
+    "region outage": "a lost region",
 }
 """How a sentence names the shipped fault trials. Other names are quoted."""
+SLOWDOWN_MIN = 1.5
+"""The answer mentions a higher latency only from this factor on."""
 NOTHING_QUALIFIES = "No target was shown to meet the SLO and pass every check."
 NO_FAULT_TESTED = "This run compared no faults, so it recommends no target."
 
@@ -105,8 +108,8 @@ def _advice(
         goals.append(_shorter_outage(step.option.outage_s))
     elif step.option.outage_s:
         costs.append(_outage(step))
-    if (factor := _slowdown(step, latencies)) >= 2:
-        costs.append(f"{factor:.0f} times the latency")
+    if (factor := _slowdown(step, latencies)) >= SLOWDOWN_MIN:
+        costs.append(f"{format_number(factor, 2)} times the latency")
     need = (
         f"To {', or to '.join(goals)}" if goals else "If you need not survive a fault"
     )

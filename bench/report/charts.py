@@ -18,6 +18,7 @@ from chandlery.bench.analysis.throughput.findings import (
     latency_limits_ms,
 )
 from chandlery.bench.analysis.throughput.peak import Peak
+from chandlery.bench.report.bars import Bar, checked_bars_canvas
 from chandlery.bench.report.colours import FAULT_COLOUR, target_colours
 from chandlery.bench.report.drawing import Drawing
 from chandlery.bench.report.plot import (
@@ -31,6 +32,7 @@ from chandlery.bench.results.document import (
     Chart,
     ReportRow,
     ReportTable,
+    format_milliseconds,
     format_number,
     quantile_name,
 )
@@ -316,24 +318,27 @@ def goodput_chart(latency: Latency) -> Chart | None:
 
 
 def trade_off_chart(findings: RunFindings) -> Chart | None:
-    """Return a chart of the faults that each target survived against its latency."""
+    """Return a chart of the faults that each target survived, and of its latency."""
     run, faults = findings.run, findings.choice.faults
     latencies = findings.latency.comparable_latencies
     if len(faults) < 2 or len(latencies) < 2:
         return None
-    ticks = [(count, str(count)) for count in range(len(faults) + 1)]
-    plot = Plot(
-        linear_axis("median latency, ms", (one.value for one in latencies.values())),
-        Axis(f"faults survived, of {len(faults)}", -0.3, len(faults), ticks),
-        130,
-    )
-    for option in findings.choice.options:
-        if figure := latencies.get(option.name):
-            point = figure.value, len(option.survived)
-            colour = target_colours(run)[option.name]
-            plot.draw_line([point], colour, dots=12, name=run.title(option.name))
-    caption = "A target survives a fault if it keeps its data and recovers by itself."
-    no_data = ReportTable((), [])  # The first table has the figures.
-    return _chart(
-        "Fault tolerance against latency", caption, [plot], no_data, TRADE_OFF_SVG
+    colours = target_colours(run)
+    rows = [
+        (
+            [fault in option.survived for fault in faults],
+            Bar(run.title(name), ms, format_milliseconds(ms), colours[name]),
+        )
+        for option in findings.choice.options
+        if (name := option.name) in latencies and (ms := latencies[name].value)
+    ]
+    canvas = checked_bars_canvas(("Faults survived", "Median latency"), rows)
+    title = "Fault tolerance and its cost in latency"
+    return Chart(
+        title,
+        "Each square is a fault of the first table. A filled one was survived: the "
+        "target kept its data, and recovered by itself.",
+        Drawing(title, [[canvas]]),
+        ReportTable((), []),
+        TRADE_OFF_SVG,
     )

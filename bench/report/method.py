@@ -14,6 +14,7 @@ from chandlery.bench.results.document import (
     ReportRow,
     ReportTable,
     Section,
+    format_count,
     format_milliseconds,
     format_number,
     join_with_and,
@@ -56,7 +57,7 @@ def _generator_table(method: Method) -> ReportTable:
         }
     if pool := manifest.generators:
         facts |= {
-            "generators": f"{pool.count} ({pool.where})",
+            "pool": f"{format_count(pool.count, 'generator')} ({pool.where})",
             "largest corrected clock offset": format_milliseconds(
                 method.clock_offset_ms
             ),

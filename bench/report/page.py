@@ -74,7 +74,7 @@ def report_title(run: RunSetup) -> str:
 def _backend_name(target: Deployment) -> str:
     if target.is_external or target.title == target.name:
         return target.name
-    return "Blockchain" if target.is_chain else "PostgreSQL"
+    return "blockchain" if target.is_chain else "PostgreSQL"
 
 
 def release_label(manifest: Mapping[str, Any]) -> str:

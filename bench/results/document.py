@@ -310,14 +310,6 @@ def _cell_texts(row: ReportRow) -> list[str]:
 
 NOT_AVAILABLE = "n/a"
 NOT_MEASURED = "not measured"
-METRIC_LABELS = {
-    "place_order_latency_ms": "order latency",
-    "browse_latency_ms": "catalogue read latency",
-    "goodput_orders_per_s": "goodput at the offered rate",
-    "cpu_ms_per_order": "CPU per order",
-    "availability_rto_s": "recovery time",
-    "orders_lost": "orders lost",
-}
 
 
 def format_number(value: float | None, digits: int = 3) -> str:

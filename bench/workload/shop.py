@@ -46,7 +46,6 @@ SHOP_WORDING = WorkloadWording(
     title=SHOP_WORKLOAD.name,
     affected_noun="buyer",
     affected_plural="buyers",
-    read_noun="catalogue read",
     session_plural="visits",
     session_label="a buyer's whole session",
     live=LiveWording(

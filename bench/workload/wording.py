@@ -68,8 +68,6 @@ class WorkloadWording:
     affected_noun: str = "client"
     affected_plural: str = "clients"
     """The unit in which a failure's impact is counted, as in "3 failed buyers"."""
-    read_noun: str = "read"
-    """The word for one main read."""
     session_plural: str = "sessions"
     session_label: str = SESSION_LABEL
     """The label of the total latency of a session that has a counted operation."""
@@ -104,7 +102,6 @@ def derive_wording(workload: WorkloadProfile) -> WorkloadWording:
         title=replace_control_characters(workload.declared_name or title),
         affected_noun=noun,
         affected_plural=plural,
-        read_noun=f"{replace_control_characters(workload.main_read)} read".lstrip(),
         live=LiveWording.from_nouns(noun, plural),
         operation_metrics=tuple(
             OperationMetricName(

@@ -3,7 +3,6 @@
 import pytest
 
 from chandlery.bench.results.document import (
-    METRIC_LABELS,
     format_count,
     format_milliseconds,
     format_number,
@@ -12,7 +11,6 @@ from chandlery.bench.results.document import (
     join_with_and,
     quantile_name,
 )
-from chandlery.bench.workload.scenario import PRIMARY_METRICS
 
 
 @pytest.mark.parametrize(
@@ -51,7 +49,3 @@ def test_formatters_render_percentile_labels_plurals_and_lists_in_english() -> N
     assert [quantile_name(q) for q in (0.5, 0.99, 0.999)] == ["p50", "p99", "p99.9"]
     assert [format_count(n, "order") for n in (1, 2000)] == ["1 order", "2,000 orders"]
     assert join_with_and(["a", "b", "c"]) == "a, b and c"
-
-
-def test_every_primary_metric_has_a_display_name() -> None:
-    assert set(METRIC_LABELS) == set(PRIMARY_METRICS)

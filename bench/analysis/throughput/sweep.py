@@ -490,9 +490,9 @@ class MaxSustainedThroughput:
     """The maximum sustained throughput at one latency limit.
 
     The `unsustained_*` fields describe the next higher rate, which the target missed.
-    They are None if the throughput is only a lower bound, and `inconclusive_reason`
-    then says why. `load_generator_cores_used` is set if the generator was the reason.
-    `bottleneck` is the busiest server at the limit.
+    They are None if the throughput is only a lower bound.
+    `load_generator_cores_used` is set if the generator was the reason. `bottleneck` is
+    the busiest server at the limit.
     """
 
     sessions_per_s: float
@@ -500,7 +500,6 @@ class MaxSustainedThroughput:
     unsustained_sessions_per_s: float | None
     unsustained_orders_per_s: float | None
     load_generator_cores_used: float | None = None
-    inconclusive_reason: str = ""
     bottleneck: ServerLoad | None = None
 
 
@@ -521,18 +520,16 @@ def capacity_from_probes(
     )
     next_rate = min((other for other in rates if other > rate), default=None)
     if next_rate is None:
-        return MaxSustainedThroughput(
-            rate, throughput, None, None, inconclusive_reason="no higher rate was tried"
-        )
+        return MaxSustainedThroughput(rate, throughput, None, None)
     missed = [
         probe
         for probe in rates[next_rate]
         if not probe.is_sustained_within_latency(latency_ms)
     ]
-    if undecided := why_rate_is_inconclusive(rates[next_rate], latency_ms):
+    if why_rate_is_inconclusive(rates[next_rate], latency_ms):
         late = [p for p in missed if p.disturbance_reason.startswith("generator")]
         share = max((p.generator_cpu_share or 0.0 for p in late), default=None)
-        return MaxSustainedThroughput(rate, throughput, None, None, share, undecided)
+        return MaxSustainedThroughput(rate, throughput, None, None, share)
     valid = [probe for probe in missed if probe.is_valid]
     # Arrivals are random, so a probe may have offered more than its nominal rate.
     offered = (p.offered_orders_per_s for p in valid if p.aborted_at_s is None)

@@ -57,9 +57,9 @@ def check_advice(text, option, previous, latencies) -> None:
         before = [fault for fault in FAULTS if survives(previous, fault)]
         assert all(survives(option, fault) for fault in before)
         assert outage_s < longest_outage_s(previous, before) / 2
-    if factor := re.search(r"(\d+) times the latency", text):
+    if factor := re.search(r"([\d.]+) times the latency", text):
         ratio = latencies[option.name].value / latencies[previous.name].value
-        assert abs(int(factor[1]) - ratio) <= 0.5
+        assert abs(float(factor[1]) / ratio - 1) <= 0.05
 
 
 def test_each_sentence_is_true_of_the_outcomes():

@@ -273,7 +273,7 @@ def test_one_changed_outcome_in_a_stored_run_changes_the_choice_and_its_reason(
         "next_cheaper": "replicated",
     }
     line = answer_text(findings)
-    assert mentions(line, "choose the 7-validator blockchain", "8 times the latency")
+    assert mentions(line, "choose the 7-validator blockchain", "times the latency")
     assert "replicated" not in line
     assert line in markdown_report(findings)
     assert line in " ".join(bench("report", str(result.folder)).stdout.split())

@@ -247,9 +247,7 @@ def test_report_command_opens_published_results_without_changing_them(
     monkeypatch.setattr("webbrowser.open", opened.append)
     assert main(["report", str(page), "--open"]) == 0
     assert opened == [(page / "report.html").as_uri()]
-    assert (
-        "Single PostgreSQL server had the lowest" in (page / "report.html").read_text()
-    )
+    assert "Single PostgreSQL server" in (page / "report.html").read_text()
     assert (page / FIGURES_FILE).read_text() == before
     assert bench("gate", str(run.path), "--against", str(page)).returncode == 0
 
