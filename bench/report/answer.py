@@ -61,8 +61,9 @@ def answer(findings: RunFindings) -> list[Sentence]:
     latencies = findings.latency.comparable_latencies
     if choice.faults or len(titles) == 1 or not qualified(choice.options):
         return choice_sentences(choice, titles, latencies)
+    ranked = {} if findings.latency.is_machine_busy else latencies
     winners = {
-        "lowest median latency": clear_winner(latencies, run.margin),
+        "lowest median latency": clear_winner(ranked, run.margin),
         "highest throughput": clear_winner(
             findings.throughput.comparable_peaks, run.margin
         ),

@@ -120,7 +120,7 @@ class Latency:
     @property
     def comparable_latencies(self) -> dict[str, Figure]:
         """The headline latency of each target that served its load. It is empty if the
-        loads differed or the machine was busy.
+        targets had different loads.
         """
         if self.main is None:
             return {}
@@ -129,9 +129,14 @@ class Latency:
         return {
             name: figure_of_metric(metric, one.values)
             for name, one in medians.items()
-            if load.can_compare(metric) and one.is_complete
-            if not one.has_too_many_failures
+            if one.is_complete and not one.has_too_many_failures
+            if not load.level.is_relative
         }
+
+    @property
+    def is_machine_busy(self) -> bool:
+        """Whether the machine was too busy to rank the headline latencies."""
+        return self.main is not None and self.loads[self.main[0]].is_machine_busy
 
     def compare(
         self, load: LoadResults, metric: Metric, sides: Sequence[str]

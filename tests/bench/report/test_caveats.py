@@ -10,6 +10,7 @@ from chandlery.bench.analysis.findings import findings_of
 from chandlery.bench.analysis.judging.validity import measure_machine_load
 from chandlery.bench.analysis.run import analyse_run
 from chandlery.bench.analysis.throughput.peak import count_peak_round
+from chandlery.bench.report.answer import answer_text
 from chandlery.bench.report.caveats import (
     run_warnings,
 )
@@ -202,3 +203,12 @@ def test_first_screen_describes_the_cpu_and_flags_data_in_memory(run, filesystem
         filesystem == "tmpfs"
     )
     assert any("slow cores" in line for line in run_warnings(findings_of(result)))
+
+
+def test_busy_machine_ranks_no_latency(tmp_path: Path) -> None:
+    run = make_series(tmp_path, {"single": [5.0] * 2, "validators-4": [50.0] * 2})
+    assert "lowest" in answer_text(findings_of(analyse_run(run)))
+    for number in (1, 2):
+        others_take(run, f"targets/single/trial-{number}", 1.5)
+    assert "lowest" not in answer_text(findings_of(analyse_run(run)))
+    assert "more than half busy" in told(run)
