@@ -287,6 +287,9 @@ class _Session:
 
     @asynccontextmanager
     async def _receiving(self, generation: Generation) -> AsyncIterator[_Stream]:
+        # pg_receivewal refuses a segment that a full disk has left short.
+        for path in self._archive.wal_of(generation).glob("*.partial"):
+            os.truncate(path, SEGMENT_BYTES)
         # The primary may still list the connection of an earlier process.
         name = f"backup-{os.urandom(4).hex()}"
         folder = f"--directory={self._archive.wal_of(generation)}"

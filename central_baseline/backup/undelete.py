@@ -58,10 +58,10 @@ END $$""".replace("\n", " ")
 # A customer who has resent a deleted purchase has paid twice, and so gets both orders.
 # The addresses of an account that was closed meanwhile stay erased.
 ADAPT_ORDERS_SQL = """
-UPDATE past SET reference = sha256(past.reference) FROM orders live
+UPDATE chandlery_past past SET reference = sha256(past.reference) FROM orders live
 WHERE (live.account_id, live.reference) = (past.account_id, past.reference)
   AND live.id <> past.id;
-UPDATE past SET delivery = NULL FROM accounts
+UPDATE chandlery_past past SET delivery = NULL FROM accounts
 WHERE accounts.id = account_id AND closed_at_s IS NOT NULL
 """
 # The flag 0x08 marks the row of an INSERT that has lost an ON CONFLICT race.
@@ -174,17 +174,18 @@ async def _insert(connection: Any, table: Any, data: Path, is_service: bool) -> 
             f"{name} has no primary key, and is filled only if empty", file=sys.stderr
         )
     await connection.execute(
-        f"CREATE TEMPORARY TABLE past AS SELECT {columns} FROM {name} WITH NO DATA"
+        f"CREATE TEMP TABLE chandlery_past AS SELECT {columns} FROM {name} WITH NO DATA"
     )
-    await connection.copy_to_table("past", source=file, header="MATCH")
+    await connection.copy_to_table("chandlery_past", source=file, header="MATCH")
     if name == "orders" and not is_service:
         await connection.execute(ADAPT_ORDERS_SQL)
     tag = await connection.execute(
-        f"INSERT INTO {name} ({columns}) OVERRIDING SYSTEM VALUE SELECT * FROM past "
+        f"INSERT INTO {name} ({columns}) OVERRIDING SYSTEM VALUE "
+        "SELECT * FROM chandlery_past past "
         f"WHERE NOT EXISTS (SELECT FROM ONLY {name} live "
         f"WHERE {table['same_key'] or 'true'})"
     )
-    await connection.execute("DROP TABLE pg_temp.past")
+    await connection.execute("DROP TABLE chandlery_past")
     return int(tag.split()[-1])
 
 

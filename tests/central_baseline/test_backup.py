@@ -415,8 +415,8 @@ async def test_status_fails_with_archiving_and_a_gap_begins_a_generation(
             generation.from_s -= 3 * DAY_S
         archive.save()
         await shop.rung.control("restart", component="backup")
-        await until(lambda: not (shop.backup / "1").exists())
-        assert [generation.number for generation in shop.generations] == [2, 3]
+        await until(lambda: [one.number for one in shop.generations] == [2, 3])
+        assert not (shop.backup / "1").exists()
         assert (await shop.status())[0] == 0
 
         # The older base backup replaces a damaged one.
