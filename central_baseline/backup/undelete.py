@@ -27,13 +27,15 @@ from chandlery.central_baseline.backup.component import MAX_AGE_S
 from chandlery.central_baseline.backup.replay import rebuild
 from chandlery.central_baseline.db.database import STATEMENT_ERROR_TYPES
 from chandlery.central_baseline.db.orders import LEDGER_SQL, ledger_from_row
-from chandlery.central_baseline.dsn import DEFAULT_DATABASE_NAMES
 from chandlery.central_baseline.errors import StorageError, UnsafeOperationError
-from chandlery.central_baseline.servers.postgres import SUPERUSER
+from chandlery.central_baseline.servers.postgres import (
+    CUSTOM_APP_DATABASE_NAME,
+    SHOP_DATABASE_NAME,
+    SUPERUSER,
+)
 from chandlery.central_baseline.servers.unfinished import FIRST_USER_OID
 from chandlery.common.timing import wait_until
 
-DATABASE = DEFAULT_DATABASE_NAMES.database
 MICROSECOND_S = 1e-6
 EXPIRING_TABLES = ["sessions", "login_failures"]
 """The shop itself deletes from these, and an ended session must not return."""
@@ -102,9 +104,10 @@ async def _undelete(
     scratch: Path,
     is_service: bool,
 ) -> dict[str, int]:
+    database = CUSTOM_APP_DATABASE_NAME if is_service else SHOP_DATABASE_NAME
     # As a replica, the session checks no foreign keys, so the tables' order is free.
     connection = await asyncpg.connect(
-        f"postgresql://{SUPERUSER}@{','.join(settings.servers)}/{DATABASE}",
+        f"postgresql://{SUPERUSER}@{','.join(settings.servers)}/{database}",
         password=settings.password,
         ssl=False,
         target_session_attrs="primary",
@@ -129,7 +132,7 @@ async def _undelete(
                     prefix="undelete-", dir=scratch
                 ) as name:
                     data = Path(name, "data")
-                    rebuild(archive, moment_s, data, DATABASE, EXPORT_SQL)
+                    rebuild(archive, moment_s, data, database, EXPORT_SQL)
                     for table in tables:
                         count = await _insert(connection, table, data, is_service)
                         counts[table["name"]] += count

@@ -190,6 +190,26 @@ async def test_undelete_brings_back_orders_as_they_were_and_keeps_later_ones(
     assert [path for path in paths if path.stat().st_mode & 0o077] == []
 
 
+@pytest.mark.long
+async def test_undelete_brings_back_the_rows_of_a_service(tmp_path_factory):
+    shop = new_shop("single", tmp_path_factory)
+    service = "python -m http.server {port} --bind 127.0.0.1"
+    options = ("--service", service, "--service-dir", tmp_path_factory.mktemp("site"))
+    async with shop.running("--backup", shop.backup, *options):
+        moment = format_time(time.time())
+        await shop.sql(
+            'CREATE TABLE "A b" (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY, '
+            "name text, big text GENERATED ALWAYS AS (upper(name)) STORED)",
+            """INSERT INTO "A b" (name) VALUES ('a'), ('b')""",
+            'DELETE FROM "A b"',
+            """INSERT INTO "A b" (name) VALUES ('c')""",
+        )
+        code, output = await central("undelete", shop.folder, "--time", moment)
+        assert code == 0, output
+        names = await shop.sql('SELECT array_agg(big ORDER BY id) FROM "A b"')
+        assert names == ["A", "B", "C"]
+
+
 @dataclass
 class Stopped:
     """A stopped shop. Its backup has `early` before `moment_s`, and `late` in a later
