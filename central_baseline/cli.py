@@ -27,9 +27,7 @@ Subparsers: TypeAlias = "argparse._SubParsersAction[argparse.ArgumentParser]"
 
 def configure(parser: argparse.ArgumentParser) -> None:
     """Add the arguments and subcommands of `chandlery central` to `parser`."""
-    parser.description = (
-        "Run the shop on PostgreSQL, in one of nine topologies (called rungs)."
-    )
+    parser.description = "Run the shop on PostgreSQL, in one of several topologies."
     parser.set_defaults(extras="central")
     commands = parser.add_subparsers(metavar="VERB", required=True)
 
@@ -58,7 +56,7 @@ def _add_up_command(commands: Subparsers) -> None:
     up = commands.add_parser("up", help="start a topology and print its URL")
     up.add_argument(
         "rung",
-        metavar="RUNG",
+        metavar="TOPOLOGY",
         help="the topology: single, database, vertical, horizontal, replicated, "
         "cached, cdn, redundant, multi-region or three-servers",
     )
@@ -82,7 +80,7 @@ def _add_up_command(commands: Subparsers) -> None:
         "--autoscale",
         type=int,
         metavar="MOST",
-        help="scale the app servers with the load, up to MOST servers, in topologies "
+        help="scale the web servers with the load, up to MOST servers, in topologies "
         "with a load balancer",
     )
     up.add_argument(
@@ -115,7 +113,7 @@ def _add_custom_app_options(up: argparse.ArgumentParser) -> None:
     up.add_argument(
         "--service",
         metavar="COMMAND",
-        help="run this command on each app server instead of the shop; it must serve "
+        help="run this command on each web server instead of the shop; it must serve "
         "HTTP on $HOST:$PORT, and gets an empty database in $DATABASE_URL and the PG "
         "variables, its standbys in $DATABASE_REPLICA_URL, any cache in $REDIS_URL, "
         "and its number of cores in "
@@ -144,7 +142,7 @@ def _add_custom_app_options(up: argparse.ArgumentParser) -> None:
     up.add_argument(
         "--service-worker",
         metavar="COMMAND",
-        help="also run this background worker on each app server, and restart it "
+        help="also run this background worker on each web server, and restart it "
         "whenever it exits",
     )
     up.add_argument(
@@ -215,7 +213,7 @@ def _add_manifests_command(commands: Subparsers) -> None:
         "manifests", help="write Docker Compose or Kubernetes manifests for a topology"
     )
     manifests.add_argument(
-        "rung", metavar="RUNG", help="the topology, as for `chandlery central up`"
+        "rung", metavar="TOPOLOGY", help="the topology, as for `chandlery central up`"
     )
     manifests.add_argument(
         "--format",
@@ -224,7 +222,9 @@ def _add_manifests_command(commands: Subparsers) -> None:
         help="the kind of manifests to write (default: compose)",
     )
     manifests.add_argument(
-        "--out", type=Path, help="output directory (default: ./manifests-RUNG-FORMAT)"
+        "--out",
+        type=Path,
+        help="output directory (default: ./manifests-TOPOLOGY-FORMAT)",
     )
     _add_server_count_options(manifests)
     manifests.add_argument(
@@ -376,7 +376,7 @@ def _add_server_count_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--servers",
         type=int,
-        help="number of app servers, 1 to 8, in topologies with a load balancer "
+        help="number of web servers, 1 to 8, in topologies with a load balancer "
         "(default: 2)",
     )
     parser.add_argument(
@@ -407,7 +407,7 @@ def add_dir_and_json_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--dir",
         type=Path,
-        help="the topology's data directory (default: ./central-RUNG)",
+        help="the topology's data directory (default: ./central-TOPOLOGY)",
     )
     parser.add_argument("--json", action="store_true", help="print the result as JSON")
 
@@ -418,7 +418,7 @@ def add_deployment_selector(parser: argparse.ArgumentParser) -> None:
     """
     parser.add_argument(
         "rung",
-        metavar="RUNG",
+        metavar="TOPOLOGY",
         nargs="?",
         help="the topology's name or its data directory; optional with --dir",
     )

@@ -70,7 +70,7 @@ class DeploymentSettings:
     servers: int | None = None
     replicas: int | None = None
     dcs: str = OWN_ETCD
-    # Maximum number of app servers that the autoscaler may run. None disables
+    # Maximum number of web servers that the autoscaler may run. None disables
     # autoscaling.
     autoscale: int | None = None
     # This is an administrator's URL for an existing PostgreSQL server.
@@ -88,7 +88,7 @@ class DeploymentSettings:
     backup: str | None = None
     backup_days: float | None = None
     no_backup: bool = False
-    # A command that the app servers run instead of the shop, its working directory, and
+    # A command that the web servers run instead of the shop, its working directory, and
     # the path of its health check.
     service: str | None = field(default=None, repr=False)
     service_dir: str | None = None

@@ -267,7 +267,7 @@ class DatabaseAndRoleNames:
 
     @property
     def web_role(self) -> str:
-        """The PostgreSQL role that the app servers use to read and write rows."""
+        """The PostgreSQL role that the web servers use to read and write rows."""
         return self.database
 
     @property

@@ -210,7 +210,7 @@ _OUTAGE_MESSAGES = {
     ),
     "web": (
         "nothing is served until one of {dead} is back",
-        "without {dead}, the other app servers serve everything",
+        "without {dead}, the other web servers serve everything",
     ),
     "database": ("no order is accepted or read until {dead} is back; none is lost", ""),
     "backup": ("orders are not backed up until {dead} is back", ""),

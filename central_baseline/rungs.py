@@ -18,7 +18,7 @@ MAX_BALANCERS = 2
 MIN_DB_POOL_SIZE = 4
 MIN_FORWARDED_REQUESTS = 32
 APP_SERVERS_WITH_FULL_POOLS = 3
-"""More app servers than this share the connections that this number would have."""
+"""More web servers than this share the connections that this number would have."""
 CUSTOM_APP_DB_CONNECTIONS = 100
 """Database connections for each copy of a user's service, as PostgreSQL's default."""
 
@@ -56,7 +56,7 @@ class WebServerSizing:
         )
 
     def shared_among(self, app_servers: int) -> WebServerSizing:
-        """Return this size with smaller pools if there are many app servers.
+        """Return this size with smaller pools if there are many web servers.
 
         The database's CPU decides how many connections it can keep busy. Further ones
         only wait for locks and delay its health checks, until the proxies disconnect.
@@ -96,7 +96,7 @@ class Topology:
     # start and fail together.
     is_single_machine: bool = False
     app_server_count: int = 1
-    # True if there is an HAProxy load balancer in front of the app servers.
+    # True if there is an HAProxy load balancer in front of the web servers.
     has_load_balancer: bool = False
     # Number of standby databases. If it is above zero, the database runs as a Patroni
     # cluster with automatic failover.
@@ -107,14 +107,14 @@ class Topology:
     # Number of load balancers, each with its own IP address. It is ignored unless the
     # field `has_load_balancer` is true.
     balancer_count: int = 1
-    # Regions that have their own load balancer and app servers. DNS directs each client
+    # Regions that have their own load balancer and web servers. DNS directs each client
     # to the nearest one.
     web_regions: tuple[str, ...] = ()
     # Number of threads of each HAProxy process, or 0 for one per core.
     haproxy_thread_count: int = 0
-    # True if the app servers run a user's service instead of the shop.
+    # True if the web servers run a user's service instead of the shop.
     runs_custom_app: bool = False
-    # True if each database node's machine also runs an app server and a load balancer.
+    # True if each database node's machine also runs a web server and a load balancer.
     has_shared_machines: bool = False
 
     @property
@@ -149,7 +149,7 @@ class Topology:
     @property
     def requests_per_app_server(self) -> int | None:
         """The concurrent requests that a load balancer forwards to one of the shop's
-        app servers. It is None for a user's service, whose capacity is unknown.
+        web servers. It is None for a user's service, whose capacity is unknown.
         """
         size = self.web_sizing
         return (
@@ -159,7 +159,7 @@ class Topology:
         )
 
     def is_fallback(self, app: str, balancer: str) -> bool:
-        """Return True if a load balancer uses an app server only while it has none on
+        """Return True if a load balancer uses a web server only while it has none on
         its own machine or in its own region.
         """
         if self.has_shared_machines:
@@ -170,7 +170,7 @@ class Topology:
         return self.region_of_app_server(app) != region
 
     def region_of_app_server(self, app: str) -> str | None:
-        """Return an app server's region, which is assigned round-robin, or None if the
+        """Return a web server's region, which is assigned round-robin, or None if the
         topology has only one site.
         """
         regions = self.web_regions
@@ -229,11 +229,11 @@ class Topology:
     def check_counts(
         self, servers: int | None, replicas: int | None, autoscale: int | None = None
     ) -> None:
-        """Raise UsageError unless the topology can have these numbers of app servers
+        """Raise UsageError unless the topology can have these numbers of web servers
         and standbys. None stands for its default.
         """
         if autoscale is not None and not self.is_scalable:
-            raise UsageError(f"--autoscale: {self.name} cannot add app servers")
+            raise UsageError(f"--autoscale: {self.name} cannot add web servers")
         apps, standbys = self.app_server_count, self.replica_count
         app_range = (1, MAX_APP_SERVERS) if self.is_scalable else (apps, apps)
         has_choice = standbys and self.is_scalable
@@ -266,7 +266,7 @@ def _max_connections_for_workers(count: int) -> int:
 
 HORIZONTAL_TOPOLOGY = Topology(
     "horizontal",
-    "several app servers behind a load balancer; the balancer and the database are "
+    "several web servers behind a load balancer; the balancer and the database are "
     "still single points of failure",
     WebServerSizing(),
     DatabaseServerSizing(max_connections=250),
@@ -290,7 +290,7 @@ REDUNDANT_TOPOLOGY = replace(
 MULTI_REGION_TOPOLOGY = replace(
     REDUNDANT_TOPOLOGY,
     name="multi-region",
-    description="a balancer, app servers and a database node in each of two regions, a "
+    description="a balancer, web servers and a database node in each of two regions, a "
     "third node elsewhere, and DNS failover; the shop survives a region outage",
     web_regions=("eu", "us"),
 )
@@ -322,7 +322,7 @@ RUNGS = {
         ),
         Topology(
             "database",
-            "two small servers; an app server crash loses no data, but both are "
+            "two small servers; a web server crash loses no data, but both are "
             "single points of failure",
             WebServerSizing(),
             DatabaseServerSizing(),
@@ -349,7 +349,7 @@ RUNGS = {
         replace(
             TOPOLOGY_WITH_CACHE,
             name="three-servers",
-            description="three machines that each run a load balancer, an app server "
+            description="three machines that each run a load balancer, a web server "
             "and PostgreSQL; clients fail over, so any one machine may be lost",
             app_server_count=3,
             balancer_count=3,

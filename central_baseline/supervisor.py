@@ -40,7 +40,7 @@ class ComponentRegistry(Protocol):
 
 
 class ServerScaler(Protocol):
-    """Changes the number of running servers of one kind, such as app servers."""
+    """Changes the number of running servers of one kind, such as web servers."""
 
     async def scale(self, fleet: ComponentRegistry, count: int) -> None:
         """Scale until `count` components are ready. Raises UsageError for an invalid
@@ -107,7 +107,7 @@ class DeploymentPlan:
     # started, because they may still be connecting to each other.
     readiness_check: Callable[[], Awaitable[bool]] = _default_readiness_check
     # Returns the component and the error that made the last readiness check fail.
-    readiness_problem: Callable[[], str] = lambda: "see the logs of its app servers"
+    readiness_problem: Callable[[], str] = lambda: "see the logs of its web servers"
 
     @property
     def startup_stages(self) -> StartupStages:

@@ -14,7 +14,7 @@ LOOPBACK_HOST = "127.0.0.1"
 WILDCARD_HOSTS = ("0.0.0.0", "::", "")
 """Wildcard hosts. Each of them means all IPv4 and IPv6 addresses of this machine."""
 SERVER_HEADER = "X-Chandlery-Server"
-"""Asks the load balancer for one app server by name, in place of that server's port."""
+"""Asks the load balancer for one web server by name, in place of that server's port."""
 MIN_ALLOCATED_PORT = 10_000
 MAX_BIND_ATTEMPTS = 50
 EPHEMERAL_RANGE_FILE = Path("/proc/sys/net/ipv4/ip_local_port_range")

@@ -40,7 +40,7 @@ class ServiceEndpoints(FailoverEndpoints):
 
     async def is_healthy(self, node: int) -> bool:
         """Return whether an entrance can serve requests. A proxy responds by itself,
-        so that one silent app server does not fail the checks of every proxy.
+        so that one silent web server does not fail the checks of every proxy.
         """
         # A database that clients connect to has a load balancer on its machine.
         role = self._roles.get(self.components[node])

@@ -40,7 +40,7 @@ CONCURRENT_REQUESTS = 8
 REQUEST_TIMEOUT_S = 30.0
 RETRY_INTERVAL_S = 0.2
 STATUSES_TO_RETRY = (403, 429, 503)
-"""These include 403, because app servers learn of a new role one after another."""
+"""These include 403, because web servers learn of a new role one after another."""
 
 
 class ContractOwner:

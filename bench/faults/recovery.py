@@ -165,7 +165,7 @@ class Operator:
         )
 
     async def restart_app_servers_if_needed(self) -> None:
-        """If the database is new, restart the app servers that have outlived the old
+        """If the database is new, restart the web servers that have outlived the old
         one. A user's service creates its tables when it starts.
         """
         if self._has_started_anew:

@@ -80,7 +80,7 @@ LOGIN_RENEWAL_RETRY_INTERVAL_S = 60.0
 AccountProvisioner = Callable[[dict[str, Any]], Awaitable[Any]]
 DATABASE_CATCH_UP_TIMEOUT_S = NODE_STALL_TIMEOUT_S
 ADMIN_REQUEST_TIMEOUT_S = 30.0
-"""Seconds before an admin request moves on to another app server, if one is left."""
+"""Seconds before an admin request moves on to another web server, if one is left."""
 CATCH_UP_POLL_INTERVAL_S = 0.5
 AUDIT_PAGE_SIZE = 5_000
 # Seconds to wait for a cached catalogue to expire; the shop caches it for at most 2 s.
@@ -608,7 +608,7 @@ class CentralAdapter(ServiceWorkloadAdapter):
         return await add_addresses_to_audit(snapshot, self._read_addresses())
 
     async def read_stored_orders(self) -> tuple[StoredOrder, ...]:
-        """Read all orders through the first app server that reaches the primary.
+        """Read all orders through the first web server that reaches the primary.
         Unlike `audit`, this does not compare the replicas, and so waits for no server
         that is down. It also works while customers keep ordering.
         """
@@ -685,7 +685,7 @@ class CentralAdapter(ServiceWorkloadAdapter):
             return False
 
     async def _wait_for_fresh_catalogue(self) -> Any:
-        """Return the current catalogue. After a switchover, this waits until the app
+        """Return the current catalogue. After a switchover, this waits until the web
         server has found the new primary.
         """
         deadline = CatchUpDeadline(DATABASE_CATCH_UP_TIMEOUT_S)

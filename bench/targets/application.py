@@ -1,7 +1,7 @@
 """Prepares a user's service for a topology, and collects what it leaves behind.
 
 The service runs in a copy of the workload's folder. For a cluster, `pack_service`
-archives that folder, and `unpack_service` restores it on each host of an app server.
+archives that folder, and `unpack_service` restores it on each host of a web server.
 """
 
 import io
@@ -154,7 +154,7 @@ def save_service_logs(
     target_dir: Path, names: list[str], log_folder: Path, secrets: Collection[str] = ()
 ) -> None:
     """Append the logs of the topology in `target_dir` to files in `log_folder`, without
-    its passwords and `secrets`. The app servers in `names` run a user's service.
+    its passwords and `secrets`. The web servers in `names` run a user's service.
     """
     secrets = [*secrets, *topology_secrets(target_dir)]
     for path in target_dir.glob("logs/*.log"):

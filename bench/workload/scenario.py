@@ -610,7 +610,7 @@ PEAK_FRACTIONS_CHECK = FieldCheck(
 class SweepSettings:
     """The load sweep. It counts each target's peak throughput under a closed loop, in
     rounds that alternate between the targets. Open-loop steps at fractions of the peak
-    then give the latency curve and the throughput within the SLO (the knee). A scenario
+    then give the latency curve and the throughput within the SLO. A scenario
     without this table has no sweep.
     """
 

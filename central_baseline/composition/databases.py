@@ -1,7 +1,7 @@
 """Builds the database layer of a shop deployment.
 
 The database is a single PostgreSQL server, a Patroni cluster, or an existing server
-that the user provides. In each case a `DatabaseTier` tells the app servers where to
+that the user provides. In each case a `DatabaseTier` tells the web servers where to
 write, where to read, and which proxy process to run. On an existing server, only the
 shop's database and roles are installed (see db/installation.py). An existing server is
 not started, stopped or measured.
@@ -89,7 +89,7 @@ ETCD_RELAYS_ENV_VAR = "CHANDLERY_ETCD_RELAYS"
 
 @dataclass(frozen=True, repr=False)
 class DatabaseConnectionSetup:
-    """Describes how one app server connects to the database.
+    """Describes how one web server connects to the database.
 
     It holds the database URL and any sidecar processes, such as a database proxy.
     """
@@ -114,18 +114,18 @@ class DatabaseTier:
     address_by_component: dict[str, str]
     audit_dsn: str
     durability_text: str
-    # A function that takes an app server's name and returns the database connection
-    # details for that app server.
+    # A function that takes a web server's name and returns the database connection
+    # details for that web server.
     connection_setup_for_app_server: Callable[[str], DatabaseConnectionSetup]
     replica_dsns: tuple[str, ...] = ()
     # Maps each cluster node's name to the URL of its Patroni REST API.
     patroni_urls: dict[str, str] = field(default_factory=dict)
-    # Maps each app server's name to the loopback port of its proxy for the primary.
+    # Maps each web server's name to the loopback port of its proxy for the primary.
     proxy_ports: dict[str, int] = field(default_factory=dict)
 
 
 def _database_name(topology: Topology) -> str:
-    """Return the name of the database, which is also the app servers' role."""
+    """Return the name of the database, which is also the web servers' role."""
     return CUSTOM_APP_DATABASE_NAME if topology.runs_custom_app else SHOP_DATABASE_NAME
 
 
@@ -180,7 +180,7 @@ def build_patroni_cluster(
     detection: DetectionTimeouts,
     where: ListenAddresses = LOOPBACK_ADDRESSES,
 ) -> DatabaseTier:
-    """Build a Patroni cluster with standbys, and a proxy for each app server."""
+    """Build a Patroni cluster with standbys, and a proxy for each web server."""
     nodes, members = _place_nodes(layout, settings.database_node_count, where)
     cluster = PatroniClusterConfig(
         nodes,

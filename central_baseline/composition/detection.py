@@ -116,7 +116,7 @@ def derive_detection_timeouts(
         )
     database_only = DetectionTimeouts(int(seconds), seconds)
     if database_only.has_experimental_lease(rung):
-        # Shorter health checks would take busy app servers out of service.
+        # Shorter health checks would take busy web servers out of service.
         return database_only
     checks = HealthCheckTiming.from_failure_detection_time(
         seconds, DETECTION_TIME_IN_CHECK_INTERVALS

@@ -1,6 +1,6 @@
 """Fills the database of a user's service once, before the service first starts.
 
-The database's comment records the success, so that the other app servers and later
+The database's comment records the success, so that the other web servers and later
 starts skip this step, also on other hosts.
 """
 
@@ -94,7 +94,7 @@ class Preparation:
 def build_preparation(
     settings: DeploymentSettings, environment: Mapping[str, str]
 ) -> Preparation | None:
-    """Return what fills the database of an app server's `environment`, if anything."""
+    """Return what fills the database of a web server's `environment`, if anything."""
     log = DirectoryLayout(settings.folder).log_file("prepare")
     if settings.service_sql is not None:
         data = postgres_data_folders(settings.folder)

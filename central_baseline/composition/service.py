@@ -2,10 +2,10 @@
 
     chandlery central up redundant --service 'node server.js'
 
-Each app server runs the command once, without a shell. The service must listen on
+Each web server runs the command once, without a shell. The service must listen on
 `$HOST:$PORT`, and gets an empty database that its role owns. `$DATABASE_URL` has one
 host and no parameters, so that every driver can parse it. With a replicated database,
-that host is the app server's proxy, which follows the primary.
+that host is the web server's proxy, which follows the primary.
 
 The copies start one at a time, because concurrent `CREATE TABLE IF NOT EXISTS`
 statements can fail. They take turns through an advisory lock, which also works across
@@ -123,7 +123,7 @@ class CustomAppProcess:
 
 
 class CustomAppComponent(Component):
-    """An app server that runs the user's service.
+    """A web server that runs the user's service.
 
     Its first start holds the startup lock of the database at `lock_dsn`, if one is
     given. `password` and the declared secrets are removed from start errors, which
@@ -240,7 +240,7 @@ async def _connect_when_database_exists(dsn: str) -> asyncpg.Connection:
 
 @dataclass
 class CustomAppTier(WebTier):
-    """Creates app servers that run the command `command_args` in `folder`. The
+    """Creates web servers that run the command `command_args` in `folder`. The
     service's variables, preparation and worker come from `settings`.
     """
 

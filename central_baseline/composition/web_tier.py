@@ -1,12 +1,12 @@
-"""Builds the customer-facing servers of a shop deployment: app servers, load balancers,
+"""Builds the customer-facing servers of a shop deployment: web servers, load balancers,
 regional edge caches and name servers.
 
-App servers and name servers are Python programs of this package, and each reads its
+Web servers and name servers are Python programs of this package, and each reads its
 settings from a file. Customers' delivery addresses are encrypted in the browser. The
 private key stays in the deployment's directory, readable only by its owner. No server
 needs that key, but the addresses cannot be decrypted without it.
 
-App servers behind a load balancer can be added and removed without failing a request,
+Web servers behind a load balancer can be added and removed without failing a request,
 either on command or by the autoscaler. A new server is started and then added to the
 balancer. To scale in, the newest server is drained and then stopped.
 
@@ -217,7 +217,7 @@ class NameServer(PythonServer):
 
 WaitUntilInRotationCallback = Callable[[str], Awaitable[None]]
 
-# Seconds for which a stopping app server keeps serving requests. The load balancer
+# Seconds for which a stopping web server keeps serving requests. The load balancer
 # checks its health every half second, and needs two failed checks to stop routing to
 # it.
 DRAIN_DURATION_S = 1.5
@@ -226,7 +226,7 @@ READINESS_REQUEST_TIMEOUT_S = 5.0
 
 @dataclass
 class WebTier:
-    """Creates the app servers of one topology."""
+    """Creates the web servers of one topology."""
 
     topology: Topology
     layout: DirectoryLayout
@@ -236,21 +236,21 @@ class WebTier:
     cache_address: str | None = None
     detection_timeouts: DetectionTimeouts = DEFAULT_DETECTION_TIMEOUTS
     admin_urls: list[str] = field(default_factory=list)
-    # Optional callback, awaited after an app server starts. It waits until the load
+    # Optional callback, awaited after a web server starts. It waits until the load
     # balancer routes to that server.
     wait_until_in_rotation: WaitUntilInRotationCallback | None = None
     # The shop's public base URLs. Empty if the shop has only one.
     public_origins: tuple[str, ...] = ()
     listen_addresses: ListenAddresses = LOOPBACK_ADDRESSES
-    # The path of the health check, if the app servers run a user's service.
+    # The path of the health check, if the web servers run a user's service.
     custom_app_health_path: str | None = None
     trusted_proxies: tuple[str, ...] = ()
-    # The app server and the error that made `is_serving` return False.
-    serving_problem: str = field(default="the app servers are not ready", init=False)
+    # The web server and the error that made `is_serving` return False.
+    serving_problem: str = field(default="the web servers are not ready", init=False)
     _name_by_admin_url: dict[str, str] = field(default_factory=dict, init=False)
 
     def build_processes(self, name: str, port: int) -> list[ServerProcess]:
-        """Return the processes that make up one app server.
+        """Return the processes that make up one web server.
 
         These are the web worker processes, which all listen on `port`, and the database
         proxy if there is one.
@@ -309,7 +309,7 @@ class WebTier:
         return processes
 
     def _admin_addresses(self, name: str) -> list[tuple[str, int]]:
-        """Return the admin address of each worker of an app server, and add those that
+        """Return the admin address of each worker of a web server, and add those that
         the shop's operator can reach to `admin_urls`.
         """
         host = self.listen_addresses.public_address(name)
@@ -327,7 +327,7 @@ class WebTier:
         ]
 
     async def is_serving(self) -> bool:
-        """Return True if every app server can reach its database."""
+        """Return True if every web server can reach its database."""
         timeout = aiohttp.ClientTimeout(total=READINESS_REQUEST_TIMEOUT_S)
         async with aiohttp.ClientSession(timeout=timeout) as http:
             for url in self.admin_urls:
@@ -346,7 +346,7 @@ class WebTier:
         return True
 
     def build_app_server(self, name: str, port: int) -> Component:
-        """Build one app server as a `Component`, a group of processes that start, stop
+        """Build one web server as a `Component`, a group of processes that start, stop
         and fail together.
         """
         return self.group_processes_into_component(
@@ -356,11 +356,11 @@ class WebTier:
     def group_processes_into_component(
         self, name: str, role: str, servers: list[ServerProcess]
     ) -> Component:
-        """Return a component that includes an app server's processes."""
+        """Return a component that includes a web server's processes."""
         return Component(name, role, servers)
 
     def split_into_startup_stages(self, apps: list[Component]) -> list[list[Component]]:
-        """Group the app servers into stages that start one after another."""
+        """Group the web servers into stages that start one after another."""
         return [apps]
 
 
@@ -373,7 +373,7 @@ class AllLoadBalancersClient:
     """A client that sends each HAProxy runtime API call to every load balancer.
 
     Load balancers that are down are skipped. Skipping is safe, because a load balancer
-    reads the current list of app servers when it restarts.
+    reads the current list of web servers when it restarts.
     """
 
     def __init__(self, runtimes: Sequence[HaproxyRuntimeClient]) -> None:
@@ -416,7 +416,7 @@ class AllLoadBalancersClient:
 
 
 class AppServerScaler:
-    """Adds and removes app servers, one at a time."""
+    """Adds and removes web servers, one at a time."""
 
     def __init__(
         self,
@@ -426,8 +426,8 @@ class AppServerScaler:
     ) -> None:
         """Create the scaler.
 
-        `members` maps app server names to addresses. The scaler updates this dict in
-        place, so that a restarted load balancer gets the current list of app servers.
+        `members` maps web server names to addresses. The scaler updates this dict in
+        place, so that a restarted load balancer gets the current list of web servers.
         """
         self._app_addresses = members
         self._balancer = balancer
@@ -435,10 +435,10 @@ class AppServerScaler:
         self._lock = asyncio.Lock()
 
     async def scale(self, fleet: ComponentRegistry, count: int) -> None:
-        """Add or remove app servers until `count` of them receive traffic."""
+        """Add or remove web servers until `count` of them receive traffic."""
         if not 1 <= count <= MAX_APP_SERVERS:
             raise UsageError(
-                f"there must be between 1 and {MAX_APP_SERVERS} app servers, "
+                f"there must be between 1 and {MAX_APP_SERVERS} web servers, "
                 f"not {count}"
             )
         async with self._lock:
@@ -458,7 +458,7 @@ class AppServerScaler:
             await self._balancer.add_server(name, f"{LOOPBACK_HOST}:{port}")
             await self._balancer.wait_until_in_rotation(name)
         except Exception:
-            # The new app server failed to start or to join the load balancer. Stop it,
+            # The new web server failed to start or to join the load balancer. Stop it,
             # so that it does not keep running unused.
             await registry.stop_and_remove(name)
             raise
@@ -472,7 +472,7 @@ class AppServerScaler:
 
 
 def app_server_number(name: str) -> int:
-    """Return the number in an app server's name, such as 3 for "app3"."""
+    """Return the number in a web server's name, such as 3 for "app3"."""
     match = APP_NAME_PATTERN.fullmatch(name)
     return int(match[1]) if match else 0
 
@@ -537,7 +537,7 @@ def _drop_samples_older_than(
 
 
 def count_servers_and_requests(stats: Sequence[Mapping[str, str]]) -> tuple[int, int]:
-    """Return the number of healthy app servers and the number of active or queued
+    """Return the number of healthy web servers and the number of active or queued
     requests, given the output rows of HAProxy's `show stat` command.
     """
     backends = (APP_SERVER_BACKEND_NAME, READ_BACKEND_NAME)
@@ -550,7 +550,7 @@ def count_servers_and_requests(stats: Sequence[Mapping[str, str]]) -> tuple[int,
 
 
 class Autoscaler:
-    """Adjusts the number of app servers to the load.
+    """Adjusts the number of web servers to the load.
 
     The process supervisor runs the autoscaler periodically by calling its
     `adjust_to_load` method. The constructor's parameter `scaling_log_path` is the path
@@ -572,7 +572,7 @@ class Autoscaler:
         self._last_load_check_at_s: float | None = None
 
     async def adjust_to_load(self, fleet: ComponentRegistry) -> None:
-        """Measure the current load, and add or remove app servers to match it.
+        """Measure the current load, and add or remove web servers to match it.
 
         Raises ProcessStartError if no load balancer responds.
         """
@@ -601,7 +601,7 @@ class Autoscaler:
 
 @dataclass
 class LoadBalancedWebTier:
-    """App servers and the load balancers in front of them."""
+    """Web servers and the load balancers in front of them."""
 
     app_servers: list[Component]
     balancers: list[Component]
@@ -616,7 +616,7 @@ def build_balanced_tier(
     public_port: int,
     entrances: Mapping[str, tuple[str, int]] | None = None,
 ) -> LoadBalancedWebTier:
-    """Build `count` app servers and their load balancers. The balancers listen on
+    """Build `count` web servers and their load balancers. The balancers listen on
     `public_port`, unless `entrances` gives the address and port of each.
     """
     app_addresses: dict[str, str] = {}

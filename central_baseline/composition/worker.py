@@ -1,6 +1,6 @@
-"""Runs the background worker of a user's service on an app server.
+"""Runs the background worker of a user's service on a web server.
 
-The worker belongs to the app server's machine, so it shares that machine's CPU and
+The worker belongs to the web server's machine, so it shares that machine's CPU and
 faults. But many workers exit when they lose the database, and that must not take the
 web server down. A small loop therefore restarts the worker alone, as systemd would.
 """
@@ -27,7 +27,7 @@ RESTART_COMMAND = (sys.executable, "-I", "-S", restart_loop.__file__)
 
 
 class WorkerProcess(ImmediatelyReadyServer):
-    """The worker of the app server `server`."""
+    """The worker of the web server `server`."""
 
     def __init__(self, server: str, command: Command) -> None:
         loop = replace(

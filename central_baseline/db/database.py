@@ -960,7 +960,7 @@ class ReadRouter:
         """Choose the primary or a replica for a read by the given account.
 
         `written_ago_s` is the number of seconds since the client's last
-        write. The client reports this value, because a different app server may have
+        write. The client reports this value, because a different web server may have
         handled the write.
         """
         now = time.monotonic()

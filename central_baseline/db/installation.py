@@ -88,14 +88,14 @@ async def install_shop_database(
 
     `passwords` maps each role name to its password. Raises UnsafeOperationError if the
     database or a role belongs to another application, or if the server is unsuitable.
-    Raises ProcessStartError if the role that the app servers use cannot log in.
+    Raises ProcessStartError if the role that the web servers use cannot log in.
     """
     if "target_session_attrs" not in admin.options:
         admin = admin.with_options(target_session_attrs="read-write")
     async with admin_connection(admin) as connection:
         # Do not check `synchronous_commit` here, because PostgreSQL can override this
         # setting per role and per database. The setting is checked below, after logging
-        # in with the app servers' role.
+        # in with the web servers' role.
         await inspect_server(connection, required=("fsync", "full_page_writes"))
         await _ShopDatabaseInstaller(
             connection, admin, names, passwords
@@ -305,7 +305,7 @@ class _ShopDatabaseInstaller:
         )
 
     async def _set_session_defaults_for_web_role(self) -> None:
-        """Store the shop's session settings as defaults of the app servers' PostgreSQL
+        """Store the shop's session settings as defaults of the web servers' PostgreSQL
         role.
 
         SET commands alone are not enough, because a connection pooler in transaction

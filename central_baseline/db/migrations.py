@@ -69,7 +69,7 @@ CREATE TABLE IF NOT EXISTS schema_versions (
 )
 """
 _IDLE_TIMEOUT_SQL = "SET LOCAL idle_in_transaction_session_timeout = '{}s'"
-# Privileges of the shop's two PostgreSQL roles. The app servers' role may read and
+# Privileges of the shop's two PostgreSQL roles. The web servers' role may read and
 # write rows, but may not alter tables. The auditor role may only read. Every object is
 # listed by name, because the database may also contain the user's own tables.
 _GRANTS_SQL = """

@@ -416,7 +416,7 @@ CACHE_PORT = 6379
 DNS_PORT = 5353
 PUBLIC_WEB_PORT = 80
 PUBLIC_DNS_PORT = 53
-# Seconds for which an app server keeps serving requests after it is told to stop.
+# Seconds for which a web server keeps serving requests after it is told to stop.
 # Containers get more time than local processes do, because their load balancer runs on
 # another machine.
 DRAIN_DURATION_S = 5.0
@@ -448,7 +448,7 @@ def web_container(settings: WebSettings, cores: float | None) -> Container:
 def database_proxy_container(
     nodes: list[DatabaseNodeConfig], names_move: bool
 ) -> Container:
-    """Return the sidecar that proxies an app server's connections to the primary."""
+    """Return the sidecar that proxies a web server's connections to the primary."""
     text = database_proxy_config(
         (DATABASE_PROXY_PORT, PROXY_HEALTH_PORT),
         nodes,
@@ -461,7 +461,7 @@ def database_proxy_container(
         ("haproxy", "-db", "-f", f"{CONFIG_DIR}/haproxy.cfg"),
         HealthProbe("http", PROXY_HEALTH_PORT, "/health"),
         (ConfigFile("haproxy.cfg", text),),
-        # On SIGUSR1, HAProxy exits once the app server has closed its connections.
+        # On SIGUSR1, HAProxy exits once the web server has closed its connections.
         stop_signal=SIGUSR1,
     )
 
@@ -472,7 +472,7 @@ def balancer_deployment_unit(
     name: str = "balancer",
     rung: Topology = HORIZONTAL_TOPOLOGY,
 ) -> DeploymentUnit:
-    """Return the deployment unit for a public load balancer. `members` names the app
+    """Return the deployment unit for a public load balancer. `members` names the web
     servers to which it routes requests.
     """
     settings = BalancerSettings(

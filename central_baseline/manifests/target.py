@@ -33,7 +33,7 @@ HostPortResolver = Callable[[DeploymentUnit, ContainerPort], int]
 
 
 def admin_ports(blueprint: DeploymentModel) -> dict[str, int]:
-    """Return the port at which the benchmark reaches each app server's admin API."""
+    """Return the port at which the benchmark reaches each web server's admin API."""
     apps = [unit.name for unit in blueprint.units if unit.role in ("web", "server")]
     return {name: port for port, name in enumerate(apps, FIRST_ADMIN_PORT)}
 

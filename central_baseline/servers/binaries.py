@@ -112,8 +112,8 @@ def require_linux() -> None:
         raise UsageError(
             "the centralized shop runs on Linux only: its supervisor needs /proc and "
             f"prctl, and there is no HAProxy package for {sys.platform}. To run it in "
-            "containers, use `chandlery central manifests RUNG`. `chandlery shop demo` "
-            "runs the shop on the chain here"
+            "containers, use `chandlery central manifests TOPOLOGY`. "
+            "`chandlery shop demo` runs the shop on the chain here"
         )
 
 

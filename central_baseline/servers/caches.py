@@ -1,4 +1,4 @@
-"""The cache servers: nginx as a CDN edge cache, and Valkey as the app servers' cache.
+"""The cache servers: nginx as a CDN edge cache, and Valkey as the web servers' cache.
 
 nginx fetches each static file from the origin server at most once a minute. If the
 origin server fails, nginx serves stale copies for as long as their Cache-Control header

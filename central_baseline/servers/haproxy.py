@@ -1,17 +1,17 @@
-"""Runs HAProxy in two roles: as the load balancer in front of the app servers, and as
-each app server's proxy to the primary database.
+"""Runs HAProxy in two roles: as the load balancer in front of the web servers, and as
+each web server's proxy to the primary database.
 
-The load balancer retries a failed GET request on another app server. It never resends a
-purchase, which may already have been executed. An app server that returns 404 on
-/health is shutting down and gets no new requests. App servers are added and removed
+The load balancer retries a failed GET request on another web server. It never resends a
+purchase, which may already have been executed. A web server that returns 404 on
+/health is shutting down and gets no new requests. Web servers are added and removed
 through HAProxy's admin socket, because reloading the configuration would drop
 connections.
 
 In front of a user's service, the load balancer resends no request that may have
 arrived, and accepts any status below 500 as healthy. A client on loopback, such as the
-check of an application, may choose the app server with a request header.
+check of an application, may choose the web server with a request header.
 
-The load balancer also sheds load. Requests beyond an app server's concurrency limit
+The load balancer also sheds load. Requests beyond a web server's concurrency limit
 wait in a bounded queue, and further ones are rejected with `Retry-After`. The shop's
 reads have a backend of their own, with its own limit and queue, so that purchases which
 wait for the database cannot stop browsing. A request to the shop is dropped when its
@@ -47,7 +47,7 @@ MAX_THREADS = 64
 RESERVED_FILE_DESCRIPTORS = 200
 """Open files that HAProxy may use for its listeners, health checks and threads."""
 MAX_REQUESTS_PER_SERVER = 256
-"""Default number of concurrent requests that one backend sends to one app server."""
+"""Default number of concurrent requests that one backend sends to one web server."""
 MAX_QUEUED_READS = 256
 """Queue length at which the load balancer starts to reject reads."""
 MAX_QUEUED_REQUESTS = 512
@@ -112,7 +112,7 @@ APP_HEALTH_CHECK_TIMING = HealthCheckTiming()
 def haproxy_options_for_app_server(
     checks: HealthCheckTiming, requests_per_server: int | None = None
 ) -> str:
-    """Return the options for an app server's `server` line in haproxy.cfg.
+    """Return the options for a web server's `server` line in haproxy.cfg.
 
     With these options, HAProxy marks the server as down after failed health checks, and
     also after repeated connection failures on real requests.
@@ -136,7 +136,7 @@ OVERLOADED_RESPONSE = _format_503_response_config(
     "overloaded", "too many requests; this one had no effect"
 )
 UNAVAILABLE_RESPONSE = _format_503_response_config(
-    "unavailable", "no app server answered in time; try again"
+    "unavailable", "no web server answered in time; try again"
 )
 
 
@@ -164,18 +164,18 @@ class BalancerSettings:
     state_dir: Path
     log_path: Path
     health_check_timing: HealthCheckTiming = APP_HEALTH_CHECK_TIMING
-    # Given an app server's name, returns True if that server is in another region.
+    # Given a web server's name, returns True if that server is in another region.
     # HAProxy uses such backup servers only when no server in its own region is healthy.
     backup_server_predicate: Callable[[str], bool] = _treat_no_server_as_backup
     thread_count: int = 0  # With 0, HAProxy runs one thread per core.
-    # The path of the health check, if the app servers run a user's service.
+    # The path of the health check, if the web servers run a user's service.
     custom_app_health_path: str | None = None
-    # The concurrency limit of each app server, or None for MAX_REQUESTS_PER_SERVER.
+    # The concurrency limit of each web server, or None for MAX_REQUESTS_PER_SERVER.
     requests_per_server: int | None = None
 
     @property
     def backend_names(self) -> tuple[str, ...]:
-        """HAProxy's backends, each of which lists all app servers."""
+        """HAProxy's backends, each of which lists all web servers."""
         if self.custom_app_health_path is None:
             return APP_SERVER_BACKEND_NAME, READ_BACKEND_NAME
         return (APP_SERVER_BACKEND_NAME,)
@@ -189,7 +189,7 @@ class BalancerSettings:
 
 
 class BalancerServer(ThirdPartyServer):
-    """An HAProxy load balancer in front of the app servers."""
+    """An HAProxy load balancer in front of the web servers."""
 
     name = "haproxy"
     program = HAPROXY
@@ -200,7 +200,7 @@ class BalancerServer(ThirdPartyServer):
     def __init__(self, settings: BalancerSettings, members: Mapping[str, str]) -> None:
         """Create the load balancer.
 
-        `members` maps app server names to host:port. The mapping is read each time
+        `members` maps web server names to host:port. The mapping is read each time
         HAProxy starts, so a restart picks up changes to it.
         """
         # HAProxy needs a log file of its own. HAProxy clears the O_APPEND flag on its
@@ -225,7 +225,7 @@ class BalancerServer(ThirdPartyServer):
         return self.build_command("-db", "-f", str(self.state_dir / "haproxy.cfg"))
 
     async def is_ready(self) -> bool:
-        """Return True once an app server responds through the balancer."""
+        """Return True once a web server responds through the balancer."""
         host = self._settings.host
         port = self._settings.port
         if self._settings.custom_app_health_path is not None:
@@ -249,7 +249,7 @@ def _thread_limit_line(threads: int) -> str:
 
 
 SHOP_BACKEND_CONFIG = """\
-    # Reuse connections, so that a reconnecting client costs the app server nothing.
+    # Reuse connections, so that a reconnecting client costs the web server nothing.
     http-reuse always
     # Drop the request of a client that has disconnected.
     option abortonclose
@@ -263,7 +263,7 @@ SHOP_BACKEND_CONFIG = """\
     http-check expect status 200
 """
 CLIENT_ADDRESS_RULE = """\
-    # Wrong passwords are counted per address. App servers trust this last entry.
+    # Wrong passwords are counted per address. Web servers trust this last entry.
     http-request add-header X-Forwarded-For %[src]
 """
 CUSTOM_APP_BACKEND_CONFIG = """\
@@ -321,7 +321,7 @@ def balancer_config(
 ) -> str:
     """Return the content of the load balancer's haproxy.cfg.
 
-    `members` maps app server names to host:port. Pass `names_move=True` if the app
+    `members` maps web server names to host:port. Pass `names_move=True` if the web
     servers' IP addresses can change, so that HAProxy re-resolves their host names.
     """
     resolvers, options = (
@@ -390,7 +390,7 @@ class HaproxyRuntimeClient:
     ) -> None:
         """Create a client for the HAProxy admin socket at the given path.
 
-        The other parameters apply to app servers added with `add_server`. `checks`
+        The other parameters apply to web servers added with `add_server`. `checks`
         sets their health check timing. The function `is_backup` decides which of them
         are backup servers. Every server is a member of all `backends`.
         """
@@ -456,7 +456,7 @@ class HaproxyRuntimeClient:
                 await asyncio.sleep(SERVER_STATE_POLL_INTERVAL_S)
 
     async def remove_server(self, name: str) -> None:
-        """Let an app server finish its requests, and then remove it from HAProxy.
+        """Let a web server finish its requests, and then remove it from HAProxy.
 
         HAProxy refuses to delete a server that still has connections, so the deletion
         is retried. HAProxy closes those connections asynchronously, and version 2.8 has
@@ -509,7 +509,7 @@ client that is blocked in a large write does not notice.
 class DatabaseProxy(ThirdPartyServer):
     """HAProxy in TCP mode, which forwards connections to the current primary.
 
-    Each app server has its own proxy, so the proxy is not a single point of failure.
+    Each web server has its own proxy, so the proxy is not a single point of failure.
     The proxy polls each node's Patroni API to find the primary, sends new connections
     there, and closes connections to a demoted node.
     """

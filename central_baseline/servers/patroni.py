@@ -153,12 +153,12 @@ class PatroniClusterConfig:
     )
     leader_lease_s: int = LEADER_LEASE_S
     replication_timeout_s: float = REPLICATION_TIMEOUT_S
-    # Number of regions with app servers, or 0 without regions. The nodes are assigned
+    # Number of regions with web servers, or 0 without regions. The nodes are assigned
     # in turn to these regions and to one more, which only completes the majority.
     web_region_count: int = 0
 
     def is_in_tiebreaker_region(self, node: DatabaseNodeConfig) -> bool:
-        """Return True if the node is in the region that has no app servers."""
+        """Return True if the node is in the region that has no web servers."""
         return bool(self.web_region_count) and (
             node in self.nodes[self.web_region_count :: self.web_region_count + 1]
         )
@@ -409,7 +409,7 @@ def patroni_config(
         # Patroni sets Linux's watchdog device to reboot the machine 5 s before the
         # lease expires. A short lease leaves too little time for that.
         **({"watchdog": {"mode": "off"}} if has_short_lease else {}),
-        # Among standbys with equal WAL, promote one that is near the app servers.
+        # Among standbys with equal WAL, promote one that is near the web servers.
         "tags": {
             "failover_priority": 1 if cluster.is_in_tiebreaker_region(place) else 2
         },

@@ -25,7 +25,7 @@ from chandlery.central_baseline.servers.unfinished import has_user_data
 
 LOG = logging.getLogger("chandlery.watchdog")
 FIRST_PRIMARY = "db1"
-"""This node creates the cluster. It is never in a region without app servers."""
+"""This node creates the cluster. It is never in a region without web servers."""
 REPORT_POLL_INTERVAL_S = 0.1
 CYCLES_BETWEEN_REPORTS = 30
 """A cycle of Patroni takes a second. An ordinary failover needs fewer than this."""

@@ -334,7 +334,7 @@ def _format_start_or_stop_command(path: Path, verb: str) -> str:
     folder = data_directory_of_socket(path)
     if folder == path.parent:
         return f"chandlery network {verb} {quote(str(folder))}"
-    topology_name = "RUNG"
+    topology_name = "TOPOLOGY"
     with suppress(UnreadableInputError, LookupError, TypeError):
         stored_name = read_json(folder / "rung.json")["rung"]
         # The file rung.json holds the deployment topology's name. Use the name in the

@@ -72,8 +72,7 @@ COMMAND_GROUPS = {
         "story": "take a guided tour in the browser: how a shop grows, on real servers",
         "lab": "run a short lesson that breaks a shop and explains what happens",
         "bench": "run benchmarks, and report, compare or publish their results",
-        "central": "run the shop on PostgreSQL, in one of nine topologies (called "
-        "rungs)",
+        "central": "run the shop on PostgreSQL, in one of several topologies",
     },
     "simulation": {
         "simulate": "simulate a network in virtual time, with faults from a seed",

@@ -31,7 +31,7 @@ from chandlery.common.ports import LOOPBACK_HOST
         ("horizontal", {"replicas": 2}, "--replicas .*horizontal.* 0"),
         ("replicated", {"replicas": 1}, "between 2 and 4, not 1"),
         ("horizontal", {"servers": 3, "autoscale": 2}, "between 3 and 8, not 2"),
-        ("database", {"autoscale": 3}, "cannot add app servers"),
+        ("database", {"autoscale": 3}, "cannot add web servers"),
         ("horizontal", {"dcs": "etcd3"}, "no database cluster"),
         ("database", {"database_dsn": "pg.example.org"}, "CREATEDB"),
         ("database", {"database_name": "candles"}, "needs --database-dsn"),

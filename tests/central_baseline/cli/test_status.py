@@ -50,7 +50,7 @@ def test_status_reports_no_impact_when_all_components_run() -> None:
 @pytest.mark.parametrize(
     ("dead", "words"),
     [
-        ({"app1"}, ("app1", "other app servers")),
+        ({"app1"}, ("app1", "other web servers")),
         ({"app1", "app2"}, ("nothing is served", "app1", "app2")),
         ({"balancer"}, ("balancer", "static files")),
         ({"cache"}, ("cache", "all reads", "database")),

@@ -113,8 +113,8 @@ async def test_response_to_cancelled_request_is_not_given_to_the_next_one(
     [
         ("cached", "cached"),
         ("multi-region", "multi-region"),
-        ("a; b", "RUNG"),
-        ("--help", "RUNG"),
+        ("a; b", "TOPOLOGY"),
+        ("--help", "TOPOLOGY"),
     ],
 )
 async def test_request_to_stopped_deployment_suggests_the_up_command(
