@@ -131,9 +131,9 @@ def test_loads_wait_for_each_other_but_not_for_a_target_that_failed(
     rows = run_event_loop(WatchedRun(folder.path).live_page_state())["table"]
     assert rows[-1][0] == "A pause"
     progress, _, later = output.getvalue().partition("3 targets: a pause")
-    assert "Median order latency" in progress
+    assert "Median" in progress
     assert "A pause" in later.partition("measured:\n")[2]
-    assert "Median order latency" not in later
+    assert "Median" not in later
     for target in analyse_run(folder).targets:
         light, paused = target.trials
         assert light.machine_load.total_cores
