@@ -201,6 +201,12 @@ def _nesting_depth_error(name: str, depth: int) -> UnreadableInputError:
     )
 
 
+def user_state_subfolder(kind: str) -> Path:
+    """Like `user_cache_subfolder`, but for files that must not be deleted."""
+    base = os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state"
+    return Path(base) / "chandlery" / kind
+
+
 def user_cache_subfolder(kind: str) -> Path:
     """Return the path of the subdirectory named `kind` in chandlery's per-user cache
     directory. The subdirectory may not exist yet.

@@ -20,6 +20,7 @@ from chandlery.node.app.status_types import (
     NodeStatusJson,
     ValidatorStatus,
 )
+from chandlery.node.chain.branches import NODE_FORK_REMEDY, describe_fork
 from chandlery.node.chain.changes import ChainSettingsChange
 
 # Each of the following constants identifies a diagnosed problem, or is the prefix of an
@@ -372,9 +373,16 @@ def describe_faults(status: NodeStatusJson) -> list[str]:
     ]
 
 
+def has_open_fork(status: NodeStatusJson) -> bool:
+    """Return whether the node waits for its operator to choose a branch."""
+    fork = status.get("fork")
+    return fork is not None and not fork["decided"]
+
+
 def is_chain_halted(status: NodeStatusJson) -> bool:
     """Return whether a block is overdue, or too few validators sign to produce one."""
-    return status["head"]["overdue"] or not has_signing_quorum(status)
+    is_stopped = status["head"]["overdue"] or has_open_fork(status)
+    return is_stopped or not has_signing_quorum(status)
 
 
 def has_signing_quorum(status: NodeStatusJson) -> bool:
@@ -404,6 +412,8 @@ def find_all_faults(status: NodeStatusJson) -> list[Finding]:
 
 def network_wide_faults(status: NodeStatusJson) -> list[Finding]:
     """Return the faults that concern the whole network."""
+    if has_open_fork(status):
+        return []  # The stall and the silent validators are only its consequences.
     faults = [*_shared_validator_key_findings(status)]
     # A node that is stuck in the past cannot judge today's chain and validators.
     if not status.get("needs_snapshot"):
@@ -416,6 +426,8 @@ def network_wide_faults(status: NodeStatusJson) -> list[Finding]:
 
 def local_node_faults(status: NodeStatusJson) -> list[Finding]:
     """Return the faults that concern only this node."""
+    if has_open_fork(status):
+        return [*_fork_findings(status)]
     if status.get("needs_snapshot"):
         return [
             _make_needs_snapshot_finding(status),
@@ -424,6 +436,7 @@ def local_node_faults(status: NodeStatusJson) -> list[Finding]:
             *_damage_findings(status),
         ]
     return [
+        *_fork_findings(status),
         *_peer_and_sync_findings(status),
         *_diagnose_local_signing(status),
         *_disk_and_public_port_findings(status),
@@ -653,6 +666,21 @@ def _slow_transaction_findings(status: NodeStatusJson) -> Iterator[Finding]:
             f"{row['budget_ms']} ms of CPU time, so it was dropped at block "
             f"{row['height']}: split up its work, or raise txpool.time_budget_ms on "
             "all validators and submit it again",
+        )
+
+
+def _fork_findings(status: NodeStatusJson) -> Iterator[Finding]:
+    if not (fork := status.get("fork")):
+        return
+    members = [row["address"] for row in status["validators"]]
+    if not fork["decided"]:
+        yield Finding("fork", f"{describe_fork(fork)}. {NODE_FORK_REMEDY}")
+    elif signers := [address for address in fork["signers"] if address in members]:
+        yield Finding(
+            "signed both branches",
+            f"{', '.join(signers)} signed both branches of the fork at block "
+            f"{fork['height']}, and can do so again: remove them with `chandlery "
+            "validators remove`, or delete this node's fork.json if they are blameless",
         )
 
 

@@ -55,6 +55,7 @@ from chandlery.node.app.restarts import (
     wait_until_safe_to_sign,
 )
 from chandlery.node.chain.block import Block
+from chandlery.node.chain.branches import NODE_FORK_REMEDY, ChainForked, describe_fork
 from chandlery.node.chain.genesis import Genesis
 from chandlery.node.chain.validators import (
     Secp256k1Verifier,
@@ -72,6 +73,7 @@ from chandlery.node.damage import DamageLog
 from chandlery.node.driver.context import DriverPorts, DriverSettings
 from chandlery.node.driver.driver import Driver
 from chandlery.node.driver.loop import ConsensusSafetyHalt
+from chandlery.node.driver.ports import StorageFailed
 from chandlery.node.execution.executor import CheckedExecutor
 from chandlery.node.execution.select import (
     check_executor_suits_validator,
@@ -106,13 +108,17 @@ from chandlery.node.rpc.service import RpcService
 from chandlery.node.storage.block_store import SqliteBlockStore
 from chandlery.node.storage.checked_store import TRANSACTION_INDEX, CheckedBlockStore
 from chandlery.node.storage.directory import (
+    RESTORED_FOLDERS,
     StateDirectory,
     check_file_access,
     check_no_halt_marker,
     chown_to_directory_owner,
     has_lost_safety_log_marker,
+    is_copied_directory,
+    record_identity,
     write_halt_marker,
 )
+from chandlery.node.storage.fork_files import load_fork_record, save_fork_evidence
 from chandlery.node.storage.journals import (
     POOL_JOURNAL_FILE,
     KnownNodesFile,
@@ -187,7 +193,10 @@ log = logging.getLogger("chandlery")
 
 
 HEALTH_POLL_INTERVAL_S = 5.0
+IDENTITY_POLL_INTERVAL_S = 0.25
 MAX_FILE_DESCRIPTORS = 65_536
+FULL_DISK_BYTES = 4 << 20
+"""A disk with less free space counts as full, because a failed write leaves some."""
 
 
 def load_or_restore_config(
@@ -230,6 +239,9 @@ def run_node(config: NodeConfig, damage: DamageLog | None = None) -> int:
                 before_restart = uvloop.run(
                     _run_node_until_stopped(config, genesis, key, exit_signal, repairer)
                 )
+            except ChainForked as fork:
+                save_fork_evidence(config.directory, fork.evidence)
+                continue
             except REPAIRABLE_ERRORS as error:
                 if not exit_signal.is_set():
                     uvloop.run(repairer.repair_stopped_node(error, exit_signal))
@@ -241,6 +253,15 @@ def run_node(config: NodeConfig, damage: DamageLog | None = None) -> int:
     # is shown with its traceback.
     except Exception as error:
         exit_code = getattr(error, "exit_code", None)
+        # SQLite and the executors report a full disk as an ordinary I/O error.
+        is_io_error = exit_code == StorageFailed.exit_code or isinstance(error, OSError)
+        if is_io_error and (folder := _find_full_disk(config.directory)):
+            log.error(
+                "the node ends: the disk of %s is full; free some space, and start the "
+                "node again",
+                folder,
+            )
+            return StorageFailed.exit_code
         if exit_code is None:
             raise
         if type(error) is ConsensusSafetyHalt:
@@ -250,6 +271,16 @@ def run_node(config: NodeConfig, damage: DamageLog | None = None) -> int:
     finally:
         chown_to_directory_owner(config.directory)
     return 0
+
+
+def _find_full_disk(directory: Path) -> Path | None:
+    """Return a folder of the node that has no room for more bytes or files."""
+    for folder in filter(Path.is_dir, (directory / n for n in ("", *RESTORED_FOLDERS))):
+        disk = os.statvfs(folder)
+        has_no_inode = disk.f_files and not disk.f_favail
+        if has_no_inode or disk.f_bavail * disk.f_frsize < FULL_DISK_BYTES:
+            return folder
+    return None
 
 
 def _refuse_unprotected_rpc_port(config: NodeConfig) -> None:
@@ -399,7 +430,8 @@ async def open_node(
         admin = AdminServer(config.metrics, chain.status, collector, allowed_hosts)
         stack.callback(chain.stop)
         monitor_job = _log_health_periodically(chain, disk, config.directory)
-        for job in (monitor_job, release_free_memory()):
+        identity_job = _record_identity_once_trusted(driver, config.directory)
+        for job in (monitor_job, identity_job, release_free_memory()):
             stack.callback(asyncio.create_task(job).cancel)
         snapshots = SnapshotServer(config.directory, genesis, driver, mesh)
         await stack.enter_async_context(snapshots.serving())
@@ -419,6 +451,16 @@ async def open_node(
             admin.port,
         )
         yield Node(chain, driver, mesh, rpc, admin)
+
+
+async def _record_identity_once_trusted(driver: Driver, directory: Path) -> None:
+    """Record the directory's identity, but that of a copy only once it may sign."""
+    while (status := driver.status()).is_copy and status.engine_status is None:  # noqa: ASYNC110
+        await asyncio.sleep(IDENTITY_POLL_INTERVAL_S)
+    try:
+        await asyncio.to_thread(record_identity, directory)
+    except OSError as error:
+        log.warning("the next start will treat %s as a copy: %s", directory, error)
 
 
 async def _start_maintenance(
@@ -472,7 +514,11 @@ def _create_rpc_service(
     )
     scrub.must_wait = rpc.is_overloaded
     rpc.dispatcher.response_cache = ResponseCache(chain, rpc.try_eth_call_inline)
-    if chain.damage.is_damaged(BLOCK_STORE):
+    if fork := driver.status().fork_record.open_fork:
+        message = f"{describe_fork(fork)}. {NODE_FORK_REMEDY}"
+        log.error(message)
+        refuse_requests_for_chain_data(rpc.dispatcher, message)
+    elif chain.damage.is_damaged(BLOCK_STORE):
         refuse_requests_for_chain_data(rpc.dispatcher)
     return rpc
 
@@ -577,6 +623,8 @@ def _open_node_components(
         known_nodes,
         on_consensus_settings_changed=mesh.slots.apply_settings,
         on_rejected_transactions=mesh.on_rejected_transactions,
+        fork_record=load_fork_record(config.directory),
+        is_copy=is_copied_directory(config.directory),
     )
     keep_blocks = config.storage.keep_blocks
     return (

@@ -107,6 +107,7 @@ def status_json(
             {"hash": hex_data(tx.hash), "height": tx.height, "budget_ms": tx.budget_ms}
             for tx in status.slow_transactions
         ],
+        "fork": status.fork_record.to_json(),
         "disk_full": status.is_disk_full,
         "dropped_events": status.dropped_event_count,
         "evidence": status.equivocation_proof_count,
@@ -115,7 +116,7 @@ def status_json(
     # A heavy transaction delays the block on all nodes at once, so a load balancer
     # would lose them all. The block is still overdue, because the cause is a guess.
     is_stalled = is_overdue and not status.may_await_heavy_transaction
-    if is_stalled or not has_signing_quorum(result):
+    if is_stalled or status.fork_record.open_fork or not has_signing_quorum(result):
         result["ready"] = False
     return result
 
@@ -192,6 +193,8 @@ def _signing_status(engine: EngineStatus | None, status: DriverStatus) -> str:
     """Return the status field `signing`: "yes" if the node signs consensus messages,
     and otherwise the reason why it does not (or just "observer").
     """
+    if status.fork_record.open_fork:
+        return "the chain forked; see `chandlery doctor`"
     if status.is_disk_full:
         return "the disk is full: free some space, and signing resumes automatically"
     if not status.can_sign:
@@ -201,6 +204,12 @@ def _signing_status(engine: EngineStatus | None, status: DriverStatus) -> str:
         )
     if status.time_until_genesis_s:
         return "not before the genesis time"
+    if engine is None and status.is_copy:
+        return (
+            "its directory is a copy, which may lack its latest votes: it waits until "
+            "the other validators have made two blocks without it, or have all started "
+            "at its height; if they cannot, see `chandlery recover --help`"
+        )
     if engine is None:
         return (
             "waiting for peers to report which signatures of this validator they hold"

@@ -6,6 +6,7 @@ Hashes and addresses are 0x-prefixed hex.
 from typing import Any, NotRequired, TypedDict, cast
 
 from chandlery.common.commands import CommandError
+from chandlery.node.chain.branches import ForkStatus
 from chandlery.node.damage import DamageStatus
 
 ChainSettingsJson = dict[str, Any]
@@ -137,6 +138,7 @@ class NodeStatusJson(TypedDict):
     pool: PoolStatus
     disputed_transactions: NotRequired[list[DisputeStatus]]
     slow_transactions: NotRequired[list[SlowTransactionStatus]]
+    fork: NotRequired[ForkStatus | None]
     disk_full: bool
     dropped_events: int
     evidence: int

@@ -9,7 +9,7 @@ from typing import Any
 
 from chandlery.common.ethereum import rlp
 from chandlery.common.ethereum.rlp import RlpError
-from chandlery.node.chain.block import Header, Log, Receipt, decode_receipt
+from chandlery.node.chain.block import Block, Header, Log, Receipt, decode_receipt
 from chandlery.node.chain.genesis import Genesis
 from chandlery.node.chain.validators import (
     CertificateError,
@@ -59,6 +59,11 @@ class CertifiedHeader:
 
     header: Header
     certificate: CommitCertificate
+
+    @classmethod
+    def decode(cls, block: bytes, certificate: bytes) -> CertifiedHeader:
+        """Decode a whole block's header, and its certificate. Raises RlpError."""
+        return cls(Block.decode(block).header, CommitCertificate.decode(certificate))
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,6 +20,7 @@ from chandlery.common.processes.children import ControlRequestError
 from chandlery.node.app.diagnosis import (
     NETWORK_STATUS_COMMAND_HINT,
     describe_faults,
+    has_open_fork,
     informational_messages,
     is_chain_halted,
     is_converging,
@@ -28,6 +29,7 @@ from chandlery.node.app.diagnosis import (
     unoptimized_python_notices,
 )
 from chandlery.node.app.status_types import NodeStatusJson, validate_node_status
+from chandlery.node.chain.branches import NODE_FORK_REMEDY, describe_fork
 from chandlery.node.config import load_config
 from chandlery.node.networks.layout import LocalNode, read_node_directory
 from chandlery.node.networks.link_faults import LinkFaults
@@ -35,6 +37,7 @@ from chandlery.node.networks.repair import explain_how_to_recover_lost_nodes
 from chandlery.node.networks.roster import known_nodes
 from chandlery.node.primitives.types import hex_data
 from chandlery.node.storage.directory import HALT_MARKER_FILE
+from chandlery.node.storage.fork_files import load_fork_record
 
 STATUS_TIMEOUT_S = 5.0
 CONVERGENCE_TIMEOUT_S = 5.0
@@ -99,7 +102,7 @@ def diagnose_directory(directory: Path) -> Diagnosis:
     statuses = {seen.node.name: seen.status for seen in observations if seen.status}
     findings = explain_how_to_recover_lost_nodes(directory) if is_network else []
     findings += [problem for problem in map(_process_problem, observations) if problem]
-    if statuses:
+    if statuses and not any(map(has_open_fork, statuses.values())):
         advice = _stopped_validators_advice(directory)
         findings += [
             _name_addresses(finding, nodes).replace(NETWORK_STATUS_COMMAND_HINT, advice)
@@ -167,6 +170,8 @@ def _unresponsive_node_advice(node: LocalNode, state: str | None) -> str:
     network = quote(str(node.directory.parent))
     log_path = node.directory / "logs/node.log"
     halt_marker = node.directory / HALT_MARKER_FILE
+    if fork := load_fork_record(node.directory).open_fork:
+        return f"{describe_fork(fork)}. {NODE_FORK_REMEDY}"
     if halt_marker.exists():
         return f"it has halted, for the reason that is in {halt_marker}"
     if state == "paused":

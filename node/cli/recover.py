@@ -15,6 +15,7 @@ block that any node has. `node.storage.log_recovery` makes the decisions.
 """
 
 import argparse
+import re
 import sys
 import time
 from contextlib import closing
@@ -34,7 +35,7 @@ if TYPE_CHECKING:
 
 def configure(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `chandlery recover`."""
-    parser.description = "Recover a validator whose safety log or blocks are lost."
+    parser.description = "Recover a node after lost votes, lost blocks or a fork."
     parser.add_argument(
         "directory", type=Path, metavar="NODE_DIR", help="the stopped node's directory"
     )
@@ -50,7 +51,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         "--i-understand",
         action="store_true",
         help="confirm that the key is used nowhere else and has signed nothing above "
-        "HEIGHT; required except with --blocks",
+        "HEIGHT; required except with --blocks and --branch",
     )
     parser.add_argument(
         "--discard",
@@ -65,6 +66,12 @@ def configure(parser: argparse.ArgumentParser) -> None:
         help="move damaged blocks aside, so that the node fetches the chain from its "
         "peers",
     )
+    parser.add_argument(
+        "--branch",
+        metavar="HASH",
+        help="after a fork, follow the branch with this block, which `chandlery "
+        "doctor` names; a node of the other branch gives up its blocks",
+    )
     add_json_flag(parser)
     parser.set_defaults(run=run)
 
@@ -74,6 +81,10 @@ def run(arguments: argparse.Namespace) -> int:
     log that allows signing only above the chosen height. The old log is kept under
     another name.
     """
+    if arguments.branch is not None:
+        if arguments.discard or arguments.blocks or arguments.above is not None:
+            raise CommandError("--branch excludes --above, --blocks and --discard")
+        return _choose_branch(arguments)
     if arguments.discard and (arguments.above is None or arguments.blocks):
         raise CommandError("--discard needs --above, and does not go with --blocks")
     if arguments.blocks:
@@ -136,6 +147,7 @@ def _replace_safety_log(
     from chandlery.node.storage import log_recovery
     from chandlery.node.storage.block_store import SqliteBlockStore
     from chandlery.node.storage.directory import StateDirectory, has_lost_block_store
+    from chandlery.node.storage.fork_files import save_fork_decision
     from chandlery.node.storage.keystore import read_node_key_address
     from chandlery.node.storage.safety_log import SafetyLogOwner
 
@@ -166,6 +178,8 @@ def _replace_safety_log(
             begin_refilling(directory)
         timestamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
         backup_path = state_dir.replace_safety_log(log_owner, state, timestamp)
+        if discard:
+            save_fork_decision(directory, time.time())
         if discard and node.height == sign_above:
             end_refilling(directory)
     height = (
@@ -176,6 +190,44 @@ def _replace_safety_log(
         backup_path,
         log_recovery.non_signing_validators(others, validators, height),
     )
+
+
+def _choose_branch(arguments: argparse.Namespace) -> int:
+    """Record the operator's decision. If the chosen block is that of the other branch,
+    move this node's blocks aside.
+    """
+    from chandlery.node.chain.genesis import load_genesis
+    from chandlery.node.primitives.types import Hash32
+    from chandlery.node.storage.block_store import SqliteBlockStore
+    from chandlery.node.storage.directory import StateDirectory
+    from chandlery.node.storage.fork_files import load_fork_record, save_fork_decision
+
+    directory, chosen = arguments.directory, arguments.branch.lower()
+    if not re.fullmatch("0x[0-9a-f]{64}", chosen):
+        raise CommandError("--branch takes a block's hash: 0x and 64 hex digits")
+    genesis = load_genesis(directory)
+    fork = load_fork_record(directory).open_fork
+    if fork and chosen == fork["other"]:
+        return _move_stored_blocks_aside(arguments)
+    with (
+        closing(StateDirectory.open(directory)),
+        closing(SqliteBlockStore.open(directory / "blocks", genesis.digest)) as store,
+    ):
+        height = store.height_of(Hash32(bytes.fromhex(chosen[2:]))) or 0
+        # A block from before the fork is on both branches, and so decides nothing.
+        if height < (fork["height"] if fork else 1):
+            hint = f"give {fork['own']} or {fork['other']}. " if fork else ""
+            raise CommandError(
+                f"{directory} knows no branch with that block: {hint}To give up this "
+                "node's blocks, use --blocks",
+                ExitCode.UNSAFE_OPERATION_REFUSED,
+            )
+        save_fork_decision(directory, time.time())
+    if arguments.json:
+        print_json({"old_blocks": None})
+    else:
+        print("the node keeps its blocks; start it once all nodes have this decision")
+    return 0
 
 
 def _move_stored_blocks_aside(arguments: argparse.Namespace) -> int:
@@ -190,6 +242,7 @@ def _move_stored_blocks_aside(arguments: argparse.Namespace) -> int:
     from chandlery.node.storage.directory import (
         has_lost_safety_log_marker,
     )
+    from chandlery.node.storage.fork_files import load_fork_record, save_fork_decision
     from chandlery.node.storage.keystore import read_node_key_address
 
     directory: Path = arguments.directory
@@ -203,6 +256,8 @@ def _move_stored_blocks_aside(arguments: argparse.Namespace) -> int:
     backup_path = replace_lost_store(
         directory, genesis, read_node_key_address(directory)
     )
+    if load_fork_record(directory).open_fork:
+        save_fork_decision(directory, time.time())
     if arguments.json:
         print_json({"old_blocks": str(backup_path) if backup_path else None})
         return 0

@@ -229,6 +229,7 @@ def _restore_snapshot(arguments: argparse.Namespace) -> dict[str, Any]:
         check_file_access,
         directory_lock,
     )
+    from chandlery.node.storage.fork_files import save_fork_decision
     from chandlery.node.storage.snapshot_file import read_manifest
 
     directory = arguments.directory
@@ -253,7 +254,9 @@ def _restore_snapshot(arguments: argparse.Namespace) -> dict[str, Any]:
             state_dir = stack.enter_context(closing(StateDirectory.open(directory)))
         elif (directory / "VERSION").exists():
             stack.enter_context(directory_lock(directory))
-        plan = staged.merge_with_node_data(config, arguments.discard, progress)
+        plan = staged.merge_with_node_data(
+            config, arguments.discard, progress, arguments.dry_run
+        )
         changes = [*plan.summary_lines, *file_plan.change_descriptions]
         if not arguments.json:
             print("\n".join(changes), flush=True)
@@ -264,6 +267,8 @@ def _restore_snapshot(arguments: argparse.Namespace) -> dict[str, Any]:
             state_dir.log_files_path.mkdir(exist_ok=True)
             file_plan.write()
             end_refilling(directory)
+            if arguments.discard:
+                save_fork_decision(directory, time.time())
     return {
         "height": plan.newest_block_height,
         "first_block": plan.oldest_block_height,

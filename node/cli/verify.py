@@ -16,6 +16,7 @@ from chandlery.common.documents import (
     parse_json,
     read_bytes,
     read_json,
+    user_state_subfolder,
 )
 from chandlery.node.cli.arguments import (
     add_trusted_genesis_arguments,
@@ -155,6 +156,19 @@ def configure_gateway(parser: argparse.ArgumentParser) -> None:
         default=DEFAULT_GATEWAY_PORT,
         help="local port to listen on (default: 8555)",
     )
+    parser.add_argument(
+        "--dir",
+        type=Path,
+        metavar="DIR",
+        help="where to remember the newest verified block (default: a folder for this "
+        "chain and port in ~/.local/state/chandlery; none with --port 0)",
+    )
+    parser.add_argument(
+        "--branch",
+        metavar="HASH",
+        help="after a fork or a rollback, accept the history with this block, which "
+        "the gateway's error names",
+    )
     parser.set_defaults(run=run_gateway)
 
 
@@ -165,15 +179,24 @@ def run_gateway(arguments: argparse.Namespace) -> int:
     from chandlery.common.node_urls import resolve_node_rpc_url
     from chandlery.node.app.logs import configure_logging
     from chandlery.node.config import LogConfig
+    from chandlery.node.gateway.memory import choose_branch
 
     genesis = load_trusted_genesis(arguments)
     urls = [resolve_node_rpc_url(url) for url in arguments.node]
     configure_logging(LogConfig())
-    uvloop.run(_serve_gateway(genesis, urls, arguments.port))
+    directory = arguments.dir
+    if directory is None and arguments.port:
+        name = f"{genesis.digest.hex()[:16]}-{arguments.port}"
+        directory = user_state_subfolder("gateways") / name
+    if directory and arguments.branch:
+        choose_branch(directory, arguments.branch.lower())
+    uvloop.run(_serve_gateway(genesis, urls, arguments.port, directory))
     return 0
 
 
-async def _serve_gateway(genesis: "Genesis", urls: list[str], port: int) -> None:
+async def _serve_gateway(
+    genesis: "Genesis", urls: list[str], port: int, directory: Path | None
+) -> None:
     from chandlery.node.config import RpcConfig
     from chandlery.node.gateway.gateway import Gateway
 
@@ -181,7 +204,7 @@ async def _serve_gateway(genesis: "Genesis", urls: list[str], port: int) -> None
     loop = asyncio.get_running_loop()
     for signum in (signal.SIGINT, signal.SIGTERM):
         loop.add_signal_handler(signum, stop_event.set)
-    gateway = await Gateway.open(genesis, urls, RpcConfig(port=port))
+    gateway = await Gateway.open(genesis, urls, RpcConfig(port=port), directory)
     gc.freeze()  # Otherwise each full collection would pause to scan all modules.
     print(f"http://127.0.0.1:{gateway.rpc_service.port}", flush=True)
     await stop_event.wait()

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 
 from chandlery.node.chain.block import Header
 from chandlery.node.chain.contracts import MAX_VALIDATORS
+from chandlery.node.chain.validators import CommitCertificate
 from chandlery.node.consensus.effects import Effect, ForbidSigning, SendTo
 from chandlery.node.consensus.events import (
     BlockBuilt,
@@ -329,6 +330,12 @@ class QbftEngine:
         if state.signing_refusal_reason:
             state.may_sign = False
             self._outbox.cancel_all_timers()
+
+    @property
+    def commit_certificate(self) -> CommitCertificate | None:
+        """The certificate of the current height, once a quorum has committed."""
+        consensus = self._height_consensus
+        return consensus.state.commit_certificate if consensus else None
 
     def status(self) -> EngineStatus | None:
         """Return a snapshot of the engine, or None before the first NewHeight."""

@@ -15,6 +15,7 @@ from typing import Any, Protocol, TypeVar
 
 from chandlery.node.chain.binding import validate_body
 from chandlery.node.chain.block import Block, HeaderRules
+from chandlery.node.chain.branches import ForkRecord
 from chandlery.node.chain.changes import (
     SettingsSchedule,
     read_settings_changes,
@@ -246,10 +247,10 @@ class PendingRequests[ResponseT: PeerResponse]:
     disconnects, and the caller then tries another peer.
     """
 
-    def __init__(self, network: Network, timeout_ms: int) -> None:
+    def __init__(self, network: Network, timeout_ms: int, first_id: int = 1) -> None:
         self._network = network
         self._timeout_s = timeout_ms / 1000
-        self._next_id = 1
+        self._next_id = first_id
         self._response_futures: dict[
             tuple[Address, int], asyncio.Future[ResponseT | None]
         ] = {}
@@ -468,6 +469,10 @@ class DriverPorts:
     """Called after transactions from a peer were refused. The arguments are the peer's
     address and the number of refused transactions.
     """
+    fork_record: ForkRecord = field(default_factory=ForkRecord)
+    """While this has an open fork, the node neither signs nor accepts blocks."""
+    is_copy: bool = False
+    """Whether the node's files are a copy, whose safety log may lack later votes."""
 
 
 @dataclass(slots=True)

@@ -8,13 +8,15 @@ from peers and clients can neither block the driver nor use unbounded memory.
 
 import asyncio
 import logging
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 from chandlery.node.chain.block import HeaderRules, compute_bloom_mask
+from chandlery.node.chain.branches import ForkRecord
 from chandlery.node.chain.changes import ChainSettingsChange
 from chandlery.node.chain.contracts import VALIDATOR_CONTRACT_ADDRESS, read_candidates
 from chandlery.node.chain.genesis import ConsensusConfig, Genesis
+from chandlery.node.chain.proofs import CertifiedHeader
 from chandlery.node.consensus.effects import (
     BuildBlock,
     CommitBlock,
@@ -128,6 +130,9 @@ class DriverStatus:
     """The transactions that have recently exceeded their CPU time budget."""
     may_await_heavy_transaction: bool = False
     """Whether the next block is late, and a heavy transaction may be the reason."""
+    fork_record: ForkRecord = field(default_factory=ForkRecord)
+    is_copy: bool = False
+    """Whether the node has started from a copy of its directory."""
 
 
 class Driver:
@@ -147,7 +152,8 @@ class Driver:
 
     `start` raises StorageFailed (exit code 4). `run` raises StorageFailed (4),
     ConsensusSafetyHalt (3) or ExecutorFailed (4). After any of these errors, the
-    process must exit instead of retrying.
+    process must exit instead of retrying. After ChainForked, the caller must store the
+    evidence, and start a new driver with it.
 
     The JSON-RPC server uses these members on the event loop:
         head                         the newest final block
@@ -332,6 +338,8 @@ class Driver:
             equivocation_proof_count=self._equivocation_proof_count,
             is_at_network_head=may_await_heavy or sync.is_at_network_head(),
             may_await_heavy_transaction=may_await_heavy,
+            fork_record=context.ports.fork_record,
+            is_copy=context.ports.is_copy,
             has_committed_since_start=context.has_committed_since_start,
             validators_without_safety_log=self.peer_dispatcher.lost_safety_log_monitor.validators_without_safety_log,
             validator_signing_report=context.participation_tracker.build_signing_report(
@@ -399,6 +407,8 @@ class Driver:
         """Check this validator's log of signed messages against the chain, and start
         consensus. Do nothing while the startup check still waits for peers or blocks.
         """
+        if self._context.ports.fork_record.open_fork:
+            return
         if (
             self._committer.has_started_consensus
             or self.peer_dispatcher.own_signature_checker.has_quorum_responded
@@ -407,6 +417,10 @@ class Driver:
             self._committer.start_consensus()
 
     def _on_validate_block(self, effect: ValidateBlock) -> None:
+        header, certificate = effect.block.header, self._engine.commit_certificate
+        if certificate and header.parent_hash != self.head.header.digest:
+            other = CertifiedHeader(header, certificate)
+            self.peer_dispatcher.forks.on_next_block(other)
         self.block_pacer.on_block_proposed(effect.height)
         self._proposal_handler.on_validate_block(effect)
 

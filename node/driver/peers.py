@@ -1,7 +1,6 @@
 """Dispatches peers' messages and serves their requests."""
 
 import asyncio
-import logging
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any
@@ -21,6 +20,7 @@ from chandlery.node.driver.commits import BlockCommitter
 from chandlery.node.driver.context import DriverContext
 from chandlery.node.driver.discovery import PeerExchange, RelayRoutePlanner
 from chandlery.node.driver.drops import DropCoordinator
+from chandlery.node.driver.forks import ForkDetector
 from chandlery.node.driver.ports import WireMessage
 from chandlery.node.driver.signatures import (
     MAX_SIGNED_HEIGHT_ABOVE_HEAD,
@@ -77,8 +77,6 @@ PAUSE_BETWEEN_DISK_READS_MS = (
 """Pause between the chunks in which a requested range of blocks is read from disk. The
 pauses keep a large request from delaying consensus votes on the event loop.
 """
-
-log = logging.getLogger(__name__)
 
 
 class BlockServer:
@@ -280,7 +278,8 @@ class PeerDispatcher:
         self.block_server = BlockServer(
             context, gossip.gossip, self.observed_signatures, fetching
         )
-        self.sync_runner = SyncRunner(context, commits)
+        self.forks = ForkDetector(context, refuse)
+        self.sync_runner = SyncRunner(context, commits, self.forks)
         self.relay_routes = RelayRoutePlanner(context, gossip.gossip)
         self.peer_exchange = PeerExchange(context)
         self._handlers_by_message_type: dict[type, Callable[[Address, Any], None]] = {
@@ -344,6 +343,7 @@ class PeerDispatcher:
         self.gossip.on_disconnected(peer)
         self.body_fetcher.pending_block_requests.on_disconnected(peer)
         self.signature_collector.pending_signature_requests.on_disconnected(peer)
+        self.forks.requests.on_disconnected(peer)
         self.block_server.on_disconnected(peer)
         self.own_signature_checker.on_disconnected(peer)
         if self.context.is_validator:
@@ -383,17 +383,10 @@ class PeerDispatcher:
         self.transaction_intake.enqueue_from_peer(unseen_txs, peer)
 
     def _on_peer_status(self, peer: Address, status: Status) -> None:
-        head = self.context.head.header
-        if status.height == head.number and status.digest != head.digest:
-            log.error(
-                "peer 0x%s reports another block at height %d: 0x%s here, 0x%s there",
-                peer.hex(),
-                head.number,
-                head.digest.hex(),
-                status.digest.hex(),
-            )
+        self.forks.on_peer_status(peer, status)
         self.own_signature_checker.on_peer_status(peer, status)
         self.lost_safety_log_monitor.on_peer_status(peer, status)
         self.gossip.on_status(peer, status)
         self.drops.poll_peers_if_due()
-        self.sync_runner.on_peer_status(peer, status)
+        if not self.context.ports.fork_record.open_fork:
+            self.sync_runner.on_peer_status(peer, status)

@@ -13,7 +13,12 @@ validator is durably forbidden to sign up to and including height H + 1.
 Peers forget these messages when they restart, so the chain is checked too. A starting
 validator first downloads the blocks that the quorum reported. If it proposed or sealed
 a block above the newest height in its log, the log is outdated. An intact log never
-meets this condition, so a stopped node's directory can be moved freely.
+meets this condition.
+
+Neither check finds a vote that every peer has forgotten, so a node that knows its files
+to be a copy needs more. Either the other validators finalize blocks beyond every height
+at which it may have signed, or all of them answer and none is ahead of the copy, as
+when a whole network was moved.
 
 No peer can cause such a signing ban on a validator whose log is intact. Signatures
 cannot be forged, and each is logged before it is sent. A seal and a proposed block both
@@ -145,6 +150,7 @@ class SafetyLogAuditor:
             context.ports.safety_log.load().signs_only_above_height
         )
         """The height up to which the chain may hold signatures that the log lacks."""
+        self._height_at_start = 0
         self._request_id = 0
         self._timer = context.create_timer(self._on_timer)
         self._signature_collection_timer = context.create_timer(
@@ -168,12 +174,19 @@ class SafetyLogAuditor:
         }
         # A validator that answered through a relay reports no height of its own.
         lowest = min(heights.values(), default=self._context.head_height + 1)
-        responder_count = sum(
-            peer in validators
-            and heights.get(peer, lowest) <= self._context.head_height
+        reported = [
+            heights.get(peer, lowest)
             for peer in self._peers_that_returned_signatures
-        )
-        return responder_count + 1 >= validators.quorum
+            if peer in validators
+        ]
+        head = self._context.head_height
+        reached = [height for height in reported if height <= head]
+        if not self._context.ports.is_copy:
+            return len(reached) + 1 >= validators.quorum
+        passed = sum(h + MAX_SIGNED_HEIGHT_ABOVE_HEAD <= head for h in reported)
+        # Nodes that stop together can still be one block apart.
+        current = sum(height <= self._height_at_start + 1 for height in reached)
+        return passed >= validators.quorum or current + 1 >= len(validators)
 
     def on_peer_status(self, peer: Address, status: Status) -> None:
         """Record the lowest height that a peer reports, so a false one is not kept."""
@@ -210,6 +223,7 @@ class SafetyLogAuditor:
         """
         state = self._context.ports.safety_log.load()
         self._signing_banned_through_height = state.signs_only_above_height
+        self._height_at_start = self._context.head_height
         self.record_signed_messages(state.records)
         self._on_timer()
         if state.can_sign and not self.has_quorum_responded:

@@ -7,11 +7,13 @@ from chandlery.node.chain.binding import BodyMismatch
 from chandlery.node.chain.validators import max_faulty
 from chandlery.node.driver.commits import BlockCommitter
 from chandlery.node.driver.context import DriverContext
+from chandlery.node.driver.forks import ForkDetector
 from chandlery.node.gossip.block_sync import (
     ApplyBlock,
     BlockSync,
     BlockVerificationContext,
     CertifiedBlock,
+    ReportFork,
     RequestBlocks,
     SyncEffect,
     SyncLimits,
@@ -40,7 +42,10 @@ class SyncRunner:
     requests to peers and commits the downloaded blocks.
     """
 
-    def __init__(self, context: DriverContext, commits: BlockCommitter) -> None:
+    def __init__(
+        self, context: DriverContext, commits: BlockCommitter, forks: ForkDetector
+    ) -> None:
+        self._forks = forks
         self._context = context
         self._committer = commits
         settings = context.settings
@@ -323,6 +328,7 @@ class SyncRunner:
 
     def on_blocks(self, peer: Address, answer: Blocks) -> None:
         """Handle a peer's response to a block request."""
+        self._forks.requests.on_response(peer, answer)
         self._perform_effects(
             self.state_machine.on_blocks(peer, answer, self._context.now_ms)
         )
@@ -346,9 +352,13 @@ class SyncRunner:
                 network.send(effect.peer, effect.request)
             elif isinstance(effect, ApplyBlock):
                 self._context.tasks.spawn(self._apply_block(effect.certified_block))
+            elif isinstance(effect, ReportFork):
+                self._forks.on_next_block(effect.block)
             else:
                 log.warning("peer 0x%s: %s", effect.peer.hex(), effect.reason)
                 network.report(effect.peer, effect.reason)
+                # The certificate may be that of a branch with other validators.
+                self._forks.search(effect.peer, self._context.head_height)
         self._timer.set(self.state_machine.next_tick_at_ms())
 
     async def _apply_block(self, certified: CertifiedBlock) -> None:

@@ -391,6 +391,7 @@ class GatewayChainAdapter(Chain):
             "syncing": syncing,
             "peers": [],
             "head": {"height": height},
+            "fork": self._verified_chain.fork_record.to_json(),
             "upstream": upstream,
         }
 

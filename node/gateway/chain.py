@@ -2,6 +2,9 @@
 
 A header is accepted if a quorum of its height's validators signed it. The validator set
 is tracked from genesis through every change (`node.chain.proofs.verify_finality`).
+The header must also be on the branch of those accepted before it. If it contradicts
+one, the gateway stops answering (`node.chain.branches`).
+
 Transactions and receipts must match the roots in the header. They are fetched only when
 a client needs them, and concurrent requests for the same block share one fetch.
 """
@@ -9,13 +12,21 @@ a client needs them, and concurrent requests for the same block share one fetch.
 import asyncio
 import time
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
 from functools import partial
-from itertools import islice
-from typing import Any
+from itertools import islice, pairwise
+from typing import Any, NoReturn
 
 from cachetools import FIFOCache
 
 from chandlery.node.chain.block import Block, Header
+from chandlery.node.chain.branches import (
+    ForkRecord,
+    contradicts,
+    describe_fork,
+    make_evidence,
+)
 from chandlery.node.chain.genesis import Genesis
 from chandlery.node.chain.proofs import (
     CertifiedHeader,
@@ -37,7 +48,12 @@ from chandlery.node.chain.validators import (
 from chandlery.node.driver.heads import BlockAndReceipts
 from chandlery.node.execution.dev import RemoteChainError
 from chandlery.node.execution.select import ordered_trie_root
-from chandlery.node.gateway.nodes import SharedFetches, UpstreamNode, UpstreamNodes
+from chandlery.node.gateway.nodes import (
+    HistoryPruned,
+    SharedFetches,
+    UpstreamNode,
+    UpstreamNodes,
+)
 from chandlery.node.gateway.responses import (
     encoded_receipt_from_json,
     header_from_json,
@@ -46,7 +62,7 @@ from chandlery.node.gateway.responses import (
 )
 from chandlery.node.primitives.trie import EMPTY_TRIE_ROOT
 from chandlery.node.primitives.types import Hash32
-from chandlery.node.upstream.client import RpcRequest
+from chandlery.node.upstream.client import MAX_REQUESTS_PER_BATCH, RpcRequest
 
 MAX_CACHED_BLOCKS = 1_024
 MAX_CACHED_BLOCK_BYTES = 32_000_000
@@ -82,6 +98,8 @@ class VerifiedChain:
         self.genesis = genesis
         self.upstream_nodes = nodes
         self.head_header = genesis.header
+        self.certified_head: CertifiedHeader | None = None
+        self.fork_record = ForkRecord()
         self.head_arrived_at_s = 0.0
         """The Unix time at which the head was verified."""
         self._signing_domain = SigningDomain(genesis.chain_id, genesis.digest)
@@ -104,6 +122,21 @@ class VerifiedChain:
         """The block number and position of the transactions of recent blocks."""
         self._header_fetches = SharedFetches(nodes, self._fetch_header)
         self._block_fetches = SharedFetches(nodes, self._fetch_blocks)
+
+    @property
+    def fork_error(self) -> str:
+        """Names a fork that awaits the user's decision, if there is one."""
+        if not (fork := self.fork_record.open_fork):
+            return ""
+        return (
+            f"{describe_fork(fork)}. Payments of either branch may be lost. Ask the "
+            "operators which block counts, and start the gateway with --branch HASH"
+        )
+
+    def require_no_fork(self) -> None:
+        """Raise RemoteChainError if a fork awaits the user's decision."""
+        if error := self.fork_error:
+            raise RemoteChainError(error)
 
     # -- Headers
 
@@ -153,17 +186,84 @@ class VerifiedChain:
         await self._fetch_validators_named_by(node, self.cached_header(number - 1))
         if not self._is_signed_by_known_validators(certified):
             await self._fetch_validator_changes(node, certified)
-        known = self.cached_header(number)
-        if known is not None and known.digest != header.digest:
-            raise ProofInvalid(f"block {number} conflicts with a final block")
+        ancestors = await self._link_to_known_header(node, certified)
+        self.require_no_fork()
         if number > self.head_header.number:
             # Advance the head immediately. A client may be about to get a receipt from
             # this block, and its later reads must not return an older state.
-            self.head_header, self.head_arrived_at_s = header, time.time()
-            self.upstream_nodes.verified_height = number
-            self.upstream_nodes.notify()
+            self.head_arrived_at_s = time.time()
+            self.advance_head(certified)
         self.certificate_cache[number] = certificate.encode()
-        self._cache_header(header)
+        for verified in (*ancestors, header):
+            self._cache_header(verified)
+
+    def advance_head(self, verified: CertifiedHeader) -> None:
+        """Make a verified header the head."""
+        self.certified_head, self.head_header = verified, verified.header
+        self.upstream_nodes.verified_height = verified.header.number
+        self.upstream_nodes.notify()
+
+    async def compare_block_of(self, node: UpstreamNode, number: int) -> None:
+        """Check that a node has the verified chain's block at a height."""
+        own = await self.header(number)
+        if [own] != await _fetch_headers(node, [number]):
+            await self.fetch_header_from(node, number)
+
+    async def _link_to_known_header(
+        self, node: UpstreamNode, certified: CertifiedHeader
+    ) -> list[Header]:
+        """Raise unless a certified header is on the branch of the nearest verified one.
+        Return the headers between the two, if they were fetched.
+
+        Hashes prove that for a distance of up to one batch. Beyond it, the node must
+        have the verified header too. A node that has pruned it can show neither.
+        """
+        header = certified.header
+        checked, between = None, list[Header]()
+        # Another node may advance the head while this one is being asked.
+        while (
+            known := self._nearest_header(header.number)
+        ) != checked and known.number:
+            checked, between = known, []
+            if contradicts(known, header):
+                self._record_fork(known, certified)
+            low, high = sorted((known, header), key=lambda one: one.number)
+            numbers = range(low.number + 1, high.number)
+            with suppress(HistoryPruned):
+                if len(numbers) > MAX_REQUESTS_PER_BATCH:
+                    is_linked = [known] == await _fetch_headers(node, [known.number])
+                else:
+                    between = await _fetch_headers(node, numbers)
+                    links = pairwise([low, *between, high])
+                    is_linked = low == high or all(
+                        child.parent_hash == parent.digest for parent, child in links
+                    )
+                if not is_linked:
+                    await self.fetch_header_from(node, known.number)  # The evidence.
+                    raise ProofInvalid(f"block {header.number} is not in the chain")
+        return between
+
+    def _nearest_header(self, number: int) -> Header:
+        """Return the lowest verified header from `number` on, or else the head."""
+        if number >= self.head_header.number:
+            return self.head_header
+        later = (known for known in self.header_cache if known >= number)
+        return self.cached_header(min(later, default=-1)) or self.head_header
+
+    def _record_fork(self, known: Header, other: CertifiedHeader) -> NoReturn:
+        # A header that was verified by its hash has no certificate here.
+        certificate = CommitCertificate(known.number, 0, known.digest, ())
+        if self.certified_head and known == self.head_header:
+            certificate = self.certified_head.certificate
+        elif encoded := self.certificate_cache.get(known.number):
+            certificate = CommitCertificate.decode(encoded)
+        own = CertifiedHeader(known, certificate)
+        evidence = make_evidence(own, other, self._signing_domain, Secp256k1Verifier())
+        if not (self.fork_record.open_fork or self.fork_record.is_decided(evidence)):
+            self.fork_record = replace(self.fork_record, evidence=evidence)
+            self.upstream_nodes.notify()
+        self.require_no_fork()
+        raise ProofInvalid(f"block {other.header.number} is on an abandoned branch")
 
     def _cache_header(self, header: Header) -> None:
         self.header_cache[header.number] = header
@@ -178,8 +278,9 @@ class VerifiedChain:
         missing = [number for number, header in known.items() if header is None]
 
         async def attempt(node: UpstreamNode) -> list[Header]:
-            responses = await node.require([_header_requests(n)[0] for n in missing])
-            fetched = dict(zip(missing, map(header_from_json, responses), strict=True))
+            fetched = dict(
+                zip(missing, await _fetch_headers(node, missing), strict=True)
+            )
             headers = [last]
             for number in reversed(known):
                 header = known[number] or fetched[number]
@@ -399,6 +500,12 @@ def _header_requests(number: int) -> list[RpcRequest]:
         ("eth_getBlockByNumber", [hex(number), False]),
         ("qbft_getCommitCertificate", [hex(number)]),
     ]
+
+
+async def _fetch_headers(node: UpstreamNode, numbers: Sequence[int]) -> list[Header]:
+    """Return a node's headers, which are not verified."""
+    responses = await node.require([_header_requests(n)[0] for n in numbers])
+    return [*map(header_from_json, responses)]
 
 
 def _validators_request(number: int) -> RpcRequest:

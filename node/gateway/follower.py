@@ -1,8 +1,9 @@
 """Advances the verified head, and knows for how long it may be served as the latest.
 
-Each node is asked for its height twice a second, and must prove a height above the
-head. Its subscription `certifiedBlocks`, if it has one, only delivers the same proof
-sooner. Each node has its own tasks, so none can delay or hide the blocks of the others.
+Each node is asked for its height twice a second. It must prove a height above the head,
+and have the verified block at any other. Its subscription `certifiedBlocks`, if it has
+one, only delivers the same proof sooner. Each node has its own tasks, so none can delay
+or hide the blocks of the others.
 
 No proof shows that a newer block does not exist. `fresh_until_s` states what the
 gateway relies on instead.
@@ -84,7 +85,13 @@ class BlockFollower:
     @property
     def is_fresh(self) -> bool:
         """Whether the head may be served as the latest block."""
-        return time.time() < self._fresh_until_s and not self.restart_error
+        is_refused = self.restart_error or self._chain.fork_record.open_fork
+        return time.time() < self._fresh_until_s and not is_refused
+
+    @property
+    def has_reports(self) -> bool:
+        """Whether any node has ever served the verified chain."""
+        return bool(self._reports)
 
     async def require_fresh(self) -> None:
         """Raise RemoteChainError unless the head is fresh, or becomes so shortly."""
@@ -93,6 +100,8 @@ class BlockFollower:
 
     def describe_staleness(self) -> str:
         """Return why the head is not known to be the latest block."""
+        if refusal := self._chain.fork_error or self.restart_error:
+            return refusal
         head = self._chain.head_header
         reasons = [describe_failure(*item) for item in self._failures.items()]
         reasons += (
@@ -100,7 +109,7 @@ class BlockFollower:
             for node in self._nodes.all
             if node not in self._failures
         )
-        return self.restart_error or (
+        return (
             f"the latest block is unknown, because no block after {head.number} can be "
             f"verified, and that one is {time.time() - head.timestamp:.0f} s old "
             f"({'; '.join(reasons)}): check the nodes and this computer's clock"
@@ -141,13 +150,15 @@ class BlockFollower:
             await self.poll(node)
 
     async def poll(self, node: UpstreamNode) -> None:
-        """Ask a node for its height, and verify its latest block if that is new."""
+        """Ask a node for its height, and verify its latest block."""
         asked_at_s = time.time()
         try:
             [text] = await node.require([("eth_blockNumber", [])])
             height = node.height = parse_height(text)
             if height > self._chain.head_header.number:
                 await self._chain.fetch_header_from(node, height)
+            elif height:
+                await self._chain.compare_block_of(node, height)
         except ATTEMPT_ERRORS as error:
             self._on_failure(node, error)
         else:

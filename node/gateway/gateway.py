@@ -11,13 +11,14 @@ execute locally on the verified state. What the gateway does not know is an erro
 `follower.py` learns of new blocks and bounds their staleness, and `publisher.py` passes
 them to filters. `chain.py` and `trie_store.py` verify blocks and state, `lookups.py`
 asks about what cannot be proven, and `sender.py` sends transactions. `nodes.py` decides
-which node to ask.
+which node to ask, and `memory.py` remembers the verified chain across restarts.
 """
 
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import orjson
@@ -28,6 +29,7 @@ from chandlery.node.execution.dev import RemoteChainError
 from chandlery.node.gateway.adapter import GatewayChainAdapter
 from chandlery.node.gateway.chain import VerifiedChain
 from chandlery.node.gateway.follower import BlockFollower
+from chandlery.node.gateway.memory import keep_saving, load_memory, save_memory
 from chandlery.node.gateway.nodes import NoVerifiedAnswer, UpstreamNode, UpstreamNodes
 from chandlery.node.gateway.publisher import BlockPublisher
 from chandlery.node.primitives.keccak import keccak256
@@ -48,15 +50,20 @@ from chandlery.node.rpc.service import RpcService
 MAX_INITIAL_SYNC_ATTEMPTS = 3
 """Number of attempts to verify a first block, because a busy node may time out."""
 FLUSH_TIMEOUT_S = 1.0
-METHODS_WITHOUT_LATEST_BLOCK = frozenset(
+METHODS_WITHOUT_CHAIN_DATA = frozenset(
     {
         "eth_chainId",
-        "eth_sendRawTransaction",
         "eth_syncing",
         "eth_uninstallFilter",
         "net_version",
         "qbft_status",
         "web3_clientVersion",
+    }
+)
+"""The methods that are answered even after a fork."""
+METHODS_WITHOUT_LATEST_BLOCK = METHODS_WITHOUT_CHAIN_DATA | frozenset(
+    {
+        "eth_sendRawTransaction",
         # These find something that is final, or else `Lookups` checks the head.
         "chandlery_getTransactionStatus",
         "eth_getBlockByHash",
@@ -78,7 +85,7 @@ class Gateway:
     The gateway omits data that it cannot verify. It reports no peers, no evidence of
     validator misbehaviour and an empty transaction pool. Its `qbft_status` has only the
     height of the latest verified block, `syncing` if that is not known to be the latest
-    one, and `upstream`: each node's `url`, claimed `height`, whether it is
+    one, `fork`, and `upstream`: each node's `url`, claimed `height`, whether it is
     `subscribed`, and its number of `falseResponses`.
     """
 
@@ -87,6 +94,7 @@ class Gateway:
     ) -> None:
         self.chain = chain
         self.follower = follower
+        self._directory: Path | None = None
         adapter = self._chain_adapter = GatewayChainAdapter(chain, follower)
         self._publisher = BlockPublisher(chain, adapter)
         self.rpc_service = RpcService(adapter, config)
@@ -103,19 +111,30 @@ class Gateway:
 
     @classmethod
     async def open(
-        cls, genesis: Genesis, urls: Sequence[str], config: RpcConfig
+        cls,
+        genesis: Genesis,
+        urls: Sequence[str],
+        config: RpcConfig,
+        directory: Path | None = None,
     ) -> Gateway:
-        """Verify the latest block and start listening.
+        """Verify the latest block and start listening. With a `directory`, continue
+        from the block that the gateway has verified there before.
 
-        Raises RemoteChainError or RpcPortUnavailableError.
+        Raises RemoteChainError, RpcPortUnavailableError or UnreadableInputError. After
+        a fork, the gateway starts, but answers with errors.
         """
         nodes = UpstreamNodes(urls)
         chain = VerifiedChain(genesis, nodes)
         follower = BlockFollower(chain)
         gateway = None
         try:
+            if directory:
+                load_memory(directory, chain)
             await _verify_first_block(chain, follower)
             gateway = cls(chain, follower, config)
+            if directory:
+                gateway._directory = directory
+                nodes.start(keep_saving(directory, chain))
             adapter, service = gateway._chain_adapter, gateway.rpc_service
             nodes.start(follower.run(adapter.empty_block_period_s))
             nodes.start(adapter.sender.run())
@@ -134,13 +153,18 @@ class Gateway:
                 await self._chain_adapter.sender.flush()
         await self.chain.upstream_nodes.close()
         await asyncio.to_thread(self._chain_adapter.close)
+        if self._directory:
+            await asyncio.to_thread(save_memory, self._directory, self.chain)
 
     async def _answer(self, name: str, handler: RpcMethodHandler, params: Any) -> Any:
         try:
             await self._require_known_head(name, params)
             if name in FILTER_METHODS:
                 await self._publisher.require_head_published()
-            return await handler(params)
+            result = await handler(params)
+            if name not in METHODS_WITHOUT_CHAIN_DATA:
+                self.chain.require_no_fork()  # The request may have revealed one.
+            return result
         except RemoteChainError as error:
             failure = NoVerifiedAnswer(error)
         except NoVerifiedAnswer as error:
@@ -155,6 +179,8 @@ class Gateway:
     async def _require_known_head(self, name: str, params: Any) -> None:
         if self.follower.restart_error:
             raise RemoteChainError(self.follower.restart_error)
+        if name not in METHODS_WITHOUT_CHAIN_DATA:
+            self.chain.require_no_fork()
         height = self.chain.head_header.number
         if not self.follower.is_fresh and _needs_latest_block(name, params, height):
             await self.follower.require_fresh()
@@ -205,7 +231,7 @@ async def _verify_first_block(chain: VerifiedChain, follower: BlockFollower) -> 
         await asyncio.gather(*map(follower.poll, nodes.all))
         if follower.restart_error:
             raise RemoteChainError(follower.restart_error)
-        if chain.head_header.number:
+        if chain.fork_error or (chain.head_header.number and follower.has_reports):
             return
 
     async def check_genesis(node: UpstreamNode) -> None:

@@ -2,13 +2,13 @@
 
 A transaction or block that exists is verified, so one node's word is enough. That it
 does not exist cannot be proven, and neither can anything about a pool. Such an answer
-needs at least half of the nodes, and counts only those that have the verified head.
-Every coroutine raises RemoteChainError without them.
+needs at least half of the nodes, and counts only those that have the verified head and
+have pruned nothing. Every coroutine raises RemoteChainError without them.
 """
 
 from collections.abc import Awaitable, Callable
 from statistics import median_low
-from typing import Any, TypeVar
+from typing import Any
 
 from chandlery.node.chain.proofs import ProofInvalid
 from chandlery.node.gateway.chain import VerifiedChain
@@ -20,10 +20,15 @@ from chandlery.node.primitives.types import Address, Hash32, hex_data
 from chandlery.node.txpool.queues import DropReason
 from chandlery.node.upstream.client import RpcRequest
 
-ValueT = TypeVar("ValueT")
-
 STATUS_METHOD = "chandlery_getTransactionStatus"
 """Unlike a request for the receipt, a node answers this one at once."""
+
+
+async def _require_whole_history(node: UpstreamNode) -> None:
+    """Raise HistoryPruned if the node may have forgotten what it calls unknown. Even a
+    pruned node keeps its first blocks, but it refuses to search them for logs.
+    """
+    await node.require([("eth_getLogs", [{"fromBlock": "0x0", "toBlock": "0x0"}])])
 
 
 class Lookups:
@@ -34,7 +39,7 @@ class Lookups:
         self._nodes = chain.upstream_nodes
         self._follower = follower
 
-    async def _ask(
+    async def _ask[ValueT](
         self,
         request: RpcRequest,
         parse: Callable[[UpstreamNode, Any], Awaitable[ValueT]],
@@ -69,6 +74,8 @@ class Lookups:
         """Return the number of a transaction's block and its index there, or None."""
 
         async def parse(node: UpstreamNode, status: Any) -> tuple[int, int] | None:
+            if status["status"] == "unknown":
+                await _require_whole_history(node)
             if status["status"] != "included":
                 return None
             number = await self._verify_claimed_height(node, status["blockNumber"])
@@ -88,6 +95,7 @@ class Lookups:
 
         async def parse(node: UpstreamNode, block: Any) -> int | None:
             if block is None:
+                await _require_whole_history(node)
                 return None
             number = await self._verify_claimed_height(node, block["number"])
             if (await self._chain.header(number)).digest != digest:

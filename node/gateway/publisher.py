@@ -73,6 +73,7 @@ class BlockPublisher:
         for number in numbers:
             block = await chain.block(number)
             certificate = await chain.certificate(number)
+            chain.require_no_fork()
             members = chain.validator_set_for_block(number + 1)
             self._topics.new_heads_topic.publish(
                 FinalBlock(

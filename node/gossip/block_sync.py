@@ -9,16 +9,17 @@ not, because it may be slow or may have pruned the blocks. In both cases, its cl
 height is ignored for a while, and other peers are asked.
 
 The driver passes in statuses, responses and the time, performs the returned effects,
-and reports every new head. Certified blocks are final, so there are no forks to
-resolve.
+and reports every new head. A certified block with another parent is evidence of a
+fork, and is passed on as such.
 """
 
 from dataclasses import dataclass, field
-from typing import TypeAlias
 
 from chandlery.common.ethereum import rlp
 from chandlery.node.chain.binding import BodyMismatch, validate_body
 from chandlery.node.chain.block import Block, Header, HeaderInvalid, HeaderRules
+from chandlery.node.chain.branches import contradicts
+from chandlery.node.chain.proofs import CertifiedHeader
 from chandlery.node.chain.validators import (
     CertificateError,
     CommitCertificate,
@@ -33,6 +34,14 @@ from chandlery.node.primitives.types import Address
 
 class BlockRefused(ValueError):
     """A block from a peer is invalid; the message says why."""
+
+
+class OtherParent(BlockRefused):
+    """A quorum has certified a block that does not follow the given parent."""
+
+    def __init__(self, block: CertifiedHeader) -> None:
+        super().__init__("its parent is another block")
+        self.block = block
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +85,6 @@ def verify_certified_block(
     try:
         block = Block.decode(raw_block)
         certificate = CommitCertificate.decode(raw_certificate)
-        checks.header_rules.validate(block.header, parent, now_s=None)
         if certificate.height != block.header.number:
             raise BlockRefused("the certificate is for another height")
         if certificate.digest != block.digest:
@@ -84,6 +92,11 @@ def verify_certified_block(
         signers = validate_certificate(
             certificate, validators, checks.signing_domain, checks.signature_verifier
         )
+        if block.header.number == parent.number + 1 and contradicts(
+            parent, block.header
+        ):
+            raise OtherParent(CertifiedHeader(block.header, certificate))
+        checks.header_rules.validate(block.header, parent, now_s=None)
     except (rlp.RlpError, HeaderInvalid, CertificateError) as error:
         raise BlockRefused(str(error)) from error
     return CertifiedBlock(block, certificate, raw_block, tuple(signers))
@@ -150,7 +163,14 @@ class PenalizePeer:
     reason: str
 
 
-SyncEffect: TypeAlias = RequestBlocks | ApplyBlock | PenalizePeer
+@dataclass(frozen=True, slots=True)
+class ReportFork:
+    """An instruction to the caller: treat this block as evidence of a fork."""
+
+    block: CertifiedHeader
+
+
+type SyncEffect = RequestBlocks | ApplyBlock | PenalizePeer | ReportFork
 
 
 @dataclass(slots=True)
@@ -397,6 +417,10 @@ class BlockSync:
                     self.next_block_validators,
                     self.verification_context,
                 )
+            except OtherParent as error:
+                self._back_off_from_peer(buffered.source_peer, at_ms)
+                effects.append(ReportFork(error.block))
+                continue
             except BlockRefused as error:
                 effects += self._penalize_peer(buffered.source_peer, str(error), at_ms)
                 continue

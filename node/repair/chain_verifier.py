@@ -11,7 +11,9 @@ from collections.abc import Iterator
 
 from chandlery.node.chain.binding import validate_body
 from chandlery.node.chain.block import Block, Header
+from chandlery.node.chain.branches import ForkEvidence, make_evidence
 from chandlery.node.chain.genesis import Genesis
+from chandlery.node.chain.proofs import CertifiedHeader
 from chandlery.node.chain.validators import (
     CommitCertificate,
     Secp256k1Verifier,
@@ -92,6 +94,12 @@ class ChainVerifier:
         return FinalBlock(
             block, receipts, signers, (), record.block, record.certificate
         )
+
+    def fork_evidence(
+        self, own: CertifiedHeader, other: CertifiedHeader
+    ) -> ForkEvidence:
+        """Return the evidence for two blocks of this chain that contradict."""
+        return make_evidence(own, other, self._signing_domain, self._signature_verifier)
 
     def _check_parent_link(self, header: Header) -> None:
         previous = self.last_verified_header

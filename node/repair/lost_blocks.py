@@ -20,11 +20,12 @@ from chandlery.node.chain.genesis import Genesis
 from chandlery.node.chain.validators import Secp256k1Verifier, SigningDomain
 from chandlery.node.config import NodeConfig
 from chandlery.node.consensus.safety import SafetyLogContents
-from chandlery.node.damage import DamageLog, DataDamaged
+from chandlery.node.damage import DamageLog
 from chandlery.node.driver.ports import StorageFailed
 from chandlery.node.primitives.types import Address
 from chandlery.node.repair.policy import BLOCK_STORE, has_lost_blocks
 from chandlery.node.rpc.dispatch import Dispatcher
+from chandlery.node.rpc.errors import server_error
 from chandlery.node.storage.block_store import newest_stored_height
 from chandlery.node.storage.directory import (
     StateDirectory,
@@ -44,6 +45,9 @@ REFILLING_MARKER = "refilling"
 REFILLING_MARKER_TEXT = (
     "The blocks of this node were lost. It fetches them from its peers, and removes\n"
     "this file when it has caught up.\n"
+)
+REFILLING_REASON = (
+    "this node has lost its blocks, and has not yet fetched them from its peers"
 )
 METHOD_PREFIXES_WITHOUT_CHAIN_DATA = (
     *("qbft_status", "admin_", "net_", "web3_"),
@@ -138,13 +142,13 @@ def end_refilling(directory: Path) -> None:
     remove_durably(directory / REFILLING_MARKER)
 
 
-def refuse_requests_for_chain_data(dispatcher: Dispatcher) -> None:
+def refuse_requests_for_chain_data(
+    dispatcher: Dispatcher, reason: str = REFILLING_REASON
+) -> None:
     """Make every method that reads or extends the chain return an error."""
 
     async def refuse(_: object) -> NoReturn:
-        raise DataDamaged(
-            "this node has lost its blocks, and has not yet fetched them from its peers"
-        )
+        raise server_error(reason)
 
     dispatcher.response_cache = None
     dispatcher.add_handlers(

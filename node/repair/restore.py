@@ -17,6 +17,7 @@ from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from chandlery.node.chain.branches import ChainForked
 from chandlery.node.chain.genesis import Genesis
 from chandlery.node.config import ExecutorConfig, NodeConfig
 from chandlery.node.execution.chunks import ANCESTOR_HASH_COUNT, ChunkInvalid
@@ -39,6 +40,7 @@ from chandlery.node.storage.directory import (
     delete_staged_restore_data,
     restore_staging_folder,
 )
+from chandlery.node.storage.fork_files import save_fork_evidence
 from chandlery.node.storage.snapshot_file import (
     AccountStateChunk,
     PreimageChunk,
@@ -98,6 +100,7 @@ class StagedSnapshot:
         config: NodeConfig | None = None,
         discard: bool = False,
         progress: Callable[[str], None] = lambda _: None,
+        is_dry_run: bool = False,
     ) -> RestorePlan:
         """Combine the staged data with the node's own, unless `discard` is set. The
         node's state is considered only if `config` is given.
@@ -113,9 +116,17 @@ class StagedSnapshot:
                 changes.append("the node's own blocks and state are discarded")
             else:
                 blocks_dir = self.node_directory / "blocks"
-                changes += salvage_blocks(
-                    blocks_dir, store, self.chain_verifier, progress
-                )
+                try:
+                    changes += salvage_blocks(
+                        blocks_dir, store, self.chain_verifier, progress
+                    )
+                except ChainForked as fork:
+                    if not is_dry_run:
+                        save_fork_evidence(self.node_directory, fork.evidence)
+                    raise RestoreRefused(
+                        f"the node's chain conflicts with the snapshot: {fork}. Use "
+                        f"another snapshot. {DISCARD_OWN_BLOCKS_HINT}"
+                    ) from fork
                 changes.append(self._choose_state_to_keep(store, config, progress))
             if config and config.storage.keep_blocks:
                 # Pruning must revisit old heights.

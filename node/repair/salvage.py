@@ -12,9 +12,10 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from chandlery.node.chain.block import Block, Header
+from chandlery.node.chain.block import Header
+from chandlery.node.chain.branches import ChainForked, contradicts
 from chandlery.node.chain.genesis import Genesis
-from chandlery.node.chain.validators import CommitCertificate
+from chandlery.node.chain.proofs import CertifiedHeader
 from chandlery.node.config import NodeConfig
 from chandlery.node.consensus import codec
 from chandlery.node.driver.heads import FinalBlock
@@ -69,7 +70,7 @@ def salvage_blocks(
 ) -> list[str]:
     """Copy everything that `store` lacks from the node's block store in `folder`, and
     return a description. `verifier` has verified the blocks in `store`. Raises
-    RestoreRefused and StorageFailed.
+    ChainForked, RestoreRefused and StorageFailed.
     """
     path = folder / BLOCKS_FILE
     if not path.is_file() or not path.stat().st_size:
@@ -120,7 +121,7 @@ class _BlockSalvager:
             if common_block := local_blocks.block_at_height(
                 min(local_blocks.newest_height(), verifier.last_verified_header.number)
             ):
-                self._check_block_agrees_with_snapshot(common_block)
+                self._check_block_agrees_with_snapshot(common_block, verifier)
         gaps = [
             *verifier.skipped_height_ranges,
             (verifier.independent_copy(), MAX_HEIGHT),
@@ -165,7 +166,7 @@ class _BlockSalvager:
                 ):
                     break
                 if height in (start + 1, end - 1):
-                    self._check_block_agrees_with_snapshot(record)
+                    self._check_block_agrees_with_snapshot(record, verifier)
                 final_block = verifier.verify_next_block(record)
             except StorageFileCorrupt, SnapshotInvalid, ValueError:
                 first_damaged = first_damaged or height
@@ -178,26 +179,20 @@ class _BlockSalvager:
                 f"block {first_damaged} and any damaged later ones"
             )
 
-    def _check_block_agrees_with_snapshot(self, record: BlockRecord) -> None:
-        """Refuse if an undamaged block contradicts the snapshot's block at its height
-        or at an adjacent height. That happens after a chain was rolled back.
+    def _check_block_agrees_with_snapshot(
+        self, record: BlockRecord, verifier: ChainVerifier
+    ) -> None:
+        """Raise ChainForked if an undamaged block contradicts the snapshot's block at
+        its height or at an adjacent height.
         """
-        header = Block.decode(record.block).header
-        if CommitCertificate.decode(record.certificate).digest != header.digest:
+        own = CertifiedHeader.decode(record.block, record.certificate)
+        if own.certificate.digest != own.header.digest:
             raise ValueError("the block is damaged")
-        parent, same_height, child = (
-            self.destination_store.header_at(header.number + n) for n in (-1, 0, 1)
-        )
-        if (
-            (parent and parent.digest != header.parent_hash)
-            or (same_height and same_height.digest != header.digest)
-            or (child and child.parent_hash != header.digest)
-        ):
-            raise RestoreRefused(
-                f"the node's block {header.number} conflicts with the snapshot, so one "
-                "of them is from before a rollback. Use another snapshot. "
-                f"{DISCARD_OWN_BLOCKS_HINT}"
-            )
+        for offset in (0, -1, 1):
+            if stored := self.destination_store.block_at(own.header.number + offset):
+                other = CertifiedHeader.decode(stored.block, stored.certificate)
+                if contradicts(own.header, other.header):
+                    raise ChainForked(verifier.fork_evidence(own, other))
 
 
 def find_height_of_reusable_state(

@@ -31,6 +31,7 @@ from pathlib import Path
 from shlex import quote
 
 from chandlery.common.durable_files import (
+    PRIVATE_MODE,
     flush_folder,
     flush_tree,
     make_folder,
@@ -91,6 +92,10 @@ LOST_SAFETY_LOG_MARKER_TEXT = (
     "The safety log of this validator was lost. The node follows the chain, and signs\n"
     "again by itself once the others have made blocks without it. Leave this file.\n"
 )
+IDENTITY_FILE = "identity"
+"""A file that holds its own inode number and change time, which no copy preserves."""
+MAX_IDENTITY_WRITE_NS = 2 * 10**9
+"""Writing the change time into the file advances that time by at most this much."""
 CREATING_STORES_MARKER = ".creating-stores"
 """A file that exists while `create` runs. No node starts on the unfinished stores."""
 RESTORE_STAGING_FOLDER = "blocks.restoring"
@@ -296,6 +301,7 @@ class StateDirectory:
         Return the old log's new path, which ends in `suffix`.
         """
         backup_path = install_safety_log(self.path, owner, state, suffix)
+        remove_durably(self.path / IDENTITY_FILE)
         remove_durably(self.path / LOST_SAFETY_LOG_MARKER)
         return backup_path
 
@@ -396,6 +402,34 @@ def _delete_unfinished_stores(path: Path, owner: SafetyLogOwner) -> None:
     header, _ = encode_header(owner)
     if log_path.exists() and log_path.stat().st_size <= len(header):
         log_path.unlink()
+
+
+def record_identity(directory: Path) -> None:
+    """Record that this directory, and no copy of it, has the validator's last votes."""
+    # The file is written in place, because a rename would change its time too.
+    with (directory / IDENTITY_FILE).open("w") as file:
+        os.fchmod(file.fileno(), PRIVATE_MODE)
+        stat = os.fstat(file.fileno())
+        file.write(f"{stat.st_ino} {stat.st_ctime_ns}\n")
+        file.flush()
+        chown_to_directory_owner(directory)  # Later, this would change the time.
+        os.fsync(file.fileno())
+
+
+def is_copied_directory(directory: Path) -> bool:
+    """Return whether a directory was copied after its node had run. Its safety log may
+    then lack the latest votes.
+    """
+    path = directory / IDENTITY_FILE
+    if not path.exists():
+        return False
+    stat = path.stat()
+    recorded = re.fullmatch(rb"(\d+) (\d+)\n", path.read_bytes())
+    return (
+        recorded is None
+        or int(recorded[1]) != stat.st_ino
+        or abs(stat.st_ctime_ns - int(recorded[2])) > MAX_IDENTITY_WRITE_NS
+    )
 
 
 def has_lost_safety_log_marker(path: Path) -> bool:
@@ -645,6 +679,7 @@ REQUIRED_WRITABLE_PATHS = (
     "LOCK",
     "VERSION",
     SAFETY_LOG_FILE,
+    IDENTITY_FILE,
     LOST_SAFETY_LOG_MARKER,
     "blocks",
     "state",

@@ -226,6 +226,10 @@ class FakeUpstream:
         headers = (header_json(b.header) for b in self.chain.blocks[: self.height + 1])
         return next((header for header in headers if header["hash"] == digest), None)
 
+    def eth_getLogs(self, criteria):
+        self._block(criteria["fromBlock"])
+        return []
+
     def eth_getRawTransactionByHash(self, _):
         return None
 

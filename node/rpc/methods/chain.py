@@ -409,6 +409,9 @@ class ChainMethods:
         - `settings`, `next_settings`: the settings that `chandlery changes` controls,
           and their scheduled change or null.
         - `continued`: the records of `chandlery genesis continue`.
+        - `fork`: null, or the evidence of two final branches: the `height`, the hashes
+          of the `own` and the `other` block, the `signers` of both, and whether the
+          operator has `decided`.
         - `starts_in_s`: the time until the genesis time, or null once it has passed.
         - `disk_full`, `evidence`, `foreign_signature_age_s`: signs of a full disk, of
           equivocation, and of another process that signs with this node's key.
