@@ -5,6 +5,7 @@ state survive a crash. `start` recreates everything else, as a new process would
 """
 
 import asyncio
+import json
 from collections.abc import Callable, Sequence
 from contextvars import copy_context
 from dataclasses import dataclass, replace
@@ -13,6 +14,7 @@ from pathlib import Path
 from random import Random
 
 from chandlery.node.app.restarts import wait_until_safe_to_sign
+from chandlery.node.chain.branches import ChainForked, ForkRecord
 from chandlery.node.chain.genesis import Genesis
 from chandlery.node.chain.validators import CommitCertificate, SigningDomain
 from chandlery.node.driver.context import DriverPorts, DriverSettings
@@ -74,6 +76,7 @@ from chandlery.node.simulation.observer import HostObserver
 from chandlery.node.simulation.plan import Misbehaviour
 from chandlery.node.simulation.repairs import StorageRepairCommands
 from chandlery.node.storage.directory import LOST_SAFETY_LOG_MARKER
+from chandlery.node.storage.fork_files import FORK_EVIDENCE_FILE, load_fork_record
 from chandlery.node.storage.log_recovery import NodeRecoveryInfo
 from chandlery.node.storage.safety_log import (
     FileSafetyLog,
@@ -210,6 +213,11 @@ class Host:
         """Whether the node has lost blocks, and answers its clients with errors."""
         return bool(self.disk.cached_content(REFILLING_MARKER))
 
+    @property
+    def fork_record(self) -> ForkRecord:
+        """The node's stored evidence of a fork, and its operator's decision."""
+        return load_fork_record(Path(), self.disk)
+
     def enable_fuzzing(self, random: Random, honest: Sequence[Address]) -> None:
         """Mutate the messages to the `honest` nodes from the next start."""
         log_event = partial(self._environment.history.log_event, self.name)
@@ -311,6 +319,7 @@ class Host:
             (lambda entry: record(self.name, entry)) if record else None,
             address_book=port.address_book,
             address_record_store=self,
+            fork_record=self.fork_record,
         )
         port.address_book.restore_saved_records(self._peer_address_records)
         pool = self._make_transaction_pool()
@@ -489,6 +498,12 @@ class Host:
         self._persisted_states = PersistedLedgerStates()
         excuse_evidence_lost_in_crash(self._environment.history, self.name, ())
 
+    def choose_branch(self, is_own: bool) -> None:
+        """Run `chandlery recover --branch`, for the node's own branch or the other."""
+        if not is_own:
+            self.lose_blocks(0.0)
+        self.repair_commands.record_fork_decision(self.clock.wall_s())
+
     def copy_disk_from(self, other: Host) -> None:
         """Copy another host's whole disk, like a wrongly restored backup."""
         self.overwrite_safety_log(other.disk.durable_content(SAFETY_LOG_PATH.name))
@@ -591,7 +606,10 @@ class Host:
         history.log_event(self.name, f"ended: {error!r}")
         history.node_exits.append(NodeExitRecord(history.now_ms(), self.name, error))
         self.crash(False, "ended")
-        if getattr(error, "exit_code", None) == 3:
+        if isinstance(error, ChainForked):  # `node.app.main` starts again with this.
+            self.disk.overwrite(FORK_EVIDENCE_FILE, json.dumps(error.evidence).encode())
+            self._tasks = [self._environment.loop.create_task(self.start())]
+        elif getattr(error, "exit_code", None) == 3:
             self.fatal_exit_reason = str(error)
 
     def _refuse_restart(self, error: Exception) -> None:

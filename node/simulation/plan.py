@@ -41,6 +41,8 @@ Many faults at once tend to mask each other.
 """
 INDEPENDENT_FAULTS_ONLY_PROBABILITY = 0.15
 """The probability that a simulation has only independent, temporary faults."""
+FORK_SEED_DIGIT = 4
+"""Seeds that end in this digit also simulate a fork."""
 TRANSACTION_SEED_DIGITS = (3, 8)
 """Seeds that end in these digits test what becomes of transactions that are sent once.
 They choose among all network sizes from one to seven.
@@ -260,6 +262,8 @@ class SimulationPlan:
     faults: tuple[Fault, ...]
     faults_end_at_s: float = FAULTS_END_AT_S
     genesis_at_s: int = -10  # The genesis time, relative to the simulation's start.
+    simulates_fork: bool = False
+    """Whether `node.simulation.forks` runs with this seed afterwards."""
 
     @property
     def validators(self) -> tuple[str, ...]:
@@ -375,7 +379,8 @@ def plan_from_seed(seed: int, size: int | None = None) -> SimulationPlan:
     """Return the plan for `seed`; `size` fixes the number of validators."""
     if seed % 10 in TRANSACTION_SEED_DIGITS and seed not in TUTORIAL_SEEDS:
         return _plan_with_send_once_clients(seed, size)
-    return _plan_with_incident(seed, size)
+    plan = _plan_with_incident(seed, size)
+    return replace(plan, simulates_fork=seed % 10 == FORK_SEED_DIGIT)
 
 
 def _plan_with_send_once_clients(seed: int, size: int | None) -> SimulationPlan:

@@ -32,6 +32,11 @@ from chandlery.node.storage.directory import (
     StateDirectory,
     restore_staging_folder,
 )
+from chandlery.node.storage.fork_files import (
+    FORK_DECISION_FILE,
+    FORK_EVIDENCE_FILE,
+    save_fork_decision,
+)
 from chandlery.node.storage.log_recovery import (
     PRE_RESTORE_SAFETY_LOG_FILE,
     SAFETY_LOG_FILE,
@@ -48,6 +53,8 @@ NODE_FILES = (
     PRE_RESTORE_SAFETY_LOG_FILE,
     LOST_SAFETY_LOG_MARKER,
     REFILLING_MARKER,
+    FORK_EVIDENCE_FILE,
+    FORK_DECISION_FILE,
 )
 
 
@@ -104,6 +111,11 @@ class StorageRepairCommands:
         with self._temporary_node_directory() as path:
             replace_lost_store(path, self.genesis, self.validator_address)
 
+    def record_fork_decision(self, now_s: int) -> None:
+        """Record the decision, as `chandlery recover --branch` and `--discard` do."""
+        with self._temporary_node_directory() as path:
+            save_fork_decision(path, now_s)
+
     def resume_signing(self, above: int) -> None:
         """Create the safety log with which a restored validator restarts itself."""
         with self._temporary_node_directory() as path:
@@ -149,11 +161,13 @@ class StorageRepairCommands:
             for name in NODE_FILES:
                 if content := self.disk.cached_content(name):
                     (path / name).write_bytes(content)
-            yield path
-            for file in (path / name for name in NODE_FILES):
-                self.disk.overwrite(
-                    file.name, file.read_bytes() if file.exists() else None
-                )
+            try:
+                yield path
+            finally:  # A refused restore leaves evidence.
+                for file in (path / name for name in NODE_FILES):
+                    self.disk.overwrite(
+                        file.name, file.read_bytes() if file.exists() else None
+                    )
             with closing(SqliteBlockStore(path / "blocks")) as store:
                 self.block_store.load_from_sqlite(store, snapshot)
 

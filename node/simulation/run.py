@@ -7,10 +7,12 @@ import json
 import logging
 import time
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TextIO
 
+from chandlery.node.chain.branches import ChainForked
 from chandlery.node.simulation.checkers.verdict import CheckerVerdict, run_checkers
+from chandlery.node.simulation.forks import ForkedCluster
 from chandlery.node.simulation.machine.virtual_time import Deadlock, VirtualLoop
 from chandlery.node.simulation.plan import SimulationPlan
 from chandlery.node.simulation.world import SimulatedCluster, TraceEntryCallback
@@ -38,8 +40,34 @@ class SimulationResult:
 def simulate(
     plan: SimulationPlan, record: TraceEntryCallback | None = None
 ) -> SimulationResult:
-    """Run a simulation with the faults in `plan`, and check its properties."""
-    return simulate_with_setup(plan, lambda _: None, record)
+    """Run a simulation with the faults in `plan`, and check its properties. Some plans
+    also simulate a fork, on a network of its own.
+    """
+    result = simulate_with_setup(plan, lambda _: None, record)
+    if not plan.simulates_fork:
+        return result
+    findings = (f"fork: {text}" for text in simulate_fork(plan.seed).findings)
+    return replace(
+        result, verdict=CheckerVerdict((*result.verdict.findings, *findings))
+    )
+
+
+def simulate_fork(seed: int) -> ForkedCluster:
+    """Run a seed's fork, and return the network with its findings."""
+    with node_logs_silenced():
+        loop = VirtualLoop()
+        try:
+            cluster = ForkedCluster(seed, loop)
+            loop.run_until_complete(cluster.run())
+        finally:
+            _close_loop(loop)
+    cluster.findings += loop.unhandled_exceptions
+    cluster.findings += (
+        f"{ending.host} exited: {ending.error!r}"
+        for ending in cluster.history.node_exits
+        if not isinstance(ending.error, ChainForked)
+    )
+    return cluster
 
 
 def simulate_with_setup(
