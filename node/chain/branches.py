@@ -28,9 +28,9 @@ class ForkEvidence(TypedDict):
     height: int
     """The lowest height at which the branches are known to differ."""
     own: str
-    """The hash of the block at that height on the holder's branch."""
+    """The hash of a disputed block of the holder's branch, at that height if known."""
     other: str
-    """The hash of the block at that height on the other branch."""
+    """The same for the other branch."""
     signers: list[str]
     """The validators whose seals are in both certificates."""
     is_first: bool
@@ -81,13 +81,15 @@ class ChainForked(Exception):
 
 
 def contradicts(one: Header, other: Header) -> bool:
-    """Return whether two headers name different blocks for one height."""
+    """Return whether two headers alone show that they cannot be in one chain."""
     low, high = sorted((one, other), key=lambda header: header.number)
-    return high.number - low.number <= 1 and _hash_at(high, low.number) != low.digest
+    if high.number - low.number > 1:
+        return low.timestamp > high.timestamp  # No block is older than its ancestors.
+    return _hash_at(high, low.number) != low.digest
 
 
 def _hash_at(header: Header, height: int) -> bytes:
-    return header.digest if header.number == height else header.parent_hash
+    return header.parent_hash if header.number == height + 1 else header.digest
 
 
 def make_evidence(
@@ -120,8 +122,8 @@ def describe_fork(evidence: ForkEvidence) -> str:
     """Return a sentence with the height, both blocks and those who signed both."""
     where = "at" if evidence["is_first"] else "at or before"
     return (
-        f"the chain forked {where} block {evidence['height']}, which is "
-        f"{evidence['own']} here and {evidence['other']} on another final branch; "
+        f"the chain forked {where} block {evidence['height']}: "
+        f"{evidence['own']} is final here, and {evidence['other']} on another branch; "
         f"signed both: {', '.join(evidence['signers']) or 'unknown'}"
     )
 

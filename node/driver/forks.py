@@ -120,7 +120,7 @@ class ForkDetector:
             own is None
             or (certificate.height, certificate.digest)
             != (header.number, header.digest)
-            or header.number < height
+            or header.number not in (height, height + 1)
             or not contradicts(own.header, header)
         ):
             return None

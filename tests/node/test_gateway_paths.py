@@ -591,3 +591,19 @@ async def test_large_blocks_are_evicted_by_their_size(network, monkeypatch):
     assert 0 < verified.block_cache.currsize <= 2_000
     assert 2 not in verified.block_cache
     assert await network.ask("eth_getTransactionReceipt", transaction_of(blocks[0]))
+
+
+async def test_unknown_needs_nodes_that_have_pruned_nothing(network):
+    [node] = await network.start(CERTIFIED)
+    await network.grow()
+    requests = [
+        ("eth_getTransactionReceipt", "0x" + "12" * 32),
+        ("eth_getTransactionByHash", "0x" + "12" * 32),
+        ("eth_getBlockByHash", "0x" + "12" * 32, False),
+    ]
+    assert [row["result"] for row in await network.send(*requests)] == [None] * 3
+    node.oldest = 2
+    responses = await network.send(*requests)
+    assert [row["error"]["code"] for row in responses] == [4444] * 3
+    node.lies["chandlery_getTransactionStatus"] = lambda _: {"status": "pending"}
+    assert await network.ask(*requests[0]) is None

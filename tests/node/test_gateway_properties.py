@@ -10,14 +10,17 @@ import asyncio
 import random
 from collections import Counter
 from contextlib import AsyncExitStack
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 
-from chandlery.node.gateway import chain, follower, nodes, publisher
+from chandlery.node.config import RpcConfig
+from chandlery.node.gateway import chain, follower, memory, nodes, publisher
+from chandlery.node.gateway.gateway import Gateway
 from chandlery.node.primitives.types import hex_data
 from tests.node.chain.made_chain import BUYER, KEYS, SHOP
-from tests.node.fake_upstream import sum_call
+from tests.node.fake_upstream import FakeUpstream, StateChain, sum_call
 from tests.node.test_gateway_paths import (
     PATIENCE_S,
     Network,
@@ -261,3 +264,123 @@ async def test_every_answer_is_true_or_an_error_whatever_the_nodes_do(
     assert outcomes["answer"]
     assert outcomes["error"]
     assert outcomes.keys() & FAULTS
+
+
+class ForkedWorld:
+    """Two nodes that switch between the branches of a fork, and a gateway that
+    restarts. A third branch lacks a quorum's signatures.
+    """
+
+    def __init__(self, stack, seed, directory):
+        self.draw = draw = random.Random(seed)
+        self.network, self.directory = Network(stack), directory
+        self.common = draw.randint(1, 6)
+        self.old, self.new, self.false = (self.branch(age) for age in (0, 1, 2))
+        self.false.blocks[1:] = [
+            replace(b, certificate=self.false.certify(b.header, KEYS[2:6]).encode())
+            for b in self.false.blocks[1:]
+        ]
+        self.network.nodes = [FakeUpstream(self.old, False) for _ in range(2)]
+        self.confirmed = set()
+        """The branches of which the gateway has confirmed a disputed payment."""
+
+    def branch(self, age):
+        """Return a branch that is made alongside the old one, or after a rollback."""
+        made = StateChain()
+        while len(made.blocks) <= self.common:
+            made.grow()
+        delay_s = age * self.draw.choice([1, 100])
+        made.grow({0: 10 + age}, timestamp=made.blocks[-1].header.timestamp + delay_s)
+        for _ in range(self.draw.randrange(12)):
+            made.grow()
+        return made
+
+    async def open_gateway(self):
+        urls = [node.url for node in self.network.nodes]
+        self.network.gateway = await Gateway.open(
+            self.old.genesis, urls, RpcConfig(port=0), self.directory
+        )
+
+    def switch(self, node, branch):
+        node.chain, node.height = branch, len(branch.blocks) - 1
+
+    async def poll_and_look_up(self):
+        gateway = self.network.gateway
+        for node in gateway.chain.upstream_nodes.all:
+            await gateway.follower.poll(node)
+        numbers = range(self.common + 1, self.common + 13)
+        requests = [
+            ("eth_getBlockReceipts", hex(number))
+            for number in (numbers[0], *self.draw.sample(numbers, 3))
+        ]
+        hashes = {
+            receipt["blockHash"]
+            for response in await self.network.send(*requests)
+            for receipt in response.get("result") or ()
+        }
+        answering = {
+            name
+            for name in ("old", "new", "false")
+            for block in getattr(self, name).blocks
+            if hex_data(block.header.digest) in hashes
+        }
+        self.confirmed |= answering
+        return answering
+
+    async def fork(self):
+        return (await self.network.ask("qbft_status"))["fork"]
+
+    async def run(self):
+        draw, (one, other) = self.draw, self.network.nodes
+        self.switch(one, self.false)
+        assert await self.poll_and_look_up() == {"old"}
+        assert await self.fork() is None, "false evidence has stopped the gateway"
+        for node in draw.choice([[one], [one, other]]):
+            self.switch(node, self.new)
+        for _ in range(4):
+            if draw.random() < 0.4:
+                await self.network.gateway.close()
+                await self.open_gateway()
+            await self.poll_and_look_up()
+            assert self.confirmed == {"old"}
+            if await self.fork():
+                assert not await self.poll_and_look_up()
+                self.switch(one, draw.choice([self.old, self.new, self.false]))
+            else:
+                for _ in range(4):
+                    self.new.grow()
+                self.switch(one, self.new)
+        fork = await self.fork()
+        assert fork["height"] > self.common
+        await self.network.gateway.close()
+        memory.choose_branch(self.directory, fork["other"])
+        self.new.grow()
+        self.switch(one, self.old)
+        self.switch(other, self.new)
+        await self.open_gateway()
+        assert await self.poll_and_look_up() == {"new"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(16))
+async def test_no_payment_of_a_fork_is_confirmed_until_the_user_has_decided(
+    seed, monkeypatch, tmp_path
+):
+    for module, name, value in (
+        (follower, "POLL_INTERVAL_S", 10 * PATIENCE_S),
+        (follower, "MAX_STALENESS_S", 10**10),
+        (follower, "MAX_BLOCK_DELAY_S", 10**10),
+        (nodes, "CATCH_UP_TIMEOUT_S", 0.01),
+        (nodes, "REQUEST_TIMEOUT_MS", 1_000 * PATIENCE_S),
+        (chain, "MAX_CACHED_BLOCKS", 4),
+        (chain, "MAX_REQUESTS_PER_BATCH", 3 if seed % 2 else 100),
+    ):
+        monkeypatch.setattr(module, name, value)
+    async with AsyncExitStack() as stack:
+        world = ForkedWorld(stack, seed, tmp_path)
+        for node in world.network.nodes:
+            await node.start()
+            stack.push_async_callback(node.stop)
+        await world.open_gateway()
+        stack.push_async_callback(lambda: world.network.gateway.close())
+        await world.run()

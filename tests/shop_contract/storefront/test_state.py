@@ -3,6 +3,8 @@
 from collections.abc import Callable
 from typing import Any
 
+import pytest
+
 from chandlery.node.primitives.types import hex_data
 from chandlery.node.rpc.formats import header_json
 from tests.common.wording import mentions
@@ -14,6 +16,7 @@ from tests.node.chain.made_chain import (
     MadeChain,
     continued_chain,
 )
+from tests.node.fake_upstream import StateChain
 
 FOLLOW = """
 const { ProvenState } = await load("chain/state");
@@ -83,3 +86,57 @@ def test_storefront_trusts_chain_recovered_from_quorum_loss_only_with_consent(
         assert (last, len(signers)) == (height, 2)
         _, said, _ = followed(in_modules, chain, height, "0x" + "12" * 32)
         assert RECORD in said
+
+
+ROLL_BACK = """
+const { ProvenState } = await load("chain/state");
+const { choose } = await load("chain/branches");
+const [old, rolledBack, anchor, seenHeight, newHeight] = given;
+localStorage.clear();
+anchor.chainId = BigInt(anchor.chainId);
+// Each visit is a new page, which has only the browser's storage.
+const visit = (chain, newest) => {
+  const told = {
+    eth_getBlockByNumber: (at) => (at > newest ? null : chain[at][0]),
+    qbft_getCommitCertificate: (at) => chain[at][1],
+    qbft_getValidatorsByBlockNumber: () => anchor.validators,
+  };
+  const ask = async (calls) => calls.map(([method, at]) => told[method](Number(at)));
+  const rpc = { agreed: async () => newest, first: (prove) => prove(ask) };
+  const head = new ProvenState(rpc, anchor).head();
+  return head.then((block) => Number(block.number), (error) => error);
+};
+const seen = [await visit(old, seenHeight)];
+const error = await visit(rolledBack, newHeight);
+seen.push(error, await visit(old, seenHeight));
+if (error.blocks) choose(error, error.blocks[1]);
+seen.push(await visit(rolledBack, 8), await visit(old, 8));
+return seen.map((one) => (one instanceof Error ? one.constructor.name : one));
+"""
+
+
+@pytest.mark.parametrize("height", [2, 5, 8])
+def test_storefront_stops_at_a_rollback_until_the_shopper_accepts_it(
+    in_modules: Callable[..., Any], height: int
+) -> None:
+    def served(signers: Any, first_time: int | None = None) -> list[Any]:
+        chain = StateChain()
+        chain.grow(timestamp=first_time)
+        headers = [chain.grow().header for _ in range(6)]
+        return [None] + [
+            [header_json(one), {"raw": hex_data(chain.certify(one, signers).encode())}]
+            for one in (chain.header(1), chain.header(2), *headers)
+        ]
+
+    genesis = StateChain().genesis
+    validators = [*map(hex_data, genesis.validators.addresses)]
+    anchor = {"chainId": 7_101, "genesis": hex_data(genesis.digest)}
+    anchor["validators"] = validators
+    later = genesis.header.timestamp + 100
+    seen = in_modules(ROLL_BACK, served(FIRST), served(FIRST, later), anchor, 5, height)
+    assert seen == [5, "Forked", "Forked", 8, "Unproven"]
+    seen = in_modules(
+        ROLL_BACK, served(FIRST), served(SECOND, later), anchor, 5, height
+    )
+    assert "Forked" not in seen[:3]
+    assert seen[2] == 5

@@ -4,13 +4,14 @@
 
 import { chosen, linked } from "./anchor.js";
 import { App, failure, RETRY_MS, VIEWS } from "./app.js";
+import { Forked } from "./chain/branches.js";
 import { genesisOf } from "./chain/directory.js";
 import { NotAccepted } from "./chain/finality.js";
 import { h, heading } from "./dom.js";
 import { NoAnswer, refusal } from "./errors.js";
 import { inBackground } from "./presses.js";
 import { basketLink } from "./views/basket.js";
-import { continuedView } from "./views/continued.js";
+import { continuedView, forkedView } from "./views/continued.js";
 import { CentralWorld } from "./worlds/central.js";
 import { ChainWorld } from "./worlds/chain.js";
 
@@ -88,6 +89,7 @@ async function start() {
 function open() {
   start().catch((error) => {
     if (error instanceof NotAccepted) return main.replaceChildren(...continuedView(error, open));
+    if (error instanceof Forked) return main.replaceChildren(...forkedView(error, open));
     const soon = h("p", {}, "This page will open by itself as soon as the shop does.");
     main.replaceChildren(heading("closed", "The shop is closed"), failure(error), soon);
     setTimeout(open, RETRY_MS);

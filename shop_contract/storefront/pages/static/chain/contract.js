@@ -165,7 +165,10 @@ export class Contract {
   // A receipt verified by provenReceipt, with its proof; null if the node has none.
   async proven(ask, hash) {
     const [proof] = await ask([["qbft_getReceiptProof", hash]]);
-    return proof && { ...provenReceipt(proof, this.anchor), hash, proof };
+    if (!proof) return null;
+    const receipt = provenReceipt(proof, this.anchor);
+    await this.state.witnessReceipt(ask, proof.header);
+    return { ...receipt, hash, proof };
   }
 
   #names({ address, topics, data }, about) {

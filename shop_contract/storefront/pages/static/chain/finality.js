@@ -13,7 +13,8 @@ import { check, keepNodes, numberOf, Unproven, unrlp, valueIn } from "./trie.js"
 const DOMAIN = utf8("chandlery/qbft/1");
 const COMMIT = Uint8Array.of(2);
 const CONTINUED = utf8("chandlery/continued/1");
-const STATE_ROOT = 3; // Indices of a header's fields.
+const PARENT = 0; // Indices of a header's fields.
+const STATE_ROOT = 3;
 const RECEIPTS_ROOT = 5;
 const NUMBER = 8;
 const TIMESTAMP = 11;
@@ -32,6 +33,13 @@ export function headerOf(block) {
     name[0] === "#" ? minimalBytes(BigInt(block[name.slice(1)])) : fromHex(block[name]),
   );
   return rlp(fields);
+}
+
+// What places an encoded header in the chain; see branches.js.
+export function linkOf(header) {
+  const fields = unrlp(header);
+  const [number, time] = [numberOf(fields[NUMBER]), numberOf(fields[TIMESTAMP])];
+  return { number, hash: toHex(keccak_256(header)), parent: toHex(fields[PARENT]), time };
 }
 
 const quorumOf = (validators) => Math.ceil((2 * validators.length) / 3);

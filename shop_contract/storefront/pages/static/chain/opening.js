@@ -4,6 +4,7 @@
 
 import { NoAnswer } from "../errors.js";
 import { inBrowser } from "../kept.js";
+import { requireNoFork } from "./branches.js";
 import { provenFounders } from "./finality.js";
 import { hex, ProvenState } from "./state.js";
 import { ToldState } from "./told.js";
@@ -13,6 +14,7 @@ import { check } from "./trie.js";
 // validators, or null on a development chain, whose blocks are unsigned. `wanted` is [[address,
 // slots], ...], the state to prefetch.
 export async function openState(rpc, chainId, genesis, wanted) {
+  requireNoFork(genesis); // The nodes may know of it too, and then answer nothing.
   const name = `chandlery validators of ${genesis}`;
   const kept = JSON.parse(inBrowser.get(name));
   const agreeing = rpc.allAgreed([["eth_blockNumber"], ["eth_gasPrice"]]);
@@ -40,6 +42,7 @@ export async function openState(rpc, chainId, genesis, wanted) {
     if (kept || !(await isDevelopment(rpc))) throw error;
     return { state: new ToldState(rpc), anchor: null };
   });
+  requireNoFork(genesis);
   const [newest, gasPrice] = await agreeing;
   opened.state.notBefore(Number(newest));
   if (opened.anchor) inBrowser.set(name, JSON.stringify(opened.anchor.validators));

@@ -8,13 +8,15 @@ import { concat, fromHex, minimalBytes, toHex } from "../bytes.js";
 import { Refused } from "../errors.js";
 import { inBrowser } from "../kept.js";
 import { keccak_256 } from "../vendor/sha3.js";
-import { digestOf, headerOf, provenBlock, provenChange } from "./finality.js";
+import { examine, newestSeen, requireNoFork, witness } from "./branches.js";
+import { digestOf, headerOf, linkOf, provenBlock, provenChange } from "./finality.js";
 import { check, keepNodes, UnprovenYet, Unproven, unrlp, valueIn } from "./trie.js";
 
 const FRESH_MS = 900; // How long a head is treated as the newest.
 const FRESH_LOOKS = 4; // Or this many times the latency of fetching it, if that is longer.
 const FEW = 16; // Up to this many slots are fetched together, whatever is cached.
 const MAX_SLOTS = 1_000; // The most that a node proves in one request.
+const PRUNED = 4444; // The error code for a pruned block.
 const MAX_NODES = 50_000; // The size of the cache of trie nodes.
 
 export const hex = (number) => "0x" + number.toString(16);
@@ -75,7 +77,8 @@ export class ProvenState {
 
   // The newest final block, in JSON-RPC form. A majority of nodes determines its height, so one
   // node cannot hold the page at an old state.
-  head() {
+  async head() {
+    requireNoFork(this.#anchor.genesis);
     if (Date.now() - this.#looked < this.#fresh_ms) return this.#head;
     this.#looking ??= this.#look().finally(() => (this.#looking = null));
     return this.#looking;
@@ -100,7 +103,37 @@ export class ProvenState {
     return this.#head;
   }
 
+  // A final block on the branch that this browser has seen.
   async #proven(ask, number, told = null) {
+    const [block] = await Promise.all([this.#final(ask, number, told), this.#sharesBranch(ask, number)]);
+    witness(linkOf(headerOf(block)), this.#anchor.genesis);
+    return block;
+  }
+
+  // Throws unless a verified receipt's encoded header is on the branch that this browser has seen.
+  async witnessReceipt(ask, header) {
+    const block = linkOf(fromHex(header));
+    examine(block, this.#anchor.genesis);
+    if (!(await this.#sharesBranch(ask, block.number))) throw new Refused("the node is behind", "node_behind");
+    witness(block, this.#anchor.genesis);
+  }
+
+  // Compares the node's chain with the newest block seen, unless that is next to block `number`, so
+  // that the hashes show it. Throws if they differ, and returns false if the node is behind.
+  async #sharesBranch(ask, number) {
+    const newest = newestSeen(this.#anchor.genesis);
+    if (!newest || Math.abs(number - newest.number) <= 1) return true;
+    const told = await ask([["eth_getBlockByNumber", hex(newest.number), false]]).catch((error) => {
+      if (error.code !== PRUNED) throw error;
+    });
+    if (!told) return true; // The node has pruned it, and can show nothing.
+    if (!told[0]) return false;
+    if (linkOf(headerOf(told[0])).hash === newest.hash) return true;
+    examine(linkOf(headerOf(await this.#final(ask, newest.number))), this.#anchor.genesis);
+    throw new Unproven("the node has sent two blocks for one height");
+  }
+
+  async #final(ask, number, told = null) {
     const [block, certificate] = told ?? (await this.#certified(ask, number));
     try {
       return provenBlock(block, certificate, this.#signers.validators, this.#anchor);
