@@ -405,9 +405,6 @@ class GatewayChainAdapter(Chain):
         """
         return [await self.sender.send(raw) for raw in raws]
 
-    def may_have_accepted(self, transaction_hash: Hash32) -> bool:
-        return True  # Only the nodes know, so only they refuse it for overload.
-
     def pooled_transaction(self, transaction_hash: Hash32) -> PooledTransaction | None:
         method = "eth_getRawTransactionByHash"
         self._wait_for(self.sender.flush)

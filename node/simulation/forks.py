@@ -22,6 +22,8 @@ from chandlery.node.simulation.world import SimulatedCluster
 
 PATHS = ("sync", "consensus", "snapshot")
 STEP_TIMEOUT_S = 120.0
+OPERATOR_DELAY_S = 5.0
+"""A decision covers earlier blocks, so it must come later than the clocks differ."""
 
 
 class ForkedCluster(SimulatedCluster):
@@ -80,6 +82,7 @@ class ForkedCluster(SimulatedCluster):
         first = second + 2 if self.path == "consensus" else first
         await self._grow([*self._abandoned, *self._on_both], common + first)
         self._crash_all_hosts(True, "the backups are copied back")
+        await asyncio.sleep(OPERATOR_DELAY_S)
         for backup, host in zip(backups, self._on_both, strict=True):
             host.copy_disk_from(backup)
             if self.is_rollback:
@@ -145,6 +148,7 @@ class ForkedCluster(SimulatedCluster):
 
     async def _follow_remedy(self) -> None:
         self._crash_all_hosts(False, "the operators choose a branch")
+        await asyncio.sleep(OPERATOR_DELAY_S)
         chosen = self._surviving[0].block_store.final_blocks[-1].header
         height = max(host.height for host in self._everyone) + 3
         for host in self._undecided:

@@ -109,6 +109,7 @@ async def test_accepted_transaction_is_not_reported_as_refused_if_a_lookup_fails
 ):
     [node] = await network.start(CERTIFIED)
     node.errors["chandlery_getTransactionStatus"] = DAMAGED
+    node.errors["eth_getTransactionCount"] = DAMAGED
     error = await error_of(network, f"{SEND}Sync", payment(network))
     assert (error["code"], error["data"]) == (
         4,

@@ -10,9 +10,14 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.node.app.main import _open_node_components, _unused_cores_warning
+from chandlery.node.app.main import (
+    _open_node_components,
+    _unused_cores_warning,
+    run_node,
+)
 from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.config import ExecutorConfig, load_config
+from chandlery.node.driver.ports import StorageFailed
 from chandlery.node.execution.executor import StateSettings
 from chandlery.node.networks.layout import NetworkPlan, create_network
 from chandlery.node.repair.state import open_executor_state
@@ -102,3 +107,23 @@ def test_reusing_freed_memory_reduces_page_faults_for_large_responses() -> None:
         for words in ((), ("keep",))
     )
     assert kept <= plain / 10
+
+
+@pytest.mark.parametrize("free_blocks", [0, 10**6])
+def test_io_error_on_a_full_disk_is_called_a_full_disk(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    free_blocks: int,
+) -> None:
+    def fail(*_: object) -> None:
+        raise StorageFailed("disk I/O error")
+
+    [node] = create_network(tmp_path, NetworkPlan(validators=1))
+    disk = os.statvfs_result((4096, 4096, 10**7, 0, free_blocks, 0, 0, 0, 0, 255))
+    monkeypatch.setattr(os, "statvfs", lambda _: disk)
+    monkeypatch.setattr("chandlery.node.app.main.prepare_refill_or_refuse", fail)
+    for name in ("configure_logging", "reopen_logs_on_sighup", "tune_malloc"):
+        monkeypatch.setattr(f"chandlery.node.app.main.{name}", lambda *_: None)
+    assert run_node(load_config(node.directory)) == 4
+    assert ("is full" in caplog.text) == (not free_blocks)

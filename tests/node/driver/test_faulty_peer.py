@@ -14,6 +14,11 @@ from chandlery.node.app.diagnosis import describe_faults
 from chandlery.node.app.status import status_json
 from chandlery.node.chain.block import Block
 from chandlery.node.chain.contracts import MAX_VALIDATORS
+from chandlery.node.chain.validators import (
+    CommitCertificate,
+    MessageCode,
+    commit_payload,
+)
 from chandlery.node.consensus.codec import sign_draft_message
 from chandlery.node.consensus.messages import (
     CommitMessage,
@@ -390,3 +395,32 @@ def test_one_peers_claim_does_not_hide_the_lost_quorum(net: Net, lost) -> None:
         assert "no quorum" in describe_faults(status())[0]
 
     net.run(change, scenario)
+
+
+@pytest.mark.parametrize("seals", ["own", "repeated", "of the true block", "junk"])
+def test_block_without_a_quorum_is_no_evidence_of_a_fork(net: Net, seals: str) -> None:
+    key = key_of(ADDRESSES.index(A))
+    asked = []
+
+    def false_block(height: int) -> tuple[bytes, bytes]:
+        stored = net.drivers[A].store.block_at(height)
+        assert stored is not None
+        header = replace(Block.decode(stored.block).header, gas_used=1)
+        payload = commit_payload(height, 0, header.digest)
+        own = key.sign(net.hub.domain.hash_to_sign(MessageCode.COMMIT, payload))
+        true = CommitCertificate.decode(stored.certificate)
+        forged = {"own": (own,), "repeated": (own,) * 3}.get(seals, true.seals)
+        certificate = CommitCertificate(height, 0, header.digest, forged).encode()
+        return Block(header, ()).encode(), b"junk" if seals == "junk" else certificate
+
+    def change(sender: Address, to: Address, sent: WireMessage) -> WireMessage | None:
+        if sender == A and isinstance(sent, Status):
+            return replace(sent, digest=keccak256(b"false"))
+        if to == A and isinstance(sent, GetBlocks):
+            asked.append(sent)
+            net.send(A, sender, Blocks(sent.request_id, (false_block(sent.first),)))
+            return None
+        return sent
+
+    net.run(change, lambda: net.reach(B, 6))
+    assert asked

@@ -9,11 +9,9 @@ from typing import Any
 
 import pytest
 from eth_typing import HexStr
-from hexbytes import HexBytes
 from web3 import Web3
 from web3.types import RPCEndpoint
 
-from chandlery.common.ethereum.keccak import keccak256
 from chandlery.common.ports import find_free_ports
 from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.config import RpcConfig
@@ -158,11 +156,7 @@ def test_gateway_send_raw_transaction_sync_waits_for_the_receipt(
     assert running.liar.told == {}
     late = cluster.sign_transfer(sender, nonce + 2)  # This leaves a nonce gap.
     refused = running.w3.provider.make_request(method, [f"0x{late.hex()}", "0x1"])
-    assert refused["error"]["code"] == 4
-    cluster.web3_clients[1].eth.send_raw_transaction(
-        cluster.sign_transfer(sender, nonce + 1)
-    )
-    cluster.web3_clients[1].eth.wait_for_transaction_receipt(HexBytes(keccak256(late)))
+    assert (refused["error"]["code"], refused["error"]["data"]) == (6, hex(nonce + 1))
 
 
 def test_no_gateway_method_blocks_the_event_loop(
