@@ -234,14 +234,16 @@ async def test_false_announcement_is_reported_and_never_served(network, lie, cap
     assert await network.false_responses() == [1, 0]
 
 
-async def test_second_certified_block_at_one_height_replaces_nothing(network):
+async def test_second_certified_block_at_one_height_stops_the_gateway(network):
     liar, _ = await network.start(CERTIFIED, CERTIFIED)
     block = await network.grow()
     liar.lies["certifiedBlocks"] = forge(network.chain, FIRST)
     await liar.announce(block)
     await until(lambda: not liar.sockets)
-    assert network.gateway.chain.header_cache[2] == block.header
-    assert await network.false_responses() == [1, 0]
+    fork = (await network.ask("qbft_status"))["fork"]
+    assert (fork["height"], fork["own"]) == (2, hex_data(block.header.digest))
+    [receipt] = await network.send(("eth_getTransactionReceipt", transaction_of(block)))
+    assert "the chain forked" in receipt["error"]["message"]
 
 
 # Changes of validators

@@ -253,6 +253,7 @@ def test_explorer_is_marked_stale_only_while_its_requests_fail(
         window.fetch = async (url, init) => {
           if (!init?.body) return send(url, init);
           await new Promise((resolve) => setTimeout(resolve, 600));
+          if (window.fork) return Response.json({ error: { message: window.fork } });
           if (window.isDown) return new Response("<h1>", { status: 502 });
           return send(url, init);
         };
@@ -270,6 +271,9 @@ def test_explorer_is_marked_stale_only_while_its_requests_fail(
     assert page.heading() == "Blocks"
     page.driver.execute_script("window.isDown = false")
     page.wait_for("#live[data-state='live']")
+    page.driver.execute_script("window.fork = 'the chain forked at block 7'")
+    page.until(lambda: "block 7" in page.text("#main"), "the fork replaces the blocks")
+    assert page.find("#main tbody") is None
 
 
 def test_new_block_changes_no_link_and_moves_none_under_the_pointer(

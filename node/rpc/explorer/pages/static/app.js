@@ -87,7 +87,10 @@ async function render(follow = false) {
   } catch (error) {
     if (!(error instanceof Failed)) reportError(error);
     if (mine !== turn) return;
-    if (!follow) show(notice("Not available", error), false);
+    // After a fork, the old content may show a payment that no longer counts.
+    const isFork = error.message.startsWith("the chain forked");
+    if (isFork) shownHead = null;
+    if (isFork || !follow) show(notice(isFork ? "The chain forked" : "Not available", error), follow);
     onFailed(error);
   }
 }
