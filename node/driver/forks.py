@@ -115,11 +115,11 @@ class ForkDetector:
         context, header, certificate = self._context, other.header, other.certificate
         store, genesis = context.ports.store, context.genesis
         stored = store.block_at(height)
-        own = stored and CertifiedHeader.decode(stored.block, stored.certificate)
+        if stored is None:
+            return None
+        own = CertifiedHeader.decode(stored.block, stored.certificate)
         if (
-            own is None
-            or (certificate.height, certificate.digest)
-            != (header.number, header.digest)
+            (certificate.height, certificate.digest) != (header.number, header.digest)
             or header.number not in (height, height + 1)
             or not contradicts(own.header, header)
         ):

@@ -88,11 +88,6 @@ class BlockFollower:
         is_refused = self.restart_error or self._chain.fork_record.open_fork
         return time.time() < self._fresh_until_s and not is_refused
 
-    @property
-    def has_reports(self) -> bool:
-        """Whether any node has ever served the verified chain."""
-        return bool(self._reports)
-
     async def require_fresh(self) -> None:
         """Raise RemoteChainError unless the head is fresh, or becomes so shortly."""
         if not await self._nodes.wait_until(lambda: self.is_fresh):

@@ -231,7 +231,7 @@ async def _verify_first_block(chain: VerifiedChain, follower: BlockFollower) -> 
         await asyncio.gather(*map(follower.poll, nodes.all))
         if follower.restart_error:
             raise RemoteChainError(follower.restart_error)
-        if chain.fork_error or (chain.head_header.number and follower.has_reports):
+        if chain.head_header.number:
             return
 
     async def check_genesis(node: UpstreamNode) -> None:
