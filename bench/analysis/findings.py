@@ -1,7 +1,7 @@
 """Collects everything that a report says about a run, in one frozen value.
 
     findings = findings_of(analyse_run(folder))
-    findings.failures.faults[0].outcomes
+    findings.faults[0].worst("single")
 
 Each part covers one topic. It is computed once, and is all that the topic's module in
 `bench.report` gets to see.
@@ -12,12 +12,11 @@ from dataclasses import dataclass
 
 from chandlery.bench.analysis.audit.findings import AuditFindings, analyse_audit
 from chandlery.bench.analysis.costs.findings import CostFindings, analyse_cost
-from chandlery.bench.analysis.failures.disasters import (
-    DisasterFindings,
+from chandlery.bench.analysis.failures.findings import (
+    FailureFindings,
     FaultTrial,
-    analyse_disasters,
+    analyse_failures,
 )
-from chandlery.bench.analysis.failures.findings import FailureFindings, analyse_failures
 from chandlery.bench.analysis.judging.choice import ChoiceFindings, analyse_choice
 from chandlery.bench.analysis.judging.conditions import (
     RunConditions,
@@ -39,7 +38,6 @@ class RunFindings:
 
     run: RunSetup
     failures: FailureFindings
-    disasters: DisasterFindings
     throughput: Throughput
     cost: CostFindings
     audit: AuditFindings
@@ -54,25 +52,24 @@ class RunFindings:
     @property
     def faults(self) -> Sequence[FaultTrial]:
         """The run's faults, in the order of its scenario."""
-        return self.disasters.faults
+        return self.failures.faults
 
 
 def findings_of(result: RunResult) -> RunFindings:
     """Compute a run's findings."""
     run = run_setup(result)
-    disasters = analyse_disasters(result)
+    failures = analyse_failures(result, run)
     throughput = analyse_throughput(result, run)
     return RunFindings(
         run=run,
-        disasters=disasters,
-        failures=analyse_failures(result, run),
+        failures=failures,
         throughput=throughput,
         cost=analyse_cost(result, run),
         audit=analyse_audit(result, run),
         verdict=analyse_verdict(result),
         latency=analyse_latency(result, run),
         regions=analyse_regions(result, run),
-        choice=analyse_choice(result, throughput, disasters.faults),
+        choice=analyse_choice(result, throughput, failures.faults),
         method=analyse_method(result, run),
         conditions=analyse_conditions(result, run),
         measurements=list_measurements(result),

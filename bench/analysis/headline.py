@@ -15,10 +15,11 @@ from enum import StrEnum
 
 from chandlery.bench.analysis.comparing.comparison import Figure
 from chandlery.bench.analysis.failures.downtime import OUTAGE_S_MIN
-from chandlery.bench.analysis.failures.failover import (
-    FaultExperiment,
-    Outage,
-    group_fault_experiments,
+from chandlery.bench.analysis.failures.grouping import (
+    FaultKey,
+    Injection,
+    detection_timeout,
+    judged_injections,
 )
 from chandlery.bench.analysis.latency.objective import judged_load_names
 from chandlery.bench.analysis.metrics import Metric, figure_of_metric, metric_values
@@ -29,7 +30,6 @@ from chandlery.bench.analysis.trial import TrialResult
 from chandlery.bench.workload.scenario import (
     Scenario,
     derive_scenario_for_trial,
-    faults_for_target,
     get_load_levels,
     load_level_named,
     session_rate_for_load,
@@ -129,36 +129,50 @@ def _error_rate_headlines(
 def _fault_headlines(
     result: RunResult, target: TargetResult
 ) -> Iterator[HeadlineFigure]:
-    for experiment in group_fault_experiments(result):
-        if (worst := experiment.worst_outage(target.name)) is None:
+    for key, injections in judged_injections(target).items():
+        outcomes = [outcome for _, _, outcome in injections if not outcome.doubt]
+        if not outcomes:
             continue
-        load = experiment.load_name
-        number = experiment.occurrence_number
-        fault = experiment.kind if number == 1 else f"{experiment.kind} {number}"
-        is_named = load in result.scenario.fault_trial_names
-        if (
-            is_named
-            and len(faults_for_target(result.scenario, target.name, load)) == 1
-            and number == 1
-        ):
-            fault = load
-        elif is_named or result.scenario.loads:
-            fault += f" ({load})"
-        path = f"{load}/{experiment.kind}/{number}"
-        if experiment.is_under_load:
-            key, label = f"normal/{path}", f"time to normal, {fault}"
-            duration = time_to_normal_figure(result, target, experiment)
-        else:
-            key, label = f"downtime/{path}", f"downtime, {fault}"
-            duration = downtime_figure(result, target, experiment)
-        if duration:
-            yield HeadlineFigure(key, Quantity.DOWNTIME, label, "s", duration)
+        fault = key.label(result, target.name)
+        path = "/".join(map(str, key))
+        conditions = _fault_conditions(result, target, key, injections[0])
+        resolution_s = max(outcome.resolution_s for outcome in outcomes)
+        unrecovered_s = [one.window_s for one in outcomes if not one.has_recovered]
+        duration = Figure(
+            [outcome.total_downtime_s for outcome in outcomes],
+            conditions=conditions,
+            uses_maximum=True,
+            resolution=max(DOWNTIME_RESOLUTION_S_MIN, resolution_s),
+            observed_up_to=max(unrecovered_s, default=math.inf),
+        )
+        name, label = "downtime", "downtime"
+        resolution_s = max(OUTAGE_S_MIN, resolution_s)
+        is_under_load = conditions["of_peak"] or conditions["knee.server_cores"]
+        if is_under_load:  # A busy target can fail many buyers without a stall.
+            name, label = "normal", "time to normal"
+            times_s = [
+                one.normal_after_s if one.has_recovered else math.inf
+                for one in outcomes
+            ]
+            duration = replace(duration, measurements=times_s, resolution=resolution_s)
+        label += f", {fault}"
+        yield HeadlineFigure(f"{name}/{path}", Quantity.DOWNTIME, label, "s", duration)
         # At a light load, a target without recovery is simply down.
-        unserved = unserved_figure(result, target, experiment)
-        if unserved and (experiment.is_under_load or worst.has_recovered):
-            key = f"unserved/{path}"
+        if is_under_load or not unrecovered_s:
+            # The share falls as the observation gets longer. Its resolution is the
+            # share of the buyers who arrive during the shortest outage.
+            phases = _trial_scenario(result, target, key.load_name).phases
+            window_s = max(1.0, min(outcome.window_s for outcome in outcomes))
+            unserved = Figure(
+                [100 * outcome.unserved_share for outcome in outcomes],
+                conditions=conditions | {"phases.after_fault_s": phases.after_fault_s},
+                uses_maximum=True,
+                resolution=100 * resolution_s / window_s,
+            )
             label = f"{result.wording.affected_plural} not served, {fault}"
-            yield HeadlineFigure(key, Quantity.UNSERVED, label, "%", unserved)
+            yield HeadlineFigure(
+                f"unserved/{path}", Quantity.UNSERVED, label, "%", unserved
+            )
 
 
 def throughput_ranking_obstacle(result: RunResult) -> str:
@@ -266,80 +280,25 @@ def _operation_count(trials: Sequence[TrialResult]) -> int:
     return sum(one.count for trial in trials for one in trial.operations.values())
 
 
-def downtime_figure(
-    result: RunResult, target: TargetResult, experiment: FaultExperiment
-) -> Figure | None:
-    """Return the downtime after one fault in the worst valid trial."""
-    worst = experiment.worst_outage(target.name)
-    if worst is None or not (downtimes_s := experiment.downtimes_s(target.name)):
-        return None
-    conditions = _fault_conditions(result, experiment, worst)
-    outages = experiment.valid_outages(target.name)
-    resolutions_s = [outage.downtime_resolution_s for outage in outages]
-    return Figure(
-        downtimes_s,
-        conditions=conditions,
-        uses_maximum=True,
-        resolution=max(DOWNTIME_RESOLUTION_S_MIN, *resolutions_s),
-        observed_up_to=(
-            math.inf if worst.has_recovered else worst.observation_duration_s
-        ),
-    )
-
-
-def time_to_normal_figure(
-    result: RunResult, target: TargetResult, experiment: FaultExperiment
-) -> Figure | None:
-    """Return the time until service was normal again in the worst valid trial."""
-    outages = experiment.valid_outages(target.name)
-    times_s = [o.time_to_normal_s for o in outages if o.time_to_normal_s is not None]
-    if not times_s or (downtime := downtime_figure(result, target, experiment)) is None:
-        return None
-    resolution_s = max(OUTAGE_S_MIN, downtime.resolution)
-    return replace(downtime, measurements=times_s, resolution=resolution_s)
-
-
-def unserved_figure(
-    result: RunResult, target: TargetResult, experiment: FaultExperiment
-) -> Figure | None:
-    """Return the percentage of buyers who got no order in the worst valid trial."""
-    outages = experiment.valid_outages(target.name)
-    shares = [o.served_share for o in outages if o.served_share is not None]
-    if not shares:
-        return None
-    scenario = _trial_scenario(result, target, experiment.load_name)
-    # The share falls as the observation gets longer. Its resolution is the share of
-    # the buyers who arrive during the shortest outage.
-    observation = {"phases.after_fault_s": scenario.phases.after_fault_s}
-    resolution = max(
-        max(OUTAGE_S_MIN, o.downtime_resolution_s) / max(1.0, o.observation_duration_s)
-        for o in outages
-    )
-    return Figure(
-        [100 * (1 - share) for share in shares],
-        conditions=_fault_conditions(result, experiment, outages[0]) | observation,
-        uses_maximum=True,
-        resolution=100 * resolution,
-    )
-
-
 def _fault_conditions(
-    result: RunResult, experiment: FaultExperiment, outage: Outage
+    result: RunResult, target: TargetResult, key: FaultKey, injection: Injection
 ) -> dict[str, object]:
-    scenario = _trial_scenario(result, outage.target, experiment.load_name)
-    faults = [fault for fault in scenario.faults if fault.kind == experiment.kind]
+    trial, timeline, _ = injection
+    metadata = trial.typed_metadata
+    scenario = _trial_scenario(result, target, key.load_name)
+    faults = [fault for fault in scenario.faults if fault.kind == key.kind]
     conditions = _trial_conditions(scenario) | _table("retry", asdict(scenario.retry))
     conditions |= {
         "patience_ms": scenario.patience_ms,
-        "fault.roles": outage.fault.role,
+        "fault.roles": timeline.role,
         "fault.site": [fault.site for fault in faults],
         "fault.duration_s": [fault.duration_s for fault in faults],
-        "of_peak": outage.share_of_peak,
-        "knee.server_cores": outage.trial.typed_metadata.server_cores or 0,
+        "of_peak": metadata.of_peak,
+        "knee.server_cores": metadata.server_cores or 0,
     }
-    if outage.share_of_peak:  # The rate follows the peak, which varies between runs.
+    if metadata.of_peak:  # The rate follows the peak, which varies between runs.
         del conditions["arrivals.sessions_per_s"]
-    if timeout := outage.detection_timeout:
+    if timeout := detection_timeout(target, trial, timeline):
         conditions[DETECTION_TIMEOUT_KEY] = timeout.seconds or timeout.text
     return conditions
 

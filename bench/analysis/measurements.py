@@ -3,19 +3,17 @@
 `tools/reference/figures.toml` describes every key.
 """
 
-import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
 from chandlery.bench.analysis.comparing.statistics import LatencySummary
 from chandlery.bench.analysis.costs.resources import ComponentResourceUsage
-from chandlery.bench.analysis.failures.failover import (
-    Outage,
-    WorstFigures,
-    outages_in_trial,
-)
 from chandlery.bench.analysis.failures.faults import CustomerImpact, FaultTimeline
+from chandlery.bench.analysis.failures.figures import (
+    fault_trials_as_json,
+    outages_as_json,
+)
 from chandlery.bench.analysis.latency.objective import (
     FailureCount,
     SloVerdict,
@@ -33,12 +31,13 @@ class Measurements:
 
     manifest: Mapping[str, Any]
     targets: Mapping[str, Mapping[str, Any]]
+    faults: Mapping[str, Any]
 
 
 def list_measurements(result: RunResult) -> Measurements:
     """Return the stored manifest, and each target's measurements as JSON data."""
     targets = {target.name: _target_json(target) for target in result.targets}
-    return Measurements(result.manifest, targets)
+    return Measurements(result.manifest, targets, fault_trials_as_json(result))
 
 
 def _target_json(target: TargetResult) -> dict[str, Any]:
@@ -56,68 +55,9 @@ def _target_json(target: TargetResult) -> dict[str, Any]:
             }
             for audit in target.sweep_audits
         ],
-        "outages": [
-            _outage_json(outage)
-            for trial in target.trials
-            for outage in outages_in_trial(target, trial)
-        ],
+        **outages_as_json(target),
         "probes": [_probe_json(probe) for probe in target.probes],
         "trials": [_trial_json(trial) for trial in target.trials],
-    }
-
-
-def worst_figures_as_json(worst: WorstFigures) -> dict[str, Any]:
-    """Return the worst of each figure, with the keys that a single outage has."""
-    return {
-        **_downtime_json(worst.outage),
-        "left": worst.failed_buyer_count,
-        "slow": worst.slow_buyer_count,
-        "orders_lost": worst.orders_lost,
-        "served_share": worst.served_share,
-        "normal_after_s": _finite_or_none(worst.time_to_normal_s),
-        "failing_operations": [*worst.failing_operations],
-    }
-
-
-def _finite_or_none(seconds: float | None) -> float | None:
-    return None if seconds is None or math.isinf(seconds) else seconds
-
-
-def _downtime_json(outage: Outage) -> dict[str, Any]:
-    return {
-        "downtime_s": _finite_or_none(outage.downtime_s),
-        "recovered": outage.has_recovered,
-    }
-
-
-def _outage_json(outage: Outage) -> dict[str, Any]:
-    timeout = outage.detection_timeout
-    return {
-        "trial": outage.trial.number,
-        "valid": outage.trial.is_valid,
-        "fault": outage.fault.kind,
-        "component": outage.fault.component,
-        "role": outage.fault.role,
-        **_downtime_json(outage),
-        "served_share": outage.served_share,
-        "normal_after_s": _finite_or_none(outage.time_to_normal_s),
-        "failing_operations": [*outage.impact.failing_operations],
-        "not_judged": outage.not_judged_reason or None,
-        "overload_before_fault": outage.fault.overload_before_fault or None,
-        "load": outage.trial.load_name,
-        "of_peak": outage.share_of_peak,
-        "slow": outage.slow_buyer_count,
-        "outage_s": outage.time_outside_slo_s,
-        "last_affected_s": outage.last_affected_s,
-        "longest_stall_s": outage.longest_stall_s,
-        "observed_s": outage.observation_duration_s,
-        "orders_lost": outage.orders_lost,
-        "detection": outage.detection,
-        **({} if timeout is None else {"detection_s": timeout.seconds}),
-        "offered_orders_per_s": outage.trial.offered_orders_per_s,
-        "buyers": outage.impact.buyer_count,
-        "blocked": outage.impact.failed_or_late_buyer_count,
-        "left": outage.impact.unserved_buyer_count,
     }
 
 

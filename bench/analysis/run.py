@@ -62,6 +62,7 @@ from chandlery.bench.results.records import (
 from chandlery.bench.results.samples import iterate_records
 from chandlery.bench.results.upgrade import (
     MANIFEST,
+    complete_events,
     read_scenario_text,
     read_target_record,
     sweep_load_folders,
@@ -539,6 +540,7 @@ def _completed_trials(
     for number, trial in folder.finished_measurement_folders(name, TRIAL_FOLDER_PREFIX):
         raw = read_trial(trial)
         trial_scenario = derive_scenario_for_stored_trial(scenario, name, raw.metadata)
+        raw = replace(raw, events=complete_events(raw.events, trial_scenario.faults))
         trials.append(analyse_trial(raw, trial_scenario, number))
     return trials
 

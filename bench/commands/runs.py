@@ -16,16 +16,12 @@ from chandlery.bench.analysis.comparing.changes import (
 )
 from chandlery.bench.analysis.findings import findings_of
 from chandlery.bench.analysis.judging.findings import analyse_verdict
-from chandlery.bench.analysis.measurements import worst_figures_as_json
 from chandlery.bench.analysis.published import is_published, publish_data, read_run
 from chandlery.bench.analysis.run import RunResult, TargetResult, analyse_run
 from chandlery.bench.errors import BenchError, StorageError
 from chandlery.bench.report.changes import change_as_json, change_table_lines
 from chandlery.bench.report.charts import PUBLISHED_SVGS
 from chandlery.bench.report.condition import gate_exit_code
-from chandlery.bench.report.difference import (
-    fault_differences,
-)
 from chandlery.bench.report.figures import medians_as_json, run_as_json
 from chandlery.bench.report.fitting import unequal_rate_advice
 from chandlery.bench.report.gate import gate_conditions
@@ -124,10 +120,6 @@ def diff(arguments: argparse.Namespace) -> int:
         if change.doubt
     ]
     _print_list("Undecided", undecided)
-    _print_list(
-        "Faults in the first run, then the second (worst of each figure)",
-        [change.summary_sentence for change in fault_differences(comparison)],
-    )
     return ExitCode.OK
 
 
@@ -182,15 +174,9 @@ def _diff_as_json(comparison: RunComparison) -> dict[str, Any]:
             for d in comparison.changes
             if d.metric and d.ratio
         ],
-        "worst_outages": [
-            {
-                "target": change.target,
-                "fault": change.title,
-                "first": worst_figures_as_json(change.first),
-                "second": worst_figures_as_json(change.second),
-            }
-            for change in fault_differences(comparison)
-        ],
+        "worst_outages": [*comparison.worst_outages]
+        if comparison.has_same_workload
+        else [],
     }
     if unaudited := _unaudited_runs(comparison):
         document["not_audited"] = unaudited

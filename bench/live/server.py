@@ -1,7 +1,8 @@
 """Serves a run's live page: `python -m chandlery.bench.live.server DIR PORT`.
 
 The server prints its URL, and exits when its standard input closes. It therefore never
-outlives the benchmark process that started it (see `serve_live_page`).
+outlives the benchmark process that started it (see `serve_live_page`). Before that, it
+hands the report of a finished run to a page that is open.
 
 The page shows orders and failed requests second by second. The server reads these from
 the sample files as they grow. It gets component states from each deployment's
@@ -11,6 +12,7 @@ invalid as a measurement.
 """
 
 import asyncio
+import math
 import os
 import secrets
 import sys
@@ -40,7 +42,8 @@ from chandlery.bench.live.observer import (
 from chandlery.bench.progress import Terminal
 from chandlery.bench.results.descriptor import describe_target, topology_diagram
 from chandlery.bench.results.folder import (
-    FIGURES_FILE,
+    EVENTS_FILE,
+    MANIFEST_FILE,
     MANUAL_ACTIONS_FILE,
     SITES_FILE,
     SWEEP_PROBE_FOLDER_PREFIX,
@@ -60,6 +63,7 @@ from chandlery.common.install_info import PYTHON_MODULE_COMMAND
 CHART_WINDOW_S = 60
 STATUS_TEXT_WHEN_NOT_RUNNING = {"waiting": "Comes later.", "done": "Measured."}
 PAGE_POLL_INTERVAL_S = 1.0  # An open page polls the server at least this often.
+REPORT_HANDOVER_TIMEOUT_S = 3.0
 SERVER_START_FAILED_MESSAGE = (
     "the live page did not start; the run continues without it"
 )
@@ -89,6 +93,11 @@ def _read_run_workload(run: RunFolder) -> WorkloadProfile:
         return parse_scenario(read_text(path), path.name).workload
 
 
+def _has_fault_events(run: RunFolder, trial: Path) -> bool:
+    """The arena has no manifest, and gets no report."""
+    return (run.path / MANIFEST_FILE).is_file() and (trial / EVENTS_FILE).is_file()
+
+
 class WatchedTarget:
     """Collects the live page's data for the latest trial of one benchmarked
     deployment.
@@ -108,6 +117,7 @@ class WatchedTarget:
         # When the user last injected a fault.
         self._last_manual_fault_at_s: float | None = None
         self._target_metadata: dict[str, Any] = {}
+        self._outcome_text: str | None = None
         self._background_errors = BackgroundErrors()
         # The deployment's regions. Empty unless it spans several regions.
         self._region_states: list[dict[str, Any]] = []
@@ -125,6 +135,7 @@ class WatchedTarget:
             self._state_changes = []
             self._last_fault_at_s = None
             self._last_manual_fault_at_s = None
+            self._outcome_text = None
         self._customer_stats.read_new_operation_records()
         path = self._run_folder.path / "targets" / self.name / "target.json"
         if path.exists():
@@ -202,6 +213,9 @@ class WatchedTarget:
         impact_text = stats.describe_impact(self._last_fault_at_s)
         diagram["said"] = STATUS_TEXT_WHEN_NOT_RUNNING.get(self.phase, impact_text)
         diagram["alarm"] = stats.is_stalled
+        if outcome := await self._outcome_of_finished_trial():
+            # The live counts include sessions that never meant to buy.
+            diagram["shoppers"] |= {"left": 0, "earlier": 0}
         latency_s = stats.median_latency_s()
         newest = int(now_s)
         seconds = range(max(0, newest - CHART_WINDOW_S + 1), newest + 1)
@@ -220,6 +234,7 @@ class WatchedTarget:
             "words": asdict(words),
             "unserved_all": stats.abandoned_session_count,
             "outage": self._outage_since_last_fault(),
+            "outcome": outcome,
             "changes": [c for c in self._state_changes if c["second"] in seconds],
             "picture": diagram,
             "places": self._region_states,
@@ -228,6 +243,22 @@ class WatchedTarget:
             "missing": self._target_metadata.get("missing"),
             "failure": self._background_error_text(),
         }
+
+    async def _outcome_of_finished_trial(self) -> str:
+        """Return the report's words for the latest trial's faults, or ""."""
+        folder, run = self._trial_folder, self._run_folder
+        if folder is None or self.phase != "done" or not _has_fault_events(run, folder):
+            return ""
+        if self._outcome_text is None:
+            from chandlery.bench.live.results import describe_finished_trial
+
+            self._outcome_text = ""  # Further polls do not repeat the analysis.
+            text = await asyncio.to_thread(
+                describe_finished_trial, run, self.name, folder
+            )
+            if folder == self._trial_folder:
+                self._outcome_text = text
+        return self._outcome_text or ""
 
     def _outage_since_last_fault(self) -> dict[str, float | list[str]] | None:
         """Return the outage since the latest fault, under the keys of a report."""
@@ -346,17 +377,22 @@ class WatchedRun:
         self._run_folder = RunFolder(folder)
         self._targets: dict[str, WatchedTarget] = {}
         self._action_lock = asyncio.Lock()
+        self._last_poll_at = -math.inf
+        self._report_html: str | None = None
+        self._report_fetched = asyncio.Event()
 
     async def live_page_state(self) -> dict[str, Any]:
         """Return the state of all benchmarked deployments as one JSON document."""
+        self._last_poll_at = time.monotonic()
         self._find_targets()
         target_states = [target.live_page_state() for target in self._targets.values()]
         targets = await asyncio.gather(*target_states)
-        state = {
+        state: dict[str, Any] = {
             "run": self._run_folder.path.name,
-            "is_over": (self._run_folder.path / FIGURES_FILE).exists(),
             "targets": targets,
         }
+        if self._report_html is not None:
+            state["report"] = str(self._run_folder.path.resolve() / "report.html")
         if (table := self._run_folder.path / TABLE_FILE).exists():
             state["table"] = read_json(table)["rows"]
         if (self._run_folder.path / ARRIVAL_RATE_FILE).exists():
@@ -366,6 +402,30 @@ class WatchedRun:
                 "most": rate.max_sessions_per_s,
             }
         return state
+
+    async def hand_over_report(self) -> None:
+        """If the run is finished and a page is open, let it fetch the final table and
+        the report. A page from a server may not link to a file, and this server exits.
+        """
+        manifest = self._run_folder.path / MANIFEST_FILE
+        is_watched = time.monotonic() - self._last_poll_at < REPORT_HANDOVER_TIMEOUT_S
+        if is_watched and manifest.is_file() and read_json(manifest).get("is_finished"):
+            from chandlery.bench.live.results import finish_run
+
+            self._report_html = await asyncio.to_thread(finish_run, self._run_folder)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(REPORT_HANDOVER_TIMEOUT_S):
+                    await self._report_fetched.wait()
+
+    async def send_report(self, request: web.Request) -> web.Response:
+        """Send the report that `hand_over_report` has prepared, as a download."""
+        if self._report_html is None:
+            raise web.HTTPNotFound
+        response = web.Response(text=self._report_html, headers=SECURITY_HEADERS)
+        await response.prepare(request)
+        await response.write_eof()
+        self._report_fetched.set()
+        return response
 
     def set_arrival_rate(self, per_s: float) -> None:
         """Set the rate at which simulated customers arrive in `chandlery arena`, in
@@ -427,9 +487,8 @@ class ArrivalRate:
         return cls(float(read_json(folder / ARRIVAL_RATE_FILE)["per_s"]))
 
 
-def make_app(folder: Path) -> web.Application:
+def make_app(run: WatchedRun) -> web.Application:
     """Return the application that serves the page, its state and its actions."""
-    run = WatchedRun(folder)
     failures = BackgroundErrors()
 
     async def page(request: web.Request) -> web.Response:
@@ -471,6 +530,7 @@ def make_app(folder: Path) -> web.Application:
     app = web.Application()
     app.cleanup_ctx.append(close_on_exit)
     app.router.add_get("/state.json", state)
+    app.router.add_get("/report.html", run.send_report)
     app.router.add_post("/act", handle_action)
     app.router.add_get("/{name:.*}", page)
     return app
@@ -514,9 +574,11 @@ def json_response(document: dict[str, Any], status: int = 200) -> web.Response:
 
 async def serve_until_stdin_closes(folder: Path, port: int) -> None:
     """Serve until standard input ends."""
-    async with serve_at_secret_url(make_app(folder), port) as url:
+    run = WatchedRun(folder)
+    async with serve_at_secret_url(make_app(run), port) as url:
         print(url, flush=True)
         await asyncio.get_running_loop().run_in_executor(None, sys.stdin.buffer.read)
+        await run.hand_over_report()
 
 
 def main() -> None:

@@ -1,18 +1,16 @@
 """Words the audit: which writes were lost, duplicated or unexpected."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 
 from chandlery.bench.analysis.audit.findings import AuditFindings
 from chandlery.bench.analysis.audit.orders import (
     ANOMALY_CATEGORIES,
-    OrderVerdict,
     audit_wording,
 )
 from chandlery.bench.analysis.terms import unaudited_write_names, why_not_audited
 from chandlery.bench.report.cells import error_count_cell
 from chandlery.bench.results.document import (
     CollapsedDetails,
-    Heading,
     Paragraph,
     ReportBlock,
     ReportCell,
@@ -24,131 +22,86 @@ from chandlery.bench.results.document import (
     number_cell,
 )
 from chandlery.bench.results.samples import NS_PER_S, AuditedWrite
-from chandlery.bench.workload.shop import SHOP_WORDING
-from chandlery.bench.workload.wording import WorkloadWording, replace_control_characters
+from chandlery.bench.workload.wording import replace_control_characters
 
 UNDECLARED_DELETION_NOTE = (
     "A record also counts as lost if the read-back leaves it out, or if it was "
     "deleted. If an operation deletes it, call user.will_delete() before that request."
 )
-
-CHECKS_WITH_RAW_DETAILS = ("money conserved", "all copies agree")
-"""Their details are digests and sums in wei, which help only to diagnose a failure."""
+REUSED_IDS_NOTE = (
+    "If the database reused ids, that could hide a loss; an audit by user.key rules "
+    "this out."
+)
 ANOMALIES_LISTED_MAX = 200
-ANOMALY_PHRASES = {
-    "duplicated": "applied more than once",
-    "unexpected": "unexpected",
-    "altered": "altered",
-}
-UNCHECKED_UPDATES_NOTE = (
-    "Updates were not checked, because the workload declares no invariants."
+AUDIT_CAPTION = (
+    "A lost write was acknowledged but not stored. If the client got no response, the "
+    "write counts as recovered if it was stored, and as unknown if it was not."
 )
 
 
 def audit_summary(audit: AuditFindings) -> str:
     """Return the sentences that state the result of the audit."""
     workload, verdicts = audit.run.workload, audit.verdicts
-    sentences = [_data_loss_sentence(audit)] if verdicts else []
-    if count := audit.unpromised_trial_count:
-        harms = [harm for one in audit.targets for harm in one.unpromised.values()]
-        lost = audit.run.wording.count(sum(harm.lost_count for harm in harms))
-        altered = sum(harm.altered_count for harm in harms)
-        sentences.append(
-            f"Faults beyond a promise, in {format_count(count, 'trial')}, left {lost} "
-            f"lost and {altered:,} altered, which does not fail the run."
-        )
-    if count := audit.invalid_trial_count:
-        sentences.append(
-            f"The audit also covers {format_count(count, 'invalid trial')}, which the "
-            "rankings leave out."
-        )
-    if count := audit.unread_trial_count:
-        sentences.append(
-            f"The {audit.run.wording.plural_noun} of {format_count(count, 'trial')} "
-            "could not be read back: not audited."
-        )
-    if reason := why_not_audited(workload):
-        sentences.append(f"The run was not audited: {reason}.")
-    elif names := unaudited_write_names(workload):
-        sentences.append(f"Writes of {join_with_and(names)} were not audited.")
-    exempt = [target.name for target in audit.targets if any(target.exempt_trials)]
-    if exempt and not reason:
-        sentences.append(
-            f"Writes on {join_with_and(exempt)} were not audited: a service needs a "
-            "read-back."
-        )
-    if count := sum(verdict.unidentified_count for verdict in verdicts):
-        writes = format_count(count, "write")
-        sentences.append(f"Not audited, for lack of an id: {writes}.")
-    if count := sum(verdict.deleted_count for verdict in verdicts):
-        records = format_count(count, "record")
-        sentences.append(f"The audit leaves out {records} that the workload deleted.")
-    if any(verdict.hidden_losses_max for verdict in verdicts):
-        sentences.append(
-            "If the database reused ids, that could hide a loss; an audit by "
-            "user.key rules this out."
-        )
-    if any(verdict.lost and verdict.anomalies for verdict in verdicts):
-        sentences.append(UNDECLARED_DELETION_NOTE)
-    if audit.invariants is not None:
-        sentences.append(_invariant_sentence(audit.invariants))
-    return " ".join(sentences)
-
-
-def _data_loss_sentence(audit: AuditFindings) -> str:
-    verdicts = audit.verdicts
-    lost_count = sum(len(verdict.lost) for verdict in verdicts)
-    total = audit_wording(audit.run.wording, verdicts).count(
-        sum(verdict.acknowledged_count for verdict in verdicts), "acknowledged"
+    wording = audit_wording(audit.run.wording, verdicts)
+    total = wording.count(sum(v.acknowledged_count for v in verdicts), "acknowledged")
+    anomalies = [
+        f"{count:,} {kind}"
+        for kind in ANOMALY_CATEGORIES
+        if (count := sum(len(getattr(verdict, kind)) for verdict in verdicts))
+    ]
+    found = join_with_and(anomalies) or "none lost"
+    reason = why_not_audited(workload)
+    unaudited = join_with_and(unaudited_write_names(workload))
+    exempt = [audit.run.title(t.name) for t in audit.targets if any(t.exempt_trials)]
+    unread = format_count(audit.unread_trial_count, "trial")
+    beyond = format_count(audit.unpromised_trial_count, "trial")
+    unidentified = sum(verdict.unidentified_count for verdict in verdicts)
+    deleted = sum(verdict.deleted_count for verdict in verdicts)
+    sentences = (
+        (verdicts, f"The audit of {total} found {found}."),
+        (
+            audit.unpromised_trial_count,
+            f"It leaves out {beyond} with more faults than the target is built for.",
+        ),
+        (audit.unread_trial_count, f"Not audited: the read-back failed in {unread}."),
+        (reason, f"The run was not audited: {reason}."),
+        (unaudited and not reason, f"Writes of {unaudited} were not audited."),
+        (
+            exempt and not reason,
+            f"Not audited, for lack of a read-back: {join_with_and(exempt)}.",
+        ),
+        (
+            unidentified,
+            f"Not audited, for lack of an id: {format_count(unidentified, 'write')}.",
+        ),
+        (
+            deleted,
+            f"The audit leaves out {format_count(deleted, 'record')} that the workload "
+            "deleted.",
+        ),
+        (any(verdict.hidden_losses_max for verdict in verdicts), REUSED_IDS_NOTE),
+        (any(v.lost and v.anomalies for v in verdicts), UNDECLARED_DELETION_NOTE),
+        (audit.invariants is not None, _invariant_sentence(audit.invariants or {})),
     )
-    text = f"{f'{lost_count:,}' if lost_count else 'None'} of {total} "
-    text += "were lost" if lost_count > 1 else "was lost"
-    audited = [target.name for target in audit.targets if any(target.verdicts)]
-    if len(audited) < len(audit.targets):
-        text += f" on {join_with_and(audited)}"
-    if audit.unpromised_trial_count:
-        text += " within the targets' promises"
-    for kind, phrase in ANOMALY_PHRASES.items():
-        if count := sum(len(getattr(verdict, kind)) for verdict in verdicts):
-            text += f"; {count:,} {'was' if count == 1 else 'were'} {phrase}"
-    return f"{text}."
+    return " ".join(sentence for applies, sentence in sentences if applies)
 
 
 def _invariant_sentence(invariants: Mapping[str, bool]) -> str:
     if not invariants:
-        return UNCHECKED_UPDATES_NOTE
+        return "Updates were not checked, because the workload declares no invariants."
     declared = format_count(len(invariants), "invariant")
     if violated := sum(not has_held for has_held in invariants.values()):
         return f"{violated} of the workload's {declared} did not hold."
     return f"The workload's {declared} held."
 
 
-def anomaly_count_cell(
-    verdicts: Sequence[OrderVerdict | None],
-    kind: str,
-    terms: WorkloadWording = SHOP_WORDING,
-) -> ReportCell:
-    """Return a table cell with the number of orders that have the error `kind` (such as
-    "lost"), summed over all trials.
-    """
-    if None in verdicts:
-        return ReportCell(terms.not_audited_text, None, "bad")
-    return error_count_cell(sum(len(getattr(v, kind)) for v in verdicts))
-
-
 def audit_section(audit: AuditFindings) -> Section:
     """Return the audit's section, which is empty if the workload has no writes."""
     if not audit.run.workload.write_operation_names or not audit.targets:
         return Section("Audit", [])
-    blocks = _unpromised_blocks(audit)
-    if any(any(target.verdicts) for target in audit.targets):
-        note = (
-            "A lost write was acknowledged but not stored. If the client got no "
-            "response, the write counts as recovered if it was stored, and as unknown "
-            "if it was not."
-        )
-        blocks += [Heading("All other trials")] if blocks else []
-        blocks += [_audit_table(audit), Paragraph(note, "soft")]
+    blocks: list[ReportBlock] = []
+    if audit.verdicts:
+        blocks += [_audit_table(audit), Paragraph(AUDIT_CAPTION, "soft")]
     blocks += map(Paragraph, warnings_before_load(audit, are_urgent=False))
     blocks += _anomaly_lists(audit)
     if any(c.passed is not None for target in audit.targets for c in target.checks):
@@ -167,38 +120,22 @@ def _audit_table(audit: AuditFindings) -> ReportTable:
     ]
     rows: list[ReportRow] = []
     for target in audit.targets:
-        verdicts = target.verdicts
-        audits = [v for v in verdicts if v is not None]
+        audits = [verdict for verdict in target.verdicts if verdict is not None]
+        anomalies = (sum(len(getattr(v, kind)) for v in audits) for kind in kinds)
         cells = [
             number_cell(sum(v.acknowledged_count for v in audits)),
             number_cell(sum(v.stored_count for v in audits)),
-            *[anomaly_count_cell(verdicts, kind, audit.run.wording) for kind in kinds],
+            *map(error_count_cell, anomalies),
             number_cell(sum(len(v.in_doubt_but_stored) for v in audits)),
             number_cell(sum(len(v.in_doubt_and_not_stored) for v in audits)),
         ]
-        if not audits:
+        if len(audits) < len(target.verdicts):  # A zero would claim too much.
             tone = "note" if all(target.exempt_trials) else "bad"
             missing = ReportCell(audit.run.wording.not_audited_text, -1.0, tone)
-            cells = [missing] * len(cells)
-        rows.append([target.name, *cells])
+            cells = [cell if cell.sort_value else missing for cell in cells]
+        rows.append([audit.run.title(target.name), *cells])
     header = ("target", "acknowledged", "stored", *kinds, "recovered", "unknown")
     return ReportTable(header, rows)
-
-
-def _unpromised_blocks(audit: AuditFindings) -> list[ReportBlock]:
-    """Return the harm in the trials that the audit's verdict leaves out."""
-    rows: list[ReportRow] = [
-        [
-            target.name,
-            trial,
-            error_count_cell(harm.lost_count),
-            error_count_cell(harm.altered_count),
-        ]
-        for target in audit.targets
-        for trial, harm in target.unpromised.items()
-    ]
-    table = ReportTable(("target", "trial", "lost", "altered"), rows)
-    return [Heading("Faults beyond a target's promise"), table] if rows else []
 
 
 def warnings_before_load(audit: AuditFindings, are_urgent: bool) -> list[str]:
@@ -206,7 +143,8 @@ def warnings_before_load(audit: AuditFindings, are_urgent: bool) -> list[str]:
     its use of PostgreSQL are urgent, and belong on the first screen.
     """
     texts = dict.fromkeys(
-        f"Before the load on {target.name}: {replace_control_characters(finding)}."
+        f"Before the load on {audit.run.title(target.name)}: "
+        f"{replace_control_characters(finding)}."
         for target in audit.targets
         for finding in target.warnings
         if ("PostgreSQL" in finding) == are_urgent
@@ -222,7 +160,8 @@ def _anomaly_lists(audit: AuditFindings) -> Iterator[CollapsedDetails]:
             label = "sweep load" if load.is_sweep_load else "trial"
             anomalies = load.writes
             rows = [_anomaly_row(*item) for item in anomalies[:ANOMALIES_LISTED_MAX]]
-            title = f"Anomalous writes on {target.name}, {label} {load.number}"
+            name = audit.run.title(target.name)
+            title = f"Anomalous writes on {name}, {label} {load.number}"
             if len(rows) < len(anomalies):
                 title += f": {len(rows)} of {len(anomalies):,}; its audit.json has all"
             yield CollapsedDetails(title, [ReportTable(header, rows)])
@@ -238,26 +177,20 @@ def _anomaly_row(kind: str, write: AuditedWrite) -> ReportRow:
 
 
 def _correctness_check_table(audit: AuditFindings) -> ReportTable:
-    """Return a table of the correctness checks and their results.
-
-    Each row shows details from the last trial that failed the check. If no trial failed
-    it, the details come from the last trial.
-    """
+    """Return each check's result, with the details of its last failure."""
     rows: list[ReportRow] = []
     for target in audit.targets:
         for name in dict.fromkeys(check.name for check in target.checks):
             checks = [check for check in target.checks if check.name == name]
             passed = sum(check.passed is True for check in checks)
             failed = [check for check in checks if check.passed is False]
-            verdict_cell = ReportCell("not checked", None, "note")
+            result = ReportCell(f"pass in {passed} of {len(checks)}", None, "good")
             if failed:
-                verdict_cell = ReportCell(
+                result = ReportCell(
                     f"FAIL in {len(failed)} of {len(checks)}", None, "bad"
                 )
-            elif passed:
-                count_text = f" in {passed} of {len(checks)}" if len(checks) > 1 else ""
-                verdict_cell = ReportCell(f"pass{count_text}", None, "good")
-            is_noise = passed and not failed and name in CHECKS_WITH_RAW_DETAILS
-            detail = "" if is_noise else (failed or checks)[-1].detail
-            rows.append([target.name, name, verdict_cell, detail])
-    return ReportTable(("target", "check", "result", "figures"), rows)
+            elif not passed:
+                result = ReportCell("not checked", None, "note")
+            detail = "" if passed and not failed else (failed or checks)[-1].detail
+            rows.append([audit.run.title(target.name), name, result, detail])
+    return ReportTable(("target", "check", "result", "details"), rows)

@@ -10,13 +10,11 @@ from chandlery.bench.analysis.audit.promises import (
     byzantine_faults_tolerated,
     has_unknown_validators,
 )
-from chandlery.bench.analysis.failures.disasters import DisasterFindings
 from chandlery.bench.analysis.findings import RunFindings
 from chandlery.bench.analysis.judging.choice import ChoiceFindings, qualified
 from chandlery.bench.analysis.judging.conditions import TargetConditions
 from chandlery.bench.analysis.judging.findings import VerdictFindings
 from chandlery.bench.analysis.latency.findings import MetricMedian, TargetComparison
-from chandlery.bench.analysis.measurements import worst_figures_as_json
 from chandlery.bench.analysis.metrics import (
     RESOURCE_TOTAL_METRIC_NAMES,
 )
@@ -58,28 +56,11 @@ def run_as_json(findings: RunFindings) -> dict[str, Any]:
         "machine_speed": machine_speed_as_json(findings.throughput),
         "scaling": scaling_steps_as_json(findings.throughput),
         "projection": capacity_projection_as_json(findings.throughput),
-        **_disasters_json(findings.disasters),
+        **findings.measurements.faults,
         "answer": _answer_json(findings),
         "ratios": [_target_comparison_json(pair) for pair in findings.latency.ratios],
         **{key: manifest[key] for key in CLUSTER_MANIFEST_KEYS if key in manifest},
     }
-
-
-def _disasters_json(findings: DisasterFindings) -> dict[str, Any]:
-    entries: dict[str, list[dict[str, Any]]] = {}
-    for fault in findings.faults:
-        key = "disasters" if fault.is_disaster else "other_faults"
-        entries.setdefault(key, []).extend(
-            {
-                "trial": fault.name,
-                "target": target,
-                "is_survived": effect.is_survived,
-                "is_unnoticed": effect.is_unnoticed,
-                **asdict(effect),
-            }
-            for target, effect in fault.effect_by_target.items()
-        )
-    return entries
 
 
 def _workload_json(verdict: VerdictFindings) -> dict[str, Any]:
@@ -161,18 +142,7 @@ def _target_json(findings: RunFindings, conditions: TargetConditions) -> dict[st
         "throughput": [
             _capacity_json(run.scenario, swept.capacities[ms], ms) for ms in limits_ms
         ],
-        "worst_outages": [
-            {
-                "load": fault.load_name,
-                "fault": fault.kind,
-                "occurrence": fault.occurrence_number,
-                "trials": len(outcome.judged),
-                **worst_figures_as_json(outcome.worst),
-            }
-            for fault in findings.failures.faults
-            for outcome in fault.outcomes
-            if outcome.target == target.name and outcome.worst
-        ],
+        "worst_outages": measured["worst_outages"],
         "outages": measured["outages"],
         "probes": measured["probes"],
         "error_rate_percent": {

@@ -18,6 +18,7 @@ from chandlery.bench.report.failures.outcomes import outcome_cell
 from chandlery.bench.report.scaling import scaling_table, scaling_table_note
 from chandlery.bench.report.throughput import bottleneck_text, format_core_count
 from chandlery.bench.results.document import (
+    NOT_AVAILABLE,
     NOT_MEASURED,
     BulletList,
     Paragraph,
@@ -52,7 +53,12 @@ def first_table(findings: RunFindings) -> ReportTable:
     faults: list[ReportRow] = [
         [
             capitalized(fault.name),
-            *(outcome_cell(fault.worst(t.name), run.wording) for t in run.deployments),
+            *(
+                outcome_cell(fault.worst(target.name), run.wording)
+                if target.name in fault.targets
+                else NOT_AVAILABLE
+                for target in run.deployments
+            ),
         ]
         for fault in findings.faults
     ]
@@ -165,8 +171,8 @@ def _peak_note(findings: RunFindings) -> str:
 
 
 def _timeout_note(findings: RunFindings) -> str:
-    outcomes = (one for fault in findings.failures.faults for one in fault.outcomes)
-    timeouts = dict.fromkeys(one.timeout.text for one in outcomes if one.timeout)
+    found = (f.detection_timeout(name) for f in findings.faults for name in f.targets)
+    timeouts = dict.fromkeys(timeout.text for timeout in found if timeout)
     return f"Outages depend on detection timeouts: {', '.join(timeouts)}." * bool(
         timeouts
     )

@@ -5,9 +5,8 @@ from chandlery.bench.report import charts
 from chandlery.bench.report.audit import audit_section
 from chandlery.bench.report.chapters import Chapter
 from chandlery.bench.report.costs import cost_section
-from chandlery.bench.report.disasters import disaster_section
-from chandlery.bench.report.failures import failed_operations_section, failures_section
 from chandlery.bench.report.failures.charts import main_fault_chart
+from chandlery.bench.report.failures.tables import fault_sections
 from chandlery.bench.report.hosts import hosts_section
 from chandlery.bench.report.latency import (
     medians_section,
@@ -24,9 +23,7 @@ from chandlery.bench.report.scaling import (
     step_costs_section,
     utilization_section,
 )
-from chandlery.bench.report.spof_matrix import spof_blocks
 from chandlery.bench.report.targets import targets_section
-from chandlery.bench.results.document import Section
 
 
 def evidence_chapters(findings: RunFindings) -> list[Chapter]:
@@ -34,7 +31,6 @@ def evidence_chapters(findings: RunFindings) -> list[Chapter]:
     throughput, latency = findings.throughput, findings.latency
     failures = findings.failures
     mixes = findings.run.scenario.mix_names
-    spof = spof_blocks(failures.spof_matrices, findings.run.workload)
     chapters = [
         Chapter(
             "Targets",
@@ -43,12 +39,7 @@ def evidence_chapters(findings: RunFindings) -> list[Chapter]:
         ),
         Chapter(
             "Faults",
-            sections=[
-                disaster_section(findings.run, findings.disasters),
-                failures_section(failures),
-                Section("Single points of failure", spof),
-                failed_operations_section(failures),
-            ],
+            sections=fault_sections(failures),
             charts=[main_fault_chart(failures)],
         ),
         Chapter(

@@ -1,12 +1,11 @@
 """Words a run's verdict: its badges, its problems and the conditions of the gate."""
 
-import math
 from collections.abc import Iterator
 from typing import NamedTuple
 
 from chandlery.bench.analysis.comparing.statistics import samples_needed_for_quantile
+from chandlery.bench.analysis.failures.outcome import FaultOutcome
 from chandlery.bench.analysis.judging.findings import (
-    DowntimeEvidence,
     TargetEvidence,
     TrialEvidence,
     VerdictFindings,
@@ -20,7 +19,6 @@ from chandlery.bench.analysis.judging.verdict import (
 from chandlery.bench.analysis.latency.objective import SuccessAndLatencyStats
 from chandlery.bench.analysis.setups import RunSetup
 from chandlery.bench.analysis.terms import unaudited_write_names, why_not_audited
-from chandlery.bench.report.failures.cells import not_judged_remark
 from chandlery.bench.report.machine import memory_filesystems
 from chandlery.bench.results.document import (
     format_count,
@@ -76,6 +74,8 @@ def status_badges(judged: VerdictFindings, is_running: bool = False) -> list[Bad
             badges.append(Badge(f"{name}-undecided", f"{limit} UNDECIDED", "bad"))
         elif not holds:
             badges.append(Badge(f"{name}-missed", f"{limit} MISSED", "bad"))
+    if verdict.holds(Criterion.RECOVERY) is False:
+        badges.append(Badge("no-recovery", "NO RECOVERY", "bad"))
     if not verdict.holds(Criterion.BELOW_PEAK):
         badges.append(Badge("overload", "SLO not judged", "note"))
     if memory_filesystems(judged.run):
@@ -130,6 +130,10 @@ def describe_run_problems(judged: VerdictFindings) -> list[str]:
             verb = "cannot decide" if is_undecided else "missed"
             subject = subject if finding.threshold else "SLO"
             lines.append(f"{title}{trial} {verb} the {subject}: {detail}.")
+        elif finding.criterion is Criterion.RECOVERY and finding.holds is False:
+            _, detail = describe_finding(judged, finding)
+            title = judged.run.title(finding.target_name)
+            lines.append(f"{title}, trial {finding.trial_number} was {detail}.")
     return lines
 
 
@@ -233,8 +237,14 @@ def describe_finding(judged: VerdictFindings, finding: Finding) -> tuple[str, st
             assert finding.threshold is not None
             detail = _threshold_detail(finding.criterion, trial, finding.threshold)
             return f"threshold of {finding.threshold.operation}", detail
+        case Criterion.RECOVERY:
+            assert finding.outcome is not None
+            seconds = format_seconds(round(finding.outcome.stuck_s or 0.0, 1))
+            detail = f"still down {seconds} after all servers were back"
+            advice = "; observe for longer" if finding.holds is None else ""
+            return "recovery", detail + _still_failing(finding.outcome) + advice
         case Criterion.DOWNTIME:
-            detail = _downtime_detail(target.downtime, finding.holds)
+            detail = _downtime_detail(finding.outcome, finding.holds)
             limit = format_seconds(judged.max_downtime_s)
             return "downtime", f"{detail}; the limit is {limit}"
 
@@ -267,23 +277,21 @@ def _audit_detail(
     return f"not audited: {reason}" if reason else ""
 
 
-def _downtime_detail(downtime: DowntimeEvidence, holds: bool | None) -> str:
-    seconds = downtime.highest_known_s if holds is False else downtime.worst_s
-    if seconds is None:
-        if not downtime.has_faults:
-            return "not measured, because no trial had a [[fault]]"
-        if downtime.unjudged:
-            outage = downtime.unjudged[0]
-            return f"in trial {outage.trial_number}, it {not_judged_remark(outage)}"
-        return "not measured for every fault"
-    if math.isinf(seconds):
-        failing = sorted(map(replace_control_characters, downtime.failing_operations))
-        names = f" (still failing: {', '.join(failing)})" if failing else ""
-        return f"no recovery by the end of a trial{names}"
-    detail = f"{format_seconds(seconds)} in the worst trial"
-    if resolution_s := downtime.coarse_resolution_s:
-        detail += f", but a stall of {format_seconds(resolution_s)} could go unnoticed"
-    return detail
+def _downtime_detail(outcome: FaultOutcome | None, holds: bool | None) -> str:
+    if outcome is None:
+        return "not measured, because no valid trial had a [[fault]]"
+    if outcome.doubt:
+        return f"not measured in every trial ({outcome.doubt})"
+    if not outcome.has_recovered:
+        return f"no recovery by the end of a trial{_still_failing(outcome)}"
+    if holds is None:
+        return f"a stall of {format_seconds(outcome.resolution_s)} could go unnoticed"
+    return f"{format_seconds(outcome.downtime_s)} in the worst trial"
+
+
+def _still_failing(outcome: FaultOutcome) -> str:
+    names = ", ".join(map(replace_control_characters, outcome.failing_operations))
+    return f" (still failing: {names})" if names else ""
 
 
 def _slo_detail(run: RunSetup, trial: TrialEvidence) -> str:

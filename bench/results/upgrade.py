@@ -5,19 +5,20 @@
 
 No other module knows an earlier format. An upgrade happens in memory, and what a
 release did not measure stays unknown. To change a format, add a step under the next
-version number. A run's scenario.toml, target.json and trial.json have no number,
-because a resumed run mixes releases. They are recognized by the keys that they lack.
+version number. A run's scenario.toml, target.json, trial.json and events have no
+number, because a resumed run mixes releases. They are recognized by what they lack.
 """
 
 import json
+import re
 import tomllib
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
 from hashlib import shake_128
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 from chandlery.bench.errors import BenchError, read_errors_as_bench_errors
 from chandlery.bench.results.folder import (
@@ -34,7 +35,12 @@ from chandlery.bench.results.folder import (
     to_json_data,
 )
 from chandlery.bench.results.records import parse_detection_timeouts
-from chandlery.bench.workload.scenario import ServiceLevelObjective
+from chandlery.bench.workload.reading import parse_scenario
+from chandlery.bench.workload.scenario import (
+    Fault,
+    ServiceLevelObjective,
+    faults_for_target,
+)
 from chandlery.bench.workload.shop import (
     ADDRESS_CHANGE_OPERATION,
     SHOP_WORKLOAD,
@@ -46,10 +52,13 @@ from chandlery.common.durable_files import write_durably
 from chandlery.common.ethereum.keccak import keccak256
 from chandlery.common.redaction import format_redacted_error
 
-Document: TypeAlias = dict[str, Any]
+type Document = dict[str, Any]
 RENAMED_KEYS_PATH = Path(__file__).with_name("renamed_keys.toml")
 ORIGINAL_FIGURES_FILE = "original-figures.json"
 MEDIANS_ONLY_REASON = "only medians were kept"
+DATA_RESTORING_STEP_PATTERN = re.compile("restored the backup|rewrote|took the shop")
+"""Finds the steps that were stored without the flag `restored_data`."""
+REPLICA_BLOCK_PATTERN = re.compile(r"at block (\d+) (0x\w+)")
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,8 +178,13 @@ def read_scenario_text(run: Path) -> str:
 MANIFEST = StoredFormat(
     "a run's manifest",
     "schema",
-    {2: _record_whether_run_finished, 4: _complete_manifest_scenario},
+    {
+        2: _record_whether_run_finished,
+        4: _complete_manifest_scenario,
+        5: lambda *_: None,
+    },
 )
+"""Version 5 adds `not_run`, roles, and trials with a phase for the repair."""
 
 
 # Targets and trials
@@ -205,6 +219,36 @@ def read_trial_record(path: Path) -> Document:
 def _parse_timeouts(record: Document) -> None:
     if record.get("detection") and not record.get("timeouts"):
         record["timeouts"] = to_json_data(parse_detection_timeouts(record["detection"]))
+
+
+def complete_events(events: list[Document], faults: Sequence[Fault]) -> list[Document]:
+    """Return a trial's events with the beginning of each repair. `faults` are those of
+    the trial's scenario.
+    """
+    if any(event["event"] == "observed" for event in events):
+        return events
+    completed = []
+    asked_ns = {}
+    for event in events:
+        fault = event["component"], event["fault"]
+        if event["event"] == "asked":
+            asked_ns[fault] = event["at_ns"]
+        elif event["event"] == "running" and fault in asked_ns:
+            running_s = (event["at_ns"] - asked_ns[fault]) / 1e9
+            delay_s = _repair_delay_s(faults, event["fault"], running_s)
+            at_ns = asked_ns[fault] + int(delay_s * 1e9)
+            completed.append(event | {"event": "observed", "at_ns": at_ns})
+        restores = DATA_RESTORING_STEP_PATTERN.search(event.get("steps", ""))
+        completed.append(event | {"restored_data": True} if restores else event)
+    return completed
+
+
+def _repair_delay_s(faults: Sequence[Fault], kind: str, running_s: float) -> float:
+    """A repair began after the fault's `duration_s`. Among several, the shortest one
+    credits the target with the least.
+    """
+    durations_s = (fault.duration_s for fault in faults if fault.kind == kind)
+    return min([*filter(None, durations_s), running_s])
 
 
 def _is_search_probe(record: Document) -> bool:
@@ -270,7 +314,44 @@ def _complete_results(results: Document, _: Path) -> None:
                 impact["periods_outside_slo_s"] = [longest or whole]
 
 
-RESULTS = StoredFormat("a run's results", "schema", {7: _complete_results})
+def _add_repairs_to_results(results: Document, path: Path) -> None:
+    """The benchmark repaired while it observed, and only the scenario says when."""
+    scenario = parse_scenario(read_scenario_text(path.parent), SCENARIO_FILE)
+    for target in results["targets"]:
+        for trial in target["trials"]:
+            name = trial["load_name"]
+            own_name = name if name in scenario.fault_trial_names else ""
+            planned = faults_for_target(scenario, target["name"], own_name)
+            for fault in trial["faults"]:
+                _complete_fault(fault, trial, planned)
+            if verdict := trial["order_verdict"]:
+                details = " ".join(c["detail"] for c in trial["correctness_checks"])
+                blocks = {*REPLICA_BLOCK_PATTERN.findall(details)}
+                verdict["has_forked"] = len(blocks) > len(dict(blocks)) or bool(
+                    verdict.get("conflicting_block_count")
+                )
+
+
+def _complete_fault(fault: Document, trial: Document, planned: Sequence[Fault]) -> None:
+    fault |= fault.pop("disaster", None) or {}
+    steps = fault.get("operator_steps", "")
+    fault["has_restored_data"] = bool(DATA_RESTORING_STEP_PATTERN.search(steps))
+    if not (impact := fault.get("impact")):
+        return
+    at_s = impact["fault_injected_at_s"]
+    impacts = filter(None, (other.get("impact") for other in trial["faults"]))
+    faults_s = (other["fault_injected_at_s"] for other in impacts)
+    later_s = (other_s for other_s in faults_s if other_s > at_s)
+    impact["observed_until_s"] = min(later_s, default=trial["load_duration_s"])
+    if (running_s := fault["running_again_at_s"]) is not None:
+        asked_s = fault["injected_at_s"]
+        delay_s = _repair_delay_s(planned, fault["kind"], running_s - asked_s)
+        fault["repair_began_at_s"] = asked_s + delay_s
+
+
+RESULTS = StoredFormat(
+    "a run's results", "schema", {7: _complete_results, 8: _add_repairs_to_results}
+)
 
 
 def read_published_results(folder: Path, slo: ServiceLevelObjective) -> Document:
@@ -456,7 +537,8 @@ def _add_answer(checklist: Document, _: Path) -> None:
     checklist.setdefault("name", "the application")
 
 
-SPOF = StoredFormat("a matrix", "schema", {4: _complete_matrices})
+SPOF = StoredFormat("a matrix", "schema", {4: _complete_matrices, 5: lambda *_: None})
+"""Format 5 only adds the number of each verdict's operations."""
 COSTS = StoredFormat("a list of costs", "schema", {3: _drop_machine_from_prices})
 CHECKLIST = StoredFormat("a checklist", "format", {2: _add_answer, 3: lambda *_: None})
 """Format 3 only adds steps, kinds of problem and the status `not applicable`."""

@@ -194,6 +194,7 @@ def add_target(
                 (KILL_S + 0.1, "dead"),
                 (KILL_S + outage_s, "running"),
             )
+            if event != "running" or len(names) == 1  # Only one server needs a repair.
         ],
     )
     audit = AuditSnapshot(

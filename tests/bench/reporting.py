@@ -5,14 +5,22 @@ from dataclasses import replace
 
 from chandlery.bench.analysis.comparing.baseline import compare_runs
 from chandlery.bench.analysis.comparing.changes import FigureChange
+from chandlery.bench.analysis.findings import findings_of
 from chandlery.bench.analysis.judging.findings import analyse_verdict
 from chandlery.bench.analysis.run import RunResult
 from chandlery.bench.analysis.throughput.peak import PeakRound
 from chandlery.bench.analysis.throughput.sweep import ServerLoad
 from chandlery.bench.report.condition import PassFailCondition
+from chandlery.bench.report.failures.outcomes import outcome_text
 from chandlery.bench.report.gate import gate_conditions
 from chandlery.bench.results.allowance import CPU_ALLOWANCE_KEY, CPU_LIMITED_BY_QUOTA
 from chandlery.bench.results.document import ReportBlock, _template_environment
+
+
+def fault_text(result: RunResult, target: str = "single") -> str:
+    """Return the first table's cell for the run's first fault."""
+    findings = findings_of(result)
+    return outcome_text(findings.faults[0].worst(target), findings.run.wording)
 
 
 def repeated(result: RunResult) -> RunResult:

@@ -485,7 +485,7 @@ def test_report_includes_dedicated_fault_trials_and_read_only_loads(tmp_path) ->
     assert [fault.not_injected_reason for fault in crashed.faults] == [None]
     assert result.is_valid
     page = write_html_report(findings_of(result), tmp_path / "report.html").read_text()
-    assert mentions(page, "reads: 30 sessions/s", "Downtime")
+    assert mentions(page, "reads: 30 sessions/s", "Every fault trial")
 
 
 def test_quick_run_starts_with_one_centralized_and_one_blockchain_trial() -> None:

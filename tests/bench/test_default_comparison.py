@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 
+from chandlery.bench.analysis.failures.outcome import Grade
 from chandlery.bench.analysis.findings import findings_of
 from chandlery.bench.analysis.judging.verdict import Criterion, judge_run
 from chandlery.bench.analysis.run import analyse_run
@@ -132,14 +133,13 @@ def test_money_stock_and_replicas_are_intact_after_the_machine_loss(target) -> N
 
 
 def test_each_fault_harms_the_data_of_the_expected_setups(comparison) -> None:
-    faults = findings_of(analyse_run(RunFolder(comparison.folder))).disasters.faults
-    effects = [fault.effect_by_target for fault in faults]
-    assert not any(e.not_measured_reason for row in effects for e in row.values())
+    faults = findings_of(analyse_run(RunFolder(comparison.folder))).faults
     everybody = list(FAILING_ROLE_BY_TARGET)
     harmed = [
-        [name for name in everybody if not row[name].keeps_data] for row in effects
+        [name for name in everybody if fault.worst(name).grade is Grade.HARMED]
+        for fault in faults
     ]
-    assert harmed == [[], ["single"], everybody, everybody[:-1], everybody]
+    assert harmed == [[], ["single"], everybody[2:], everybody[:-1], everybody]
 
 
 def test_throughput_latency_cost_and_downtime_are_measured(target) -> None:

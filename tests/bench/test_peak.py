@@ -99,7 +99,7 @@ def test_every_acknowledged_order_of_the_run_is_audited(result):
         for record in read_trial(path.parent).records
     )
     assert (
-        f"None of {acknowledged:,} "
+        f"{acknowledged:,} acknowledged orders found none lost"
         in run_as_json(findings_of(result))["answer"]["reason"]
     )
     assert result.passes_all_checks

@@ -1,14 +1,13 @@
 """Tests recovery against real servers that return from a restart slow, or collapsed."""
 
 import asyncio
-import math
 from pathlib import Path
 
 import pytest
 
 from chandlery.bench.analysis.failures.downtime import OUTAGE_S_MIN
-from chandlery.bench.analysis.failures.failover import Outage, outages_in_trial
-from chandlery.bench.analysis.run import TargetResult
+from chandlery.bench.analysis.failures.outcome import fault_outcome
+from chandlery.bench.analysis.trial import TrialResult
 from chandlery.bench.running.session import run_event_loop
 from chandlery.bench.targets.synthetic_target import SyntheticSettings
 from chandlery.bench.workload.reading import parse_scenario
@@ -41,31 +40,29 @@ PLANTS = {
 
 
 @pytest.fixture(scope="module")
-def outages(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Outage]:
-    async def run_one(name: str, folder: Path) -> Outage:
+def trials(tmp_path_factory: pytest.TempPathFactory) -> dict[str, TrialResult]:
+    async def run_one(name: str, folder: Path) -> TrialResult:
         settings, clients = PLANTS[name]
         scenario = parse_scenario(SCENARIO + clients, f"{name}.toml")
         await measure(scenario, settings, folder)
-        trial = result_of(folder, scenario)
-        target = TargetResult("synthetic", None, None, None, [trial])
-        return outages_in_trial(target, trial)[0]
+        return result_of(folder, scenario)
 
-    async def run_all() -> list[Outage]:
+    async def run_all() -> list[TrialResult]:
         runs = (run_one(name, tmp_path_factory.mktemp(name)) for name in PLANTS)
         return await asyncio.gather(*runs)
 
     return dict(zip(PLANTS, run_event_loop(run_all()), strict=True))
 
 
-def test_slow_server_that_serves_everybody_has_recovered(outages) -> None:
-    slow = outages["slow"]
-    assert (slow.served_share, slow.has_recovered) == (1, True)
-    lengths_s = [end_s - start_s for start_s, end_s in slow.downtime_periods_s]
-    assert sum(length_s < OUTAGE_S_MIN for length_s in lengths_s) <= 1
+def test_slow_server_that_serves_everybody_has_recovered(trials) -> None:
+    slow = fault_outcome(trials["slow"])
+    assert (slow.unserved_share, slow.has_recovered) == (0, True)
+    periods_s = trials["slow"].faults[0].impact.downtime_periods_s
+    assert sum(end_s - start_s < OUTAGE_S_MIN for start_s, end_s in periods_s) <= 1
 
 
-def test_server_that_keeps_refusing_most_orders_never_recovers(outages) -> None:
-    collapsed = outages["collapsed"]
-    assert collapsed.served_share < 0.5
-    assert collapsed.time_to_normal_s == math.inf
-    assert collapsed.impact.failing_operations == ("place_order",)
+def test_server_that_keeps_refusing_most_orders_never_recovers(trials) -> None:
+    collapsed = fault_outcome(trials["collapsed"])
+    assert collapsed.unserved_share > 0.5
+    assert not collapsed.has_recovered
+    assert collapsed.failing_operations == ("place_order",)

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from chandlery.bench.analysis.failures.failover import outages_in_trial
+from chandlery.bench.analysis.failures.figures import outages_as_json
 from chandlery.bench.analysis.failures.spof import SLO_MS, FaultResult
 from chandlery.bench.analysis.run import TargetResult
 from chandlery.bench.analysis.trial import analyse_trial
@@ -84,22 +84,16 @@ def test_report_spof_matrix_and_live_page_show_the_same_outage_duration(
 
     raw = read_trial(folder)
     trial = analyse_trial(raw, parse_scenario(SCENARIO, "stalls.toml"), 1)
-    (outage,) = outages_in_trial(
-        TargetResult("synthetic", None, None, None, [trial]), trial
-    )
-    report = (
-        outage.downtime_s,
-        outage.time_outside_slo_s,
-        outage.last_affected_s,
-        outage.longest_stall_s,
-    )
+    target = TargetResult("synthetic", None, None, None, [trial])
+    (outage,) = outages_as_json(target)["outages"]
+    report = [outage[key] for key in KEYS]
 
     cell = FaultResult(
         "server",
         "server",
         "",
         "pause",
-        began_at_s=outage.impact.fault_injected_at_s,
+        began_at_s=trial.faults[0].impact.fault_injected_at_s,
         ended_at_s=99,
     )
     judged = add_operation_verdicts(
@@ -113,12 +107,8 @@ def test_report_spof_matrix_and_live_page_show_the_same_outage_duration(
     lag_s = max(record.send_lag_ns for record in raw.records) / 1e9
     assert [live[key] for key in KEYS] == pytest.approx(report, abs=0.01 + 3 * lag_s)
     stalls_s = FIRST_STALL_S, *LATER_STALLS_S
-    assert outage.time_outside_slo_s >= sum(
-        stall_s - ARRIVAL_GAP_S for stall_s in stalls_s
-    )
-    assert outage.last_affected_s >= sum(stalls_s) + 2 * BETWEEN_S
+    assert outage["outage_s"] >= sum(stall_s - ARRIVAL_GAP_S for stall_s in stalls_s)
+    assert outage["last_affected_s"] >= sum(stalls_s) + 2 * BETWEEN_S
     assert (
-        max(stalls_s) - ARRIVAL_GAP_S
-        <= outage.longest_stall_s
-        < outage.time_outside_slo_s
+        max(stalls_s) - ARRIVAL_GAP_S <= outage["longest_stall_s"] < outage["outage_s"]
     )

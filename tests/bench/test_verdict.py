@@ -9,7 +9,6 @@ import pytest
 
 from chandlery.bench.analysis.audit.orders import CheckResult
 from chandlery.bench.analysis.comparing.baseline import compare_runs
-from chandlery.bench.analysis.failures.failover import group_fault_experiments
 from chandlery.bench.analysis.findings import findings_of
 from chandlery.bench.analysis.judging.validity import ValidityCheck
 from chandlery.bench.analysis.judging.verdict import judge_run
@@ -19,9 +18,8 @@ from chandlery.bench.analysis.trial import analyse_trial
 from chandlery.bench.errors import BenchError
 from chandlery.bench.report.caveats import run_warnings
 from chandlery.bench.report.condition import gate_exit_code
-from chandlery.bench.report.difference import fault_differences
-from chandlery.bench.report.failures.tables import failure_summary_rows
 from chandlery.bench.report.figures import run_as_json
+from chandlery.bench.report.page import markdown_report
 from chandlery.bench.results.folder import RunFolder, read_json, write_json
 from chandlery.bench.results.history import read_trial
 from chandlery.bench.results.samples import (
@@ -33,7 +31,7 @@ from chandlery.bench.results.samples import (
 from chandlery.bench.workload.reading import parse_scenario
 from tests.bench.made_run import KILL_S, attempted
 from tests.bench.report.test_workloads import TOKENS, UNAUDITED, main, stored_run
-from tests.bench.reporting import evaluate_gate_conditions
+from tests.bench.reporting import evaluate_gate_conditions, fault_text
 from tests.common.wording import mentions
 
 
@@ -259,15 +257,6 @@ def test_generator_that_stalls_after_the_fault_invalidates_the_trial(sound):
     assert "after the fault" in failed.name
 
 
-def summary(result):
-    rows = [
-        row
-        for row in failure_summary_rows(findings_of(result).failures)
-        if len(row) > 1
-    ]
-    return {label: getattr(cell, "text", cell) for label, cell in rows}
-
-
 def downtime_gate(result, limit_s):
     return gate_exit_code(evaluate_gate_conditions(result, None, False, limit_s))
 
@@ -276,20 +265,18 @@ def test_each_figure_is_the_worst_of_its_own(sound):
     result = with_trials(
         sound, pauses(8), refuses(0, 2), lambda at_s: (4 if at_s >= 0 else 0.01, "ok")
     )
-    assert list(summary(result).values())[:4] == ["8 s", "20 of 360", "360 of 360", "0"]
+    assert fault_text(result) == "outage 8 s"
     (worst,) = run_as_json(findings_of(result))["targets"][0]["worst_outages"]
     assert (round(worst["downtime_s"]), worst["left"], worst["slow"]) == (8, 20, 360)
-    (experiment,) = group_fault_experiments(result)
-    assert experiment.downtimes_s("single") == pytest.approx([8, 2, 4], abs=0.1)
-    (difference,) = fault_differences(compare_runs(sound, result))
-    assert "8 s, 20 not served, 360 delayed" in difference.summary_sentence
+    (change,) = compare_runs(sound, result).worst_outages
+    assert (change["first"]["left"], change["second"]["left"]) == (60, 20)
     assert downtime_gate(result, 7) == 1
 
 
 @pytest.mark.parametrize("target", [refuses(0, 99), refuses(34, 99), pauses(40)])
 def test_no_recovery_is_said_and_fails_any_downtime_limit(sound, target):
     result = with_trials(sound, pauses(20), target)
-    assert summary(result)["Downtime"] == "no recovery within 36 s"
+    assert fault_text(result) == "down until repaired"
     (worst,) = run_as_json(findings_of(result))["targets"][0]["worst_outages"]
     assert (worst["downtime_s"], worst["recovered"]) == (None, False)
     assert downtime_gate(result, 1000) == 1
@@ -297,7 +284,7 @@ def test_no_recovery_is_said_and_fails_any_downtime_limit(sound, target):
 
 def test_short_stall_at_the_end_of_the_load_is_not_a_failure_to_recover(sound):
     result = with_trials(sound, refuses(35.5, 99))
-    assert summary(result)["Downtime"] == "0.5 s"
+    assert findings_of(result).faults[0].worst("single").has_recovered
 
 
 @pytest.mark.parametrize("faults_s", [(0,), (0, 0.1), (0, 6)])
@@ -308,7 +295,7 @@ def test_downtime_limit_counts_overlapping_faults_once(sound, faults_s):
 
 def test_load_too_low_to_show_a_stall_is_reported_with_its_resolution(sound):
     result = with_trials(sound, pauses(3), rate=0.5)
-    assert summary(result)["Downtime"] == "0 s (resolution 6 s)"
+    assert "stall of 6 s" in markdown_report(findings_of(result))
     assert [downtime_gate(result, limit_s) for limit_s in (1, 7)] == [5, 0]
     assert "6 s" in evaluate_gate_conditions(result, None, False, 1)[-1].detail
     assert downtime_gate(with_trials(sound, pauses(20), rate=0.5), 1) == 1
@@ -332,14 +319,14 @@ def test_published_results_claim_downtime_only_if_they_stored_it(sound, tmp_path
         (tmp_path / name).write_bytes((sound.folder / name).read_bytes())
     (tmp_path / "figures.json").write_text("{}")
     save_results(sound, tmp_path)
-    assert summary(read_run(RunFolder(tmp_path)))["Downtime"] == "6 s"
+    assert downtime_gate(read_run(RunFolder(tmp_path)), 10) == 0
 
     data = json.loads((tmp_path / "results.json").read_text())
     impact = data["targets"][0]["trials"][0]["faults"][0]["impact"]
     del impact["downtime_periods_s"], impact["stall_threshold_s"]
     (tmp_path / "results.json").write_text(json.dumps(data))
     earlier = read_run(RunFolder(tmp_path))
-    assert summary(earlier)["Downtime"] == "not measured (longest stall 5.9 s)"
+    assert fault_text(earlier) == "not measured"
     assert (
         run_as_json(findings_of(earlier))["targets"][0]["outages"][0]["downtime_s"]
         is None

@@ -1,12 +1,11 @@
 """Collects the results of a run's audits and correctness checks."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from chandlery.bench.analysis.audit.orders import (
     INVARIANT_CHECK_PREFIX,
     CheckResult,
-    Harm,
     OrderVerdict,
 )
 from chandlery.bench.analysis.run import RunResult, SweepAudit, TargetResult
@@ -36,8 +35,6 @@ class TargetAudit:
     """Whether the workload offered no way to read each trial's writes back."""
     warnings: Sequence[str]
     """What the check of the workload found doubtful before the load."""
-    unpromised: Mapping[str, Harm] = field(default_factory=dict)
-    """The harm of the audited trials whose faults exceeded the promise, by name."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,8 +46,6 @@ class AuditFindings:
     """The targets that have trials."""
     verdicts: Sequence[OrderVerdict]
     """The verdicts of all targets."""
-    invalid_trial_count: int
-    """Number of trials that were audited, although their figures do not count."""
     unread_trial_count: int
     """Number of trials whose writes should have been read back, but could not be."""
     invariants: Mapping[str, bool] | None
@@ -72,9 +67,6 @@ def analyse_audit(result: RunResult, run: RunSetup) -> AuditFindings:
         run=run,
         targets=[_target_audit(target) for target in result.measured_targets],
         verdicts=[load.order_verdict for load in loads if load.order_verdict],
-        invalid_trial_count=sum(
-            trial.order_verdict is not None and not trial.is_valid for trial in trials
-        ),
         unread_trial_count=sum(
             not (trial.order_verdict or trial.unaudited_reason) for trial in trials
         ),
@@ -86,10 +78,6 @@ def analyse_audit(result: RunResult, run: RunSetup) -> AuditFindings:
 def _target_audit(target: TargetResult) -> TargetAudit:
     loads = target.audited_loads
     trial_verdicts = filter(None, (trial.order_verdict for trial in target.trials))
-    unpromised: dict[str, list[OrderVerdict]] = {}
-    for trial in target.trials:
-        if trial.order_verdict and not target.is_within_promise(trial):
-            unpromised.setdefault(trial.load_name, []).append(trial.order_verdict)
     return TargetAudit(
         name=target.name,
         verdicts=[load.order_verdict for load in loads],
@@ -101,7 +89,6 @@ def _target_audit(target: TargetResult) -> TargetAudit:
         ],
         exempt_trials=[bool(trial.unaudited_reason) for trial in target.trials],
         warnings=[text for verdict in trial_verdicts for text in verdict.findings],
-        unpromised={name: Harm.of(verdicts) for name, verdicts in unpromised.items()},
     )
 
 

@@ -88,6 +88,8 @@ class OrderVerdict:
     """Whether a thief still owned the shop after the operator's best effort."""
     conflicting_block_count: int = 0
     """Number of heights at which verifying clients accepted two different blocks."""
+    has_forked: bool = False
+    """Whether clients or nodes had different final blocks at one height."""
 
     @property
     def money_lost(self) -> float:
@@ -115,31 +117,6 @@ class OrderVerdict:
     def passes(self) -> bool:
         """True if no order was lost, duplicated, altered or stored unexpectedly."""
         return not (self.lost or self.duplicated or self.unexpected or self.altered)
-
-
-@dataclass(frozen=True, slots=True)
-class Harm:
-    """What the audits of some loads have found, taken together."""
-
-    lost_count: int = 0
-    altered_count: int = 0
-    money_lost: float = 0.0
-    money_paid: float = 0.0
-    conflicting_block_count: int = 0
-    is_shop_taken_over: bool = False
-
-    @classmethod
-    def of(cls, verdicts: Iterable[OrderVerdict]) -> Harm:
-        """Add up the verdicts."""
-        audits = list(verdicts)
-        return cls(
-            sum(len(audit.lost) for audit in audits),
-            sum(len(audit.altered) for audit in audits),
-            sum(audit.money_lost for audit in audits),
-            sum(audit.money_paid for audit in audits),
-            sum(audit.conflicting_block_count for audit in audits),
-            any(audit.is_shop_taken_over for audit in audits),
-        )
 
 
 def check_orders(
@@ -273,6 +250,7 @@ def run_correctness_checks(
         verdict = check_orders(records, audit.orders, workload, is_misused)
     else:
         verdict = check_writes(audit)
+    verdict = replace(verdict, has_forked=_have_different_blocks(audit.replica_states))
     loss_label = f"no acknowledged {wording.singular_noun} lost"
     checks = [
         _anomaly_check(loss_label, verdict.lost, verdict.acknowledged_count),
@@ -332,7 +310,17 @@ def _add_observed_attacks(
         money_stolen=float(total("money_stolen")),
         is_shop_taken_over=bool(total("is_shop_taken_over")),
         conflicting_block_count=total("conflicting_blocks"),
+        has_forked=verdict.has_forked or bool(total("conflicting_blocks")),
     )
+
+
+def _have_different_blocks(replicas: Iterable[ReplicaState]) -> bool:
+    blocks = {
+        (replica.replication_position, replica.digest)
+        for replica in replicas
+        if replica.order_count >= 0 and replica.replication_position.startswith("block")
+    }
+    return len(blocks) > len({height for height, _ in blocks})
 
 
 def _failed_attack_checks(verdict: OrderVerdict) -> list[CheckResult]:

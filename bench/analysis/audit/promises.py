@@ -56,9 +56,9 @@ def are_within_promise(
         fault
         for fault in faults
         if fault.kind in (*FAULTS_THAT_SPOIL_A_COPY, *CREDENTIAL_FAULTS)
-        and fault.disaster is not None
+        and fault.took_effect
     ]
-    if all(f.disaster and f.disaster.lost_afterwards_count for f in spoiling):
+    if all(fault.lost_afterwards_count for fault in spoiling):
         return True
     if any(fault.kind in CREDENTIAL_FAULTS for fault in spoiling):
         return False

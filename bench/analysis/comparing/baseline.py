@@ -23,8 +23,8 @@ from chandlery.bench.analysis.comparing.setting_changes import (
     manifest_differences,
     service_differences,
 )
-from chandlery.bench.analysis.failures.failover import group_fault_experiments
-from chandlery.bench.analysis.failures.findings import FaultResults, fault_results
+from chandlery.bench.analysis.failures.figures import worst_figures_as_json
+from chandlery.bench.analysis.failures.grouping import judged_injections
 from chandlery.bench.analysis.headline import Quantity
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.setups import RunSetup, run_setup
@@ -66,8 +66,8 @@ class RunComparison:
     targets: Sequence[TargetChanges]
     unpaired_targets: Sequence[str]
     changed_settings: Sequence[str]
-    faults_before: Sequence[FaultResults]
-    faults_after: Sequence[FaultResults]
+    worst_outages: Sequence[Mapping[str, object]]
+    """The worst figures of each fault in both runs, as JSON data."""
 
     @property
     def changes(self) -> list[FigureChange]:
@@ -94,11 +94,25 @@ def compare_runs(before: RunResult, after: RunResult) -> RunComparison:
         ],
         unpaired_targets=unpaired_targets(before, after),
         changed_settings=settings,
-        faults_before=[
-            fault_results(before, e) for e in group_fault_experiments(before)
-        ],
-        faults_after=[fault_results(after, e) for e in group_fault_experiments(after)],
+        worst_outages=_worst_outages(before, after),
     )
+
+
+def _worst_outages(before: RunResult, after: RunResult) -> list[dict[str, object]]:
+    entries: list[dict[str, object]] = []
+    for earlier, target in pair_targets(before, after):
+        firsts, seconds = judged_injections(earlier), judged_injections(target)
+        entries += [
+            {
+                "target": target.name,
+                "fault": key.label(after, target.name),
+                "first": worst_figures_as_json(earlier, firsts[key]),
+                "second": worst_figures_as_json(target, seconds[key]),
+            }
+            for key in firsts
+            if key in seconds
+        ]
+    return entries
 
 
 def _target_changes(

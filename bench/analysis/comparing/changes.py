@@ -28,7 +28,7 @@ from chandlery.bench.analysis.comparing.statistics import (
     estimate_trials_needed,
     median_ratio_interval,
 )
-from chandlery.bench.analysis.failures.failover import unjudged_outages
+from chandlery.bench.analysis.failures.grouping import unjudged_outcomes
 from chandlery.bench.analysis.headline import (
     Quantity,
     headline_figures,
@@ -210,7 +210,7 @@ def figure_changes(before: RunResult, after: RunResult) -> list[FigureChange]:
             base_target_name(old_target.name) == base_target_name(new_target.name)
         )
         must_be_equivalent = _keys_that_must_be_equivalent(after, paired)
-        has_unjudged_fault = bool(unjudged_outages(new_target))
+        has_unjudged_fault = bool(unjudged_outcomes(new_target))
         for change in paired:
             judged = _with_comparison(before, after, change)
             if is_repetition and _is_missing(judged):

@@ -6,7 +6,7 @@ but completes the offered load, is judged as usual.
 
 A target was overloaded if its backlog grew, or if an operation failed more often than
 both 1 % and the SLO allow. A generator was at its limit while it was paused or used
-over 80 % of a core. `failover` blames it if that lasted for 3 s, or for half of the
+over 80 % of a core. `outcome` blames it if that lasted for 3 s, or for half of the
 time until service was normal.
 """
 

@@ -4,7 +4,8 @@
         fault.component_down_at_s, fault.recovery_times
         fault.impact.failed_or_late_buyer_count, fault.impact.unserved_buyer_count
 
-A fault is observed from its injection until the next fault or the end of the load.
+A fault is observed from its injection until the next fault or the end of the load. If
+the trial has a phase for the repair, the observation ends where that phase begins.
 Faults that begin together share one observation, and so have the same impact.
 
 "Order" stands for any counted operation of the workload. A buyer is a client session
@@ -21,7 +22,6 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from heapq import nlargest
-from itertools import pairwise
 from statistics import median
 from typing import Any
 
@@ -38,11 +38,10 @@ from chandlery.bench.analysis.failures.attribution import (
     generator_limited_s,
     overload_before_fault,
 )
-from chandlery.bench.analysis.failures.disaster_outcome import (
-    DisasterOutcome,
-    disaster_outcome,
-)
+from chandlery.bench.analysis.failures.disasters import disaster_facts
 from chandlery.bench.analysis.failures.downtime import (
+    STALL_THRESHOLD_S_MIN,
+    STALLED_BUYERS_MIN,
     Stall,
     downtime_periods,
     find_stalls,
@@ -68,7 +67,7 @@ from chandlery.bench.analysis.latency.objective import is_generator_failure
 from chandlery.bench.analysis.terms import (
     any_counts_toward_throughput,
 )
-from chandlery.bench.results.history import RawTrial
+from chandlery.bench.results.history import RawTrial, filter_records
 from chandlery.bench.results.samples import NS_PER_MS, NS_PER_S, OperationRecord
 from chandlery.bench.workload.fault_kinds import KIND_BY_NAME
 from chandlery.bench.workload.scenario import Scenario, ServiceLevelObjective
@@ -78,11 +77,14 @@ from chandlery.bench.workload.scenario import Scenario, ServiceLevelObjective
 RECOVERY_CHECK_SAMPLE_SIZE = 10
 DATABASE_DOWN_EVENT = "database_down"
 DATABASE_BACK_EVENT = "database_back"
+OBSERVED_EVENT = "observed"
+"""Marks the moment from which the benchmark acts as the operator."""
+REASONS_FOR_REPAIR_PHASE = ("served", "limit")
 
 
 @dataclass(frozen=True, slots=True)
 class CustomerImpact:
-    """The effect of one fault on buyers, until the next fault or the end of the load.
+    """What buyers experienced during the observation of one fault.
 
     The `*_at_s` fields are seconds since the start of the load. `last_affected_at_s` is
     when the last buyer who failed or missed the SLO was done. The module `outage`
@@ -92,6 +94,7 @@ class CustomerImpact:
     """
 
     fault_injected_at_s: float
+    observed_until_s: float
     buyer_count: int
     failed_or_late_buyer_count: int
     unserved_buyer_count: int
@@ -120,6 +123,36 @@ class CustomerImpact:
     def served_buyer_count(self) -> int:
         """Number of buyers who got their order, whether late or in time."""
         return self.buyer_count - self.unserved_buyer_count
+
+    @property
+    def delayed_buyer_count(self) -> int:
+        """Number of buyers who got their order, but not within the SLO."""
+        return self.failed_or_late_buyer_count - self.unserved_buyer_count
+
+    @property
+    def observed_s(self) -> float:
+        """The length of the observation."""
+        return self.observed_until_s - self.fault_injected_at_s
+
+    @property
+    def downtime_s(self) -> float:
+        """The total length of the known periods of downtime."""
+        return total_s(self.downtime_periods_s or ())
+
+    @property
+    def resolution_s(self) -> float:
+        """The length of a stall that may go unnoticed at this load."""
+        arrival_gap_s = self.observed_s / max(1, self.buyer_count)
+        threshold_s = self.stall_threshold_s or STALL_THRESHOLD_S_MIN
+        return max(threshold_s, STALLED_BUYERS_MIN * arrival_gap_s)
+
+    @property
+    def ends_outside_slo(self) -> bool:
+        """Whether a disruption lasted to the end, and did not only just begin."""
+        fault_s, end_s = self.fault_injected_at_s, self.observed_until_s
+        from_s, to_s = merge_outage_periods(fault_s, self.periods_outside_slo_s)[-1]
+        is_lasting = from_s == fault_s or end_s - from_s >= OUTAGE_MERGE_GAP_S
+        return self.failed_or_late_buyer_count > 0 and to_s >= end_s and is_lasting
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,9 +185,10 @@ def customer_impacts(
             fault_index = bisect_right(faults_ns, decided_ns) - 1
             fault_buyers[max(0, fault_index)].append(buyer)
     outages = _measure_outages(records, scenario, [ns / NS_PER_S for ns in faults_ns])
+    ends_s = [*(ns / NS_PER_S for ns in faults_ns[1:]), scenario.phases.load_duration_s]
     impacts = [
-        _customer_impact(at_ns, buyers, outage, scenario.objective)
-        for at_ns, buyers, outage in zip(faults_ns, fault_buyers, outages, strict=True)
+        _customer_impact(*observation, scenario.objective)
+        for observation in zip(faults_ns, ends_s, fault_buyers, outages, strict=True)
     ]
     return _add_downtime_and_recovery(impacts, records, scenario)
 
@@ -294,6 +328,7 @@ def _has_order_in_remaining_steps(
 
 def _customer_impact(
     at_ns: int,
+    end_s: float,
     buyers: Sequence[_BuyerWait],
     outage: OutageFigures,
     objective: ServiceLevelObjective,
@@ -311,6 +346,7 @@ def _customer_impact(
     ]
     return CustomerImpact(
         fault_injected_at_s=at_ns / NS_PER_S,
+        observed_until_s=end_s,
         buyer_count=len(buyers),
         failed_or_late_buyer_count=len(blocked),
         unserved_buyer_count=len(abandoned_ns),
@@ -396,8 +432,37 @@ class FaultTimeline:
     """The buyers who wanted to order in each second of the load, including those who
     failed at an earlier step.
     """
-    disaster: DisasterOutcome | None = None
-    """The further outcomes of a disaster that took effect."""
+    repair_began_at_s: float | None = None
+    """When the benchmark began to undo the fault, if that was during the load."""
+    observation_limit_s: float | None = None
+    """The planned length of an observation that ended early, as the target served."""
+    operator_steps: str = ""
+    has_restored_data: bool = False
+    """Whether a step brought back data that the target could not serve by itself."""
+    served_again_at_s: float | None = None
+    """When every operation worked after a phase for the repair."""
+    evidence: str = ""
+    """What shows that the fault took effect."""
+    false_answer_count: int = 0
+    """Number of false answers that clients accepted. This field and the following ones
+    are measured only for a disaster.
+    """
+    money_exposed: float = 0.0
+    """The payments that were acknowledged before the repair, if that is known."""
+    noticed_after_s: float | None = None
+    alarm: str = ""
+    redundant_after_s: float | None = None
+    censored_order_count: int = 0
+    """Number of orders that the customer whom a compromise censored tried to place."""
+    censored_arrived_count: int = 0
+    """Number of those that were acknowledged during the fault, and then kept."""
+    lost_afterwards_count: int = 0
+    """Number of lost orders that were sent only after the servers ran again."""
+
+    @property
+    def took_effect(self) -> bool:
+        """Whether the fault was injected and, if it is a disaster, left evidence."""
+        return self.impact is not None and bool(self.evidence or not self.is_disaster)
 
     @property
     def is_disaster(self) -> bool:
@@ -429,11 +494,10 @@ def fault_timelines(
     timelines = [
         _build_timeline(raw, scenario, baseline, c, faults_s) for c in event_groups
     ]
-    impacts = customer_impacts(raw.records, scenario, faults_s)
     if not faults_s:
         return timelines
+    impacts = customer_impacts(*_before_repair_phase(raw, scenario), faults_s)
     impact_by_time = dict(zip(faults_s, impacts, strict=True))
-    end_by_time = dict(pairwise([*faults_s, scenario.phases.load_duration_s]))
     overload = overload_before_fault(raw, scenario, faults_s[0])
     limited_before_s = generator_limited_s(raw, scenario.phases.warmup_s, faults_s[0])
     offered = _buyers_by_second(raw.records, scenario)
@@ -452,26 +516,42 @@ def fault_timelines(
             completed.append(timeline)
             continue
         fault_s = start_of[timeline.injected_at_s]
-        disaster = None
-        if timeline.is_disaster and any("evidence" in event for event in events):
+        impact = impact_by_time[fault_s]
+        disaster = {}
+        if timeline.is_disaster and timeline.evidence:
             next_s = min((s for s in faults_s if s > fault_s), default=math.inf)
             workload = scenario.workload
-            disaster = disaster_outcome(raw, workload, events, next_s, lost_counts)
+            disaster = disaster_facts(raw, workload, events, next_s, lost_counts)
         completed.append(
             dataclasses.replace(
                 timeline,
-                impact=impact_by_time[fault_s],
+                impact=impact,
                 orders_lost=None if lost is None else losses[fault_s],
                 overload_before_fault=overload,
                 generator_limited_before_fault_s=limited_before_s,
                 generator_limited_after_fault_s=generator_limited_s(
-                    raw, fault_s, end_by_time[fault_s]
+                    raw, fault_s, impact.observed_until_s
                 ),
                 offered_orders_by_second=offered,
-                disaster=disaster,
+                **disaster,
             )
         )
     return completed
+
+
+def _before_repair_phase(
+    raw: RawTrial, scenario: Scenario
+) -> tuple[Sequence[OperationRecord], Scenario]:
+    """Leave out a trial's phase for the repair, whose length says nothing about the
+    target. A repair after a scenario's `duration_s` is part of the observation.
+    """
+    marks = [e for e in raw.events if e["event"] in ("asked", OBSERVED_EVENT)]
+    if not marks or marks[-1].get("reason") not in REASONS_FOR_REPAIR_PHASE:
+        return raw.records, scenario
+    end_ns = marks[-1]["at_ns"]
+    phases = scenario.phases.truncated_at(end_ns / NS_PER_S)
+    records = filter_records(raw.records, lambda record: record.intended_ns < end_ns)
+    return records, dataclasses.replace(scenario, phases=phases)
 
 
 def _buyers_by_second(
@@ -511,10 +591,12 @@ def _build_timeline(
     first_events: dict[str, dict[str, Any]] = {}
     for event in events:
         first_events.setdefault(event["event"], event)
-    injected_s, dead_s, running_s = (
+    injected_s, dead_s, repair_s, running_s, served_s = (
         first_events[name]["at_ns"] / 1e9 if name in first_events else None
-        for name in ("asked", "dead", "running")
+        for name in ("asked", "dead", OBSERVED_EVENT, "running", "served")
     )
+    observed = first_events.get(OBSERVED_EVENT, {})
+    reason = observed.get("reason")
     not_run = first_events["not_run"]["reason"] if "not_run" in first_events else None
     start_s = math.inf if injected_s is None else injected_s
     next_s = min((at_s for at_s in faults_s if at_s > start_s), default=math.inf)
@@ -560,6 +642,12 @@ def _build_timeline(
         max_order_latency_ms=max(orders_ms, default=None),
         accepts_orders_at_end=_accepts_orders_at_end(orders),
         database_back_at_s=_database_back_at_s(events, end_s),
+        repair_began_at_s=None if reason == "load_end" else repair_s,
+        observation_limit_s=observed["limit_s"] if reason == "served" else None,
+        operator_steps="; ".join(e["steps"] for e in events if e.get("steps")),
+        has_restored_data=any(event.get("restored_data") for event in events),
+        served_again_at_s=served_s,
+        evidence="; ".join(e["evidence"] for e in events if e.get("evidence")),
     )
 
 

@@ -40,6 +40,13 @@ from chandlery.bench.analysis.failures.outage import (
     measure_outage,
     request_timing_from_record,
 )
+from chandlery.bench.analysis.failures.outcome import (
+    DOWNTIME_NOT_STORED,
+    TOO_FEW_CLIENTS,
+    FaultHarm,
+    FaultOutcome,
+    Grade,
+)
 from chandlery.bench.analysis.failures.recovery import (
     calls_by_operation,
     calls_ended_before,
@@ -97,6 +104,7 @@ class OperationVerdict:
     """The counts are of operations, with their retries. A slow one succeeded, but took
     over SLO_MS. These three figures are None if they were not measured.
     """
+    operation_count: int | None = None
 
     def as_json(self) -> dict[str, Any]:
         """Return the verdict as JSON data."""
@@ -182,6 +190,7 @@ def operation_verdict(
         outage.last_affected_s,
         outage.longest_stall_s,
         downtime_s=total_s(downtime_periods(stalls, span.began_at_s, until_s)),
+        operation_count=len(observed),
         failed_count=sum(not wait.succeeded for wait in observed),
         slow_count=sum(
             w.succeeded and w.end_s - w.start_s > SLO_MS / 1000 for w in observed
@@ -402,6 +411,34 @@ class FaultResult:
         ]
         impacts = [verdict.impact for verdict in self.verdicts_by_operation.values()]
         return max(impacts, key=order.index, default=OperationImpact.NO_REQUESTS)
+
+    def outcome(self, workload: WorkloadProfile) -> FaultOutcome:
+        """Return the outcome. An operation that "stops" waited for the repair."""
+        verdicts = self.verdicts_by_operation
+        counted = self.counted_verdict or verdicts.get(workload.counted[0])
+        grade = Grade.of(
+            is_harmed=self.has_lost_or_duplicated_orders,
+            is_aided=any(v.impact is OperationImpact.STOPS for v in verdicts.values()),
+            is_noticed=self.worst_impact is OperationImpact.DEGRADED,
+        )
+        outcome = FaultOutcome(
+            grade,
+            has_recovered=self.recovery_time_s is not None,
+            harm=FaultHarm(lost_count=len(self.lost_orders)),
+            is_audited=not self.not_audited_reason,
+            window_s=self.observed_until_s - self.began_at_s,
+        )
+        if counted is None or counted.impact is OperationImpact.NO_REQUESTS:
+            return replace(outcome, doubt=TOO_FEW_CLIENTS)
+        if counted.downtime_s is None:
+            return replace(outcome, doubt=DOWNTIME_NOT_STORED)
+        total = max(1, counted.operation_count or counted.request_count)
+        return replace(
+            outcome,
+            downtime_s=counted.downtime_s,
+            unserved_share=min(1.0, (counted.failed_count or 0) / total),
+            delayed_share=min(1.0, (counted.slow_count or 0) / total),
+        )
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 
 from chandlery.bench.analysis.audit.promises import validator_count
 from chandlery.bench.analysis.comparing.comparison import CERTAIN_RATIO_OF_MAXIMA
-from chandlery.bench.analysis.failures.disasters import FaultTrial
+from chandlery.bench.analysis.failures.findings import FaultTrial
 from chandlery.bench.analysis.failures.outcome import FaultOutcome, Grade
 from chandlery.bench.analysis.headline import DOWNTIME_RESOLUTION_S_MIN
 from chandlery.bench.analysis.judging.slo import Disqualification, disqualification_of
@@ -119,7 +119,7 @@ def analyse_choice(
     such as the failure of a standby, leaves nothing to choose from.
     """
     targets_min = min(2, len(result.measured_targets))
-    shared = [fault for fault in faults if len(fault.effect_by_target) >= targets_min]
+    shared = [fault for fault in faults if len(fault.targets) >= targets_min]
     return ChoiceFindings(
         [_option(result, target, throughput, shared) for target in result.targets],
         [fault.name for fault in shared],

@@ -1,17 +1,9 @@
 """Collects a run's verdict together with the evidence for it."""
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from chandlery.bench.analysis.audit.orders import CheckResult
-from chandlery.bench.analysis.failures.failover import (
-    Outage,
-    coarse_resolution_s,
-    outages_in_trial,
-    trial_downtimes_s,
-    unjudged_outages,
-    worst_trial_downtime_s,
-)
 from chandlery.bench.analysis.headline import error_rate_percent
 from chandlery.bench.analysis.judging.second_server import (
     SecondServerFailure,
@@ -51,19 +43,6 @@ class TrialEvidence:
 
 
 @dataclass(frozen=True, slots=True)
-class DowntimeEvidence:
-    """The downtime that all faults of a trial caused together on one target."""
-
-    has_faults: bool
-    worst_s: float | None
-    """The downtime in the worst trial, or None if another may have been worse."""
-    highest_known_s: float | None
-    coarse_resolution_s: float
-    unjudged: Sequence[Outage]
-    failing_operations: Collection[str]
-
-
-@dataclass(frozen=True, slots=True)
 class TargetEvidence:
     """What the verdict rests on for one target."""
 
@@ -85,7 +64,6 @@ class TargetEvidence:
     unaudited_reason: str
     unidentified_write_count: int
     unread_data_reason: str
-    downtime: DowntimeEvidence
 
     def trial(self, number: int | None) -> TrialEvidence | None:
         """Return the trial with this number, if there is one."""
@@ -163,7 +141,6 @@ def _target_evidence(result: RunResult, target: TargetResult) -> TargetEvidence:
         ),
         unidentified_write_count=target.unidentified_write_count,
         unread_data_reason=unread_data_reason(target),
-        downtime=_downtime_evidence(target),
     )
 
 
@@ -194,23 +171,6 @@ def _trial_evidence(
 def _failed_checks(*loads: TrialResult | SweepAudit) -> list[CheckResult]:
     checks = (check for load in loads for check in load.correctness_checks)
     return [check for check in checks if check.passed is False]
-
-
-def _downtime_evidence(target: TargetResult) -> DowntimeEvidence:
-    return DowntimeEvidence(
-        has_faults=bool(target.fault_trials),
-        worst_s=worst_trial_downtime_s(target),
-        highest_known_s=max(filter(None, trial_downtimes_s(target)), default=None),
-        coarse_resolution_s=coarse_resolution_s(target),
-        unjudged=unjudged_outages(target),
-        failing_operations={
-            name
-            for trial in target.fault_trials
-            for outage in outages_in_trial(target, trial)
-            if outage.is_judged
-            for name in outage.impact.failing_operations
-        },
-    )
 
 
 def _sweep_problem(target: TargetResult) -> str:

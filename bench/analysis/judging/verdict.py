@@ -17,11 +17,8 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from chandlery.bench.analysis.failures.failover import (
-    coarse_resolution_s,
-    trial_downtimes_s,
-    worst_trial_downtime_s,
-)
+from chandlery.bench.analysis.failures.grouping import downtime_verdict
+from chandlery.bench.analysis.failures.outcome import FaultOutcome, fault_outcome
 from chandlery.bench.analysis.judging.second_server import second_server_failure
 from chandlery.bench.analysis.judging.slo import (
     judged_trials,
@@ -35,6 +32,9 @@ from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.trial import OperationResult, TrialResult
 from chandlery.bench.workload.scenario import OperationThreshold
 from chandlery.common.commands import ExitCode
+
+RECOVERY_TIME_S_MAX = 10.0
+"""A target has this long to reconnect after its last server is back."""
 
 
 class Criterion(Enum):
@@ -53,6 +53,8 @@ class Criterion(Enum):
     SLO = auto()
     SUCCESS_THRESHOLD = auto()
     LATENCY_THRESHOLD = auto()
+    RECOVERY = auto()
+    """The target serves again once all its servers are back."""
     DOWNTIME = auto()
 
     @property
@@ -80,6 +82,8 @@ class Finding:
     holds: bool | None
     trial: TrialResult | None = None
     threshold: OperationThreshold | None = None
+    outcome: FaultOutcome | None = None
+    """The outcome of the fault that decides a finding on recovery or downtime."""
 
     @property
     def target_name(self) -> str:
@@ -150,18 +154,20 @@ def judge_run(
             findings.append(Finding(Criterion.BELOW_PEAK, target, None))
         for threshold in result.scenario.thresholds:
             findings += _threshold_findings(result, target, threshold)
+        findings += _recovery_findings(target)
         if max_downtime_s is not None:
-            holds = _is_downtime_within(target, max_downtime_s)
-            findings.append(Finding(Criterion.DOWNTIME, target, holds))
+            holds, outcome = downtime_verdict(target, max_downtime_s)
+            findings.append(Finding(Criterion.DOWNTIME, target, holds, outcome=outcome))
     return RunVerdict(tuple(findings))
 
 
-def _is_downtime_within(target: TargetResult, limit_s: float) -> bool | None:
-    if any(total_s and total_s > limit_s for total_s in trial_downtimes_s(target)):
-        return False
-    if worst_trial_downtime_s(target) is None or coarse_resolution_s(target) > limit_s:
-        return None
-    return True
+def _recovery_findings(target: TargetResult) -> Iterator[Finding]:
+    """Yield a finding for each trial that ended down, although no server was away."""
+    for trial in filter(target.is_within_promise, target.fault_trials):
+        outcome = fault_outcome(trial)
+        if outcome.stuck_s is not None and not outcome.doubt:
+            holds = None if outcome.stuck_s < RECOVERY_TIME_S_MAX else False
+            yield Finding(Criterion.RECOVERY, target, holds, trial, outcome=outcome)
 
 
 def _measurement_findings(result: RunResult, target: TargetResult) -> Iterator[Finding]:

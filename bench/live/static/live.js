@@ -112,7 +112,7 @@ function show(target, top) {
   const completed = target.sold === 1 ? completed_singular : completed_plural;
   write(words[0], `${target.sold.toLocaleString("en")} ${completed}${wait}`);
   write(words[1], target.missing ?? `the last minute, up to ${top} per second`);
-  write(outage, target.outage ? outageText(target.outage) : "");
+  write(outage, target.outcome || (target.outage ? outageText(target.outage) : ""));
   write(hand, target.by_hand.length && !isArena ? SPOILED : "");
 }
 
@@ -173,8 +173,19 @@ async function follow() {
     return {};
   });
   if (!state) return write(said, ENDED);
-  if (state.is_over) write(said, "The measurement is finished. The report is in the run's folder.");
+  if (state.report) return showReport(state.report);
   next();
+}
+
+// The server exits next, and a link to a file would be blocked, so the page keeps a copy.
+async function showReport(path) {
+  const html = await (await fetch("report.html")).text();
+  const link = document.createElement("a");
+  link.href = URL.createObjectURL(new Blob([html], { type: "text/html" }));
+  link.download = "report.html";
+  link.textContent = "Get the report";
+  said.replaceChildren("The run is finished. ", link, `, or open ${path}.`);
+  document.body.className = "finished";
 }
 
 // Shows a programming error on the page; the console has its details.

@@ -1,12 +1,10 @@
 """Draws the orders around each fault, and over the course of each trial."""
 
-import math
-from collections.abc import Sequence
+from dataclasses import replace
 
-from chandlery.bench.analysis.failures.failover import Outage
 from chandlery.bench.analysis.failures.findings import (
     FailureFindings,
-    FaultResults,
+    FaultTrial,
     Timeline,
 )
 from chandlery.bench.analysis.setups import RunSetup
@@ -17,219 +15,122 @@ from chandlery.bench.report.charts import (
 )
 from chandlery.bench.report.colours import FAULT_COLOUR, target_colours
 from chandlery.bench.report.drawing import Drawing
-from chandlery.bench.report.failures.cells import (
-    downtime_cell,
-    fault_experiment_title,
-    format_served_share,
-    time_to_normal_cell,
-)
 from chandlery.bench.report.plot import (
     INK,
     Axis,
-    Label,
     Plot,
     Shape,
     linear_axis,
     logarithmic_axis,
     rectangle,
 )
-from chandlery.bench.results.document import (
-    Chart,
-    ReportRow,
-    ReportTable,
-    format_number,
-)
+from chandlery.bench.results.document import Chart, ReportRow, ReportTable
+from chandlery.bench.workload.wording import capitalized
 
 DOWNTIME_OPACITY = 0.2
+MARKS_CAPTION = "Red line: a fault. Black line: its repair begins. Shaded: downtime."
 
 
 def main_fault_chart(failures: FailureFindings) -> Chart | None:
     """Return the chart of the run's first fault, if it has one."""
-    return fault_chart(failures.run, failures.faults[0]) if failures.faults else None
+    chart = fault_chart(failures.run, failures.faults[0]) if failures.faults else None
+    return chart and replace(chart, svg_file_name=FAILURE_SVG)
 
 
-def fault_chart(run: RunSetup, fault: FaultResults) -> Chart | None:
-    """Return a chart of each target's offered and completed orders around a fault."""
-    outages = [
-        max(one.judged, key=_unserved_share_under_load)
-        if one.judged
-        else one.unjudged[0]
-        for one in fault.outcomes
-        if one.judged or one.unjudged
+def fault_chart(run: RunSetup, fault: FaultTrial) -> Chart | None:
+    """Return a chart of the orders around a fault, in each target's worst trial."""
+    shown = [
+        (timeline, min(faults_s))
+        for timeline in map(fault.worst_timeline, fault.targets)
+        if (
+            faults_s := [
+                f.impact.fault_injected_at_s for f in timeline.faults if f.impact
+            ]
+        )
     ]
-    if not outages:
+    if not shown:
         return None
-    end_s = max(o.observation_duration_s for o in outages)
-    wording = run.wording
-    x = linear_axis("seconds since the fault", [end_s], -SECONDS_SHOWN_BEFORE_FAULT)
-    # Scale the y axis to twice the normal order rate. The burst of orders after a
-    # recovery is clipped, because it would dwarf the other bars.
-    rates = (
-        o.buyers_per_s if o.is_under_load else o.offered_orders_per_s for o in outages
-    )
-    offered_rate = max(1, round(max(rates)))
-    has_series = any(o.completed_orders_by_second for o in outages)
-    ticks = [(0.0, "0"), (offered_rate, f"{offered_rate:,}")] if has_series else []
-    height_px = 90 if fault.is_under_load else 44
-    colours = target_colours(run)
+    lengths_s = [timeline.duration_s - fault_s for timeline, fault_s in shown]
+    x = linear_axis("seconds since the fault", lengths_s, -SECONDS_SHOWN_BEFORE_FAULT)
+    # The burst of orders after a recovery is cut off, or it would dwarf the other bars.
+    rate = max(1, round(max(timeline.offered_orders_per_s for timeline, _ in shown)))
+    ticks = [(0.0, "0"), (rate, f"{rate:,}")]
     plots = []
     rows: list[ReportRow] = []
-    for outage in outages:
-        name = outage.target_name
-        y = Axis(f"{name}: {_outcome_text(outage)}", 0, 2 * offered_rate, ticks)
-        plot = Plot(x, y, height_px if has_series else 16)
-        plots.append(plot)
-        _shade_downtime(plot, outage, 0.0)
-        observed_s = outage.observation_duration_s
-        if observed_s < 0.75 * end_s:  # A shorter gap has no space for the label.
-            plot.labels.append(Label((observed_s + 0.5, 0), "not observed", rise_px=3))
-        completed = _counts_around_fault(outage, outage.completed_orders_by_second)
-        offered = _counts_around_fault(outage, outage.fault.offered_orders_by_second)
-        _draw_counts_per_second(plot, [*completed.items()], colours[name])
-        line = [(at_s + 0.5, min(count, y.high)) for at_s, count in offered.items()]
-        plot.shapes.append(Shape([line] if line else [], INK, 1.0))
-        rows += [
-            [name, f"{at_s:z.0f}", format_number(offered.get(at_s)), str(count)]
-            for at_s, count in completed.items()
-        ]
-    caption = _fault_marks_text(outages)
-    if any(outage.fault.offered_orders_by_second for outage in outages):
-        caption = f"Line: {wording.plural_noun} offered. {caption}"
-    if has_series:
-        caption = (
-            f"Bars: {wording.plural_noun} completed per second, cut off at "
-            f"{2 * offered_rate:,}. {caption}"
-        )
-    counts = [f"{wording.plural_noun} {verb}" for verb in ("offered", "completed")]
-    title = fault_experiment_title(fault)
-    table = ReportTable(("target", "seconds since the fault", *counts), rows)
-    return Chart(title, caption, Drawing(title, [plots]), table, FAILURE_SVG)
-
-
-def _unserved_share_under_load(outage: Outage) -> float:
-    if not outage.is_under_load:
-        return 0.0
-    return 1 - (outage.served_share or 0.0) + (not outage.has_recovered)
-
-
-def _counts_around_fault(
-    outage: Outage, counts_by_second: Sequence[tuple[int, int]]
-) -> dict[float, int]:
-    """Return the counts that a fault's chart shows, by seconds since the fault."""
-    fault_s = outage.impact.fault_injected_at_s
-    last_s = outage.observation_duration_s - 0.9
-    return {
-        second - fault_s: count
-        for second, count in counts_by_second
-        if -SECONDS_SHOWN_BEFORE_FAULT <= second - fault_s <= last_s
-    }
-
-
-def _outcome_text(outage: Outage) -> str:
-    if outage.not_judged_reason:
-        return outage.not_judged_reason
-    if outage.is_under_load and outage.served_share is not None:
-        served = f"{format_served_share(outage.served_share)} served"
-        if not outage.has_recovered:
-            return f"{served}, never normal"
-        return f"{served}, normal after {time_to_normal_cell(outage).text}"
-    text = downtime_cell(outage).text
-    if outage.downtime_s is None or math.isinf(outage.downtime_s):
-        return text
-    return f"downtime {text}" if outage.downtime_s else "no downtime"
-
-
-def _fault_marks_text(outages: Sequence[Outage]) -> str:
-    """Explain what `_shade_downtime` draws."""
-    if not outages:
-        return ""
-    return "Red line: the fault. Shaded: downtime."
-
-
-def _shade_downtime(plot: Plot, outage: Outage, at_s: float) -> None:
-    """Mark a fault at the time `at_s`, and shade the downtime that followed."""
-    end_s = min(at_s + outage.observation_duration_s, plot.x.high)
-    boxes = [
-        rectangle(at_s + from_s, min(at_s + to_s, end_s), plot.y.low, plot.y.high)
-        for from_s, to_s in outage.downtime_periods_s
-        if at_s + from_s < end_s
-    ]
-    plot.shapes.append(Shape(boxes, FAULT_COLOUR, opacity=DOWNTIME_OPACITY))
-    plot.draw_vertical_line(at_s, plot.y.low, plot.y.high, FAULT_COLOUR)
-
-
-def _draw_counts_per_second(
-    plot: Plot, counts: Sequence[tuple[float, int]], colour: str
-) -> None:
-    boxes = [
-        rectangle(at_s + 0.08, at_s + 0.92, 0, min(count, plot.y.high))
-        for at_s, count in counts
-        if count and at_s < plot.x.high
-    ]
-    plot.shapes.append(Shape(boxes, colour))
+    for timeline, fault_s in shown:
+        title = run.title(timeline.target)
+        plots.append(Plot(x, Axis(title, 0, 2 * rate, ticks), 60))
+        counts = _draw_course(run, plots[-1], timeline, fault_s)
+        rows += [[title, f"{at_s:z.0f}", str(count)] for at_s, count in counts]
+    orders = run.wording.plural_noun
+    caption = f"Bars: {orders} completed per second, cut off at {2 * rate:,}."
+    table = ReportTable(("target", x.title, f"{orders} completed"), rows)
+    title = capitalized(fault.name)
+    return Chart(title, f"{caption} {MARKS_CAPTION}", Drawing(title, [plots]), table)
 
 
 def timeline_chart(run: RunSetup, timeline: Timeline) -> Chart:
-    """Return a chart of order latency and throughput over time, with faults marked."""
-    colour = target_colours(run)[timeline.target]
+    """Return a chart of order latency and throughput over the whole of one trial."""
     wording = run.wording
-    counts = [count for _, count in timeline.completed_orders_by_second]
     x = Axis("seconds since the start of the load", 0, timeline.duration_s or 1)
-    rate_plot = Plot(x, linear_axis(wording.rate_unit, counts), 70)
-    _draw_counts_per_second(rate_plot, timeline.completed_orders_by_second, colour)
-    plots = [rate_plot]
-    caption = f"Bars: {wording.plural_noun} completed per second."
-    if timeline.block_times_s:
-        caption += " Marks at their foot: final blocks."
-        marks = [
-            [(at_s, 0.0), (at_s, rate_plot.y.high * 0.08)]
-            for at_s in timeline.block_times_s
-            if 0 <= at_s <= x.high
-        ]
-        rate_plot.shapes.append(Shape(marks, INK, 0.5))
-    header = ["second", f"{wording.plural_noun} completed"]
-    rows = [[str(s), str(count)] for s, count in timeline.completed_orders_by_second]
+    rates = [count for _, count in timeline.completed_orders_by_second]
+    plots = [Plot(x, linear_axis(wording.rate_unit, rates), 70)]
+    counts = _draw_course(run, plots[0], timeline, 0.0)
+    captions = [f"Bars: {wording.plural_noun} completed per second."]
     if timeline.latency_samples:  # A published run has none.
-        plots.insert(
-            0, _latency_samples_plot(timeline, x, wording.singular_noun, colour)
-        )
-        caption = (
+        plots.append(_latency_plot(run, timeline, x))
+        captions.append(
             f"Each point is one {wording.singular_noun} at its intended start; large "
-            f"ones failed (red) or have an unknown outcome (grey). {caption}"
+            "ones failed (red) or have an unknown outcome (grey)."
         )
-        header += [
-            f"{wording.plural_noun} started",
-            "of these not served",
-            "slowest, ms",
-        ]
-        for row, (second, _) in zip(
-            rows, timeline.completed_orders_by_second, strict=True
-        ):
-            row.extend(_timeline_cells_for_second(timeline, second))
-    outages = timeline.outages
-    for outage in outages:
-        _shade_downtime(plots[0], outage, outage.impact.fault_injected_at_s)
-    title = f"{timeline.target}, trial {timeline.trial_number}"
-    caption = f"{caption} {_fault_marks_text(outages)}".strip()
-    return Chart(title, caption, Drawing(title, [plots]), ReportTable(header, rows))
+    if timeline.faults:
+        captions.append(MARKS_CAPTION)
+    rows = [[f"{at_s:.0f}", str(count)] for at_s, count in counts]
+    table = ReportTable(("second", f"{wording.plural_noun} completed"), rows)
+    title = f"{run.title(timeline.target)}, trial {timeline.trial_number}"
+    return Chart(title, " ".join(captions), Drawing(title, [plots]), table)
 
 
-def _latency_samples_plot(timeline: Timeline, x: Axis, noun: str, colour: str) -> Plot:
+def _draw_course(
+    run: RunSetup, plot: Plot, timeline: Timeline, origin_s: float
+) -> list[tuple[float, int]]:
+    """Draw a trial's orders per second, its faults and their downtime, with times that
+    count from `origin_s`. Return the orders that are drawn.
+    """
+    low, high = plot.y.low, plot.y.high
+    impacts = dict.fromkeys(fault.impact for fault in timeline.faults if fault.impact)
+    downtime = [
+        rectangle(from_s - origin_s, to_s - origin_s, low, high)
+        for impact in impacts
+        for from_s, to_s in impact.downtime_periods_s or ()
+    ]
+    counts = [
+        (second - origin_s, count)
+        for second, count in timeline.completed_orders_by_second
+        if plot.x.low <= second - origin_s and second + 0.9 < timeline.duration_s
+    ]
+    bars = [rectangle(s + 0.08, s + 0.92, 0, min(n, high)) for s, n in counts if n]
+    plot.shapes.append(Shape(downtime, FAULT_COLOUR, opacity=DOWNTIME_OPACITY))
+    plot.shapes.append(Shape(bars, target_colours(run)[timeline.target]))
+    marks = [(impact.fault_injected_at_s, FAULT_COLOUR) for impact in impacts]
+    marks += [
+        (f.repair_began_at_s, INK) for f in timeline.faults if f.repair_began_at_s
+    ]
+    for at_s, colour in marks:
+        plot.draw_vertical_line(min(at_s - origin_s, plot.x.high), low, high, colour)
+    return counts
+
+
+def _latency_plot(run: RunSetup, timeline: Timeline, x: Axis) -> Plot:
     samples = timeline.latency_samples
-    y = logarithmic_axis(f"{noun} latency, ms (log)", (ms for _, ms, _ in samples))
-    plot = Plot(x, y, 150)
-    for outcome, dot_colour in {"ok": colour, **OUTCOME_COLOURS}.items():
+    title = f"{run.wording.singular_noun} latency, ms (log)"
+    plot = Plot(x, logarithmic_axis(title, (ms for _, ms, _ in samples)), 150)
+    colours = {"ok": target_colours(run)[timeline.target], **OUTCOME_COLOURS}
+    for outcome, colour in colours.items():
         points = [
-            (at_s, max(ms, y.low))
+            (at_s, max(ms, plot.y.low))
             for at_s, ms, status in samples
             if status == outcome and at_s <= x.high
         ]
-        plot.draw_dots(points, dot_colour, 3 if outcome == "ok" else 5, 0.7)
+        plot.draw_dots(points, colour, 3 if outcome == "ok" else 5, 0.7)
     return plot
-
-
-def _timeline_cells_for_second(timeline: Timeline, second: int) -> list[str]:
-    points = [p for p in timeline.latency_samples if second <= p[0] < second + 1]
-    slowest = max((ms for _, ms, _ in points), default=None)
-    unserved = sum(outcome != "ok" for _, _, outcome in points)
-    return [str(len(points)), str(unserved), format_number(slowest)]

@@ -1,6 +1,6 @@
 """Words the outcome of a fault as its grade and one figure, such as "outage 22 s"."""
 
-from chandlery.bench.analysis.failures.outcome import FaultOutcome, Grade
+from chandlery.bench.analysis.failures.outcome import PAUSE_S_MAX, FaultOutcome, Grade
 from chandlery.bench.results.document import (
     NOT_MEASURED,
     ReportCell,
@@ -9,53 +9,76 @@ from chandlery.bench.results.document import (
 )
 from chandlery.bench.workload.wording import WorkloadWording
 
-PAUSE_S_MAX = 1.0
-"""Downtime below this is called a pause, and from here on an outage."""
+STYLE_BY_GRADE = {
+    Grade.NO_EFFECT: "good",
+    Grade.RECOVERED: "note",
+    Grade.NEEDED_OPERATOR: "bad",
+    Grade.HARMED: "bad",
+}
 
 
 def outcome_text(outcome: FaultOutcome | None, wording: WorkloadWording) -> str:
-    """Return a few words for an outcome. They can follow "with" or a colon."""
+    """Return a few words for an outcome."""
     if outcome is None:
         return NOT_MEASURED
     match outcome.grade:
         case Grade.NO_EFFECT:
-            return "no effect"
+            text = "no effect"
         case Grade.RECOVERED:
-            kind = "pause" if outcome.downtime_s < PAUSE_S_MAX else "outage"
-            return f"{kind} {format_number(outcome.downtime_s, 2)} s"
+            text = _disruption_text(outcome, wording)
+        case Grade.NEEDED_OPERATOR if outcome.is_harm_undone:
+            text = "restored by an operator"
         case Grade.NEEDED_OPERATOR:
-            return "down until repaired"
+            text = "down until repaired"
         case Grade.HARMED:
             return harm_texts(outcome, wording)[0]
+    return text if outcome.is_audited else f"{text}, {wording.not_audited_text}"
 
 
 def outcome_cell(outcome: FaultOutcome | None, wording: WorkloadWording) -> ReportCell:
     """Return `outcome_text` as a cell, coloured by the grade."""
-    text = outcome_text(outcome, wording)
-    if outcome is None:
-        return ReportCell(text)
-    if outcome.grade is Grade.NO_EFFECT:
-        return ReportCell(text, None, "good")
-    return ReportCell(text, None, "note" if outcome.is_survived else "bad")
+    style = STYLE_BY_GRADE[outcome.grade] if outcome and outcome.is_audited else ""
+    return ReportCell(outcome_text(outcome, wording), None, style)
+
+
+def _disruption_text(outcome: FaultOutcome, wording: WorkloadWording) -> str:
+    """Return the gravest figure of a disruption from which the target recovered."""
+    seconds = format_number(round(outcome.downtime_s, 1), 2)
+    unserved, delayed = outcome.unserved_share, outcome.delayed_share
+    buyers = wording.affected_plural
+    figures = (
+        (outcome.downtime_s >= PAUSE_S_MAX, f"outage {seconds} s"),
+        (unserved, f"{format_share(unserved)} of {buyers} not served"),
+        (outcome.downtime_s, f"pause {seconds} s"),
+        (delayed, f"{format_share(delayed)} of {buyers} delayed"),
+    )
+    return next((text for amount, text in figures if amount), "recovered by itself")
 
 
 def harm_texts(outcome: FaultOutcome, wording: WorkloadWording) -> list[str]:
     """Return each kind of harm that a fault did, starting with the gravest."""
     harm, orders = outcome.harm, wording.plural_noun
+    deceived = harm.false_answer_count
+    lost = wording.count(harm.lost_count)
+    if harm.lost_share:  # `spof` knows no total.
+        lost = f"{format_share(harm.lost_share)} of {orders}"
     kinds = (
         (harm.has_forked, "the chain forked"),
-        (harm.is_shop_taken_over, "shop taken over for good"),
-        (harm.stolen_share, f"{_percent(harm.stolen_share)} of money stolen"),
-        (harm.lost_share, f"{_percent(harm.lost_share)} of {orders} lost"),
-        (harm.altered_share, f"{_percent(harm.altered_share)} of {orders} altered"),
-        (
-            harm.false_answer_count,
-            format_count(harm.false_answer_count, "false answer"),
-        ),
+        (harm.is_shop_taken_over, "shop lost for good"),
+        (harm.stolen_share, f"{format_share(harm.stolen_share)} of money stolen"),
+        (harm.lost_count, f"{lost} lost"),
+        (harm.refunded_share, f"{format_share(harm.refunded_share)} of sales lost"),
+        (harm.altered_share, f"{format_share(harm.altered_share)} of {orders} altered"),
+        (deceived, format_count(deceived, "false answer")),
         (harm.censored_order_count, "one client censored"),
+        (harm.stolen_share and not harm.is_shop_taken_over, "shop regained"),
     )
-    return [text for amount, text in kinds if amount] or ["failed the audit"]
+    return [text for amount, text in kinds if amount] or ["failed a check"]
 
 
-def _percent(share: float) -> str:
-    return f"{format_number(100 * share, 2)} %"
+def format_share(share: float) -> str:
+    """Format a share in percent, which is 0 or 100 only if it is exactly so."""
+    percent = 100 * share
+    if 0 < percent < 10:
+        return f"{format_number(percent, 1)} %"
+    return f"{min(percent, 99 if share < 1 else 100):.0f} %"

@@ -2,13 +2,13 @@
 
 import json
 import math
-from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 
-from chandlery.bench.analysis.failures.disaster_outcome import disaster_outcome
-from chandlery.bench.analysis.failures.disasters import analyse_disasters
+from chandlery.bench.analysis.failures.disasters import disaster_facts
+from chandlery.bench.analysis.failures.figures import fault_trials_as_json
+from chandlery.bench.analysis.failures.outcome import fault_outcome
 from chandlery.bench.analysis.judging.verdict import judge_run
 from chandlery.bench.analysis.published import read_run
 from chandlery.bench.analysis.run import analyse_run
@@ -80,9 +80,8 @@ def disaster_run(root, target, events, lost=(), health=()):
 
 
 def effect_of(result):
-    (disaster,) = analyse_disasters(result).disasters
-    (effect,) = disaster.effect_by_target.values()
-    return effect
+    (entry,) = fault_trials_as_json(result)["disasters"]
+    return SimpleNamespace(**entry)
 
 
 @pytest.mark.parametrize(
@@ -132,7 +131,7 @@ def test_disk_loss_without_replication_lag_can_show_only_harm(tmp_path, lost):
     events[1]["evidence"] = f"{NOT_HELD_BACK_REASON}: timeout; it lost its files"
     effect = effect_of(disaster_run(tmp_path, "redundant", events, lost))
     assert (effect.is_survived, effect.lost_count) == (False, len(lost))
-    assert effect.not_measured_reason == ("" if lost else NOT_HELD_BACK_REASON)
+    assert effect.doubt == ("" if lost else NOT_HELD_BACK_REASON)
 
 
 def test_fault_without_evidence_is_not_measured_and_excuses_no_loss(tmp_path):
@@ -174,9 +173,9 @@ def test_a_disaster_that_took_effect_does_not_vouch_for_one_that_did_not(tmp_pat
     events = fault_events("disk-loss", "validator1")
     events += [asked, {**asked, "event": "not_run", "reason": "needs root"}]
     effect = effect_of(disaster_run(tmp_path / "a", "validators-4", events))
-    assert (effect.not_measured_reason, effect.is_survived) == ("needs root", False)
+    assert (effect.doubt, effect.is_survived) == ("needs root", False)
     effect = effect_of(disaster_run(tmp_path / "b", "validators-4", events, lost={3}))
-    assert (effect.not_measured_reason, effect.lost_count) == ("", 1)
+    assert (effect.grade, effect.lost_count) == ("harmed", 1)
 
 
 def test_a_fault_beyond_the_promise_excuses_no_order_sent_after_it(tmp_path):
@@ -232,8 +231,8 @@ def test_a_censored_order_arrives_only_if_it_is_acknowledged_during_the_fault(
         for sent_s, final_s in periods_s
     ]
     raw = SimpleNamespace(records=records, typed_metadata=SimpleNamespace(health=()))
-    outcome = disaster_outcome(raw, SCENARIO.workload, events, math.inf, ())
-    assert (outcome.censored_order_count, outcome.censored_arrived_count) == expected
+    facts = disaster_facts(raw, SCENARIO.workload, events, math.inf, ())
+    assert (facts["censored_order_count"], facts["censored_arrived_count"]) == expected
 
 
 def test_acknowledged_order_of_a_censored_customer_arrives_only_if_it_is_stored(
@@ -245,32 +244,27 @@ def test_acknowledged_order_of_a_censored_customer_arrives_only_if_it_is_stored(
     effect = effect_of(disaster_run(tmp_path, "validators-4", events, lost=own[:2]))
     assert effect.censored_order_count == len(own)
     assert effect.censored_arrived_count == len(own) - 2
-    unharmed = replace(effect, lost_count=0, passes_all_checks=True)
-    assert not unharmed.is_survived
 
 
 @pytest.mark.parametrize(
-    ("refused", "has_stopped"), [({0}, False), (set(range(7)), True)]
+    ("refused", "is_censored"), [({0}, True), (set(range(7)), False)]
 )
-def test_target_that_refuses_only_the_censored_customer_has_not_stopped(
-    tmp_path, refused, has_stopped
-):
+def test_target_that_refuses_everybody_censors_nobody(tmp_path, refused, is_censored):
     events = fault_events("compromise", "validator1", censored_customer=0)[:3]
     events[-1]["at_ns"] = at_ns(50)  # The operator is dishonest until the load ends.
     disaster_run(tmp_path, "validators-4", events)
     [path] = tmp_path.glob("*-made*/targets/*/trial-1/history.jsonl")
     records = [json.loads(line) for line in path.read_text().splitlines()]
     for record in records:
-        is_refused = record["customer"] in refused and record["sent_ns"] > at_ns(30)
+        is_refused = record["customer"] in refused and record["sent_ns"] > at_ns(3)
         if is_refused and record["operation"] == "place_order":
             end_ns = record["sent_ns"] + 10 * 10**9
             record.update(outcome="unknown", order=None, amount=None, final_ns=end_ns)
             record["attempts"][0].update(outcome="unknown", ended_ns=end_ns)
     path.write_text("".join(json.dumps(record) + "\n" for record in records))
-    effect = effect_of(analyse_run(RunFolder.open(path.parents[3])))
-    assert effect.turned_away_count > 0
-    assert effect.has_stopped is has_stopped
-    assert not effect.is_survived
+    (trial,) = analyse_run(RunFolder.open(path.parents[3])).targets[0].trials
+    assert bool(fault_outcome(trial).harm.censored_order_count) is is_censored
+    assert not fault_outcome(trial).is_survived
 
 
 @pytest.mark.slow
@@ -279,5 +273,5 @@ def test_published_run_keeps_the_outcomes_of_its_disasters(tmp_path):
     result = disaster_run(tmp_path, "single", events, lost={3}, health=RESTART)
     publish_report(result, tmp_path / "page")
     published = read_run(RunFolder.open(tmp_path / "page"))
-    assert analyse_disasters(published) == analyse_disasters(result)
+    assert effect_of(published) == effect_of(result)
     assert judge_run(published).exit_code is ExitCode.OK

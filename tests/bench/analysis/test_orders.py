@@ -3,7 +3,6 @@
 import dataclasses
 
 from chandlery.bench.analysis.audit.orders import (
-    Harm,
     check_orders,
     run_correctness_checks,
 )
@@ -121,7 +120,7 @@ def test_money_lost_is_the_payments_of_lost_orders_plus_the_final_theft() -> Non
         {"event": "evidence", "money_stolen": "200", "is_shop_taken_over": 0},
     ]
     verdict, checks = run_correctness_checks(records, audit(), events=events)
-    assert Harm.of([verdict] * 2) == Harm(2, money_lost=1000, money_paid=1000)
+    assert (verdict.money_lost, verdict.money_paid) == (500, 500)
     assert "no money stolen" in [c.name for c in checks if c.passed is False]
 
 

@@ -90,40 +90,32 @@ def test_component_is_a_spof_only_if_its_fault_stops_service_or_loses_data() -> 
     )
     assert made.single_points_of_failure == ["balancer", "db1"]
     text = "\n".join(format_spof_matrix(made))
-    assert mentions(text, "2 single points", "3 components", "balancer and db1")
-
-
-def test_spof_table_shows_the_outage_duration_of_a_degraded_operation() -> None:
-    text = "\n".join(
-        format_spof_matrix(
-            matrix(cell("db1", OperationImpact.WORKS, OperationImpact.DEGRADED))
-        )
-    )
-    assert "degraded (down 19.3 s)" in text
-    assert mentions(text, "no single point", "1 component")
+    assert mentions(text, "single points", "balancer, db1")
 
 
 def printed(fault):
     return " ".join(" ".join(format_spof_matrix(matrix(fault))).split())
 
 
-def test_spof_table_leads_with_downtime_then_failed_and_slow_buyers_and_losses():
-    text = printed(cell("db1", OperationImpact.WORKS, OperationImpact.DEGRADED))
-    assert "fault downtime buyers not served slow buyers orders lost" in text
-    assert "db1 kill 19.3 s 7 3 0" in text
-
-
-def test_downtime_that_ended_only_with_the_fault_is_a_lower_bound():
-    stopped = cell("db1", OperationImpact.WORKS, OperationImpact.STOPS)
-    assert "kill at least 19.3 s" in printed(stopped)
+@pytest.mark.parametrize(
+    ("browse", "order", "lost", "outcome"),
+    [
+        ("works", "works", (), "no effect"),
+        ("works", "degraded", (), "outage 19 s 7 % 3 %"),
+        ("stops", "degraded", (), "down until repaired"),
+        ("works", "loses data", ("ab",), "1 order lost"),
+    ],
+)
+def test_spof_table_leads_with_the_outcome(browse, order, lost, outcome):
+    fault = cell("db1", OperationImpact(browse), OperationImpact(order))
+    assert f"db1 kill {outcome}" in printed(replace(fault, lost_orders=lost))
 
 
 def test_longest_stall_is_not_shown_as_downtime():
     old = OperationVerdict(OperationImpact.DEGRADED, 100, 90, 12.5, 25.0, 26.0, 11.0)
     fault = cell("db1", OperationImpact.WORKS, OperationImpact.WORKS)
     text = printed(replace(fault, verdicts_by_operation={"place_order": old}))
-    assert mentions(text, "not measured (longest stall 11 s)")
-    assert "(down" not in text
+    assert "db1 kill not measured" in text
 
 
 def test_spof_table_shows_the_fault_impact_measured_in_a_browser(
@@ -138,15 +130,7 @@ def test_spof_table_shows_the_fault_impact_measured_in_a_browser(
     )
     save_spof_matrices(tmp_path / SPOF_FILE, [made])
     assert load_spof_matrices(tmp_path / SPOF_FILE) == [made]
-    *rest, title, row = filter(str.strip, format_spof_matrix(made))
-    assert title.split("  ")[-4:] == [
-        "purchase delay",
-        "browsing delay",
-        "failed page loads",
-        "duplicate orders",
-    ]
-    assert row.split()[-6:] == ["2.3", "s", "0", "s", "1", "0"]
-    assert mentions("\n".join(rest), "0 confirmed orders lost", "twice")
+    assert format_spof_matrix(made)[-1].split()[2:] == ["2.3", "s", "0", "s", *"100"]
     assert "purchase delay" in as_html(spof_blocks(load_run_matrices(tmp_path)))
     assert not killed.has_lost_or_duplicated_orders
     assert replace(
@@ -166,7 +150,7 @@ def test_skipped_fault_is_listed_with_the_reason_it_was_not_run() -> None:
         )
     )
     assert mentions(text, "no fault was run")
-    assert not mentions(text, "no single point")
+    assert not mentions(text, "single points")
     ran = matrix(
         cell("db1", OperationImpact.WORKS, OperationImpact.WORKS),
         FaultResult(
@@ -183,7 +167,7 @@ def test_skipped_fault_is_listed_with_the_reason_it_was_not_run() -> None:
 
 def test_spof_table_says_why_a_target_could_not_be_benchmarked() -> None:
     made = SpofMatrix("cdn", "", (), (), "no nginx")
-    assert format_spof_matrix(made) == ["cdn", "  not measured: no nginx"]
+    assert mentions(" ".join(format_spof_matrix(made)), "no nginx", "nothing is known")
 
 
 def test_report_shows_the_spof_table_stored_in_the_run_folder(tmp_path: Path) -> None:
@@ -195,7 +179,7 @@ def test_report_shows_the_spof_table_stored_in_the_run_folder(tmp_path: Path) ->
     html = as_html(spof_blocks(load_run_matrices(tmp_path)))
     assert "&lt;db&gt;" in html
     assert "<db>" not in html
-    assert "degraded (down 19.3 s)" in html
+    assert "outage 19 s" in html
 
 
 def test_loading_a_malformed_spof_results_file_raises_an_error(tmp_path: Path) -> None:

@@ -120,7 +120,7 @@ def test_only_a_backup_brings_back_the_tables_of_a_users_service(tmp_path):
     subprocess.run(command, cwd=tmp_path, check=False)
     run = analyse_run(RunFolder.open(tmp_path / "runs/latest"))
     restored, emptied = (target.trials[0] for target in run.targets)
-    assert restored.faults[0].disaster.operator_steps.startswith("restored")
+    assert restored.faults[0].operator_steps.startswith("restored")
     assert restored.order_verdict.stored_count > 0
     assert not restored.order_verdict.lost, "the service took no write without accounts"
     assert len(emptied.order_verdict.lost) == emptied.order_verdict.acknowledged_count

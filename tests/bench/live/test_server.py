@@ -1,5 +1,6 @@
 """Tests of what the live page shows during a run, and of its click actions."""
 
+import asyncio
 import signal
 import socket
 import subprocess
@@ -19,7 +20,12 @@ from chandlery.bench.live.background_errors import (
     BackgroundErrors,
     read_background_errors,
 )
-from chandlery.bench.live.server import ArrivalRate, make_app, serve_at_secret_url
+from chandlery.bench.live.server import (
+    ArrivalRate,
+    WatchedRun,
+    make_app,
+    serve_at_secret_url,
+)
 from chandlery.bench.results.folder import (
     HISTORY_FILE,
     MANIFEST_FILE,
@@ -32,6 +38,7 @@ from chandlery.bench.results.samples import LineWriter
 from chandlery.bench.teaching.arena import RandomSessionFilter
 from chandlery.common.processes.control import ControlServer
 from tests.bench.made_run import make_run, record
+from tests.common.wording import mentions
 
 PARTS = [{"name": "server1", "state": "running"}]
 
@@ -43,7 +50,7 @@ def run(tmp_path: Path) -> RunFolder:
 
 @pytest.fixture
 async def client(run: RunFolder) -> AsyncIterator[TestClient[Any, Any]]:
-    async with TestClient(TestServer(make_app(run.path))) as found:
+    async with TestClient(TestServer(make_app(WatchedRun(run.path)))) as found:
         yield found
 
 
@@ -77,15 +84,30 @@ async def test_dashboard_counts_orders_as_they_are_appended_to_the_history_file(
 
 
 @pytest.mark.parametrize("is_finished", [False, True], ids=["stopped", "finished"])
-async def test_dashboard_takes_the_figures_and_not_an_early_report_for_the_end(
-    client: TestClient[Any, Any], run: RunFolder, is_finished: bool
+async def test_open_page_gets_the_table_and_the_report_of_a_finished_run(
+    run: RunFolder, is_finished: bool
 ) -> None:
     manifest = read_json(run.path / MANIFEST_FILE)
     write_json(run.path / MANIFEST_FILE, {**manifest, "is_finished": is_finished})
-    (run.path / "report.html").touch()
-    assert not (await (await client.get("/state.json")).json())["is_over"]
-    (run.path / "figures.json").touch()
-    assert (await (await client.get("/state.json")).json())["is_over"]
+    watched = WatchedRun(run.path)
+    async with TestClient(TestServer(make_app(watched))) as page:
+        state = await (await page.get("/state.json")).json()
+        handover = asyncio.create_task(watched.hand_over_report())
+        while not ("report" in state or handover.done()):
+            await asyncio.sleep(0.1)
+            state = await (await page.get("/state.json")).json()
+        report = await page.get("/report.html")
+        assert ("down until repaired" in await report.text()) is is_finished
+        assert ("down until repaired" in str(state.get("table"))) is is_finished
+        await handover
+
+
+async def test_finished_trial_shows_the_outcome_of_the_report(
+    client: TestClient[Any, Any],
+) -> None:
+    found = await state_of(client, "single")
+    assert mentions(found["outcome"], "down until repaired", "17 %")
+    assert found["picture"]["shoppers"]["left"] == 0
 
 
 async def test_dashboard_shows_a_target_as_running_during_its_load_sweep(
@@ -156,8 +178,8 @@ async def test_dashboard_reports_errors_from_background_tasks_and_corrupt_sample
 async def test_live_page_obeys_only_requests_with_its_secret_path(run):
     ArrivalRate(4.0).write(run.path)
     async with (
-        serve_at_secret_url(make_app(run.path), 0) as url,
-        serve_at_secret_url(make_app(run.path), 0) as other_run,
+        serve_at_secret_url(make_app(WatchedRun(run.path)), 0) as url,
+        serve_at_secret_url(make_app(WatchedRun(run.path)), 0) as other_run,
         ClientSession() as http,
     ):
         for path in ("/act", "/state.json", f"{urlsplit(other_run).path}act"):

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from chandlery.bench.analysis.audit.orders import CheckResult
-from chandlery.bench.analysis.failures.disasters import analyse_disasters
+from chandlery.bench.analysis.failures.findings import analyse_failures
 from chandlery.bench.analysis.findings import findings_of
 from chandlery.bench.analysis.judging.choice import analyse_choice, qualified
 from chandlery.bench.analysis.run import RunResult, analyse_run
@@ -331,7 +331,8 @@ def test_worse_evidence_never_gives_a_better_choice(tmp_path):
     outcomes = set()
 
     def fit(result):
-        choice = analyse_choice(result, throughput, analyse_disasters(result).faults)
+        faults = analyse_failures(result, throughput.run).faults
+        choice = analyse_choice(result, throughput, faults)
         return {
             (option.name, needs)
             for option in choice.options

@@ -44,6 +44,10 @@ class GivenFault:
     name: str
     outcomes: dict[str, FaultOutcome]
 
+    @property
+    def targets(self):
+        return [*self.outcomes]
+
     def worst(self, target):
         return self.outcomes[target]
 

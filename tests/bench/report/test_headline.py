@@ -5,21 +5,19 @@ known figures.
 import json
 from dataclasses import replace
 from pathlib import Path
-from xml.etree import ElementTree
 
 import pytest
 
 from chandlery.bench.analysis.findings import findings_of
 from chandlery.bench.analysis.run import RunResult, analyse_run
 from chandlery.bench.report.colours import FAULT_COLOUR
-from chandlery.bench.report.failures import failures_section
-from chandlery.bench.report.failures.charts import main_fault_chart, timeline_chart
-from chandlery.bench.report.failures.tables import failure_summary_rows
+from chandlery.bench.report.failures.charts import timeline_chart
 from chandlery.bench.report.figures import run_as_json
 from chandlery.bench.report.latency import medians_section
 from chandlery.bench.results.document import ReportCell
 from chandlery.bench.results.folder import RunFolder, read_json, write_json
-from tests.bench.made_run import KILL_S, add_target, descriptor, make_run, make_series
+from tests.bench.made_run import KILL_S, make_run, make_series
+from tests.bench.reporting import fault_text
 
 TRIAL = "targets/single/trial-1"
 
@@ -29,19 +27,15 @@ def cell(result: RunResult, label: str, target: str) -> str | None:
     findings = findings_of(result)
     medians = medians_section(findings.latency).blocks[0]
     column = medians.header.index(findings.run.title(target))
-    for row in [*medians.rows, *failure_summary_rows(findings.failures)]:
+    for row in medians.rows:
         if len(row) > 1 and row[0].startswith(label):
             found = row[column]
             return found.text if isinstance(found, ReportCell) else found
     return None
 
 
-def slo_details(result: RunResult, target: str) -> list[str]:
-    """Return the target's first row in the table of the time outside the SLO."""
-    blocks = failures_section(findings_of(result).failures).blocks
-    (details,) = (block for block in blocks if "SLO" in getattr(block, "summary", ""))
-    row = next(row for row in details.blocks[0].rows if row[0] == target)
-    return [getattr(value, "text", value) for value in row[1:]]
+def first_outage(result: RunResult, target: int = 0) -> dict:
+    return run_as_json(findings_of(result))["targets"][target]["outages"][0]
 
 
 def rewrite(path: Path, change) -> None:
@@ -62,18 +56,14 @@ def test_summary_table_shows_the_measured_latency_cost_and_outage_per_target(
         "Order latency p50": ("10", "900"),
         "CPU per order": ("10", "40"),
         "Disk writes per order": ("0.1", "0.4"),
-        "Downtime": ("6 s", "0 s"),
-        "Acknowledged orders lost": ("0", "0"),
-        "Buyers not served": ("60 of 360", "0 of 369"),
-        "Buyers delayed": ("0 of 360", "0 of 369"),
     }
     for label, both in expected.items():
         assert (
             cell(result, label, "single"),
             cell(result, label, "validators-4"),
         ) == both
-    assert slo_details(result, "single")[:2] == ["5.91 s", "after 5.91 s"]
-    assert slo_details(result, "validators-4") == ["0 s", "none", "100 ms", "900 ms"]
+    assert fault_text(result, "single") == "down until repaired"
+    assert fault_text(result, "validators-4") == "no effect"
 
 
 def test_headline_table_shows_idle_cpu_but_not_cpu_per_additional_order(
@@ -99,7 +89,8 @@ def test_report_shows_the_detection_timeout_of_the_component_that_failed(
             run.path / TRIAL / "events.jsonl",
             lambda events, role=role: [event | {"role": role} for event in events],
         )
-        assert cell(analyse_run(run), "Detection", "single") == timer
+        [fault] = findings_of(analyse_run(run)).faults
+        assert fault.detection_timeout("single").text == timer
 
 
 @pytest.fixture
@@ -137,34 +128,27 @@ def test_outage_and_lost_orders_are_reported_separately_for_each_of_two_faults(
         (pytest.approx(5.91), 20, 1),
         (None, 16, 2),
     ]
-    assert cell(two_faults, "Downtime", "single") == "no recovery within 16 s"
-    assert cell(two_faults, "Process crash", "single") == "6 s, 60 not served, 1 lost"
-    assert cell(two_faults, "Observed for", "validators-4") == "36 s"
 
 
 @pytest.mark.parametrize(
     ("slow_at_s", "outage", "last"),
-    [([20], "9.91 s", "24 s"), ([8], "9.91 s", "12 s"), ([10, 20], "13.9 s", "24 s")],
+    [([20], 9.91, 24), ([8], 9.91, 12), ([10, 20], 13.91, 24), ([35], 9.91, 39)],
 )
 def test_slow_orders_after_recovery_are_outside_the_slo_but_not_downtime(
-    run: RunFolder, slow_at_s: list[int], outage: str, last: str
+    run: RunFolder, slow_at_s: list[int], outage: float, last: int
 ) -> None:
     delay(run.path / TRIAL, slow_at_s)
-    result = analyse_run(run)
-    assert slo_details(result, "single")[:2] == [outage, f"after {last}"]
-    assert cell(result, "Downtime", "single") == "6 s"
-
-
-def test_one_slow_order_at_the_end_of_a_trial_does_not_extend_the_outage(run) -> None:
-    delay(run.path / TRIAL, [35])
-    assert slo_details(analyse_run(run), "single")[0] == "9.91 s"
+    found = first_outage(analyse_run(run))
+    figures = [found[key] for key in ("outage_s", "last_affected_s", "downtime_s")]
+    assert figures == pytest.approx([outage, last, 6], abs=0.02)
 
 
 def test_outage_is_reported_as_still_slow_if_late_orders_recur_until_the_end(
     run,
 ) -> None:
     delay(run.path / "targets/validators-4/trial-1", range(1, 36, 2))
-    assert slo_details(analyse_run(run), "validators-4")[0] == "still slow after 36 s"
+    outage = first_outage(analyse_run(run), 1)
+    assert (outage["outage_s"], outage["recovered"]) == (None, True)
 
 
 def delay(trial: Path, seconds) -> None:
@@ -185,15 +169,13 @@ def test_shaded_width_in_the_timeline_chart_equals_the_downtime(
     two_faults: RunResult,
 ) -> None:
     failures = findings_of(two_faults).failures
-    chart = timeline_chart(failures.run, failures.timelines[0])
+    chart = timeline_chart(failures.run, failures.faults[0].worst_timeline("single"))
     shaded_s = [
         sum(box[1][0] - box[0][0] for box in shape.outlines)
         for shape in chart.drawing.panels[0][0].shapes
         if shape.colour == FAULT_COLOUR and not shape.line_width
     ]
-    assert shaded_s == pytest.approx([6, 16], abs=0.02)
-    svg = ElementTree.fromstring(main_fault_chart(findings_of(two_faults).failures).svg)
-    assert "single: no recovery within 16 s" in [*svg.itertext()]
+    assert shaded_s == pytest.approx([6 + 16], abs=0.04)
 
 
 def test_requests_the_load_generator_failed_to_send_invalidate_the_trial(run) -> None:
@@ -206,7 +188,7 @@ def test_requests_the_load_generator_failed_to_send_invalidate_the_trial(run) ->
     result = analyse_run(run)
     assert result.scenario.validity.dropped_share == 0.5
     assert not result.targets[0].trials[0].is_valid
-    assert cell(result, "Downtime", "single") == "invalid trial"
+    assert fault_text(result) == "not measured"
 
 
 def test_headline_figures_are_medians_of_trials_with_confidence_intervals(
@@ -236,18 +218,5 @@ def test_simultaneous_faults_are_reported_with_the_same_outage_duration(
     assert [(o["outage_s"], o["observed_s"]) for o in outages] == [
         (pytest.approx(5.91), 36)
     ] * 2
-    assert cell(result, "Downtime", "single") == "6 s"
-
-
-def test_report_shows_the_worst_values_across_trials_of_a_repeated_fault(
-    run: RunFolder,
-) -> None:
-    """The second trial has the shorter outage, but a late victim and a lost order."""
-    add_target(run, descriptor("central", "single", ["server"]), 10.0, 1.0, number=2)
-    delay(second := run.trial_folder("single", 2), [20])
-    audit = read_json(second / "audit.json")
-    write_json(second / "audit.json", audit | {"orders": audit["orders"][1:]})
-    result = analyse_run(run)
-    assert cell(result, "Downtime", "single") == "6 s"
-    assert cell(result, "Acknowledged orders lost", "single") == "1"
-    assert cell(result, "Buyers delayed", "single") == "1 of 360"
+    outcome = findings_of(result).faults[0].worst("single")
+    assert outcome.downtime_s == pytest.approx(6, abs=0.02)

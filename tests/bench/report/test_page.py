@@ -16,7 +16,6 @@ from chandlery.bench.analysis.findings import findings_of
 from chandlery.bench.analysis.judging.findings import analyse_verdict
 from chandlery.bench.analysis.run import analyse_run
 from chandlery.bench.report.audit import audit_summary
-from chandlery.bench.report.failures.cells import FAULT_LABEL_BY_KIND
 from chandlery.bench.report.figures import run_as_json
 from chandlery.bench.report.page import summary_lines, write_html_report
 from chandlery.bench.report.verdict import describe_run_problems
@@ -25,7 +24,6 @@ from chandlery.bench.results.folder import (
     read_json,
     write_json,
 )
-from chandlery.bench.workload.scenario import FAULT_KINDS
 from tests.bench.made_run import KILL_S, make_run, make_series
 from tests.common.wording import mentions
 
@@ -118,7 +116,7 @@ def test_orders_are_reported_as_unverified_if_the_audit_cannot_read_them(
     result = analyse_run(run)
     assert not result.passes_all_checks
     said = audit_summary(findings_of(result).audit)
-    assert mentions(said, "none of 760", "1 trial", "read back")
+    assert mentions(said, "760", "none lost", "not audited", "1 trial")
     assert run_as_json(findings_of(result))["targets"][0]["trials"][0]["orders"] is None
     page = page_of(run)
     assert "not read back" in words_of(page)
@@ -135,7 +133,7 @@ def test_acknowledged_order_missing_from_the_audit_file_is_reported_as_lost(
     result = analyse_run(run)
     assert not result.passes_all_checks
     assert len(result.targets[0].trials[0].order_verdict.lost) == 1
-    assert mentions(audit_summary(findings_of(result).audit), "1 of 1,460", "lost")
+    assert mentions(audit_summary(findings_of(result).audit), "1,460", "1 lost")
     assert badges_on(page_of(run)) & {"passed", "failed"} == {"failed"}
     assert any(
         mentions(line, "FAILED", "order lost")
@@ -176,10 +174,6 @@ def test_report_and_summary_say_why_a_target_could_not_be_benchmarked(
         mentions(x, "cdn", "nginx said <no>")
         for x in summary_lines(findings_of(result))
     )
-
-
-def test_every_fault_kind_has_a_report_label() -> None:
-    assert set(FAULT_LABEL_BY_KIND) >= set(FAULT_KINDS)
 
 
 class Loads(HTMLParser):

@@ -226,7 +226,7 @@ def test_results_of_format_5_keep_their_peaks_and_downtimes():
     assert read_json(result.folder / RESULTS_FILE)["schema"] == 5
     page = markdown_report(findings_of(result))
     assert "| 71.3 (63 to 83) | 148 (120 to 170) | 66.4 (57 to 75) |" in page
-    assert "| outage 22 s | not measured |" in page
+    assert "| outage 22 s | n/a |" in page
 
 
 @pytest.mark.lint

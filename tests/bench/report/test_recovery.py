@@ -12,12 +12,12 @@ from itertools import count
 
 import pytest
 
-from chandlery.bench.analysis.failures.failover import (
+from chandlery.bench.analysis.failures.faults import customer_impacts
+from chandlery.bench.analysis.failures.outcome import (
     ALREADY_OVERLOADED,
     GENERATOR_LIMITED,
-    outages_in_trial,
+    fault_outcome,
 )
-from chandlery.bench.analysis.failures.faults import customer_impacts
 from chandlery.bench.analysis.failures.spof import (
     OperationImpact,
     TimeSpan,
@@ -36,9 +36,8 @@ from chandlery.bench.analysis.trial import analyse_trial
 from chandlery.bench.report.caveats import run_warnings
 from chandlery.bench.report.condition import gate_exit_code
 from chandlery.bench.report.failures.charts import main_fault_chart
-from chandlery.bench.report.failures.tables import failure_summary_rows
 from chandlery.bench.report.figures import run_as_json
-from chandlery.bench.report.page import summary_lines
+from chandlery.bench.report.page import html_report, markdown_report
 from chandlery.bench.report.verdict import describe_run_problems
 from chandlery.bench.results.folder import RunFolder
 from chandlery.bench.results.history import read_trial
@@ -47,7 +46,7 @@ from chandlery.bench.workload.scenario import LoadLevel, OperationThreshold, Tra
 from tests.bench.live.test_customer_stats import written
 from tests.bench.made_run import KILL_S, SCENARIO, attempted, make_run
 from tests.bench.report.test_figures import check_against_reference
-from tests.bench.reporting import evaluate_gate_conditions
+from tests.bench.reporting import evaluate_gate_conditions, fault_text
 from tests.common.wording import mentions
 
 FAST = 0.01, "ok"
@@ -126,6 +125,7 @@ def simulate(tmp_path_factory):
             audit=AuditSnapshot(tuple(orders), 100 * len(orders), len(orders), 9, ()),
             metadata=raw.metadata | load | {"repetition": number},
             generator_lag_samples=lag,
+            events=raw.events[:1],  # The fault is never repaired.
         )
         return analyse_trial(changed, stored.scenario, number)
 
@@ -142,17 +142,7 @@ def simulate(tmp_path_factory):
 
 
 def outage_of(result):
-    target = result.targets[0]
-    return outages_in_trial(target, target.trials[0])[0]
-
-
-def summary(result):
-    rows = [
-        row
-        for row in failure_summary_rows(findings_of(result).failures)
-        if len(row) > 1
-    ]
-    return {label: getattr(cell, "text", cell) for label, cell, *_ in rows}
+    return fault_outcome(result.targets[0].trials[0])
 
 
 def gate(result, baseline=None, max_downtime_s=None):
@@ -165,8 +155,8 @@ def gate(result, baseline=None, max_downtime_s=None):
 
 def test_slow_target_that_keeps_serving_is_not_down(simulate):
     outage = outage_of(simulate(slow))
-    assert outage.served_share == 1
-    assert outage.downtime_s <= outage.time_to_normal_s == pytest.approx(1.01)
+    assert outage.unserved_share == 0
+    assert outage.downtime_s <= outage.normal_after_s == pytest.approx(1.01)
 
 
 @pytest.mark.parametrize("acknowledged_s", [2, 2.7])
@@ -178,21 +168,20 @@ def test_late_acknowledgement_of_earlier_orders_is_no_return_to_normal(
             return acknowledged_s - at_s, "ok"
         return (4 - at_s, "ok") if 0 <= at_s < 4 else FAST
 
-    assert outage_of(simulate(target)).time_to_normal_s == pytest.approx(4, abs=0.1)
+    assert outage_of(simulate(target)).normal_after_s == pytest.approx(4, abs=0.1)
 
 
 def test_collapsed_target_is_never_normal_although_orders_complete(simulate):
     result = simulate(fails(0.7))
-    assert summary(result)["Back to normal after"] == "never in 36 s"
-    assert outage_of(result).served_share == pytest.approx(0.3, abs=0.03)
-    assert mentions(" ".join(summary_lines(findings_of(result))), "did not survive")
+    assert fault_text(result) == "down until repaired"
+    assert outage_of(result).unserved_share == pytest.approx(0.7, abs=0.03)
     assert gate(result, max_downtime_s=1000) == 1
 
 
 def test_partial_failure_lasts_until_its_last_operation_works(simulate):
     outage = outage_of(simulate(both(down_for(4), fails(0.3, "track", to_s=20))))
     assert outage.downtime_s == pytest.approx(4, abs=0.2)
-    assert outage.time_to_normal_s == pytest.approx(20, abs=0.6)
+    assert outage.normal_after_s == pytest.approx(20, abs=0.6)
 
 
 @pytest.mark.parametrize("of_peak", [None, 0.7])
@@ -204,7 +193,7 @@ def test_operation_that_keeps_failing_is_named_everywhere(
         return both(down_for(4), fails(share, "track"))
 
     result = simulate(target(), of_peak=of_peak)
-    assert summary(result)["Still failing"] == "track"
+    assert "track still fails" in markdown_report(findings_of(result))
     (outage,) = run_as_json(findings_of(result))["targets"][0]["outages"]
     assert (outage["recovered"], outage["failing_operations"]) == (False, ["track"])
     assert gate(result, max_downtime_s=1000) == 1
@@ -231,9 +220,9 @@ def test_operation_that_keeps_failing_is_named_everywhere(
 )
 def test_failures_that_do_not_prevent_a_recovery(simulate, make_target):
     outage = outage_of(simulate(both(down_for(4), make_target())))
-    assert not outage.not_judged_reason
+    assert not outage.doubt
     # A failure within a hundred orders of the outage still belongs to it.
-    assert 3.8 < outage.time_to_normal_s < 7
+    assert 3.8 < outage.normal_after_s < 7
 
 
 def test_rare_operation_that_was_not_called_since_the_outage_is_not_named():
@@ -263,13 +252,13 @@ def backlog(operation, at_s):
 )
 def test_fault_is_not_blamed_for_an_earlier_overload(simulate, make_target, evidence):
     result = simulate(make_target(), down_for(4))
-    assert summary(result)["Buyers served"] == ALREADY_OVERLOADED
+    assert fault_text(result) == "not measured"
+    assert mentions(html_report(findings_of(result)), ALREADY_OVERLOADED, evidence)
     assert gate(result, max_downtime_s=1000) == 5
 
 
 def test_overloaded_trial_is_named_and_cannot_open_the_gate(simulate):
     result = simulate([down_for(4), fails(0.7, from_s=-10)])
-    assert summary(result)["Back to normal after"] == "4 s"
     assert gate(result, max_downtime_s=1000) == 5
     assert gate(result, simulate(down_for(4))) == 5
 
@@ -365,7 +354,7 @@ def test_only_load_is_judged_although_its_trace_exceeds_the_sustained_rate(simul
 
 def test_target_that_was_slow_before_the_fault_is_still_judged(simulate):
     result = simulate(both(down_for(4), lambda *_: (4, "ok")))
-    assert not outage_of(result).not_judged_reason
+    assert not outage_of(result).doubt
 
 
 @pytest.mark.parametrize(
@@ -378,14 +367,14 @@ def test_target_that_was_slow_before_the_fault_is_still_judged(simulate):
 )
 def test_limit_of_the_generator_is_not_charged_to_the_target(simulate, generator):
     result = simulate(down_for(5), generator=generator)
-    assert summary(result)["Buyers served"] == GENERATOR_LIMITED
+    assert outage_of(result).doubt == GENERATOR_LIMITED
     assert gate(result, max_downtime_s=1) == 5
-    assert outage_of(simulate(healthy, generator=generator)).is_judged
+    assert outage_of(simulate(healthy, generator=generator)).is_survived
 
 
 def test_requests_that_the_generator_could_not_send_cost_no_buyers(simulate):
     outage = outage_of(simulate(fails(0.5, error="[Errno 24] Too many open files")))
-    assert (outage.served_share, outage.time_to_normal_s) == (1, 0)
+    assert (outage.unserved_share, outage.normal_after_s) == (0, 0)
 
 
 def test_chart_and_figures_survive_publishing(simulate, tmp_path):
@@ -396,10 +385,6 @@ def test_chart_and_figures_survive_publishing(simulate, tmp_path):
     save_results(result, tmp_path)
     published = read_run(RunFolder(tmp_path))
     check_against_reference(json.loads(json.dumps(run_as_json(findings_of(published)))))
-    rows = [
-        row
-        for row in main_fault_chart(findings_of(published).failures).data_table.rows
-        if row[0] == "single"
-    ]
-    offered, completed = (sum(int(row[n]) for row in rows[6:]) for n in (2, 3))
-    assert completed / offered == pytest.approx(0.3, abs=0.03)
+    chart = main_fault_chart(findings_of(published).failures)
+    assert chart.data_table == main_fault_chart(findings_of(result).failures).data_table
+    assert chart.data_table.rows

@@ -1,6 +1,5 @@
 """Tests of the report for a multi-site run."""
 
-from dataclasses import replace
 from html import escape
 from pathlib import Path
 
@@ -20,9 +19,8 @@ from chandlery.bench.results.folder import (
     LINKS_DELAYED_PER_PACKET,
 )
 from chandlery.bench.workload.reading import load_scenario
-from chandlery.bench.workload.sites import parse_sites_option, site_toml_for_cities
+from chandlery.bench.workload.sites import site_toml_for_cities
 from tests.bench.made_run import QUICK, attempted, make_run
-from tests.bench.report.test_choice import Shop, make
 from tests.bench.reporting import as_html
 
 
@@ -85,29 +83,3 @@ def test_report_claims_packet_level_network_delay_only_if_all_trials_used_it(
 def test_single_site_run_has_no_regions_section(tmp_path: Path) -> None:
     result = analyse_run(make_run(tmp_path))
     assert regions_section(findings_of(result).regions).blocks == []
-
-
-@pytest.mark.parametrize(("dark", "survives"), [("london", False), ("tokyo", True)])
-def test_shop_is_down_during_the_outage_of_its_only_region(
-    tmp_path: Path, dark: str, survives: bool
-) -> None:
-    """Recovering only when the scenario restores the site does not count
-    as surviving.
-    """
-    result = make(tmp_path, {"single": Shop(outage_s=10.0)})
-    sites = parse_sites_option("london,tokyo")
-    [target] = result.targets
-    [trial] = target.trials
-    [fault] = trial.faults
-    trial.faults[:] = [
-        replace(
-            fault,
-            role="place",
-            component=dark,
-            running_again_at_s=fault.injected_at_s + 10,
-        )
-    ]
-    result = replace(result, scenario=replace(result.scenario, sites=sites))
-    [outage] = findings_of(result).disasters.faults
-    assert outage.name == "region outage"
-    assert outage.effect_by_target["single"].is_survived is survives

@@ -87,7 +87,9 @@ class RunGenerator:
         [fault] = trial.faults
         start_s = fault.impact.fault_injected_at_s
         end_s = start_s + downtime * self.random.uniform(*DOWNTIME_RANGE_S)
-        impact = replace(fault.impact, downtime_periods_s=((start_s, end_s),))
+        impact = replace(
+            fault.impact, downtime_periods_s=((start_s, end_s),), observed_until_s=end_s
+        )
         return replace(
             trial,
             load_name=planned.load_level.name,

@@ -12,6 +12,7 @@ from chandlery.bench.analysis.comparing.statistics import (
     ComparisonOutcome,
     median_interval,
 )
+from chandlery.bench.analysis.failures.findings import total_failures
 from chandlery.bench.analysis.findings import findings_of
 from chandlery.bench.analysis.judging.validity import ValidityCheck
 from chandlery.bench.analysis.metrics import (
@@ -20,7 +21,6 @@ from chandlery.bench.analysis.metrics import (
     pooled_latency,
 )
 from chandlery.bench.analysis.run import RunResult, analyse_run
-from chandlery.bench.report.failures import total_failures
 from chandlery.bench.report.figures import run_as_json
 from chandlery.bench.report.page import (
     markdown_report,

@@ -258,9 +258,9 @@ def test_overall_throughput_and_latency_combine_both_operations_of_a_workload(
 @pytest.mark.parametrize(
     ("read_back", "kind", "words"),
     [
-        (lambda keys: keys[:-2], "lost", "2 of"),
-        (lambda keys: keys + keys[-2:], "duplicated", "2 were applied more than once"),
-        (lambda keys: [*keys, "x", "y"], "unexpected", "2 were unexpected"),
+        (lambda keys: keys[:-2], "lost", "2 lost"),
+        (lambda keys: keys + keys[-2:], "duplicated", "2 duplicated"),
+        (lambda keys: [*keys, "x", "y"], "unexpected", "2 unexpected"),
     ],
 )
 def test_audit_detects_lost_duplicated_and_unexpected_writes_by_key(
@@ -284,7 +284,7 @@ def test_report_of_an_unaudited_workload_makes_no_claim_about_lost_writes(
     result = analyse_run(stored_run(tmp_path, UNAUDITED))
     for name, text in outputs_of(result).items():
         assert not re.search(
-            r"was lost|\b0 of \S+ transfers lost|\bpass(ed)?\b(?! --)", text
+            r"none lost|\b0 of \S+ transfers lost|\bpass(ed)?\b(?! --)", text
         ), name
     figures = run_as_json(findings_of(result))
     (target,) = figures["targets"]
@@ -336,7 +336,7 @@ def test_report_lists_a_lost_request_with_its_id_as_text(tmp_path):
     write_json(run.trial_folder("single", 1) / "audit.json", audit_json(audit))
     assert main(["report", str(run.path)]) == ExitCode.CHECK_FAILED
     page = (run.path / "report.html").read_text()
-    assert "1 of 2 acknowledged writes was lost" in page
+    assert "2 acknowledged writes found 1 lost" in page
     assert "POST /tags" in page
     assert "&lt;b&gt;2" in page
 
@@ -360,7 +360,7 @@ def test_run_of_an_audited_workload_fails_if_its_audit_file_is_missing(
     (run.trial_folder("single", 1) / "audit.json").unlink()
     result = analyse_run(run)
     assert not result.passes_all_checks
-    assert "not audited" in audit_summary(findings_of(result).audit)
+    assert "Not audited" in audit_summary(findings_of(result).audit)
     assert "lost" not in audit_summary(findings_of(result).audit)
 
 

@@ -1,13 +1,15 @@
 """Tests that the files of earlier releases are read in today's format."""
 
+import json
 import shutil
 from pathlib import Path
 
 import pytest
 
 from chandlery.bench.analysis.costs.demand import DEFAULT_PRICES_PATH, load_run_costs
+from chandlery.bench.analysis.failures.figures import fault_trials_as_json
 from chandlery.bench.analysis.failures.spof import OperationImpact, load_spof_matrices
-from chandlery.bench.analysis.published import read_run
+from chandlery.bench.analysis.published import publish_data, read_run
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results import upgrade
 from chandlery.bench.results.folder import RunFolder, read_json, write_json
@@ -119,3 +121,44 @@ def test_search_is_unaudited_and_ends_with_its_last_probe(tmp_path):
 def test_detection_timeouts_are_parsed_from_their_text(tmp_path):
     path = stored(tmp_path / "trial.json", {"detection": "balancer 2 x 3 s"})
     assert upgrade.read_trial_record(path)["timeouts"][0]["seconds"] == 6
+
+
+@pytest.mark.parametrize(
+    ("duration_s", "steps", "grade"),
+    [
+        (6.5, "restored the snapshot of node1", "recovered"),
+        (5, "restored the snapshot of node1", "needed_operator"),
+        (6.5, "restored the backup to its latest moment", "needed_operator"),
+    ],
+)
+def test_run_without_a_record_of_its_repairs_claims_no_recovery_that_followed_one(
+    tmp_path, duration_s, steps, grade
+):
+    """Orders fail for 6 s, and the repair ends after 12 s."""
+    run = make_run(tmp_path)
+    path = run.path / "scenario.toml"
+    kill = 'kind = "kill"'
+    path.write_text(
+        path.read_text().replace(kill, f"{kill}\nduration_s = {duration_s}")
+    )
+    path = run.trial_folder("single", 1) / "events.jsonl"
+    asked = json.loads(path.read_text().splitlines()[0])
+    end = asked | {"at_ns": asked["at_ns"] + 12 * 10**9}
+    events = [
+        asked,
+        end | {"event": "operator", "steps": steps},
+        end | {"event": "running"},
+    ]
+    path.write_text("".join(json.dumps(event) + "\n" for event in events))
+    result = read_run(run)
+    assert fault_trials_as_json(result)["other_faults"][0]["grade"] == grade
+
+    publish_data(result, {}, page := tmp_path / "page")
+    results = read_json(page / "results.json") | {"schema": 7}
+    fault = results["targets"][0]["trials"][0]["faults"][0]
+    fault["disaster"] = {"operator_steps": fault.pop("operator_steps")}
+    del fault["repair_began_at_s"], fault["has_restored_data"]
+    del fault["impact"]["observed_until_s"]
+    stored(page / "results.json", results)
+    published = read_run(RunFolder.open(page))
+    assert fault_trials_as_json(published) == fault_trials_as_json(result)
