@@ -68,7 +68,7 @@ class Deeds:
     dropped_orders: int = 0
     conflicting_messages: int = 0
     conflicting_blocks: int = 0
-    """Heights at which two verifying clients accepted different blocks."""
+    """Heights at which verifying clients or nodes accepted different blocks."""
     by_validators: bool = False
 
     @property
@@ -97,7 +97,7 @@ class Deeds:
                 f"deleted {dropped}"
             )
         blocks = (
-            "made two verifying clients accept different blocks at one height"
+            "made two different blocks final at one height"
             if self.conflicting_blocks
             else f"proposed {format_count(self.change_attempts, 'block')} with a "
             "changed order"

@@ -463,11 +463,14 @@ async def _compromise(fault: FaultInjection) -> None:
     victims = victims_of_fork(folder, fault.components) if can_repair else []
 
     async def report_and_repair() -> None:
+        operator = _operator_of(fault)
+        has_forked = bool(victims) and await operator.finds_fork()
+        deeds.conflicting_blocks = max(deeds.conflicting_blocks, int(has_forked))
         fault.report.counts |= deeds.counts
         if evidence := deeds.describe():
             fault.report.evidence.append(evidence)
-        if victims and deeds.conflicting_messages:
-            await _operator_of(fault).refill_from_peers([one.name for one in victims])
+        if has_forked:
+            await operator.choose_branch()
 
     fault.cleanup_stack.push_async_callback(report_and_repair)
     control, account = fault.supervisor_client, fault.censored_account

@@ -15,6 +15,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from pathlib import Path
+from statistics import mode
+from typing import Any
 
 from chandlery.bench.clients.control import SupervisorClient
 from chandlery.bench.errors import BenchError, file_errors_as_bench_errors
@@ -28,6 +30,7 @@ from chandlery.bench.faults.processes import (
 from chandlery.bench.faults.storage import DATABASE_ROLES, NODE_ROLES, ServerStorage
 from chandlery.bench.results.descriptor import PRIMARY
 from chandlery.common.durable_files import PRIVATE_MODE, make_folder, write_durably
+from chandlery.node.storage.fork_files import load_fork_record
 
 START_EMPTY_FILE = "start-empty"
 MAY_LEAD_FILE = "may-lead"
@@ -250,7 +253,7 @@ class Operator:
             return
         if len(broken) < len(servers):
             with file_errors_as_bench_errors():
-                await self.refill_from_peers([copy.name for copy in broken])
+                await self._refill_from_peers([copy.name for copy in broken])
         elif self.has_backup:
             await self._restore_backup()
         elif isinstance(broken[0], DatabaseCopy):
@@ -262,7 +265,7 @@ class Operator:
         else:
             raise BenchError("no node has an intact copy of the damaged blocks")
 
-    async def refill_from_peers(self, names: list[str]) -> None:
+    async def _refill_from_peers(self, names: list[str]) -> None:
         """Discard the damaged data of running servers, which then copy a peer's."""
         async with self.processes.stopped(self.control, names):
             for name in names:
@@ -281,6 +284,36 @@ class Operator:
                         f"deleted {name}'s data, to clone the primary",
                         restored_data=True,
                     )
+
+    async def finds_fork(self) -> bool:
+        """Return whether a node reports a fork. Evidence may still be on its way."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(SELF_REPAIR_TIMEOUT_S):
+                while not self._forks():  # noqa: ASYNC110
+                    await asyncio.sleep(SELF_REPAIR_POLL_INTERVAL_S)
+        return bool(self._forks())
+
+    def _forks(self) -> list[dict[str, Any]]:
+        """Return the evidence of a fork that each node has stored, if it has any."""
+        folders = map(self.storage.folder_of, self.storage.with_role(NODE_ROLES))
+        records = (load_fork_record(folder).open_fork for folder in folders)
+        return [record for record in records if record]
+
+    async def choose_branch(self) -> None:
+        """Keep the branch that most nodes are on, and repair all other nodes."""
+        nodes = self.storage.with_role(NODE_ROLES)
+        async with self.processes.stopped(self.control, nodes):
+            kept = mode(fork["own"] for fork in self._forks())
+            for name in nodes:
+                folder, option = self.storage.folder_of(name), "--branch"
+                try:
+                    await self._run("recover", folder, option, kept)
+                except BenchError:  # This node knows no branch with that block.
+                    await self._run("recover", folder, option := "--blocks")
+                self.report.record_step(f"ran `chandlery recover {option}` for {name}")
+        if self.storage.restart_gateway is not None:
+            await self.storage.restart_gateway()
+            self.report.record_step("restarted the gateway on the chosen branch")
 
     async def _height(self, *arguments: object) -> int:
         """Run `snapshot` or `restore`, and return the height that it reports."""

@@ -39,6 +39,8 @@ class ServerStorage:
     backup_folder: Path | None = None
     """The centralized shop's backup directory, or a snapshot per node, by its name."""
     loop_disks: dict[str, LoopDisk] = field(default_factory=dict)
+    restart_gateway: Callable[[], Awaitable[object]] | None = None
+    """Makes the clients' gateway, if there is one, accept the nodes' present history."""
     no_loop_disk_reason: str = "its data was not put on a disk whose power can be cut"
     _logs_before_cut: dict[str, bytes] = field(default_factory=dict)
 

@@ -27,6 +27,7 @@ import tempfile
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, ExitStack, nullcontext, suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
@@ -297,7 +298,10 @@ class Launcher:
                 self._log_folder,
             )
         if PROVEN_READS_OPTION in self.spec.options:
-            await self._start_verifying_gateway(descriptor, target_dir)
+            port = await self._start_verifying_gateway(descriptor, target_dir)
+            storage.restart_gateway = partial(
+                self._start_verifying_gateway, descriptor, target_dir, port
+            )
         if self._site_network is not None:
             await self._ensure_first_db_is_primary(
                 target_dir, self._site_network.site_by_component
@@ -534,16 +538,26 @@ class Launcher:
         return child.read_output()
 
     async def _start_verifying_gateway(
-        self, descriptor: TargetDescriptor, target_dir: Path
-    ) -> None:
+        self, descriptor: TargetDescriptor, target_dir: Path, port: int = 0
+    ) -> int:
         """Start `chandlery gateway`, the client-side proxy that verifies the nodes'
-        responses, and write its address to a file.
+        responses, write its address to a file, and return its port. It replaces an
+        earlier gateway, and remembers none of its blocks.
         """
         # Imported here because it loads slowly.
         from chandlery.bench.clients.chain import GATEWAY_FILE
 
         assert descriptor.chain is not None
-        arguments = ["gateway", "--trust", descriptor.chain.genesis, "--port", "0"]
+        if self._verifying_gateway_process is not None:
+            await self._verifying_gateway_process.stop()
+        arguments = [
+            "gateway",
+            "--trust",
+            descriptor.chain.genesis,
+            "--port",
+            str(port),
+        ]
+        arguments += ["--dir", tempfile.mkdtemp(dir=self._temp_folder)]
         for endpoint in descriptor.endpoints:
             arguments += ["--node", endpoint.url]
         log = self._log_folder / "gateway.log"
@@ -559,6 +573,7 @@ class Launcher:
                 await asyncio.sleep(READINESS_POLL_INTERVAL_S)
         gateway_info = {"url": match[1], "pid": child.pid}
         (target_dir / GATEWAY_FILE).write_text(json.dumps(gateway_info))
+        return int(match[1].rpartition(":")[2])
 
     async def stop(self) -> None:
         """Stop the target, remove its folder and release the fault-injection tools."""

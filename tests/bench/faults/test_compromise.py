@@ -148,8 +148,11 @@ async def test_two_dishonest_validators_of_four_fork_the_chain(tmp_path):
     assert verdict.conflicting_block_count == 1
     passed = {check.name: check.passed for check in checks}
     assert passed["no conflicting blocks"] is False
-    assert any("recover --blocks" in e.get("steps", "") for e in outcome.trial.events)
-    assert passed["all copies agree"], "the operator has repaired the victim"
+    assert (
+        sum("`chandlery recover" in e.get("steps", "") for e in outcome.trial.events)
+        == 4
+    )
+    assert passed["all copies agree"], "the operator has repaired the other branch"
     assert outcome.evidence["dropped_orders"] > 0
     assert outcome.censored_orders
     assert all(record.outcome != "ok" for record in outcome.censored_orders)
