@@ -157,6 +157,10 @@ class GatewayChainAdapter(Chain):
         except RemoteChainError as error:
             raise NoVerifiedAnswer(error) from None
 
+    async def run_computation(self, work: Callable[[], ResultT]) -> ResultT:
+        """Bypass the worker threads, which may all be waiting for busy nodes."""
+        return await asyncio.to_thread(work)
+
     # -- requests that need no worker thread if their block is cached
 
     async def find_block(self, block_id: BlockId) -> BlockAndReceipts | None:

@@ -233,6 +233,10 @@ class Chain(ABC):
         """
         return self.run_blocking(work)
 
+    def run_computation(self, work: Callable[[], ResultT]) -> Awaitable[ResultT]:
+        """Run `work`, which needs only CPU time, off the event loop."""
+        return self.run_blocking(work)
+
     def run_history_read(self, work: Callable[[], ResultT]) -> Awaitable[ResultT]:
         """Call `work`, a function that reads many blocks, and return its result. A
         network node overrides this method to use a worker thread.

@@ -3,6 +3,7 @@
 import asyncio
 import gc
 import math
+import threading
 import tracemalloc
 from contextlib import AsyncExitStack
 from dataclasses import replace
@@ -15,7 +16,7 @@ from chandlery.node.gateway import adapter, follower, nodes, sender, state, trie
 from chandlery.node.gateway import chain as chain_module
 from chandlery.node.gateway.gateway import Gateway
 from chandlery.node.primitives.types import hex_data
-from chandlery.node.rpc.methods import certified
+from chandlery.node.rpc.methods import blocks, certified
 from chandlery.node.rpc.methods.state import parse_simple_call
 from chandlery.node.upstream.state import LazyExecutor
 from tests.node.chain.made_chain import BUYER, FIRST, KEYS, SECOND, SHOP, receipt_of
@@ -133,6 +134,25 @@ async def test_announced_block_and_its_receipt_need_no_request(network):
     assert receipt["blockHash"] == hex_data(block.header.digest)
     assert await network.ask("eth_getBlockReceipts", "0x2") == [receipt]
     assert [node.asked for node in network.nodes] == [{}, {}]
+
+
+async def test_receipts_do_not_wait_for_calls_that_occupy_all_workers(
+    network, monkeypatch
+):
+    monkeypatch.setattr(blocks, "MAX_INLINE_SENDER_RECOVERIES", 0)
+    await network.start(CERTIFIED)
+    await network.grow()
+    run, proof = network.gateway._chain_adapter.run_blocking, threading.Event()
+    calls = asyncio.gather(
+        *(run(proof.wait) for _ in range(adapter.WORKER_THREAD_COUNT))
+    )
+    await asyncio.sleep(0)
+    try:
+        async with asyncio.timeout(PATIENCE_S):
+            assert await network.ask("eth_getBlockReceipts", "0x2")
+    finally:
+        proof.set()
+        await calls
 
 
 @pytest.mark.parametrize("kinds", [CERTIFIED, NO_WEBSOCKET])

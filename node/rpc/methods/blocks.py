@@ -148,7 +148,7 @@ class BlockMethods:
         chain = self._chain
         if len(raw_txs) <= MAX_INLINE_SENDER_RECOVERIES:
             return chain.recover_senders(raw_txs)
-        return await chain.run_blocking(lambda: chain.recover_senders(raw_txs))
+        return await chain.run_computation(lambda: chain.recover_senders(raw_txs))
 
     async def transaction_count_by_number(self, raw: Any) -> str | None:
         return await self._transaction_count(Params(raw, 1).block_id(0, default=None))
