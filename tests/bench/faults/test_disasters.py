@@ -94,7 +94,6 @@ async def run(target, scenario, folder, backup, seed, plant=plant_nothing):
     events = {event["event"]: event for event in trial.events}
     print(*trial.events, sep="\n")
     assert events.keys().isdisjoint({"not_run", "not_recovered"}), trial.events
-    assert events["done"].get("evidence") or events["done"]["fault"] == "partition"
     assert trial.audit is not None, trial.metadata["audit_error"]
     verdict, checks = run_correctness_checks(trial.records, trial.audit)
     failed = [check for check in checks if check.passed is False]

@@ -1,15 +1,21 @@
 """The shipped trials tell a setup that acknowledges too early from a sound one, in
-every run. Each run has its own seed, and its setups run side by side to save time.
+every run. Each run has its own seed, and its setups run side by side to save time. No
+shipped trial credits a target with a recovery that the operator has caused.
 """
 
 import asyncio
+from dataclasses import replace
 
 import pytest
 
+from chandlery.bench.analysis.failures.outcome import Grade, fault_outcome
+from chandlery.bench.analysis.trial import analyse_trial
 from chandlery.bench.faults.cgroups import why_no_cgroups
-from chandlery.bench.workload.reading import load_scenario
+from chandlery.bench.faults.loop_disk import why_no_loop_disk
+from chandlery.bench.running.planning import plan_fault_trials
+from chandlery.bench.targets.spec import parse_targets
+from chandlery.bench.workload.reading import find_scenario, load_scenario
 from chandlery.bench.workload.scenario import derive_scenario_for_trial
-from chandlery.bench.workload.settings import SHIPPED_SCENARIOS_DIR
 from tests.bench.faults.test_disasters import needs_loop_disk, run, with_setting
 
 pytestmark = [pytest.mark.system, pytest.mark.long, pytest.mark.timeout(900)]
@@ -17,7 +23,7 @@ five_runs = pytest.mark.parametrize("seed", range(20271, 20276))
 
 
 async def run_side_by_side(trial, seed, folder, broken, setting, sound):
-    whole = load_scenario(SHIPPED_SCENARIOS_DIR / "disasters.toml")
+    whole = load_scenario(find_scenario("disasters"))
 
     async def run_one(label, target, *plant):
         scenario = derive_scenario_for_trial(whole, target, None, True, trial)
@@ -44,9 +50,9 @@ async def test_lost_disk_exposes_local_commits_only(seed, tmp_path):
         "one disk is lost",
         seed,
         tmp_path,
-        broken="redundant",
+        broken="three-servers",
         setting="synchronous_commit = local",
-        sound=("redundant", "validators-4"),
+        sound=("three-servers", "validators-4"),
     )
     assert all("was held back" in one.events["done"]["evidence"] for one in outcomes)
 
@@ -60,21 +66,58 @@ async def test_power_loss_exposes_asynchronous_commits_only(seed, tmp_path):
         tmp_path,
         broken="single",
         setting="synchronous_commit = off",
-        sound=("single", "redundant", "validators-4"),
+        sound=("single", "three-servers", "validators-4"),
     )
 
 
-@pytest.mark.skipif(why_no_cgroups() is not None, reason=str(why_no_cgroups()))
-@pytest.mark.parametrize("target", ["single", "redundant", "validators-4"])
-async def test_only_replicas_sell_while_the_leader_is_partitioned(target, tmp_path):
-    whole = load_scenario(SHIPPED_SCENARIOS_DIR / "disasters.toml")
-    trial = "the leader is partitioned"
+CHAINS = {"validators-4", "validators-4-proven"}
+REPLICATED = {"three-servers", *CHAINS}
+UNAIDED_TARGETS = {
+    "one machine is lost": REPLICATED,
+    "one disk is lost": REPLICATED,
+    "one disk corrupts data": REPLICATED,
+    "the leader is partitioned": REPLICATED,
+    "one operator is dishonest": {"validators-4-proven"},
+}
+"""No target survives another fault, such as one that breaks its quorum."""
+SCENARIOS = [load_scenario(find_scenario(name)) for name in ("choose", "disasters")]
+SCENARIO_BY_TRIAL = {
+    (trial.load_level.name, trial.target): whole
+    for whole in reversed(SCENARIOS)
+    for trial in plan_fault_trials(whole, parse_targets(whole.targets), whole.seed)
+}
+
+
+@pytest.mark.parametrize("operator", ["acts", "idles"])
+@pytest.mark.parametrize(("trial", "target"), SCENARIO_BY_TRIAL)
+async def test_unaided_recovery_is_the_same_if_the_operator_does_nothing(
+    trial, target, operator, tmp_path
+):
+    whole = SCENARIO_BY_TRIAL[trial, target]
     scenario = derive_scenario_for_trial(whole, target, None, True, trial)
-    outcome = await run(target, scenario, tmp_path, whole.backups, whole.seed)
-    begin_ns = outcome.events["done"]["at_ns"]
-    end_ns = scenario.phases.load_duration_s * 1e9
-    orders = [r for r in outcome.trial.records if r.order and r.outcome == "ok"]
-    sold = [r for r in orders if begin_ns < r.sent_ns and r.final_ns < end_ns]
-    assert bool(sold) == (target != "single")
-    assert any(a.outcome != "ok" for r in outcome.trial.records for a in r.attempts)
-    assert not outcome.failed_checks
+    phases, kind = scenario.phases, scenario.faults[0].kind
+    reasons = {"partition": why_no_cgroups(), "power-loss": why_no_loop_disk()}
+    if reason := reasons.get(kind):
+        pytest.skip(reason)
+    if operator == "idles":  # The load lasts as long as it may, and nobody steps in.
+        longer = phases.with_after_fault_duration(
+            phases.after_fault_s + phases.repair_s
+        )
+        scenario = replace(scenario, phases=longer)
+    has_backup = not target.endswith("-nobackup")
+    raw = (await run(target, scenario, tmp_path, has_backup, whole.seed)).trial
+    outcome = fault_outcome(analyse_trial(raw, scenario, 1))
+    print(outcome)
+    is_unaided = outcome.grade <= Grade.RECOVERED
+    assert is_unaided == (target in UNAIDED_TARGETS.get(trial, ()))
+
+    def sells_until(end_s):
+        sold_s = (
+            r.final_ns / 1e9 for r in raw.records if r.order and r.outcome == "ok"
+        )
+        return any(end_s - 5 < at_s < end_s for at_s in sold_s)
+
+    if operator == "idles":
+        limit_s = phases.fault_at_s + phases.after_fault_s
+        assert sells_until(limit_s) == sells_until(phases.load_duration_s)
+        assert sells_until(limit_s) or not is_unaided
