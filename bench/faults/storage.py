@@ -40,7 +40,7 @@ class ServerStorage:
     """The centralized shop's backup directory, or a snapshot per node, by its name."""
     loop_disks: dict[str, LoopDisk] = field(default_factory=dict)
     restart_gateway: Callable[[], Awaitable[object]] | None = None
-    """Makes the clients' gateway, if there is one, accept the nodes' present history."""
+    """Makes the clients' gateway, if any, accept the nodes' present history."""
     no_loop_disk_reason: str = "its data was not put on a disk whose power can be cut"
     _logs_before_cut: dict[str, bytes] = field(default_factory=dict)
 
