@@ -550,6 +550,8 @@ class Launcher:
         assert descriptor.chain is not None
         if self._verifying_gateway_process is not None:
             await self._verifying_gateway_process.stop()
+            assert self._target_process is not None, "it starts before its gateway"
+            await self._wait_until_serving(self._target_process, target_dir)
         arguments = [
             "gateway",
             "--trust",
