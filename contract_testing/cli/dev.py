@@ -84,14 +84,28 @@ BOOLEAN_OPTIONS = {
     "auto_impersonate": "let any account send transactions without its key",
     "mixed_mining": "with --block-time: also mine each transaction immediately",
     "print_traces": "log the call tree of every transaction",
-    "enable_tx_gas_limit": "cap the gas of a transaction at 16,777,216 (EIP-7825)",
 }
+GAS_CAP_SETTING = "enable_tx_gas_limit"
+GAS_CAP_OPTIONS = (
+    (
+        "--enable-tx-gas-limit",
+        True,
+        "cap the gas of a transaction at 16,777,216 (EIP-7825); this is the default, "
+        "except with --compat anvil or if foundry.toml names an older EVM version",
+    ),
+    ("--disable-tx-gas-limit", False, "lift that cap, which real networks enforce"),
+)
 STATE_FILE_OPTIONS = {
     "state": "load this state file if it exists, and write it at exit",
     "load_state": "load the accounts in this state file at startup",
     "dump_state": "write the accounts to this state file at exit",
 }
-ANVIL_OPTION_NAMES = (*NUMERIC_OPTIONS, *BOOLEAN_OPTIONS, *STATE_FILE_OPTIONS)
+ANVIL_OPTION_NAMES = (
+    *NUMERIC_OPTIONS,
+    *BOOLEAN_OPTIONS,
+    GAS_CAP_SETTING,
+    *STATE_FILE_OPTIONS,
+)
 
 
 FORK_NUMERIC_OPTIONS = {
@@ -419,8 +433,8 @@ def _check_options_match_saved_chain(
     from chandlery.node.networks.mnemonic import derive_accounts
 
     requested = non_empty_arguments_by_name(arguments, IMMUTABLE_CHAIN_SETTINGS)
-    if arguments.enable_tx_gas_limit:
-        requested["enable_tx_gas_limit"] = True
+    if arguments.enable_tx_gas_limit is not None:
+        requested[GAS_CAP_SETTING] = arguments.enable_tx_gas_limit
     journal = ChainJournal.open(arguments.dir) if requested and arguments.dir else None
     if journal is None or (genesis := journal.genesis) is None:
         return
@@ -511,6 +525,10 @@ def add_anvil_arguments(parser: argparse.ArgumentParser) -> None:
     for name, text in BOOLEAN_OPTIONS.items():
         flag = flag_name(name)
         group.add_argument(flag, action="store_true", help=text)
+    for flag, value, text in GAS_CAP_OPTIONS:
+        group.add_argument(
+            flag, action="store_const", const=value, dest=GAS_CAP_SETTING, help=text
+        )
     for name, text in STATE_FILE_OPTIONS.items():
         flag = flag_name(name)
         group.add_argument(flag, type=Path, metavar="FILE", help=text)
@@ -541,6 +559,9 @@ def anvil_settings_from_arguments(arguments: argparse.Namespace) -> dict[str, An
 
     Raises CommandError for invalid or conflicting options.
     """
+    from chandlery.contract_testing.sources.build_tools import default_gas_cap_setting
+    from chandlery.contract_testing.sources.folders import project_root
+
     settings: dict[str, Any] = {}
     for name, (flags, _, minimum, maximum, _) in NUMERIC_OPTIONS.items():
         value = getattr(arguments, name)
@@ -551,6 +572,12 @@ def anvil_settings_from_arguments(arguments: argparse.Namespace) -> dict[str, An
     if "balance" in settings:
         settings["balance"] *= ETHER
     settings |= {name: True for name in BOOLEAN_OPTIONS if getattr(arguments, name)}
+    if arguments.enable_tx_gas_limit is None:
+        settings |= default_gas_cap_setting(
+            project_root(Path.cwd()), arguments.hardfork
+        )
+    else:
+        settings[GAS_CAP_SETTING] = arguments.enable_tx_gas_limit
     if arguments.mixed_mining and not arguments.block_time:
         raise CommandError("--mixed-mining needs --block-time")
     if arguments.dir and (arguments.number or arguments.accounts or arguments.state):

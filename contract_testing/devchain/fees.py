@@ -32,9 +32,9 @@ from chandlery.node.rpc.cache import MAX_CALL_BYTES_TO_EXECUTE_INLINE
 from chandlery.node.rpc.call_arguments import (
     EIP1559_FEE_FIELDS,
     PreparedCall,
-    raise_on_call_failure,
+    revert_error,
 )
-from chandlery.node.rpc.errors import RpcError
+from chandlery.node.rpc.errors import RpcError, name_binding_limit, server_error
 from chandlery.node.rpc.methods.state import StateMethods
 from chandlery.node.rpc.params import (
     LATEST_BLOCK,
@@ -46,12 +46,21 @@ from chandlery.node.rpc.params import (
 from chandlery.node.rpc.signing import SUGGESTED_PRIORITY_FEE_WEI, fill_transaction
 
 
-class ObservedFailure(RpcError):
-    """The error of a failed execution, with its `Observed` bits."""
+class FailedExecution(RpcError):
+    """The error of a failed execution, with the call that ran and its `Observed` bits.
 
-    def __init__(self, error: RpcError, observed: int) -> None:
+    The failure is explained by tracing that same call.
+    """
+
+    def __init__(self, prepared: PreparedCall, result: CallResult) -> None:
+        error = (
+            revert_error(result)
+            if result.error == "revert"
+            else server_error(name_binding_limit(result.error))
+        )
         super().__init__(error.code, error.message, error.data)
-        self.observed = observed
+        self.prepared = prepared
+        self.observed = result.observed
 
 
 def apply_gas_price_to_call(
@@ -104,40 +113,64 @@ class StateViewWithGasPrice:
         )
         return self._state_view.trace_call(call, env, overrides, tracer)
 
-    def estimate_gas(
-        self, call: Call, env: BlockEnv, overrides: StateOverrides, tolerance: float = 0
-    ) -> int | CallResult:
-        """Return the lowest sufficient gas limit, or else the failed result."""
-        scratch = _StateForGasEstimate(
-            self, env, overrides, self._state_view.scratch(env).max_gas
-        )
-        return estimate_gas(
-            cast("WritableStateCopy", scratch), replace(call, gas_price=0), tolerance
-        )
+    def scratch(self, env: BlockEnv) -> WritableStateCopy:
+        """Return a copy of the state. Its calls do not get the gas price."""
+        return self._state_view.scratch(env)
+
+
+def with_gas_price(
+    view: StateView, call: Call, env: BlockEnv, price: int
+) -> PreparedCall:
+    """Return a call that sees a gas price, but does not pay it."""
+    priced_view = cast("StateView", StateViewWithGasPrice(view, price))
+    return PreparedCall(priced_view, replace(call, gas_price=0), env, {})
 
 
 class _StateForGasEstimate:
-    """The part of `WritableStateCopy` that a gas estimate uses. Every run starts
-    afresh.
+    """The part of `WritableStateCopy` that a gas estimate uses.
+
+    The first run has ample gas. A later one counts as failed unless it has the same
+    result, because a contract may catch the failure of an inner call that lacks gas.
     """
 
-    def __init__(
-        self,
-        view: StateViewWithGasPrice,
-        env: BlockEnv,
-        overrides: StateOverrides,
-        max_gas: int,
-    ) -> None:
-        self._state_view = view
-        self._block_env = env
-        self._state_overrides = overrides
-        self.max_gas = max_gas
+    def __init__(self, prepared: PreparedCall) -> None:
+        self._view, _, self._env, self._overrides = self.first_call = prepared
+        scratch = self._view.scratch(self._env)
+        if self._overrides:
+            scratch.edit(self._overrides)
+        self.max_gas = scratch.max_gas
+        self.balance = scratch.balance
+        self._expected: CallResult | None = None
 
     def copy(self) -> _StateForGasEstimate:
         return self
 
     def run(self, call: Call) -> CallResult:
-        return self._state_view.call(call, self._block_env, self._state_overrides)
+        result = self._view.call(call, self._env, self._overrides)
+        if self._expected is None:
+            self._expected = result
+            self.first_call = self.first_call._replace(call=call)
+        if result.error or result == self._expected:
+            return result
+        return replace(result, error="another outcome than with ample gas")
+
+
+async def estimate_sufficient_gas(chain: MiningChain, prepared: PreparedCall) -> int:
+    """Return the lowest gas limit with which a call does what it does with ample gas.
+
+    Raises RpcError.
+    """
+
+    def estimate() -> int | FailedExecution:
+        state = _StateForGasEstimate(prepared)
+        scratch = cast("WritableStateCopy", state)
+        gas = estimate_gas(scratch, prepared.call, chain.gas_estimate_tolerance)
+        return gas if isinstance(gas, int) else FailedExecution(state.first_call, gas)
+
+    outcome = await prepared.run_off_event_loop(chain, estimate)
+    if isinstance(outcome, FailedExecution):
+        raise outcome
+    return outcome
 
 
 def simulation_gas_price(tx: Transaction, env: BlockEnv) -> int:
@@ -165,9 +198,8 @@ async def fill_transaction_with_fees(
             call = replace(
                 call, max_fee_per_blob_gas=chain.blob_base_fee(env.excess_blob_gas)
             )
-        priced_view = StateViewWithGasPrice(view, simulation_gas_price(tx, env))
-        prepared = PreparedCall(cast("StateView", priced_view), call, env, {})
-        gas = await prepared.estimate_gas(chain)
+        prepared = with_gas_price(view, call, env, simulation_gas_price(tx, env))
+        gas = await estimate_sufficient_gas(chain, prepared)
         request = {**request, "gas": hex(gas)}
     _, tx = await fill_transaction(chain, request, gas_cap)
     return tx
@@ -203,25 +235,20 @@ class EthCallHandlersWithFees(StateMethods):
         is_observed = called <= LAST_PRECOMPILE_ADDRESS or called == CONSOLE_ADDRESS
         return None if is_observed else output[1:-1].decode()
 
-    async def run_call(self, prepared: PreparedCall) -> CallResult:
-        """Run a call and return its result, which may be a failure."""
-        return await prepared.run_off_event_loop(
+    async def successful_call(self, raw: Any) -> tuple[PreparedCall, CallResult]:
+        """Run an eth_call with the parameters `raw`. Raises RpcError if it fails."""
+        prepared = await self._prepare_call_from_params(raw)
+        result = await prepared.run_off_event_loop(
             self._chain, lambda: prepared.state_view.call(*prepared.args_for_state_view)
         )
-
-    async def successful_call(self, raw: Any) -> CallResult:
-        """Run an eth_call with the parameters `raw`. Raises RpcError if it fails."""
-        result = await self.run_call(await self._prepare_call_from_params(raw))
-        try:
-            raise_on_call_failure(result)
-        except RpcError as error:
-            raise ObservedFailure(error, result.observed) from None
+        if result.error:
+            raise FailedExecution(prepared, result)
         self.observed_by_calls |= result.observed
-        return result
+        return prepared, result
 
     async def estimate_gas(self, raw: Any) -> str:
-        prepared = await self.prepare_call_or_estimate(raw, is_estimate=True)
-        return hex(await prepared.estimate_gas(self._chain))
+        prepared = await self._prepare_estimate(raw)
+        return hex(await estimate_sufficient_gas(self._chain, prepared))
 
     async def _prepare_call_from_params(self, raw: Any) -> PreparedCall:
         params = Params(raw, 4)
@@ -251,14 +278,7 @@ class EthCallHandlersWithFees(StateMethods):
         )
         return prepared_call._replace(state_view=cast("StateView", view), block_env=env)
 
-    async def prepare_call_or_estimate(
-        self, raw: Any, is_estimate: bool
-    ) -> PreparedCall:
-        """Return the call that eth_call or eth_estimateGas runs for the parameters
-        `raw`. Raises RpcError.
-        """
-        if not is_estimate:
-            return await self._prepare_call_from_params(raw)
+    async def _prepare_estimate(self, raw: Any) -> PreparedCall:
         params = Params(raw, 4)
         block_id = None if params.raw_value(1) is None else params.block_id(1)
         prepared = await self._prepare_call(params, block_id)

@@ -134,7 +134,7 @@ class _CallFrameTrace:
         if not recent_pcs:  # The trace begins within the subcall.
             recent_pcs = [pcs[-1] - offset for offset in range(1, CALL_SETUP_BYTES)]
         if self.frame.get("error") and cause is None:
-            return source_map.describe_failure(recent_pcs, frame_output(self.frame))
+            return source_map.describe_failure(recent_pcs)
         return source_map.describe_last_statement(recent_pcs)
 
 
@@ -181,16 +181,6 @@ def mark_own_failures(call_tree: CallFrame, steps: OpcodeSteps) -> None:
         else:  # A subcall that halts leaves its caller almost no gas.
             is_own = not error.startswith("out of gas") or "revert" in subcall["error"]
         cast("dict[str, Any]", run.frame).setdefault(OWN_FAILURE_KEY, is_own)
-
-
-def mark_as_rethrown(frame: CallFrame) -> bool:
-    """Attribute a frame's failure to the subcall whose revert data it repeats after
-    all. Return False if there is no such subcall.
-    """
-    if not (frame.get(OWN_FAILURE_KEY) and frame_output(frame)):
-        return False
-    cast("dict[str, Any]", frame)[OWN_FAILURE_KEY] = False
-    return True
 
 
 def _origin_of_revert_size(opcodes: Sequence[str]) -> str | None:

@@ -197,9 +197,9 @@ class DevSettings:
     """The contracts whose failures are logged with their source line."""
     rpc: RpcConfig = field(default_factory=lambda: dev_rpc_config())
     """The settings of the JSON-RPC server, as an RpcConfig."""
-    enable_tx_gas_limit: bool = False
-    """Whether to cap the gas per transaction (EIP-7825). Explicitly setting `hardfork`
-    to "osaka" also enables the cap.
+    enable_tx_gas_limit: bool | None = None
+    """Whether Osaka caps the gas per transaction (EIP-7825), as on a real network. None
+    selects the cap, unless `compat` is "anvil" and no `hardfork` is named.
     """
     derivation_path: str = ""
     """The derivation path of the accounts' keys; empty selects m/44'/60'/0'/0."""
@@ -221,7 +221,10 @@ class DevSettings:
         """Whether a new chain caps the gas per transaction (EIP-7825), provided that
         its hard fork includes that EIP.
         """
-        return self.enable_tx_gas_limit or self.hardfork is not None
+        if self.enable_tx_gas_limit is not None:
+            return self.enable_tx_gas_limit
+        # Tools that are made for anvil give a transaction the whole block's gas.
+        return self.compat != "anvil" or self.hardfork is not None
 
 
 class MissingAccessTokenError(Exception):
@@ -270,10 +273,7 @@ class DevNode:
         self.dispatcher.add_handlers(
             EthConfigBeforePrague(fork, handlers[ETH_CONFIG_METHOD]).method_table()
         )
-        sender = "0x" + keys[0].address.hex()
-        calls = EthCallLogger(
-            self.activity_logger, handlers, sender, self.eth_call_methods
-        )
+        calls = EthCallLogger(self.activity_logger, handlers, self.eth_call_methods)
         self.dispatcher.add_handlers(calls.method_table())
         self.dispatcher.add_handlers(
             DevChainRpcMethods(self.chain, self.dispatcher).method_table()

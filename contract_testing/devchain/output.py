@@ -24,7 +24,7 @@ from chandlery.contract_testing.devchain.chain import MiningChain
 from chandlery.contract_testing.devchain.cheats import CheatMethods
 from chandlery.contract_testing.devchain.fees import (
     EthCallHandlersWithFees,
-    ObservedFailure,
+    FailedExecution,
 )
 from chandlery.contract_testing.devchain.frames import (
     FailedCall,
@@ -32,7 +32,6 @@ from chandlery.contract_testing.devchain.frames import (
     called_address,
     frame_that_caused_revert,
     is_creation,
-    mark_as_rethrown,
     mark_own_failures,
     reverting_subcall,
     source_lines_by_frame_id,
@@ -350,9 +349,6 @@ def describe_failing_source_line(
         FailedCall(trace, steps, {}),
         lambda frame: source_map if frame is cause else None,
     )
-    # No statement of a frame has a reason that it caught and then reverted with.
-    if id(cause) not in lines and source_map is not None and mark_as_rethrown(cause):
-        return describe_failing_source_line(sources, trace, steps, code_of)
     return lines.get(id(cause))
 
 
@@ -581,17 +577,15 @@ class EthCallLogger:
         self,
         activity_logger: ChainActivityLogger,
         methods: Mapping[str, RpcMethodHandler],
-        sender: str,
         calls: EthCallHandlersWithFees,
     ) -> None:
         """Wrap the JSON-RPC handlers that are listed in RPC_METHODS_TRACED_ON_FAILURE.
 
-        `methods` must contain those handlers, apart from eth_call. `sender` is the
-        default sender of transactions, and `calls` runs the calls.
+        `methods` must contain those handlers, apart from eth_call. `calls` runs the
+        calls.
         """
         self._activity_logger = activity_logger
         self._wrapped_handlers = {**methods, ETH_CALL_METHOD: self._call}
-        self._default_sender = sender
         self._eth_call_methods = calls
 
     def method_table(self) -> HandlersByMethod:
@@ -606,28 +600,30 @@ class EthCallLogger:
         explainer = self._activity_logger.explainer
         if not explainer.must_trace(0) and (output := calls.try_short_call(raw)):
             return output
-        result = await calls.successful_call(raw)
+        prepared, result = await calls.successful_call(raw)
         if explainer.must_trace(result.observed):
-            await self._trace_and_log_call(ETH_CALL_METHOD, raw, result.observed)
+            await self._trace_and_log_call(ETH_CALL_METHOD, prepared, can_wait=False)
         return hex_data(result.output)
 
     def _wrap_handler(self, name: str) -> RpcMethodHandler:
         handler = self._wrapped_handlers[name]
+        explainer = self._activity_logger.explainer
 
         @wraps(handler)
         async def run(raw: Any) -> Any:
             try:
                 return await handler(raw)
-            except RpcError as error:
+            except FailedExecution as error:
                 is_halt = error.message.startswith(
                     (*EVM_HALT_ERROR_PREFIXES, ESTIMATE_FAILED_MESSAGE)
                 )
-                if error.code != EXECUTION_REVERTED and not is_halt:
+                must_trace = explainer.must_trace(error.observed)
+                has_run = is_halt or error.code == EXECUTION_REVERTED
+                if not (has_run and (must_trace or explainer.explains_failures)):
                     raise
-                observed = (
-                    error.observed if isinstance(error, ObservedFailure) else None
-                )
-                hints = await self._trace_and_log_call(name, raw, observed, is_halt)
+                is_on_head = Params(raw, 4).raw_value(1) in (None, "latest")
+                can_wait = is_on_head and not (is_halt or must_trace)
+                hints = await self._trace_and_log_call(name, error.prepared, can_wait)
                 # Add the hint only to "invalid opcode" errors. Revert messages must
                 # stay unchanged, because clients parse them.
                 if hints and error.message.startswith(INVALID_OPCODE_MESSAGE):
@@ -637,27 +633,12 @@ class EthCallLogger:
         return run
 
     async def _trace_and_log_call(
-        self, name: str, params: Any, observed: int | None, is_halt: bool = False
+        self, name: str, prepared: PreparedCall, can_wait: bool
     ) -> tuple[str, ...]:
-        """Trace and log a call, if there can be anything to say. Return a hint for each
-        opcode or precompile in the call that needs a later hard fork.
-
-        `observed` has the call's `Observed` bits, if they are known.
+        """Trace and log a call. Return a hint for each opcode or precompile in the call
+        that needs a later hard fork.
         """
-        calls = self._eth_call_methods
-        explainer = self._activity_logger.explainer
-        if name == ETH_SEND_TRANSACTION_METHOD:
-            params = [{"from": self._default_sender, **Params(params, 1).object(0)}]
         with contextlib.suppress(RpcError, ValueError):  # Tracing may time out.
-            prepared = await calls.prepare_call_or_estimate(
-                params, name != ETH_CALL_METHOD
-            )
-            if observed is None:
-                observed = (await calls.run_call(prepared)).observed
-            must_trace = explainer.must_trace(observed)
-            if must_trace or explainer.explains_failures:
-                is_on_head = Params(params, 4).raw_value(1) in (None, "latest")
-                return await self._activity_logger.explain_and_log_call(
-                    name, prepared, is_on_head and not (is_halt or must_trace)
-                )
+            logger = self._activity_logger
+            return await logger.explain_and_log_call(name, prepared, can_wait)
         return ()

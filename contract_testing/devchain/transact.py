@@ -2,9 +2,8 @@
 transactions.
 
 Unlike eth_sendTransaction, it ensures that a transaction has the same outcome as the
-equivalent eth_call. Without a `gas` field, the transaction gets ample gas instead of an
-estimated minimum. With the minimum, an inner call could run out of gas unnoticed, if
-the contract catches that failure.
+equivalent eth_call. Without a `gas` field, the transaction gets ample gas, which saves
+the runs of an estimate.
 
 Any address can be the sender, and it keeps no ether that the chain supplies for fees.
 The transaction pays no fee if the chain lacks the sender's key or the sender cannot
@@ -20,7 +19,7 @@ Most transactions are executed once, in their block. Trial runs at different fee
 needed only if the executor has observed that the code could notice the fee.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -28,12 +27,14 @@ from typing import Any
 from chandlery.contract_testing.devchain.blocks import is_failed_receipt
 from chandlery.contract_testing.devchain.chain import MiningChain, SubmitResult
 from chandlery.contract_testing.devchain.fees import (
-    ObservedFailure,
+    FailedExecution,
     simulation_gas_price,
+    with_gas_price,
 )
 from chandlery.contract_testing.devchain.trials import TrialOutcome, TrialRunner
 from chandlery.contract_testing.devchain.wallet import WalletMethods
 from chandlery.node.chain.block import decode_receipt, gas_used_per_transaction
+from chandlery.node.chain.hardforks import MAX_TRANSACTION_GAS, TRANSACTION_GAS_CAP_NOTE
 from chandlery.node.chain.transaction import Transaction
 from chandlery.node.execution.executor import (
     AccountOverride,
@@ -47,11 +48,7 @@ from chandlery.node.execution.executor import (
 from chandlery.node.execution.validation import has_gas_cost_overflow
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import Address, Hash32, hex_data
-from chandlery.node.rpc.call_arguments import (
-    parse_call,
-    raise_on_call_failure,
-    revert_error,
-)
+from chandlery.node.rpc.call_arguments import PreparedCall, parse_call
 from chandlery.node.rpc.dispatch import HandlersByMethod
 from chandlery.node.rpc.errors import server_error, transaction_rejection_error
 from chandlery.node.rpc.params import LATEST_BLOCK, MAX_UINT256, Params
@@ -142,11 +139,17 @@ class ChandleryTransactHandler:
             has_code = tx.authorizations or view.code(call.sender)
             if has_code or balance > MAX_UINT256 // 2 or has_gas_cost_overflow(tx):
                 return None
+            price = simulation_gas_price(tx, env)
+            gas = tx.gas_limit
+
+            def as_call() -> PreparedCall:
+                return with_gas_price(view, replace(call, gas=gas), env, price)
+
             is_free = not self._can_pay(call.sender, balance, tx)
             if is_free:
                 tx = replace(tx, max_fee=0, priority_fee=0)
             raw = self._wallet.encode_raw_transaction(tx, call.sender)
-            accepts = partial(_is_independent_of_fee, is_free, has_gas)
+            accepts = partial(_is_independent_of_fee, is_free, has_gas, as_call)
             return await chain.try_mine_transaction(raw, env, is_free, accepts)
 
     def _can_pay(self, sender: Address, balance: int, tx: Transaction) -> bool:
@@ -199,7 +202,14 @@ class ChandleryTransactHandler:
         expected = None
         if not has_gas:
             expected = trials.run_prepaid(call, price)
-            raise_on_call_failure(expected.result)
+            failure = expected.result
+            if failure.error == "out of gas" and gas == MAX_TRANSACTION_GAS:
+                failure = replace(
+                    failure, error=f"out of gas; {TRANSACTION_GAS_CAP_NOTE}"
+                )
+            if failure.error:
+                prepared = with_gas_price(trials.view, call, env, price)
+                raise FailedExecution(prepared, failure)
             if not self._chain.automine:
                 call = _with_sufficient_gas(call, trials, price, expected)
             tx = replace(tx, gas_limit=call.gas)
@@ -258,7 +268,10 @@ class ChandleryTransactHandler:
 
 
 def _is_independent_of_fee(
-    is_free: bool, has_gas: bool, result: ExecutionResult
+    is_free: bool,
+    has_gas: bool,
+    as_call: Callable[[], PreparedCall],
+    result: ExecutionResult,
 ) -> bool:
     """Return whether to keep a transaction's block without any trial runs.
 
@@ -272,9 +285,8 @@ def _is_independent_of_fee(
         return True
     if result.observed & Observed.HALT:  # Only a call says why it has halted.
         return False
-    raise ObservedFailure(
-        revert_error(CallResult(result.last_output, 0, "revert")), result.observed
-    )
+    reverted = CallResult(result.last_output, 0, "revert", observed=result.observed)
+    raise FailedExecution(as_call(), reverted)
 
 
 def _with_sufficient_gas(

@@ -31,3 +31,5 @@ class VyperDetails(NamedTuple):
 
     layout: Mapping[str, Any] | None
     source: VyperSource | None
+    settings: Mapping[str, str | bool]
+    """The settings with which the contract was compiled, as far as they are known."""

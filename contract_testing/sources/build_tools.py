@@ -14,22 +14,21 @@ import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from chandlery.common.documents import (
     UnreadableInputError,
     parse_json,
-    read_json,
     read_toml,
 )
 from chandlery.contract_testing.sources.files import (
     MTIME_RESOLUTION_NS,
+    FileRevision,
+    file_revision,
     npm_package_paths,
-)
-from chandlery.contract_testing.sources.solidity import (
-    MAX_ARTIFACT_FILE_BYTES,
-    MAX_JSON_DEPTH,
+    read_compiler_output,
 )
 from chandlery.contract_testing.sources.source_map import SourcesError
 
@@ -44,6 +43,11 @@ FORGE_BUILD_ARGUMENTS = ("build", "--skip", "*.vy", "--skip", "*.vyi")
 """Vyper is compiled separately, by the release that each pragma asks for. forge knows
 only one Vyper, and builds nothing if that is missing or does not fit.
 """
+EVM_VERSIONS_BEFORE_OSAKA = frozenset(
+    {"homestead", "tangerinewhistle", "spuriousdragon", "byzantium", "constantinople"}
+    | {"petersburg", "istanbul", "berlin", "london", "paris", "shanghai", "cancun"}
+    | {"prague"}
+)
 FORGE_CACHE_FILE_NAME = "solidity-files-cache.json"
 HARDHAT_OUTPUT_QUERY = 'console.log("\\nartifacts=" + config.paths.artifacts)\n'
 
@@ -117,7 +121,7 @@ class BuildTool:
         """Return the path and the build id of each Solidity artifact."""
         if not cache.exists():  # There was nothing to compile.
             return []
-        sources = read_json(cache, MAX_ARTIFACT_FILE_BYTES)["files"]
+        sources = read_compiler_output(cache)["files"]
         return [
             artifact
             for source, entry in sources.items()
@@ -130,7 +134,7 @@ class BuildTool:
             prefix, _, target = remapping.partition("=")
             return prefix.rpartition(":")[2].rstrip("/"), (self.root / target).resolve()
 
-        document = read_json(artifact, MAX_ARTIFACT_FILE_BYTES, MAX_JSON_DEPTH)
+        document = read_compiler_output(artifact)
         if not (metadata := document.get("metadata")):
             return False
         recorded = metadata["settings"].get("remappings", ())
@@ -189,18 +193,14 @@ def _existing_files(root: Path, names: Sequence[str]) -> list[Path]:
 
 
 def find_program(root: Path, name: str) -> str | None:
-    """Find a program in the project's npm packages, on PATH or beside Python."""
+    """Find a program in the project's npm packages, beside Python or on PATH."""
     folders = [
         *npm_package_paths(root, ".bin"),
-        *os.get_exec_path(),
         Path(sys.executable).parent,
+        *os.get_exec_path(),
     ]
     program_path = shutil.which(name, path=os.pathsep.join(map(str, folders)))
     return program_path and os.path.abspath(program_path)
-
-
-def _foundry_profile() -> str:
-    return os.environ.get("FOUNDRY_PROFILE", "default")
 
 
 def foundry_settings(root: Path) -> dict[str, Any]:
@@ -208,25 +208,45 @@ def foundry_settings(root: Path) -> dict[str, Any]:
     file = root / FOUNDRY_CONFIG_FILE_NAME
     if not file.is_file():
         return {}
+    settings: dict[str, Any] = {}
     try:
-        profiles = read_toml(file).get("profile", {})
-        settings = {
-            **profiles.get("default", {}),
-            **profiles.get(_foundry_profile(), {}),
-        }
+        document = read_toml_at_revision(file, file_revision(file))
+        vyper = dict(document.get("vyper", {}))
+        for name in ("default", os.environ.get("FOUNDRY_PROFILE", "default")):
+            settings |= document.get("profile", {}).get(name, {})
+            vyper |= settings.get("vyper", {})
     except (UnreadableInputError, ValueError, TypeError, AttributeError) as error:
         raise SourcesError(f"{file} cannot be read: {error}") from None
-    return {name.replace("-", "_"): value for name, value in settings.items()}
+    return _with_snake_case_keys(settings) | {"vyper": _with_snake_case_keys(vyper)}
+
+
+def default_gas_cap_setting(root: Path, hardfork: object) -> dict[str, bool]:
+    """Return the setting that lifts Osaka's gas cap, if a project's foundry.toml names
+    an older EVM version and the user has named no hard fork. Raises SourcesError.
+    """
+    version = str(foundry_settings(root).get("evm_version", "osaka")).lower()
+    is_older = version in EVM_VERSIONS_BEFORE_OSAKA
+    return {"enable_tx_gas_limit": False} if is_older and hardfork is None else {}
+
+
+def _with_snake_case_keys(table: dict[str, Any]) -> dict[str, Any]:
+    return {name.replace("-", "_"): value for name, value in table.items()}
+
+
+@lru_cache(100)
+def read_toml_at_revision(file: Path, _revision: FileRevision) -> dict[str, Any]:
+    """Read a TOML file, unless this revision of it has been read before."""
+    return read_toml(file)
 
 
 def run_compiler(
-    command: Sequence[str], root: Path, stdin_text: str = ""
+    command: Sequence[str], root: Path, stdin_text: str = "", failure: str = ""
 ) -> tuple[str, str]:
     """Run a program with the input `stdin_text`, and return its stdout and stderr.
 
-    Raises SourcesError, with both outputs, if the program fails.
+    Raises SourcesError, with the text `failure` and both outputs, if the program fails.
     """
-    title = f"`{' '.join(command)}`"
+    failure = failure or f"`{' '.join(command)}` failed"
     # Use files, because Node.js programs can exit before they have flushed a pipe.
     with tempfile.TemporaryFile() as stdin, tempfile.TemporaryFile() as stdout:
         stdin.write(stdin_text.encode())
@@ -241,10 +261,10 @@ def run_compiler(
                 timeout=BUILD_TIMEOUT_S,
             )
         except (OSError, subprocess.TimeoutExpired) as error:
-            raise SourcesError(f"{title} failed: {error}") from None
+            raise SourcesError(f"{failure}: {error}") from None
         stdout.seek(0)
         output = stdout.read().decode(errors="replace")
     errors = completed.stderr.decode(errors="replace")
     if completed.returncode:
-        raise SourcesError(f"{title} failed:\n{output}{errors}".strip())
+        raise SourcesError(f"{failure}:\n{output}{errors}".strip())
     return output, errors

@@ -13,21 +13,19 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from chandlery.common.documents import (
-    UnreadableInputError,
-    read_json,
-    user_cache_subfolder,
-)
 from chandlery.contract_testing.sources.build_tools import BuildOutput, BuildTool
 from chandlery.contract_testing.sources.files import (
     MTIME_RESOLUTION_NS,
     file_revision,
+    read_cache_entry,
     write_cache_entry,
 )
 from chandlery.contract_testing.sources.imports import ImportResolver
-from chandlery.contract_testing.sources.solidity import MAX_ARTIFACT_FILE_BYTES
 from chandlery.contract_testing.sources.source_map import SourcesError
-from chandlery.contract_testing.sources.vyper import source_and_import_paths
+from chandlery.contract_testing.sources.vyper_imports import (
+    find_inputs,
+    vyper_import_path,
+)
 
 SETTING_VARIABLE_PREFIXES = ("FOUNDRY_", "DAPP_", "HARDHAT_")
 OTHER_SETTING_FILES = (".env", "package.json", "remappings.txt")
@@ -55,10 +53,11 @@ def build_once(tool: BuildTool, sources: Sequence[Path]) -> BuildOutput:
     """
     record = _records_by_root.get(tool.root)
     if record is None or not _is_current(record, tool, sources):
-        record = _load_record(tool)
+        key = hashlib.sha256(bytes(tool.root)).hexdigest()
+        record = read_cache_entry("builds", key, lambda entry: _BuildRecord(**entry))
         if record is None or not _is_current(record, tool, sources):
             record = _build(tool, sources)
-            write_cache_entry(_record_path(tool), record._asdict())
+            write_cache_entry("builds", key, record._asdict())
         _records_by_root[tool.root] = record
     if record.error:
         raise SourcesError(record.error)
@@ -108,8 +107,11 @@ def _imported_files(root: Path, sources: Sequence[Path]) -> list[str]:
         imports.find_source_file(name)
         for name in imports.transitive_imports(solidity).keys() - solidity
     }
-    vyper: dict[str, object] = {name: {} for name in names - solidity}
-    files.update(source_and_import_paths(vyper, root / "compiled.json"))
+    for name in names - solidity:
+        import_path = vyper_import_path((root / name).parent, root)
+        files.update(
+            Path(path) for path, _ in find_inputs(root / name, import_path).hashes
+        )
     return sorted(map(str, files.difference(sources)))
 
 
@@ -137,15 +139,3 @@ def _run_id() -> str:
 def _fingerprint(files: Iterable[Path | str], *values: object) -> str:
     revisions = [(str(file), file_revision(file)) for file in files]
     return hashlib.sha256(repr((revisions, values)).encode()).hexdigest()
-
-
-def _record_path(tool: BuildTool) -> Path:
-    name = hashlib.sha256(bytes(tool.root)).hexdigest()[:32]
-    return user_cache_subfolder("builds") / f"{name}.json"
-
-
-def _load_record(tool: BuildTool) -> _BuildRecord | None:
-    try:
-        return _BuildRecord(**read_json(_record_path(tool), MAX_ARTIFACT_FILE_BYTES))
-    except UnreadableInputError, TypeError:  # The build replaces a damaged record.
-        return None

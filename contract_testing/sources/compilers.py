@@ -122,14 +122,17 @@ class VyperCompiler(NamedTuple):
     command: Sequence[str]
 
 
-def select_vyper(name: str, text: str, root: Path, may_install: bool) -> VyperCompiler:
+def select_vyper(
+    name: str, text: str, root: Path, may_install: bool, preferred: Path | None = None
+) -> VyperCompiler:
     """Return a compiler that the pragma in the source `text` allows.
 
-    `name` is the source's path for messages. Raises SourcesError.
+    `name` is the source's path for messages. The program `preferred` is tried first.
+    Raises SourcesError.
     """
     allowed = _allowed_vyper_versions(name, text)
     oldest, *_, newest = INSTALLABLE_VYPER_RELEASES
-    for compiler in _installed_vyper_compilers():
+    for compiler in _installed_vyper_compilers(preferred):
         if compiler.version >= oldest and allowed.contains(
             compiler.version, prereleases=True
         ):
@@ -165,8 +168,12 @@ def _allowed_vyper_versions(name: str, text: str) -> SpecifierSet:
         ) from None
 
 
-def _installed_vyper_compilers() -> Iterator[VyperCompiler]:
-    """Yield this environment's compiler, PATH's, and then others, the newest first."""
+def _installed_vyper_compilers(preferred: Path | None) -> Iterator[VyperCompiler]:
+    """Yield the project's compiler, this environment's, PATH's, and then others, the
+    newest first.
+    """
+    if preferred and preferred.is_file():
+        yield _vyper_program(str(preferred), file_revision(preferred))
     package = importlib.util.find_spec("vyper")
     # A project's folder called vyper is found too, but has no origin.
     if package and package.origin:
@@ -188,7 +195,7 @@ def _vyper_package(_revision: FileRevision) -> VyperCompiler:
     return VyperCompiler(version, [sys.executable, "-m", "vyper"])
 
 
-@lru_cache(1)
+@lru_cache
 def _vyper_program(program: str, _revision: FileRevision) -> VyperCompiler:
     output, _ = run_compiler([program, "--version"], Path())
     return VyperCompiler(Version(output), [program])

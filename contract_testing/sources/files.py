@@ -1,4 +1,4 @@
-"""Lists a project's files, and detects changes to them."""
+"""Lists a project's files, detects changes to them, and caches compiler output."""
 
 import contextlib
 import json
@@ -6,11 +6,18 @@ import os
 import shutil
 import subprocess
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator
 from functools import lru_cache
 from pathlib import Path
 from typing import Any, TypeAlias
 
+import orjson
+
+from chandlery.common.documents import (
+    parse_json,
+    read_json,
+    user_cache_subfolder,
+)
 from chandlery.common.durable_files import write_transient
 
 NPM_PACKAGES_FOLDER = "node_modules"
@@ -22,6 +29,9 @@ MAX_INDEXED_FILES = 100_000
 INDEXED_FILE_SUFFIXES = (".vy", ".vyi", ".sol", ".json", ".toml")
 MTIME_RESOLUTION_NS = 20_000_000
 """Two writes within one tick of the kernel's clock can get the same timestamp."""
+MAX_ARTIFACT_FILE_BYTES = 256 * 1024 * 1024
+MAX_JSON_DEPTH = 500
+"""Maximum JSON nesting depth. It is high because build files contain syntax trees."""
 
 FileRevision: TypeAlias = tuple[int, ...]
 
@@ -130,8 +140,31 @@ def _both_match_last_commit_of_output(
     )
 
 
-def write_cache_entry(path: Path, content: Mapping[str, Any]) -> None:
+def parse_compiler_output(text: str, name: str) -> Any:
+    """Parse the JSON that a compiler has printed. Raises UnreadableInputError."""
+    return parse_json(text, name, MAX_JSON_DEPTH)
+
+
+def read_compiler_output(path: Path) -> Any:
+    """Read a JSON file of a compiler or a build tool. Raises UnreadableInputError."""
+    return read_json(path, MAX_ARTIFACT_FILE_BYTES, MAX_JSON_DEPTH)
+
+
+def read_cache_entry[T](kind: str, key: str, parse: Callable[[Any], T]) -> T | None:
+    """Return a parsed cache entry, or None if it is missing or damaged."""
+    try:
+        return parse(orjson.loads(_cache_path(kind, key).read_bytes()))
+    except OSError, ValueError, LookupError, TypeError, AttributeError:
+        return None
+
+
+def write_cache_entry(kind: str, key: str, content: object) -> None:
     """Write a cache entry atomically, or skip it if the folder is not writable."""
+    path = _cache_path(kind, key)
     with contextlib.suppress(OSError):
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_transient(path, json.dumps(content))
+
+
+def _cache_path(kind: str, key: str) -> Path:
+    return user_cache_subfolder(kind) / f"{key}.json"

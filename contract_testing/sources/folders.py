@@ -7,11 +7,12 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
-from chandlery.common.documents import UnreadableInputError, read_toml
+from chandlery.common.documents import UnreadableInputError
 from chandlery.contract_testing.sources.build_tools import (
     FOUNDRY_CONFIG_FILE_NAME,
     HARDHAT_CONFIG_FILE_NAMES,
     foundry_settings,
+    read_toml_at_revision,
 )
 from chandlery.contract_testing.sources.files import (
     FileRevision,
@@ -107,7 +108,7 @@ def _moccasin_settings(root: Path) -> dict[str, Any]:
         if not file.is_file():
             continue
         try:
-            table: Any = _read_toml_at_revision(file, file_revision(file))
+            table: Any = read_toml_at_revision(file, file_revision(file))
             if file.name != MOCCASIN_CONFIG_FILE_NAME:
                 table = table.get("tool", {}).get("moccasin")
             if table is not None:
@@ -118,8 +119,3 @@ def _moccasin_settings(root: Path) -> dict[str, Any]:
             if (root / MOCCASIN_CONFIG_FILE_NAME).is_file():
                 raise SourcesError(f"{file} cannot be read: {error}") from None
     return settings
-
-
-@lru_cache(100)
-def _read_toml_at_revision(file: Path, _revision: FileRevision) -> dict[str, Any]:
-    return read_toml(file)

@@ -25,6 +25,7 @@ from chandlery.common.documents import (
     read_bytes,
     read_json,
 )
+from chandlery.contract_testing.sources.artifacts import BUILD_INFO_FOLDER
 from chandlery.contract_testing.sources.build_tools import (
     FOUNDRY_CONFIG_FILE_NAME,
     BuildOutput,
@@ -34,6 +35,7 @@ from chandlery.contract_testing.sources.build_tools import (
 from chandlery.contract_testing.sources.builds import build_once
 from chandlery.contract_testing.sources.compilers import INSTALL_COMPILER_HINT
 from chandlery.contract_testing.sources.files import (
+    MAX_ARTIFACT_FILE_BYTES,
     FileIndex,
     FileRevision,
     enclosing_npm_package_dir,
@@ -58,16 +60,15 @@ from chandlery.contract_testing.sources.solc import (
     compile_solidity,
     installed_compilers,
 )
-from chandlery.contract_testing.sources.solidity import (
-    BUILD_INFO_FOLDER,
-    MAX_ARTIFACT_FILE_BYTES,
-)
 from chandlery.contract_testing.sources.source_map import (
     CompiledContract,
     SourcesError,
     find_source,
 )
-from chandlery.contract_testing.sources.vyper import compile_vyper
+from chandlery.contract_testing.sources.vyper_compilation import (
+    compile_vyper,
+    describe_compilation,
+)
 from chandlery.node.primitives.keccak import keccak256
 
 SOLC_COMMAND = (
@@ -96,22 +97,29 @@ class SmartContractProject:
         sources: ContractRegistry | None = None,
         install_compilers: bool = False,
         fallback_roots: Sequence[Path] = (),
+        vyper_settings: dict[str, str | bool] | None = None,
     ) -> None:
         """Search `root`. Contracts that are found are added to `sources`.
 
         `install_compilers` allows downloading the compiler that a pragma asks for.
         `fallback_roots` are the projects to search, in order, for a contract that this
-        one lacks.
+        one lacks. `vyper_settings` take precedence over those of foundry.toml.
         """
         self.root = root.absolute()
         self.contract_registry = ContractRegistry() if sources is None else sources
         self._file_index = FileIndex(self.root)
         self.may_install_compilers = install_compilers
         self._dependency_prefixes: tuple[str, ...] = ()
-        self._fallback_projects = [
-            SmartContractProject(folder, self.contract_registry, install_compilers)
-            for folder in fallback_roots
-        ]
+        self.vyper_settings = {} if vyper_settings is None else vyper_settings
+        self._fallback_projects = list(map(self._related_project, fallback_roots))
+
+    def _related_project(self, root: Path) -> SmartContractProject:
+        return SmartContractProject(
+            root,
+            self.contract_registry,
+            self.may_install_compilers,
+            vyper_settings=self.vyper_settings,
+        )
 
     def find_contract(self, name: str) -> CompiledContract:
         """Return a contract by its name or its artifact's path. Raises SourcesError.
@@ -383,9 +391,7 @@ class SmartContractProject:
         """Return the Foundry or Hardhat project in a subfolder that has `source`."""
         for folder in source.parents[: source.parents.index(self.root)]:
             if detect_build_tools(folder):
-                return SmartContractProject(
-                    folder, self.contract_registry, self.may_install_compilers
-                )
+                return self._related_project(folder)
         return None
 
     def _compile_without_build_tool(
@@ -438,7 +444,12 @@ class SmartContractProject:
         return _select_contracts_by_name(contracts, path, contract_name)
 
     def _compile_vyper(self, source: Path) -> CompiledContract:
-        return compile_vyper(source, self.root, self.may_install_compilers)[0]
+        return self.compile_vyper(self._path_relative_to_root(source))
+
+    def compile_vyper(self, name: str, text: str | None = None) -> CompiledContract:
+        """Compile a Vyper file, or `text` in its place. Raises SourcesError."""
+        options = self.may_install_compilers, self.vyper_settings
+        return compile_vyper(describe_compilation(name, self.root, *options, text))
 
     def _find_prebuilt(
         self, path: str, contract_name: str, tools: Sequence[BuildTool]

@@ -1,7 +1,7 @@
 """Reads compiler output, and looks up contracts by their code.
 
 sources = ContractRegistry.from_artifact_paths([Path("out")])  # compiler output
-sources.describe_failing_line(code, counters)  # where a contract failed
+sources.source_map_for_code(code)  # the lines of a deployed contract
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -10,16 +10,17 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
-from chandlery.common.documents import UnreadableInputError, read_json
+from chandlery.common.documents import UnreadableInputError
 from chandlery.common.ethereum.reverts import ERROR_STRING_SELECTOR, PANIC_SELECTOR
 from chandlery.common.redaction import format_redacted_error
+from chandlery.contract_testing.sources.artifacts import (
+    contract_from_artifact,
+    is_artifact,
+)
+from chandlery.contract_testing.sources.files import read_compiler_output
 from chandlery.contract_testing.sources.interfaces import SELECTOR_BYTES, AbiDecoder
 from chandlery.contract_testing.sources.solidity import (
-    MAX_ARTIFACT_FILE_BYTES,
-    MAX_JSON_DEPTH,
-    contract_from_artifact,
     contracts_from_solc_output,
-    is_artifact,
     is_solidity_output,
 )
 from chandlery.contract_testing.sources.source_map import (
@@ -177,17 +178,6 @@ class ContractRegistry:
             [code_map for code_map in creation_maps if code_map]
         )
 
-    def describe_failing_line(
-        self, code: bytes, counters: Sequence[int], output: bytes = b""
-    ) -> str | None:
-        """Describe the source line at which a call failed, or return None.
-
-        `code` is the contract's bytecode, and `output` is the call's revert data.
-        `counters` are the last executed program counters, newest first.
-        """
-        source_map = self.source_map_for_code(code)
-        return source_map.describe_failure(counters, output) if source_map else None
-
     def _source_map_for_code(self, code: bytes) -> SourceMap | None:
         return _source_map_with_longest_code(
             [
@@ -239,7 +229,7 @@ def read_contracts(path: Path) -> list[CompiledContract]:
 
 def _parse_compiler_output(path: Path) -> list[CompiledContract]:
     try:
-        document = read_json(path, MAX_ARTIFACT_FILE_BYTES, MAX_JSON_DEPTH)
+        document = read_compiler_output(path)
         if is_solidity_output(document):
             return contracts_from_solc_output(document, path)
         if is_artifact(document):
@@ -268,21 +258,3 @@ def _extract_abi_entries(document: object) -> tuple[Mapping[str, Any], ...]:
     return tuple(
         entry for entry in document if isinstance(entry, dict) and "type" in entry
     )
-
-
-def last_program_counters_at_depth(
-    steps: Sequence[Mapping[str, Any]], depth: int
-) -> list[int]:
-    """Return the last program counters executed at call depth `depth`, newest first.
-
-    `steps` is an opcode-level trace. The top-level call has depth 0.
-    """
-    pcs: list[int] = []
-    for step in reversed(steps):
-        if step["depth"] == depth + 1:
-            pcs.append(int(step["pc"]))
-        elif pcs and step["depth"] <= depth:
-            break  # Earlier steps belong to the caller.
-        if len(pcs) == MAX_STEPS_TO_SEARCH_FOR_FAILURE:
-            break
-    return pcs

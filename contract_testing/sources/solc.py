@@ -3,7 +3,6 @@
 Source: "Compiler Input and Output JSON Description" in the Solidity documentation.
 """
 
-import contextlib
 import hashlib
 import json
 import os
@@ -15,12 +14,7 @@ from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from chandlery.common.documents import (
-    UnreadableInputError,
-    parse_json,
-    read_json,
-    user_cache_subfolder,
-)
+from chandlery.common.documents import UnreadableInputError
 from chandlery.contract_testing.sources.build_tools import (
     find_program,
     foundry_settings,
@@ -30,11 +24,13 @@ from chandlery.contract_testing.sources.compilers import (
     INSTALL_COMPILER_HINT,
     install_solc,
 )
-from chandlery.contract_testing.sources.files import write_cache_entry
+from chandlery.contract_testing.sources.files import (
+    parse_compiler_output,
+    read_cache_entry,
+    write_cache_entry,
+)
 from chandlery.contract_testing.sources.imports import ImportResolver, SolidityFile
 from chandlery.contract_testing.sources.solidity import (
-    MAX_ARTIFACT_FILE_BYTES,
-    MAX_JSON_DEPTH,
     contracts_from_solc_output,
 )
 from chandlery.contract_testing.sources.source_map import CompiledContract, SourcesError
@@ -239,21 +235,17 @@ def _run_solc[ResultT](
     """Parse the output for a request, which is cached on disk."""
     identity = _compiler_fingerprint(program)
     key = hashlib.sha256(f"{identity}\0{request}".encode()).hexdigest()
-    cache_path = user_cache_subfolder("solc") / f"{key}.json"
-    # A missing or damaged cache entry is replaced.
-    with contextlib.suppress(
-        UnreadableInputError, ValueError, LookupError, TypeError, AttributeError
-    ):
-        return parse(read_json(cache_path, MAX_ARTIFACT_FILE_BYTES, MAX_JSON_DEPTH))
+    if (cached := read_cache_entry("solc", key, parse)) is not None:
+        return cached
     sys.stderr.write(f"compiling {name} with {program}\n")
     stdout, _ = run_compiler([program, "--standard-json"], root, request)
     try:
         # solcjs prints a notice before the JSON.
-        output = parse_json(stdout[stdout.index("{") :], "the output", MAX_JSON_DEPTH)
+        output = parse_compiler_output(stdout[stdout.index("{") :], "the output")
         build = parse(output)
     except (UnreadableInputError, ValueError, LookupError) as error:
         raise SourcesError(f"{program} did not print solc's JSON: {error}") from None
-    write_cache_entry(cache_path, output)
+    write_cache_entry("solc", key, output)
     return build
 
 

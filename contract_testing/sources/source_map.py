@@ -16,6 +16,7 @@ from chandlery.contract_testing.sources.build_details import (
     SolidityDetails,
     VyperDetails,
 )
+from chandlery.contract_testing.sources.bytecode import FAILING_OPCODES
 from chandlery.contract_testing.sources.files import NPM_PACKAGES_FOLDER
 
 MAX_REVERT_LOOKBACK_STEPS = 16
@@ -28,8 +29,6 @@ not identify the check.
 BRANCH_KEYWORD_PATTERN = re.compile(r"(?:if|elif|for|while|require|assert)\b")
 """Matches the keyword that begins a branching statement."""
 GENERIC_REVERT_FAILURE_KIND = "fallback function"
-FAILING_OPCODES = frozenset({0xFD, 0xFE})
-"""The opcodes REVERT and INVALID, with which a contract fails deliberately."""
 HARDHAT_NPM_PATH_PATTERN = re.compile(r"^npm/(@?[^@]+)@[^/]+")
 """Matches the package and version with which Hardhat 3 begins a dependency's path."""
 MAX_PARENT_DIRS_SEARCHED = 5
@@ -38,9 +37,6 @@ MIN_CODE_BYTES_FOR_PREFIX_MATCH = 8
 """Minimum size of compiled bytecode for prefix matching. Deployed code matches if it
 starts with the compiled bytecode. Below this size, the two must be identical.
 """
-
-
-JUMPI = 0x57
 CHECK_KEYWORD_PATTERN = re.compile(r"(?:assert|require|raise|revert)\b")
 STRING_PATTERN = r""""(?:[^"\\\n]|\\.)*"|'(?:[^'\\\n]|\\.)*'"""
 VYPER_TOKEN_PATTERN = re.compile(
@@ -122,12 +118,6 @@ def _multiline_statements(
     return statements
 
 
-FailingLineFinder = Callable[[Sequence[int], bytes], tuple[SourceFile, int] | None]
-"""A function that finds a failure's file and line from the last program counters,
-newest first, and the revert data.
-"""
-
-
 @dataclass(frozen=True, slots=True)
 class SourceMap:
     """One contract's code with its source lines."""
@@ -158,9 +148,9 @@ class SourceMap:
     """Maps the program counter of each conditional jump to (source column, jump
     destination). The column is that of the `if`, loop or check that contains the jump.
     """
-    find_failing_line: FailingLineFinder | None = None
-    """An optional function that finds the failing source line. It is used for Solidity,
-    where the program counters alone are not enough.
+    find_failing_pc: Callable[[Sequence[int]], int | None] | None = None
+    """Solidity's rule for the instruction that has a failure's line. It gets the last
+    program counters, newest first.
     """
     creation_source_map: SourceMap | None = None
     """The source map of the contract's creation code, if it is known."""
@@ -195,18 +185,11 @@ class SourceMap:
             if pc not in self.pcs_outside_function_bodies
         }
 
-    def describe_failure(
-        self, counters: Sequence[int], output: bytes = b""
-    ) -> str | None:
-        """Return a failure's path, line number and source text; None if ambiguous.
-
-        `counters` are the last program counters, newest first, and `output` is the
-        revert data.
+    def describe_failure(self, counters: Sequence[int]) -> str | None:
+        """Return a failure's path, line number and source text, or None if the map does
+        not give them. `counters` are the last program counters, newest first.
         """
-        if self.find_failing_line is not None:
-            failure = self.find_failing_line(counters, output)
-            return _format_location(*failure) if failure else None
-        pc = self._failure_program_counter(counters)
+        pc = (self.find_failing_pc or self._failure_program_counter)(counters)
         if pc is None:
             return None
         mapped_pc = pc if pc in self.line_numbers_by_pc else self._nearest_mapped_pc(pc)

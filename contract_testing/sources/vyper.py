@@ -6,53 +6,30 @@ only by number, in the order in which the compiler reads them. Source: vyper
 semantics/analysis/imports.py.
 """
 
-import hashlib
 import keyword
-import os
-import re
-import subprocess
-import sys
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from chandlery.common.documents import (
-    UnreadableInputError,
-    parse_json,
-    read_json,
-    read_text,
-    user_cache_subfolder,
-)
+from chandlery.common.documents import UnreadableInputError, read_text
 from chandlery.contract_testing.sources.build_details import VyperDetails, VyperSource
-from chandlery.contract_testing.sources.compilers import VyperCompiler, select_vyper
-from chandlery.contract_testing.sources.files import (
-    is_source_newer_than_output,
-    write_cache_entry,
-)
-from chandlery.contract_testing.sources.folders import vyper_search_folders
-from chandlery.contract_testing.sources.solidity import disassemble
+from chandlery.contract_testing.sources.bytecode import JUMPI, disassemble
+from chandlery.contract_testing.sources.files import is_source_newer_than_output
 from chandlery.contract_testing.sources.source_map import (
     BRANCH_KEYWORD_PATTERN,
-    JUMPI,
     CompiledContract,
     SourceFile,
     SourceMap,
-    SourcesError,
     find_source,
 )
-from chandlery.contract_testing.sources.vyper_inputs import (
+from chandlery.contract_testing.sources.vyper_imports import (
     IMPORT_FILE_SUFFIXES,
-    VyperInputs,
     find_inputs,
+    imported_modules,
+    vyper_import_path,
 )
 
-IMPORT_PATTERN = re.compile(
-    r"^(?:import[ \t]+(?P<whole>[\w.]+)"
-    r"|from[ \t]+(?P<dots>\.*)(?P<module>[\w.]*)[ \t]+import[ \t]+\(?\s*(?P<name>\w+))",
-    re.MULTILINE,
-)
 BUILTIN_MODULE_PREFIXES = ("ethereum.ercs", "math")
 """Name prefixes of Vyper's built-in modules, which get no file number in source maps.
 """
@@ -68,29 +45,40 @@ def contracts_from_vyper_output(
     document: Mapping[str, Any],
     artifact_path: Path,
     texts: Mapping[str, str] | None = None,
+    import_path: tuple[str, ...] = (),
+    settings: Mapping[str, str | bool] | None = None,
 ) -> list[CompiledContract]:
     """Return the contracts in Vyper output that was read from the file `artifact_path`.
 
-    `texts` has the sources that were not compiled from disk, by their names.
+    `texts` has the sources that were not compiled from disk, by their names. The import
+    path and the settings are those of the compilation, if they are known.
     Raises ValueError, LookupError, TypeError or AttributeError for other documents.
     """
-    modules = _SourceIdRegistry(artifact_path, texts, document.get("version"))
+    modules = _SourceIdRegistry(
+        artifact_path, texts, document.get("version"), import_path
+    )
     contracts = []
     for name, entry in document.items():
         if name == "version":
             continue
-        source_map = _build_contract_source_map(name, entry, modules)
-        contract = CompiledContract.from_source_map(source_map)
-        creation = entry["bytecode"].removeprefix("0x")
-        find_changed = partial(_changed_sources, name, artifact_path)
+        creation, runtime = (
+            bytes.fromhex(entry[key].removeprefix("0x")).hex()
+            for key in ("bytecode", "bytecode_runtime")
+        )
+        if not runtime or "pc_pos_map" not in entry["source_map"]:
+            raise ValueError(f"{name} has no runtime code with a source map")
+        main_module = modules.register_contract(name)
+        details = entry.get("layout"), modules.contract_source(name), settings or {}
         contracts.append(
-            replace(
-                contract,
-                creation_code_hex=creation,
-                find_changed_sources=find_changed,
-                load_build_details=partial(
-                    VyperDetails, entry.get("layout"), modules.contract_source(name)
-                ),
+            CompiledContract(
+                name,
+                Path(name).stem,
+                tuple(entry.get("abi", ())),
+                creation,
+                runtime,
+                partial(_build_contract_source_map, name, entry, main_module, modules),
+                find_changed_sources=partial(_changed_sources, name, artifact_path),
+                load_build_details=partial(VyperDetails, *details),
             )
         )
     return contracts
@@ -98,37 +86,28 @@ def contracts_from_vyper_output(
 
 def _changed_sources(name: str, output: Path) -> list[str]:
     """Return the contract's source files that are newer than the compiler's output."""
-    project_files = (
-        file
-        for file in source_and_import_paths({name: {}}, output)
-        if "site-packages" not in file.parts
-    )
+    if (source := find_source(name, output)) is None:
+        return []
+    inputs = find_inputs(source, vyper_import_path(source.parent, output.parent))
     return [
-        _display_path(path, output.parent)
-        for path in project_files
-        if is_source_newer_than_output(path, output)
+        _display_path(Path(path), output.parent)
+        for path, _ in inputs.hashes
+        if "site-packages" not in Path(path).parts
+        and is_source_newer_than_output(Path(path), output)
     ]
-
-
-def source_and_import_paths(
-    document: Mapping[str, Any],
-    artifact_path: Path,
-    texts: Mapping[str, str] | None = None,
-) -> list[Path]:
-    """Return the paths of the compiled sources and their imports, where found."""
-    modules = _SourceIdRegistry(artifact_path, texts, document.get("version"))
-    for name in document:
-        if name != "version":
-            modules.register_contract(name)
-    return modules.existing_source_paths
 
 
 class _SourceIdRegistry:
     """Assigns each Vyper source file the number that the compiler's source maps use."""
 
     def __init__(
-        self, artifact_path: Path, texts: Mapping[str, str] | None, version: str | None
+        self,
+        artifact_path: Path,
+        texts: Mapping[str, str] | None,
+        version: str | None,
+        import_path: tuple[str, ...],
     ) -> None:
+        self._import_path = import_path
         self._builtin_prefixes = tuple(
             prefix
             for prefix in BUILTIN_MODULE_PREFIXES
@@ -163,11 +142,6 @@ class _SourceIdRegistry:
             return self._assign_source_id(Path(name), SourceFile(name))
         return self._register_file_and_imports(source_path, name, source_path.parent)
 
-    @property
-    def existing_source_paths(self) -> list[Path]:
-        """The paths of all files that were found."""
-        return [path for path in self._source_ids_by_path if path.is_file()]
-
     def get_source_file(self, number: int) -> SourceFile | None:
         """Return the file with this number, or None if it was not found."""
         return self._files_by_source_id.get(number)
@@ -189,9 +163,13 @@ class _SourceIdRegistry:
         if not is_known and path.suffix != ".json":
             text = "\n".join(self._files_by_source_id[source_id].lines)
             source = self._sources_by_path[resolved] = VyperSource(resolved, text, {})
-            for module in _parse_imports(text, self._builtin_prefixes):
-                if imported := self._follow_import(path.parent, contract_dir, *module):
-                    source.imports[module] = imported
+            for dots, module in imported_modules(text):
+                if not dots and module.startswith(self._builtin_prefixes):
+                    continue
+                if found := self._follow_import(
+                    resolved.parent, contract_dir, dots, module
+                ):
+                    source.imports[dots, module] = found
         return source_id
 
     def _follow_import(
@@ -199,14 +177,11 @@ class _SourceIdRegistry:
     ) -> VyperSource | None:
         module_path = module.replace(".", "/")
         output_dir = self._compiler_output_path.parent
-        search_dirs = [
-            contract_dir,
-            *vyper_search_folders(contract_dir),
-            *vyper_search_folders(output_dir),
-            output_dir,
-            Path(),
-            *map(Path, sys.path),
-        ]
+        import_path = self._import_path or (
+            *vyper_import_path(contract_dir, output_dir),
+            ".",
+        )
+        search_dirs = [contract_dir, *map(Path, import_path)]
         if dots:
             search_dirs = [folder / ("../" * (dots - 1))]
         for suffix in IMPORT_FILE_SUFFIXES:
@@ -220,21 +195,6 @@ class _SourceIdRegistry:
         return None
 
 
-def _parse_imports(
-    text: str, builtin_prefixes: tuple[str, ...]
-) -> Iterator[tuple[int, str]]:
-    """Yield the number of leading dots and the module of each import, in order."""
-    for match in IMPORT_PATTERN.finditer(text):
-        if match["whole"]:
-            dots = 0
-            module = match["whole"]
-        else:
-            dots = len(match["dots"])
-            module = ".".join(part for part in (match["module"], match["name"]) if part)
-        if dots or not module.startswith(builtin_prefixes):
-            yield dots, module
-
-
 def _display_path(path: Path, root: Path) -> str:
     """Return `path` relative to `root` or the working directory, if it is in one."""
     resolved = path.resolve()
@@ -245,9 +205,8 @@ def _display_path(path: Path, root: Path) -> str:
 
 
 def _build_contract_source_map(
-    name: str, entry: Mapping[str, Any], modules: _SourceIdRegistry
+    name: str, entry: Mapping[str, Any], main_module: int, modules: _SourceIdRegistry
 ) -> SourceMap:
-    main_module = modules.register_contract(name)
     # Up to Vyper 0.3, there is only a map of the runtime code.
     runtime = entry.get("source_map_runtime") or entry["source_map"]
     creation = entry["source_map"] if "source_map_runtime" in entry else None
@@ -261,8 +220,6 @@ def _build_contract_source_map(
             name, entry["bytecode"], creation, (main_module, modules), extra_fields
         )
     code = entry["bytecode_runtime"]
-    if not code.removeprefix("0x"):
-        raise ValueError(f"{name} has no runtime code")
     extra_fields["creation_source_map"] = creation_map
     return _build_bytecode_source_map(
         name, code, runtime, (main_module, modules), extra_fields
@@ -291,6 +248,8 @@ def _build_bytecode_source_map(
         if file is None or (
             line == last_line and _is_bare_variable_name(file.lines, line, column, end)
         ):
+            continue
+        if file.lines and line > len(file.lines):  # This is generated code.
             continue
         # Releases without an error map attribute the search for the called function
         # to each definition that it passes.
@@ -384,60 +343,6 @@ def _read_source_lines(path: Path) -> tuple[str, ...]:
         return ()
 
 
-# The compiler takes most of a second to start, so its output is cached. The cache entry
-# is invalid once the compiler or one of the source's `VyperInputs` changes.
-
-COMPILE_TIMEOUT_S = 600
-MAX_JSON_DEPTH = 500
-MAX_COMPILER_OUTPUT_BYTES = 64 * 1024 * 1024
-
-
-_LOADED_CONTRACTS: dict[
-    tuple[Path, str, tuple[Path, ...]], tuple[VyperInputs, list[CompiledContract]]
-] = {}
-"""The inputs and the contracts of each source that this process used."""
-
-
-def compile_vyper(
-    source: Path, root: Path, may_install: bool = False
-) -> list[CompiledContract]:
-    """Compile the file `source` in the project `root`, or load its cached output.
-
-    `may_install` allows a download of the compiler that the pragma asks for. Raises
-    SourcesError with the compiler's message.
-    """
-    name = os.path.relpath(source, root)
-    artifact_path = root.absolute() / "compiled.json"
-    search_folders = tuple(_search_folders(root, name))
-    key = artifact_path, name, search_folders
-    earlier, contracts = _LOADED_CONTRACTS.get(key, (None, []))
-    if earlier is not None and earlier.are_untouched:
-        return contracts
-    inputs = find_inputs(source, (root, *search_folders))
-    if earlier is not None and earlier.hashes == inputs.hashes:
-        _LOADED_CONTRACTS[key] = inputs, contracts
-        return contracts
-    compiler = select_vyper(
-        name, "\n".join(_read_source_lines(source)), root, may_install
-    )
-    version = str(compiler.version)
-    cache_path = _cache_file_path(root, name, search_folders)
-    cached = _read_cached_compiler_output(cache_path, inputs.hashes, version)
-    document = cached or run_vyper(compiler, name, root)
-    if cached is None:
-        entry = {"compiler": version, "files": inputs.hashes, "told": document}
-        write_cache_entry(cache_path, entry)
-    if source.suffix == ".vyi":
-        contracts = [make_abi_only_contract(name, tuple(document[name]["abi"]))]
-    else:
-        contracts = [
-            replace(contract, find_changed_sources=list)
-            for contract in contracts_from_vyper_output(document, artifact_path)
-        ]
-    _LOADED_CONTRACTS[key] = inputs, contracts
-    return contracts
-
-
 def make_abi_only_contract(
     path: str, abi: tuple[Mapping[str, Any], ...]
 ) -> CompiledContract:
@@ -445,63 +350,3 @@ def make_abi_only_contract(
     return CompiledContract.from_source_map(
         SourceMap(path, b"", {}, {}, (), name=Path(path).stem, abi=abi)
     )
-
-
-def run_vyper(
-    compiler: VyperCompiler, name: str, root: Path, original_root: Path | None = None
-) -> dict[str, Any]:
-    """Compile a file. If `root` mirrors a project, `original_root` is that project."""
-    is_interface = name.endswith(".vyi")
-    command = [
-        *compiler.command,
-        "-f",
-        "abi" if is_interface else "combined_json",
-        name,
-    ]
-    # The last path has the highest precedence. Vyper 0.3 has no search path.
-    if compiler.version.release >= (0, 4):
-        folders = _search_folders(root, name)
-        if original_root is not None:  # Libraries may lie outside of the project.
-            folders += _search_folders(original_root, name)
-        for folder in reversed(folders):
-            command += ["-p", str(folder)]
-    try:
-        completed = subprocess.run(
-            command,
-            cwd=root,
-            capture_output=True,
-            text=True,
-            timeout=COMPILE_TIMEOUT_S,
-        )
-    except (OSError, subprocess.TimeoutExpired) as error:
-        raise SourcesError(f"{name} cannot be compiled: {error}") from None
-    if completed.returncode:
-        raise SourcesError(f"{name} cannot be compiled:\n{completed.stderr.strip()}")
-    output = parse_json(completed.stdout, f"Vyper's output for {name}", MAX_JSON_DEPTH)
-    return {name: {"abi": output}} if is_interface else dict(output)
-
-
-def _search_folders(root: Path, name: str) -> list[Path]:
-    """Return the search path of a source, which may be a library's outside `root`."""
-    folders = vyper_search_folders((root / name).parent) + vyper_search_folders(root)
-    return list(dict.fromkeys(folders))
-
-
-def _cache_file_path(root: Path, name: str, search_folders: Sequence[Path]) -> Path:
-    # The environment matters, because modules are also imported from its packages.
-    key = repr((sys.prefix, root.absolute(), name, search_folders))
-    digest = hashlib.sha256(key.encode()).hexdigest()[:32]
-    return user_cache_subfolder("vyper") / f"{digest}.json"
-
-
-def _read_cached_compiler_output(
-    path: Path, hashes: Mapping[str, str], version: str
-) -> dict[str, Any] | None:
-    """Return the cached compiler output if all of its inputs are unchanged."""
-    try:
-        cached = read_json(path, MAX_COMPILER_OUTPUT_BYTES, MAX_JSON_DEPTH)
-        if cached["compiler"] == version and cached["files"] == hashes:
-            return dict(cached["told"])
-    except UnreadableInputError, LookupError, TypeError, AttributeError:
-        pass
-    return None

@@ -17,7 +17,7 @@ from chandlery.contract_testing.sources.build_details import VyperSource
 from chandlery.contract_testing.sources.source_map import SourcesError
 
 TYPE_KEYWORDS = ("struct", "flag", "enum", "interface")
-VARIABLE_MODIFIERS = ("public", "immutable", "transient", "reentrant")
+VARIABLE_MODIFIERS = ("public", "constant", "immutable", "transient", "reentrant")
 BUILTIN_TYPE_PATTERN = re.compile(r"(?:u?int|bytes)\d+|address|bool|decimal")
 INTEGER_OPERATORS: dict[type[ast.operator], Callable[[int, int], Any]] = {
     ast.Add: operator.add,
@@ -43,6 +43,7 @@ class VyperModule:
         self.internal_functions: dict[str, ast.FunctionDef] = {}
         self.imports: dict[str, VyperSource | None] = {}
         """The imported files by alias. A built-in interface has no file."""
+        self.constant_types: dict[str, ast.expr] = {}
         self._constants: dict[str, ast.expr] = {}
         self._modules: dict[str, VyperModule] = {}
         self._read_declarations()
@@ -77,7 +78,8 @@ class VyperModule:
             match ast.parse(text).body[0]:
                 case ast.FunctionDef() as function:
                     self.internal_functions[function.name] = function
-                case ast.AnnAssign(ast.Name(name), value=ast.expr() as value):
+                case ast.AnnAssign(ast.Name(name), annotation, ast.expr() as value):
+                    self.constant_types[name] = _without_modifiers(annotation)
                     self._constants[name] = value
                 case ast.AnnAssign(ast.Name(name), annotation):
                     self.variables[name] = _without_modifiers(annotation)

@@ -1,4 +1,4 @@
-"""Generates external functions that call an internal function of a Vyper 0.4 contract.
+"""Generates external functions for the internal functions and constants of a contract.
 
 The wrappers are appended to the contract's source. The ordinary compiler then builds a
 contract with the same variables, external functions and line numbers.
@@ -7,6 +7,7 @@ contract with the same variables, external functions and line numbers.
 import ast
 import re
 from collections.abc import Sequence
+from functools import reduce
 
 from chandlery.contract_testing.sources.vyper_declarations import (
     BUILTIN_TYPE_PATTERN,
@@ -33,9 +34,7 @@ def generate_wrappers(
     # Otherwise the wrapper would take a lock that the function itself does not take.
     if NONREENTRANCY_PRAGMA_PATTERN.search(contract.source.text):
         decorators.append("@reentrant")
-    module = contract
-    for alias in aliases:
-        module = module.imported_module(alias)
+    module = reduce(VyperModule.imported_module, aliases, contract)
     # The function's own parameter names may mean something else in the contract.
     names = [f"{parameter.arg}__" for parameter in function.args.args]
     parameters = [
@@ -55,6 +54,23 @@ def generate_wrappers(
         body = f"    {call}({', '.join(names[:count])})"
         wrappers[name] = "\n".join(["", *decorators, header, body, ""])
     return wrappers
+
+
+def generate_getters(contract: VyperModule, aliases: Sequence[str]) -> dict[str, str]:
+    """Return the source of a getter for each constant of a module, by getter name.
+
+    `aliases` lead from the contract to that module.
+    """
+    prefix = "".join(f"{alias}." for alias in aliases)
+    module = reduce(VyperModule.imported_module, aliases, contract)
+    getters = {}
+    for name, annotation in module.constant_types.items():
+        header = (
+            f"def constant_{name}() -> {_qualified_type(annotation, module, prefix)}:"
+        )
+        lines = ["", "@external", "@view", header, f"    return {prefix}{name}", ""]
+        getters[f"constant_{name}"] = "\n".join(lines)
+    return getters
 
 
 def _qualified_type(annotation: ast.expr, module: VyperModule, prefix: str) -> str:

@@ -156,9 +156,11 @@ def _value_to_json(value: Any, is_amount: bool, depth: int) -> Any:
         return hex(abi.to_wei(value)) if is_amount else value
     if isinstance(value, int):
         return hex(value) if is_amount and value > MAX_JSON_INTEGER else value
-    if isinstance(value, bytes):
+    if isinstance(value, bytes | bytearray):
         return f"0x{bytes(value).hex()}"
-    if isinstance(value, dict) and depth:
+    if hasattr(type(value), "model_dump"):  # eth_account's signed authorization
+        value = value.model_dump(by_alias=True)
+    if isinstance(value, Mapping) and depth:
         return {
             _value_to_json(key, False, 0): _value_to_json(
                 item, key in AMOUNT_FIELDS, depth - 1
@@ -177,10 +179,15 @@ def to_transaction_object(
     """Return a transaction object with a sender, and with hex strings for numbers."""
     set_fields = {name: value for name, value in request.items() if value is not None}
     [fields] = params_to_json("", [{"from": default_sender, **set_fields}])
-    return {
-        name: hex(value) if isinstance(value, int) else value
-        for name, value in fields.items()
-    }
+    return {name: _with_hex_numbers(value) for name, value in fields.items()}
+
+
+def _with_hex_numbers(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {name: _with_hex_numbers(item) for name, item in value.items()}
+    if isinstance(value, list):
+        return list(map(_with_hex_numbers, value))
+    return hex(value) if isinstance(value, int) else value
 
 
 def decode_return_data(outputs: Abi, data: str) -> Any:

@@ -38,6 +38,7 @@ from chandlery.contract_testing.devchain.token_storage import (
     plan_balance_change,
 )
 from chandlery.contract_testing.devchain.transact import TRANSACT_METHOD
+from chandlery.contract_testing.sources.build_tools import default_gas_cap_setting
 from chandlery.contract_testing.sources.folders import project_root
 from chandlery.contract_testing.sources.interfaces import AbiDecoder, parse_address
 from chandlery.contract_testing.sources.project import SmartContractProject
@@ -100,6 +101,7 @@ calls, and the failed transactions of at most this many blocks.
 SETTING_NAMES = {field.name for field in fields(DevSettings)}
 ACCEPTED_TYPES_BY_ANNOTATION: dict[object, tuple[type, ...]] = {
     bool: (bool, int),
+    bool | None: (bool, int, type(None)),
     int: (int,),
     int | None: (int, type(None)),
     float: (float, int, type(None)),
@@ -923,6 +925,8 @@ class DevChain(InProcessChain):
         install_compilers: bool = False,
         **settings: Any,
     ) -> None:
+        root = project_root(Path.cwd()) if project is None else Path(project)
+        settings = default_gas_cap_setting(root, settings.get("hardfork")) | settings
         background = BackgroundLoop()
         try:
             super().__init__(background, build_dev_settings(settings))
@@ -930,7 +934,6 @@ class DevChain(InProcessChain):
             background.stop()
             raise
         if project is not None or install_compilers:
-            root = project_root(Path.cwd()) if project is None else Path(project)
             self.project = SmartContractProject(root, self.sources, install_compilers)
 
     def __enter__(self) -> Self:

@@ -38,6 +38,7 @@ from chandlery.contract_testing.sources.project import SmartContractProject
 from chandlery.contract_testing.sources.registry import ContractRegistry
 from chandlery.contract_testing.sources.source_map import CompiledContract, SourcesError
 from chandlery.contract_testing.sources.vyper import make_abi_only_contract
+from chandlery.contract_testing.sources.vyper_compilation import validate_settings
 from chandlery.contract_testing.testing.abi import (
     Account,
     Address,
@@ -104,7 +105,17 @@ calls (fe), a marker byte (71) and the version (00).
 """
 LIBRARY_BYTECODE_PREFIX = "73" + "00" * 20
 """The runtime code of a Solidity library begins by pushing its own address."""
-INTERNALS_ATTRIBUTES = ("storage", "immutables", "internal")
+CONTRACT_NAME_PATTERN = re.compile(r"\S+|.*\.(?:sol|vyi?|json)(?::\w+)?")
+"""Matches a contract's name or path, and so tells it from source text."""
+CODE_SIZE_ERROR_PATTERN = re.compile("max (?:init)?code size exceeded")
+CODE_SIZE_ADVICE = (
+    "; to optimize Vyper for size, run `pytest -o devchain_vyper=optimize=codesize`"
+)
+MISSING_LINE_NOTE = (
+    "the source map does not give the failing line; it is exact only if the source is "
+    "compiled without the optimizer and without via-IR"
+)
+INTERNALS_ATTRIBUTES = ("storage", "immutables", "constants", "internal")
 
 
 class _InternalsUnavailable(SourcesError, AttributeError):
@@ -122,10 +133,10 @@ class Contract(HasAddress):
     compares equal to its address and is accepted wherever an address is.
 
     `storage` reads and writes the contract's variables by name (see StorageStruct). For
-    Vyper 0.4, `immutables` reads the immutables, and `internal` has the internal
-    functions. They raise SourcesError if the build lacks what they need. A function
-    with one of these three names takes precedence; append an underscore, as in
-    `vault.storage_`, to reach the attribute then.
+    Vyper, `constants` reads the constants. From Vyper 0.4 on, `immutables` reads the
+    immutables, and `internal` has the internal functions. They raise SourcesError if
+    the build lacks what they need. A function with one of these four names takes
+    precedence; append an underscore, as in `vault.storage_`, to reach the attribute.
     """
 
     def __init__(
@@ -499,6 +510,7 @@ class Receipt:
         """The transaction's events by name, as in `receipt.events.Transfer[0]`.
 
         The events of all contracts are included, each decoded by its emitter's ABI.
+        Iterating gives all of them in order.
         """
 
         def make_resolver() -> LogAbiResolver:
@@ -697,12 +709,35 @@ class ContractApiMixin(ABC):
             raise ArgumentError(
                 "deploy_source takes source text: pass a file to deploy"
             )
-        project = self.project
-        compiled = compile_source_text(
-            source, project.root, project.may_install_compilers
+        return self._deploy_compiled(
+            self._compile_source_text(source), arguments, kwargs
         )
-        self.sources.add_for_tracing([compiled], project.root)
-        return self._deploy_compiled(compiled, arguments, kwargs)
+
+    def _compile_source_text(self, source: str) -> CompiledContract:
+        compiled = compile_source_text(source, self.project)
+        self.sources.add_for_tracing([compiled], self.project.root)
+        return compiled
+
+    @contextmanager
+    def vyper_settings(self, **settings: str | bool) -> Iterator[None]:
+        """Return a context manager in which Vyper sources compile with these settings.
+
+            with chain.vyper_settings(optimize="codesize"):
+                pool = chain.deploy("Pool")
+
+        The settings are `optimize`, `evm_version`, `experimental_codegen`,
+        `enable_decimals` and `debug`. They take precedence over the ini option
+        `devchain_vyper` and over foundry.toml, but not over a source's pragmas. Raises
+        SourcesError for an unknown setting.
+        """
+        current = self.project.vyper_settings
+        previous = current.copy()
+        current |= validate_settings(settings)
+        try:
+            yield
+        finally:
+            current.clear()
+            current |= previous
 
     def _deploy_compiled(
         self,
@@ -734,20 +769,24 @@ class ContractApiMixin(ABC):
     ) -> Address:
         """Deploy a contract as an ERC-5202 blueprint, and return its address.
 
-        Vyper's `create_from_blueprint` takes such an address. `name`, `sender` and the
-        errors are as in `deploy`.
+        Vyper's `create_from_blueprint` takes such an address. `name` is a name as in
+        `deploy`, or source text as in `deploy_source`. `sender` and the errors are as
+        in `deploy`.
         """
-        code = BLUEPRINT_PREAMBLE + self._linked_creation_code(
-            self.project.find_contract(str(name))
-        )
+        if isinstance(name, Path) or CONTRACT_NAME_PATTERN.fullmatch(name):
+            compiled = self.project.find_contract(str(name))
+        else:
+            compiled = self._compile_source_text(name)
+        code = BLUEPRINT_PREAMBLE + self._linked_creation_code(compiled)
         # EVM creation code that deploys the bytes that follow it: PUSH3 size, DUP1,
         # PUSH1 11, RETURNDATASIZE, CODECOPY, RETURNDATASIZE, RETURN.
         loader = f"62{len(code) // 2:06x}80600b3d393df3"
         request = options_to_transaction_fields(
             {"sender": sender}, self._current_sender
         )
+        blueprint = make_abi_only_contract(compiled.path, ())
         receipt = self._send_creation_transaction(
-            request, loader + code, _abi_only_contract(())
+            request, loader + code, blueprint, f"a blueprint of {compiled.name}"
         )
         return to_address(receipt.raw["contractAddress"])
 
@@ -769,12 +808,23 @@ class ContractApiMixin(ABC):
         return contract
 
     def _send_creation_transaction(
-        self, request: Mapping[str, str], code: str, compiled: CompiledContract
+        self,
+        request: Mapping[str, str],
+        code: str,
+        compiled: CompiledContract,
+        title: str = "",
     ) -> Receipt:
-        receipt = self.transact_with_contract(
-            {**request, "data": f"0x{code}"}, compiled, ()
-        )
-        address = receipt.raw["contractAddress"]
+        try:
+            receipt = self.transact_with_contract(
+                {**request, "data": f"0x{code}"}, compiled, ()
+            )
+            address = receipt.raw["contractAddress"]
+        except DevChainError as error:
+            message = f"{error.args[0]} (while deploying {title or compiled.name})"
+            if CODE_SIZE_ERROR_PATTERN.search(message):
+                message += CODE_SIZE_ADVICE
+            error.args = (message,)
+            raise
         self._known_contracts.record_deployment(
             _address_bytes(address), bytes(self.code_at(address)), compiled
         )
@@ -822,10 +872,10 @@ class ContractApiMixin(ABC):
     ) -> Receipt:
         """Send a JSON-RPC transaction object from any address; return its Receipt.
 
-        Its fields may be accounts, contracts, amounts and bytes. Without a `gas` field,
-        it gets ample gas. `abi` and `outputs` decode the receipt's events and return
-        value. Raises Reverted if the contract fails, and DevChainError if the chain
-        rejects the transaction.
+        Its fields take what web3.py takes, and also accounts, contracts and amounts.
+        Without a `gas` field, it gets ample gas. `abi` and `outputs` decode the
+        receipt's events and return value. Raises Reverted if the contract fails, and
+        DevChainError if the chain rejects the transaction.
         """
         fields = to_transaction_object(request, self._current_sender)
         return self.transact_with_contract(fields, _abi_only_contract(abi), outputs)
@@ -897,6 +947,8 @@ class ContractApiMixin(ABC):
             line = failing_source_line(failure, emitters[0])
         tree = self._known_contracts.make_call_tree_formatter(failure)
         reverted = Reverted(error, decoder or AbiDecoder(()), line, hints, tree)
+        if emitters and emitters[0].path.endswith(".sol"):
+            reverted._missing_line_note = MISSING_LINE_NOTE
         address = reverting_address(failure)
         reverted.emitter = to_address(address) if address else None
         reverted.is_decoded_with_emitter_abi = emitter_decoder is not None

@@ -18,7 +18,7 @@ class Event(Mapping[Any, Any]):
 
     It equals a dict or a tuple of the same values, but never an event of another type.
     `event.emitter` is the address of the contract that emitted it, as is
-    `event.address` unless a field has that name.
+    `event.address` unless a field has that name. `event.event_name` is its name.
     """
 
     __slots__ = ("__dict__", "__emitter", "__has_names", "__signature", "__title")
@@ -42,6 +42,8 @@ class Event(Mapping[Any, Any]):
     def __getattr__(self, name: str) -> Any:
         if name.startswith(("__", "_Event__")):
             raise AttributeError(name)
+        if name == "event_name":
+            return self.__title
         if name in ("address", "emitter") and self.__emitter is not None:
             return abi.to_address(self.__emitter)
         raise AttributeError(self.__missing(name))
@@ -270,9 +272,10 @@ class Events:
     """The events of a contract or a transaction, looked up by name or signature.
 
     `events.Transfer` and `events["Transfer(address,address,uint256)"]` each return a
-    list of Event, oldest first. A name includes all of its overloads. Each log is
-    decoded with the ABI of the code that emitted it. An undeclared event raises
-    AttributeError, and a log that cannot be decoded unambiguously raises ValueError.
+    list of Event, oldest first. A name includes all of its overloads. Iterating gives
+    the events of all names in order, and `len` counts them. Each log is decoded with
+    the ABI of the code that emitted it. An undeclared event raises AttributeError, and
+    a log that cannot be decoded unambiguously raises ValueError.
     """
 
     def __init__(
@@ -325,12 +328,24 @@ class Events:
     def __dir__(self) -> list[str]:
         return [event.abi_entry.name for event in self.__own.events]
 
-    def __bool__(self) -> bool:
-        return bool(self.__logs(None))
+    def __iter__(self) -> Iterator[Event]:
+        resolver = self.__emitters() if self.__emitters else None
+        for log in self.__logs(None):
+            matching, has_names = self.__matching(log, resolver)
+            name = matching[0].abi_entry.name if matching else ""
+            if (event := _decode_log_as_event(log, name, matching, has_names)) is None:
+                raise ValueError(
+                    f"no known ABI declares an event that {log['address']} emitted: "
+                    "name one with contract(name, address)"
+                )
+            yield event
+
+    def __len__(self) -> int:
+        return len(self.__logs(None))
 
     def __eq__(self, other: object) -> bool:
         if isinstance(other, list | tuple | dict):
-            raise TypeError("select events by name, as in events.Transfer == [...]")
+            raise TypeError("compare events.Transfer or list(events) with a list")
         return self is other
 
     __hash__ = object.__hash__

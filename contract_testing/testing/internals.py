@@ -1,8 +1,9 @@
-"""What a test sees inside a contract: `storage`, `immutables` and `internal`.
+"""What a test sees inside a contract: its variables, constants and functions.
 
 On an internal function's first use, a copy of the contract with an external wrapper for
 that function is compiled and cached. This copy replaces the contract's code for the
-length of each call, and keeps its address, storage and immutables.
+length of each call, and keeps its address, storage and immutables. Constants are read
+from a copy with getters, so the compiler itself evaluates them.
 """
 
 import ast
@@ -10,7 +11,7 @@ import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import cached_property, partial
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Literal, NamedTuple, Protocol
 
 from chandlery.common.documents import did_you_mean_hint
 from chandlery.contract_testing.devchain.frames import walk_frames
@@ -18,12 +19,20 @@ from chandlery.contract_testing.sources.build_details import (
     SolidityDetails,
     VyperDetails,
 )
-from chandlery.contract_testing.sources.inline import compile_vyper_text
-from chandlery.contract_testing.sources.interfaces import WORD_BYTES, Abi
+from chandlery.contract_testing.sources.interfaces import (
+    SELECTOR_BYTES,
+    WORD_BYTES,
+    Abi,
+)
 from chandlery.contract_testing.sources.project import SmartContractProject
 from chandlery.contract_testing.sources.solidity_layout import solidity_storage
 from chandlery.contract_testing.sources.source_map import CompiledContract, SourcesError
 from chandlery.contract_testing.sources.storage_types import StructType
+from chandlery.contract_testing.sources.vyper_compilation import (
+    GENERATED_CODE_MARK,
+    compile_vyper,
+    describe_compilation,
+)
 from chandlery.contract_testing.sources.vyper_declarations import VyperModule
 from chandlery.contract_testing.sources.vyper_layout import (
     immutables_in,
@@ -31,12 +40,19 @@ from chandlery.contract_testing.sources.vyper_layout import (
     vyper_immutables,
     vyper_storage,
 )
-from chandlery.contract_testing.sources.vyper_wrappers import generate_wrappers
+from chandlery.contract_testing.sources.vyper_wrappers import (
+    generate_getters,
+    generate_wrappers,
+)
 from chandlery.contract_testing.testing.abi import Account
+from chandlery.contract_testing.testing.calls import decode_return_data
 from chandlery.contract_testing.testing.reverts import make_client_side_error
 from chandlery.contract_testing.testing.storage import Location, StorageStruct
+from chandlery.node.primitives.keccak import keccak256
 
 UNUSED_SELECTOR = "0xffffffff"
+GETTERS_ADDRESS = "0x" + "c0" * 20
+"""The address at which a call finds the getters of constants."""
 _CODE_REPLACEMENT_LOCK = threading.RLock()
 """Keeps one thread from mistaking another's wrapper for the contract's own code."""
 
@@ -54,7 +70,7 @@ class InspectedChain(Protocol):
 
 
 class Wrapper(NamedTuple):
-    """A build of a contract in which one internal function can be called."""
+    """A build of a contract in which generated functions can be called."""
 
     runtime_code: bytes
     overloads: Abi
@@ -94,9 +110,9 @@ class BuildInternals:
     def _vyper_details(self) -> VyperDetails:
         if not isinstance(self._details, VyperDetails):
             raise SourcesError(
-                f"immutables and internal functions need Vyper source, which "
-                f"{self.compiled.name} lacks: in Solidity, pass a derived contract "
-                "that exposes them to deploy_source"
+                f"immutables, constants and internal functions need Vyper source, "
+                f"which {self.compiled.name} lacks: in Solidity, pass a derived "
+                "contract that exposes them to deploy_source"
             )
         return self._details
 
@@ -118,22 +134,34 @@ class BuildInternals:
         """Return the wrapper of a function in the module to which `aliases` lead."""
         key = *aliases, function.name
         if key not in self._wrappers:
-            self._wrappers[key] = self._compile_wrapper(aliases, function)
+            sources = generate_wrappers(self.vyper_module, aliases, function)
+            code, entries = self._compile_with(sources)
+            overloads = [_with_parameter_names(item, function) for item in entries]
+            self._wrappers[key] = Wrapper(code, overloads)
         return self._wrappers[key]
 
-    def _compile_wrapper(
-        self, aliases: Sequence[str], function: ast.FunctionDef
-    ) -> Wrapper:
-        sources = generate_wrappers(self.vyper_module, aliases, function)
-        build = compile_vyper_text(
-            self.compiled.path,
-            self.vyper_module.source.text,
-            self._root,
-            self._project.may_install_compilers,
-            "".join(sources.values()),
+    def getters(self, aliases: Sequence[str]) -> Wrapper:
+        """Return the getters of the constants in the module to which `aliases` lead."""
+        key = *aliases, ""
+        if key not in self._wrappers:
+            sources = generate_getters(self.vyper_module, aliases)
+            self._wrappers[key] = self._compile_with(sources)
+        return self._wrappers[key]
+
+    def _compile_with(self, functions: Mapping[str, str]) -> Wrapper:
+        """Compile the contract as it was deployed, with these functions appended."""
+        source = self.vyper_module.source
+        build = compile_vyper(
+            describe_compilation(
+                self.compiled.path,
+                self._root,
+                self._project.may_install_compilers,
+                self._vyper_details.settings,
+                source.text + GENERATED_CODE_MARK + "".join(functions.values()),
+            )
         )
         rebuilt = BuildInternals(build, self._project)
-        if rebuilt.vyper_module.source.imports != self.vyper_module.source.imports:
+        if rebuilt.vyper_module.source.imports != source.imports:
             raise SourcesError(
                 f"a file that {self.compiled.path} imports has changed: deploy it again"
             )
@@ -143,12 +171,8 @@ class BuildInternals:
                 "deployed contract has"
             )
         self._project.contract_registry.add_for_tracing([build], self._root)
-        overloads = [
-            _with_parameter_names(item, function)
-            for item in build.abi
-            if item.get("name") in sources
-        ]
-        return Wrapper(bytes.fromhex(build.runtime_code_hex), overloads)
+        entries = [item for item in build.abi if item.get("name") in functions]
+        return Wrapper(bytes.fromhex(build.runtime_code_hex), entries)
 
 
 def _with_parameter_names(
@@ -215,15 +239,31 @@ class ContractInternals:
 
         return StorageStruct(Location(read_word, refuse_write, path, kind), kind)
 
-    def internal(self) -> InternalFunctions:
+    def internal(self) -> ModuleMembers:
         """Return the internal functions."""
         module = self._build.vyper_module
         # Only Vyper 0.4 and later have a source map of the creation code.
         if self._build.compiled.source_map.creation_source_map is None:
             raise SourcesError(f"{self._name}.internal needs Vyper 0.4 or later")
-        return InternalFunctions(module, (), self._internal_function)
+        return ModuleMembers(module, (), "internal function", self._internal_function)
 
-    def _internal_function(self, aliases: Sequence[str], node: ast.FunctionDef) -> Any:
+    def constants(self) -> ModuleMembers:
+        """Return the constants."""
+        return ModuleMembers(self._build.vyper_module, (), "constant", self._constant)
+
+    def _constant(self, aliases: Sequence[str], _: VyperModule, name: str) -> Any:
+        code, getters = self._build.getters(aliases)
+        [getter] = (item for item in getters if item["name"] == f"constant_{name}")
+        selector = keccak256(f"{getter['name']}()".encode())[:SELECTOR_BYTES]
+        call = {"to": GETTERS_ADDRESS, "data": f"0x{selector.hex()}"}
+        overrides = {GETTERS_ADDRESS: {"code": f"0x{code.hex()}"}}
+        output = self._chain._call_method("eth_call", call, "latest", overrides)
+        return decode_return_data(getter["outputs"], output)
+
+    def _internal_function(
+        self, aliases: Sequence[str], module: VyperModule, name: str
+    ) -> Any:
+        node = module.internal_functions[name]
         wrapper = self._build.wrapper(aliases, node)
         title = ".".join([self._name, "internal", *aliases, node.name])
         install = partial(self._replace_code, wrapper.runtime_code)
@@ -266,32 +306,38 @@ class ContractInternals:
                 yield frame["to"]
 
 
-class InternalFunctions:
-    """The internal functions of a Vyper module, and the modules that it imports."""
+class ModuleMembers:
+    """The internal functions or the constants of a Vyper module and of its imports."""
 
     def __init__(
         self,
         module: VyperModule,
         aliases: Sequence[str],
-        bind: Callable[[Sequence[str], ast.FunctionDef], Any],
+        kind: Literal["internal function", "constant"],
+        bind: Callable[[Sequence[str], VyperModule, str], Any],
     ) -> None:
         # These names are mangled, so that they cannot hide a function such as `_bind`.
         self.__module = module
         self.__aliases = aliases
+        self.__kind = kind
+        self.__names = (
+            module.constant_types if kind == "constant" else module.internal_functions
+        )
         self.__bind = bind
 
     def __getattr__(self, name: str) -> Any:
-        if name.startswith("_InternalFunctions__"):
+        if name.startswith("_ModuleMembers__"):
             raise AttributeError(name)
         module = self.__module
-        if name in module.internal_functions:
-            return self.__bind(self.__aliases, module.internal_functions[name])
+        if name in self.__names:
+            return self.__bind(self.__aliases, module, name)
         if name in module.imports:
             imported = module.imported_module(name)
-            return InternalFunctions(imported, (*self.__aliases, name), self.__bind)
+            aliases = *self.__aliases, name
+            return ModuleMembers(imported, aliases, self.__kind, self.__bind)
         hint = did_you_mean_hint(name, dir(self)) if dir(self) else "it has none"
         raise AttributeError(
-            f"{module.source.path.name} has no internal function {name}; {hint}"
+            f"{module.source.path.name} has no {self.__kind} {name}; {hint}"
         )
 
     def __dir__(self) -> list[str]:
@@ -300,4 +346,4 @@ class InternalFunctions:
             for alias, source in self.__module.imports.items()
             if source and source.path.suffix == ".vy"
         ]
-        return [*self.__module.internal_functions, *modules]
+        return [*self.__names, *modules]

@@ -202,7 +202,8 @@ INI_SETTINGS_HELP = {
         "The maximum size of a contract's code in bytes (default: 24576)"
     ),
     "enable_tx_gas_limit": (
-        "Whether to cap a transaction's gas as in EIP-7825: true or false (default)"
+        "Whether Osaka caps a transaction's gas (EIP-7825): true or false (default: "
+        "true, unless foundry.toml names an older EVM version)"
     ),
     "chain_id": ("The chain id (default: 31337, or the forked chain's)"),
     "gas_limit": ("The block gas limit (default: 30000000, or the forked chain's)"),
@@ -285,13 +286,7 @@ def _let_other_plugins_override_fixtures(plugins: pytest.PytestPluginManager) ->
 
 def _get_name_if_fixture(value: object) -> str:
     """Return the name of a fixture function, or "" for any other value."""
-    if type(value) is not type(devchain):
-        return ""
-    # Before version 8.4, pytest stores a fixture's settings in this attribute.
-    legacy = getattr(value, "_pytestfixturefunction", None)
-    if legacy is not None:
-        return str(legacy.name or getattr(value, "__name__", ""))
-    return str(getattr(value, "name", ""))
+    return str(getattr(value, "name", "")) if type(value) is type(devchain) else ""
 
 
 def pytest_addoption(
@@ -339,6 +334,12 @@ def pytest_addoption(
             "(default: the projects that contain the test's file, the nearest first)."
         )
         parser.addini("devchain_project", text, default="")
+    if not _has_ini_key(config, "devchain_vyper"):
+        text = (
+            "Vyper's settings, as in optimize=codesize evm_version=cancun. They take "
+            "precedence over foundry.toml, but not over a source's pragmas."
+        )
+        parser.addini("devchain_vyper", text, type="args")
     if not _has_ini_key(config, "devchain_sources"):
         text = (
             "Compiler output (files, folders or globs) for source lines in failures "
@@ -521,15 +522,18 @@ def _devchains(pytestconfig: pytest.Config) -> "Iterator[ChainCache]":
     cache.close()
 
 
+def _project_cache(config: pytest.Config) -> "ProjectCache":
+    from chandlery.contract_testing.testing.projects import ProjectCache
+
+    return config.stash.setdefault(PROJECTS_STASH_KEY, ProjectCache(config))
+
+
 def _open_project(
     config: pytest.Config, sources: "ContractRegistry"
 ) -> "SmartContractProject":
     """Return the project of the current test."""
-    from chandlery.contract_testing.testing.projects import ProjectCache
-
-    projects = config.stash.setdefault(PROJECTS_STASH_KEY, ProjectCache(config))
     folder = config.stash.get(TEST_FOLDER_STASH_KEY, config.rootpath)
-    project = projects.get(folder, sources)
+    project = _project_cache(config).get(folder, sources)
     if gas_plugin := config.pluginmanager.get_plugin(GAS_COVERAGE_PLUGIN_NAME):
         gas_plugin.project_roots.add(project.root)
     return project
@@ -590,14 +594,12 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     chain_settings = settings_cache.setdefault(
         repr(sorted(mark.kwargs.items())), dict(mark.kwargs)
     )
-    # HIDDEN_PARAM exists only in pytest 8.4 and later.
-    param_id = getattr(pytest, "HIDDEN_PARAM", "devchain")
     metafunc.parametrize(
         "devchain_session",
         [chain_settings],
         indirect=True,
         scope="session",
-        ids=[param_id],
+        ids=[pytest.HIDDEN_PARAM],
     )
 
 
@@ -626,7 +628,11 @@ def _devchain_settings_for_test(
     The mark takes precedence. If the mark sets `fork_url`, all fork options in the ini
     file are ignored.
     """
+    from chandlery.contract_testing.sources.build_tools import default_gas_cap_setting
+
     merged = {**_default_chain_settings(config), **overrides}
+    root = _project_cache(config).roots(config.invocation_params.dir)[0]
+    merged = default_gas_cap_setting(root, merged.get("hardfork")) | merged
     if "fork_url" not in overrides:
         replaced = (
             FORK_POINT_SETTING_NAMES - overrides.keys()

@@ -17,6 +17,8 @@ from chandlery.contract_testing.sources.folders import (
 )
 from chandlery.contract_testing.sources.project import SmartContractProject
 from chandlery.contract_testing.sources.registry import ContractRegistry
+from chandlery.contract_testing.sources.source_map import SourcesError
+from chandlery.contract_testing.sources.vyper_compilation import validate_settings
 
 
 class ProjectCache:
@@ -32,20 +34,35 @@ class ProjectCache:
     def __contains__(self, project: object) -> bool:
         return project in self._projects.values()
 
-    def get(self, folder: Path, sources: ContractRegistry) -> SmartContractProject:
-        """Return the project of the tests in `folder`. Raises pytest.UsageError."""
+    def roots(self, folder: Path) -> tuple[Path, ...]:
+        """Return the roots of the projects to search from `folder`, in order."""
         if folder not in self._roots_by_folder:
             self._roots_by_folder[folder] = self._find_roots(folder)
-        roots = self._roots_by_folder[folder]
+        return self._roots_by_folder[folder]
+
+    def get(self, folder: Path, sources: ContractRegistry) -> SmartContractProject:
+        """Return the project of the tests in `folder`. Raises pytest.UsageError."""
+        roots = self.roots(folder)
         if (roots, sources) not in self._projects:
             may_install = self._config.getoption("chandlery_install_compilers")
             self._projects[roots, sources] = SmartContractProject(
-                roots[0], sources, may_install, fallback_roots=roots[1:]
+                roots[0], sources, may_install, roots[1:], self._vyper_settings()
             )
         return self._projects[roots, sources]
 
+    def _vyper_settings(self) -> dict[str, str | bool]:
+        """Return the settings in the ini option. Raises pytest.UsageError."""
+        settings: dict[str, str | bool] = {}
+        for entry in self._config.getini("devchain_vyper"):
+            name, _, text = entry.partition("=")
+            settings[name] = {"": True, "true": True, "false": False}.get(text, text)
+        try:
+            validate_settings(settings)
+        except SourcesError as error:
+            raise pytest.UsageError(f"devchain_vyper: {error}") from None
+        return settings
+
     def _find_roots(self, folder: Path) -> tuple[Path, ...]:
-        """Return the roots of the projects to search, in order."""
         config = self._config
         if name := config.getini("devchain_project"):
             base = config.inipath.parent if config.inipath else config.rootpath

@@ -181,6 +181,10 @@ class Reverted(DevChainError):
         return self._traced.line if self._traced else self._line
 
     @cached_property
+    def _missing_line_note(self) -> str:
+        return self._traced._missing_line_note if self._traced else ""
+
+    @cached_property
     def emitter(self) -> abi.Address | None:
         """The address of the contract in which the failure began, or None."""
         return self._traced.emitter if self._traced else None
@@ -240,7 +244,8 @@ class Reverted(DevChainError):
             text = f"{text}: {reason}"
         tree = self.call_tree.splitlines()
         hints = [hint for hint in self.hints if hint not in text]
-        return "\n    ".join(filter(None, (text, self.line, *hints, *tree)))
+        line = self.line or self._missing_line_note
+        return "\n    ".join(filter(None, (text, line, *hints, *tree)))
 
     def matches(self, reason: Reason, arguments: Sequence[Any]) -> bool:
         """Return whether this failure matches the arguments of `chain.reverts`.

@@ -19,7 +19,9 @@ MAX_TRANSACTION_GAS = 1 << 24
 """Maximum gas limit of a transaction from Osaka on (EIP-7825)."""
 TRANSACTION_GAS_CAP_NOTE = (
     f"Osaka caps a transaction at {MAX_TRANSACTION_GAS:,} gas, whatever the block's "
-    "gas limit (EIP-7825); a chain that is created with `--hardfork prague` has no cap"
+    "gas limit (EIP-7825); a chain that is created with `--hardfork prague` has no "
+    "cap, nor has a dev chain with `--disable-tx-gas-limit` (in pytest, "
+    "`devchain_enable_tx_gas_limit = false`)"
 )
 UNLIMITED_GAS = 2**64
 GAS_PER_BLOB = 2**17

@@ -13,10 +13,11 @@
 |---|---|
 | `deploy(name, *arguments, sender=, value=, gas=)` | deploy a project's contract |
 | `deploy_source(text, *arguments)` | deploy a mock from Vyper or Solidity source |
-| `deploy_blueprint(name)` | deploy a blueprint for `create_from_blueprint` |
+| `deploy_blueprint(name_or_text)` | deploy a blueprint for `create_from_blueprint` |
 | `contract(name, address)` | use a contract that is already deployed |
 | `vault.deposit.calldata(*arguments)` | encode a call, as for a proxy's initializer |
-| `vault.storage`, `vault.immutables`, `vault.internal` | look inside a contract |
+| `vault.storage`, `.immutables`, `.constants`, `.internal` | look inside a contract |
+| `vyper_settings(optimize=...)` | change Vyper's settings in a `with` block |
 | `reverts(reason)` | assert that the code in a `with` block reverts |
 | `last_receipt` | gas, fee and events of the latest transaction |
 | `accounts`, `balance(of)`, `set_balance(of, wei)` | ten accounts, with their keys |

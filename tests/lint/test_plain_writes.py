@@ -75,7 +75,7 @@ TEMPORARY_FILES = {
     "central_baseline/benchmark.py": 1,
     "central_baseline/composition/prepared_dump.py": 1,
     "central_baseline/servers/watchdog.py": 2,
-    "contract_testing/sources/inline.py": 1,
+    "contract_testing/sources/vyper_compilation.py": 1,
     "node/networks/node_files.py": 1,
     "node/simulation/repairs.py": 2,
     "node/storage/snapshot_file.py": 1,

@@ -1,4 +1,4 @@
-"""New dev chains run osaka without its gas cap; other chains keep their rules."""
+"""New dev chains run osaka with its gas cap; stored chains keep their rules."""
 
 import logging
 
@@ -19,7 +19,7 @@ async def rules_of(ask):
     try:
         assert (await ask.send(to=AT, gas=ABOVE_THE_CAP))["status"] == "0x1"
     except Asked as error:
-        assert "above a transaction's" in str(error)  # noqa: PT017
+        assert "--disable-tx-gas-limit" in str(error)  # noqa: PT017
         return fork, True
     return fork, False
 
@@ -27,9 +27,10 @@ async def rules_of(ask):
 @pytest.mark.parametrize(
     ("settings", "rules"),
     [
-        ({}, ("osaka", False)),
-        ({"enable_tx_gas_limit": True}, ("osaka", True)),
-        ({"hardfork": "osaka"}, ("osaka", True)),
+        ({}, ("osaka", True)),
+        ({"enable_tx_gas_limit": False}, ("osaka", False)),
+        ({"compat": "anvil"}, ("osaka", False)),
+        ({"compat": "anvil", "enable_tx_gas_limit": True}, ("osaka", True)),
         ({"hardfork": "prague"}, ("prague", False)),
     ],
 )
@@ -50,11 +51,11 @@ async def test_fork_uses_upstream_hardfork_rules_even_offline(caches, fork):
         settings = ForkSettings(door.url, block=1, retries=0)
         try:
             async with dev_chain(fork=settings) as ask:
-                assert await rules_of(ask) == (fork, False)
+                assert await rules_of(ask) == (fork, fork == "osaka")
         finally:
             await door.close()
     async with dev_chain(fork=settings) as ask:
-        assert await rules_of(ask) == (fork, False)
+        assert await rules_of(ask) == (fork, fork == "osaka")
 
 
 async def test_opcode_or_precompile_of_a_later_hardfork_suggests_the_hardfork_flag(

@@ -7,6 +7,10 @@ from typing import Any
 import pytest
 from eth_abi import encode
 
+from chandlery.contract_testing.sources.bytecode import (
+    disassemble,
+    pcs_with_unreliable_source_range,
+)
 from chandlery.contract_testing.sources.interfaces import (
     AbiDecoder,
     AbiParameter,
@@ -14,10 +18,6 @@ from chandlery.contract_testing.sources.interfaces import (
 )
 from chandlery.contract_testing.sources.project import SmartContractProject
 from chandlery.contract_testing.sources.registry import ContractRegistry
-from chandlery.contract_testing.sources.solidity import (
-    disassemble,
-    pcs_with_unreliable_source_range,
-)
 from chandlery.contract_testing.sources.source_map import SourcesError
 from chandlery.node.primitives.keccak import keccak256
 from tests.contract_testing.sources.test_solidity import (

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
+from chandlery.contract_testing.sources.project import SmartContractProject
 from chandlery.contract_testing.sources.registry import ContractRegistry
 from chandlery.contract_testing.sources.source_map import SourcesError
-from chandlery.contract_testing.sources.vyper import compile_vyper
 from tests.contract_testing.devchain.asking import dev_chain
 
 SOURCE = """# pragma version 0.4.3
@@ -141,8 +141,10 @@ def test_compiler_timeout_raises_sources_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pytest.importorskip("vyper", reason="the compiler is not installed")
-    monkeypatch.setattr("chandlery.contract_testing.sources.vyper.COMPILE_TIMEOUT_S", 0)
+    monkeypatch.setattr(
+        "chandlery.contract_testing.sources.build_tools.BUILD_TIMEOUT_S", 0
+    )
     source = tmp_path / "Slow.vy"
     source.write_text("count: public(uint256)\n")
     with pytest.raises(SourcesError, match="timed out"):
-        compile_vyper(source, tmp_path)
+        SmartContractProject(tmp_path).find_contract("Slow")

@@ -15,7 +15,7 @@ DEEP_CALLS = """
 from chandlery.contract_testing.testing.chain import ChainCache
 
 cache = ChainCache()
-chain = cache.get(gas_limit=2**40)
+chain = cache.get(gas_limit=2**40, enable_tx_gas_limit=False)
 at = "0x" + "77" * 20
 chain.request("anvil_setCode", at, "0x5f5f5f5f5f305af1")  # calls itself
 sent = chain.request("eth_sendTransaction", {"to": at, "gas": hex(2**39)})

@@ -2,8 +2,11 @@
 is reported.
 """
 
+from functools import partial
+
 import pytest
 
+from chandlery.node.primitives.keccak import keccak256
 from chandlery.testing import (
     ArgumentError,
     DevChain,
@@ -249,3 +252,74 @@ def test_account_without_ether_can_send_on_a_fork(
         there = fork.contract("Made0", box)
         assert (there.add.call(), there.add(sender=POOR), there.add()) == (2, 2, 3)
         assert fork.balance(POOR) == 0 < fork.last_receipt.fee
+
+
+INNER, OUTER = "0x" + "11" * 20, "0x" + "22" * 20
+
+
+@pytest.mark.parametrize("fees", [{}, {"maxFeePerGas": hex(10**10)}])
+@pytest.mark.parametrize("is_estimated_first", [False, True])
+def test_chosen_gas_suffices_for_an_inner_call_whose_failure_is_caught(
+    project_chain, fees, is_estimated_first
+):
+    stores = "".join(f"600160{slot:02x}55" for slot in range(20))
+    project_chain.set_code(INNER, f"0x{stores}")
+    project_chain.set_code(OUTER, f"0x5f5f5f5f5f73{INNER[2:]}5af100")
+    request = {"from": project_chain.accounts[0], "to": OUTER, **fees}
+    if is_estimated_first:
+        request["gas"] = project_chain.request("eth_estimateGas", request)
+        assert int(request["gas"], 16) < 500_000
+    project_chain.request("eth_sendTransaction", request)
+    assert (
+        int(project_chain.request("eth_getStorageAt", INNER, "0x13", "latest"), 16) == 1
+    )
+
+
+@pytest.mark.parametrize(
+    ("toml", "gas", "fails"),
+    [
+        ("", 20, True),
+        ('evm_version = "cancun"', 20, False),
+        ('evm_version = "cancun"', 40, True),
+    ],
+)
+def test_transaction_beyond_its_gas_limit_is_traced_with_that_limit(
+    tmp_path, toml, gas, fails
+):
+    (tmp_path / "foundry.toml").write_text(f"[profile.default]\n{toml}")
+    offset = 32 * int((gas * 10**6 * 512) ** 0.5)
+    with DevChain(tmp_path) as chain:
+        write_artifact(tmp_path, "Hungry", [], f"63{offset:08x}5100")
+        request = {"to": chain.deploy("Hungry")}
+        if not fails:
+            assert chain.transact(request).gas_used > 2**24
+            return
+        for send in (chain.transact, partial(chain.request, "eth_sendTransaction")):
+            with chain.isolated(), chain.reverts("out of gas") as caught:
+                send(request)
+            assert "out of gas" in caught.value.call_tree
+            assert ("enable_tx_gas_limit" in str(caught.value)) == (not toml)
+
+
+def test_transact_takes_a_signed_authorization_and_an_access_list(project_chain):
+    owner = project_chain.accounts[1]
+    signed = owner.sign_authorization({"chainId": 31337, "address": INNER, "nonce": 0})
+    accessed = [{"address": OUTER, "storageKeys": [1, bytes(32)]}]
+    project_chain.transact(
+        {"to": owner, "authorizationList": [signed], "accessList": accessed}
+    )
+    assert project_chain.code_at(owner) == f"0xef0100{INNER[2:]}"
+
+
+def test_events_of_different_names_iterate_in_order(project_chain):
+    names = ["Opened", "Closed", "Opened"]
+    abi = [{"type": "event", "name": name, "inputs": []} for name in names[:2]]
+    topics = (keccak256(f"{name}()".encode()).hex() for name in names)
+    project_chain.set_code(
+        INNER, "0x" + "".join(f"7f{topic}5f5fa1" for topic in topics)
+    )
+    events = project_chain.transact({"to": INNER}, abi).events
+    assert [event.event_name for event in events] == names
+    assert list(events)[1:2] == events.Closed
+    with pytest.raises(ValueError, match="no known ABI"):
+        list(project_chain.transact({"to": INNER}, abi[:1]).events)
