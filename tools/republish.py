@@ -22,6 +22,7 @@ from chandlery.bench.cli import DEFAULT_SCENARIO
 from chandlery.bench.commands.runs import publish_report
 from chandlery.bench.errors import BenchError
 from chandlery.bench.report.answer import answer
+from chandlery.bench.report.caveats import run_warnings
 from chandlery.bench.report.charts import trade_off_chart
 from chandlery.bench.report.first_screen import first_screen
 from chandlery.bench.report.markdown import escape_markdown, transform_report_text
@@ -31,6 +32,7 @@ from chandlery.bench.report.page import (
     release_label,
 )
 from chandlery.bench.results.document import (
+    BulletList,
     Paragraph,
     ReportBlock,
     ReportRow,
@@ -137,7 +139,8 @@ def findings_blocks(run: RunResult) -> list[ReportBlock]:
             f" That run is older than the target {join_with_and(added)}, which "
             "`make compare` measures today, so your answer may differ."
         )
-    return [*blocks, Paragraph(source)]
+    warnings = BulletList([*map(escape_markdown, run_warnings(findings))])
+    return [*blocks, Paragraph(source), warnings]
 
 
 def _replace_block(

@@ -24,7 +24,14 @@ def run_warnings(findings: RunFindings) -> list[str]:
     titles_by_text: dict[str, dict[str, None]] = {}
     for target in findings.conditions.targets:
         swept = findings.throughput.targets[target.name]
-        for text in (*_target_warnings(run, target), *_sweep_warnings(swept)):
+        texts = [*_target_warnings(run, target), *_sweep_warnings(swept)]
+        texts += [
+            f'in "{fault.name}", the repair began before the detection timeout had '
+            "expired, so the run does not show whether it recovers by itself"
+            for fault in findings.faults
+            if fault.was_repaired_early(target.name)
+        ]
+        for text in texts:
             titles_by_text.setdefault(text, {})[run.title(target.name)] = None
     lines = [
         *storage_caveats(run),

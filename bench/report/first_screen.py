@@ -173,9 +173,8 @@ def _peak_note(findings: RunFindings) -> str:
 def _timeout_note(findings: RunFindings) -> str:
     found = (f.detection_timeout(name) for f in findings.faults for name in f.targets)
     timeouts = dict.fromkeys(timeout.text for timeout in found if timeout)
-    return f"Outages depend on detection timeouts: {', '.join(timeouts)}." * bool(
-        timeouts
-    )
+    note = f"Outages depend on detection timeouts: {', '.join(timeouts)}."
+    return note if timeouts else ""
 
 
 def _trials_note(findings: RunFindings) -> str:

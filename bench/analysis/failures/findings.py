@@ -14,6 +14,7 @@ from chandlery.bench.analysis.failures.grouping import (
 )
 from chandlery.bench.analysis.failures.outcome import (
     FaultOutcome,
+    Grade,
     fault_outcome,
     severity,
     worst_outcome,
@@ -96,6 +97,19 @@ class FaultTrial:
         """Return the timeout by which a target detects the fault, if it is known."""
         timeouts = (one.detection_timeout for one in self.timelines.get(target, ()))
         return next(timeouts, None)
+
+    def was_repaired_early(self, target: str) -> bool:
+        """Return whether a target was down until a repair that began before its
+        detection timeout had expired. It might then have recovered by itself.
+        """
+        worst, timeout = self.worst(target), self.detection_timeout(target)
+        if not (worst and worst.grade is Grade.NEEDED_OPERATOR and timeout):
+            return False
+        return not worst.is_harm_undone and any(
+            fault.repair_began_at_s - fault.injected_at_s < (timeout.seconds or 0.0)
+            for fault in self.worst_timeline(target).faults
+            if fault.repair_began_at_s and fault.injected_at_s
+        )
 
 
 @dataclass(frozen=True, slots=True)

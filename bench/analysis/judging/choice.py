@@ -64,7 +64,9 @@ class Recommendation:
     option: Option
     previous: Option | None
     gains: Sequence[str]
-    """The faults that it survived, and the previous target did not."""
+    """The faults that it survived and the previous target failed, or else those for
+    which the previous target lacks evidence.
+    """
     shortens_outage: bool
     """Whether it survived all that the previous target did, and clearly faster."""
 
@@ -103,7 +105,8 @@ def recommendations(choice: ChoiceFindings) -> list[Recommendation]:
 def _compare(option: Option, previous: Option | None) -> Recommendation:
     if previous is None:
         return Recommendation(option, None, option.survived, shortens_outage=False)
-    gains = [name for name in option.survived if name not in previous.survived]
+    further = [name for name in option.survived if name not in previous.survived]
+    gains = [name for name in further if name in previous.outcomes] or further
     outage_s = max(option.outage_s, DOWNTIME_RESOLUTION_S_MIN)
     shortens_outage = (
         set(previous.survived) <= set(option.survived)
@@ -153,5 +156,6 @@ def _option(
             fault.name: outcome
             for fault in faults
             if (outcome := fault.worst(target.name))
+            and not fault.was_repaired_early(target.name)
         },
     )

@@ -51,6 +51,9 @@ class GivenFault:
     def worst(self, target):
         return self.outcomes[target]
 
+    def was_repaired_early(self, _target):
+        return False
+
 
 def default_findings(folder: Path) -> RunFindings:
     """Return findings of the shape that the default scenario gives."""
@@ -139,3 +142,17 @@ def test_target_given_by_url_is_described_only_by_what_is_known(tmp_path):
     assert "PostgreSQL" not in service
     assert "validator" not in unknown
     assert "500 validators" in declared
+
+
+@pytest.mark.parametrize(("repair_s", "is_early"), [(5.0, True), (21.0, False)])
+def test_repair_before_the_detection_timeout_is_no_evidence(repair_s, is_early):
+    run = released_run("standard")
+    target = run.targets[1]
+    for trial in target.trials:
+        if trial.load_name == "node failure":
+            [fault] = trial.faults
+            repair_at_s = fault.injected_at_s + repair_s
+            trial.faults[0] = replace(fault, repair_began_at_s=repair_at_s)
+    findings = findings_of(run)
+    assert ("node failure" in findings.choice.options[1].outcomes) is not is_early
+    assert ("repair began before" in markdown_report(findings)) is is_early
