@@ -12,7 +12,7 @@ from itertools import count
 from typing import Any, Literal, TypeAlias
 
 import orjson
-from aiohttp import WSMessage, WSMsgType, web
+from aiohttp import WSMsgType, web
 
 from chandlery.common.connections import clear_exception_tracebacks
 from chandlery.node.config import RpcConfig
@@ -435,25 +435,27 @@ class WebSocketSession:
 
     async def _read_client_messages(self, subscriptions: Subscriptions) -> None:
         for number in count(1):
-            message = await self._receive()
-            if message.type in (WSMsgType.TEXT, WSMsgType.BINARY):
-                await self._start_request(message.data, subscriptions)
-            elif message.type is WSMsgType.PING:
-                await self._socket.pong(message.data)
-            elif message.type is not WSMsgType.PONG:
-                if isinstance(message.data, BaseException):
-                    clear_exception_tracebacks(message.data)
+            kind, data = await self._receive()
+            if kind in (WSMsgType.TEXT, WSMsgType.BINARY):
+                await self._start_request(data, subscriptions)
+            elif kind is WSMsgType.PING:
+                await self._socket.pong(data)
+            elif kind is not WSMsgType.PONG:
+                if isinstance(data, BaseException):
+                    clear_exception_tracebacks(data)
                 return
             if number % MAX_FRAMES_BEFORE_YIELDING == 0:
                 await asyncio.sleep(0)
 
-    async def _receive(self) -> WSMessage:
-        """Wait for a frame. aiohttp's own heartbeat would leave a reference cycle."""
+    async def _receive(self) -> tuple[WSMsgType, Any]:
+        """Return the type and data of the next frame, and ping a silent client.
+        aiohttp's own heartbeat would leave a reference cycle.
+        """
         with contextlib.suppress(TimeoutError):
-            return await self._socket.receive(HEARTBEAT_INTERVAL_S)
+            return (await self._socket.receive(HEARTBEAT_INTERVAL_S))[:2]
         await self._socket.ping()
         with contextlib.suppress(TimeoutError):
-            return await self._socket.receive(HEARTBEAT_INTERVAL_S / 2)
+            return (await self._socket.receive(HEARTBEAT_INTERVAL_S / 2))[:2]
         self._abort_connection()
         raise ConnectionError("the client does not answer a ping")
 
