@@ -94,6 +94,12 @@ def postgres_with_password(address):
     return wait_until(response, "a response", START_TIMEOUT_S)[::8] == b"R\x0a"
 
 
+def cache_with_password(address):
+    with socket.create_connection(address, TIMEOUT_S) as connection:
+        connection.sendall(b"PING\r\n")
+        return connection.recv(7) == b"-NOAUTH"
+
+
 def mutual_tls(address):
     """The server must speak TLS, and drop a client that has no certificate. Only in TLS
     1.2 does the client see that during the handshake.
@@ -153,6 +159,7 @@ KINDS = {
     r"^\S*postgres\b": [postgres_with_password],
     r"^\S*haproxy .*-proxy/": [postgres_with_password, proxy_health],
     r"^\S*haproxy ": [storefront],
+    r"^\S*valkey-server ": [cache_with_password],
     r"^nginx": [storefront],
     r"^\S*etcd ": [mutual_tls],
     r"patroni": [patroni_api],
@@ -228,6 +235,8 @@ def test_topology(name, tmp_path):
         expected = {storefront, admin_api, postgres_with_password}
         if "agents" in rung.admin:
             expected |= {patroni_api, mutual_tls, proxy_health}
+        if RUNGS[name].has_shared_machines:
+            expected.add(cache_with_password)
         if "dns" in rung.admin:
             expected.add(name_server)
         assert safe_kinds(folder) == expected

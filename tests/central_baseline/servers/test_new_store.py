@@ -74,3 +74,5 @@ async def test_disk_of_a_replaced_member_returns_at_the_next_start(machines, tmp
     assert first[:2] == second[:2] == third[:2]
     assert len({first[2], second[2], third[2]}) == 3
     assert third[2].store == first[2].store
+    await asyncio.gather(*(machine.start() for machine in machines[:2]))
+    assert await run_once(machines, tmp_path) == third, "a listed member keeps its data"
