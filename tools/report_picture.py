@@ -12,7 +12,7 @@ from chandlery.common.timing import wait_until
 DOCS_DIR = Path(__file__).resolve().parents[1] / "docs"
 SAMPLE_REPORT_PATH = DOCS_DIR / "results" / "choose" / "report.html"
 PICTURE_PATH = DOCS_DIR / "report.webp"
-VIEWPORT = {"width": 1280, "height": 1080, "deviceScaleFactor": 1.5, "mobile": False}
+VIEWPORT = {"width": 1280, "height": 720, "deviceScaleFactor": 1.5, "mobile": False}
 PAGE_LOAD_TIMEOUT_S = 60.0
 IS_LOADED_SCRIPT = (
     "return location.protocol === 'file:' && document.readyState === 'complete'"

@@ -28,13 +28,14 @@ def method_section(method: Method) -> Section:
     machine = "Coordinating machine" if run.manifest.cluster else "Machine"
     rejected = _rejected_trials_table(method)
     blocks: list[ReportBlock] = [
-        *([Heading("Rejected trials"), rejected] if rejected.rows else []),
         CollapsedDetails("Trials", [_trial_table(method)]),
         CollapsedDetails("Validity gates", [_validity_table(method)]),
         CollapsedDetails("Load generator", [_generator_table(method)]),
         CollapsedDetails(f"{machine} and versions", [_machine_table(method)]),
         CollapsedDetails("Scenario", [CodeBlock(run.scenario.source)]),
     ]
+    if rejected.rows:
+        blocks = [Heading("Rejected trials"), rejected, *blocks]
     return Section("Method", blocks, appears_in_markdown=True)
 
 
