@@ -12,7 +12,8 @@ from chandlery.bench.analysis.judging.slo import (
 )
 from chandlery.bench.commands.compare import _scenario_and_targets
 from chandlery.bench.errors import BenchError
-from chandlery.bench.report.page import html_report, markdown_report, summary_lines
+from chandlery.bench.report.first_screen import first_table
+from chandlery.bench.report.page import html_report, markdown_report
 from chandlery.bench.running.planning import plan_run
 from chandlery.bench.targets.spec import parse_targets
 from chandlery.bench.workload.reading import find_scenario, load_scenario
@@ -95,14 +96,9 @@ def test_run_is_complete_without_the_skipped_measurements():
 @pytest.mark.slow
 def test_faults_under_load_are_reported_beside_a_target_that_skips_them():
     run, chain = with_limited_chain("recovery")
-    database = run.targets[0]
-    terminal = summary_lines(findings_of(run))
-    for text in (
-        html_report(findings_of(run)),
-        markdown_report(findings_of(run)),
-        "\n".join(terminal),
-    ):
-        assert "Failure under load" in text
-    assert [f"({database.name})", f"({chain.name})"] in [
-        line.split() for line in terminal
-    ]
+    findings = findings_of(run)
+    assert findings.faults
+    table = first_table(findings)
+    assert table.header[-1] == findings.run.title(chain.name)
+    for row in table.rows[-len(findings.faults) :]:
+        assert row[1] != row[-1] == "n/a"
