@@ -196,10 +196,12 @@ async def test_undelete_brings_back_the_rows_of_a_service(tmp_path_factory):
     service = "python -m http.server {port} --bind 127.0.0.1"
     options = ("--service", service, "--service-dir", tmp_path_factory.mktemp("site"))
     async with shop.running("--backup", shop.backup, *options):
-        moment = format_time(time.time())
         await shop.sql(
             'CREATE TABLE "A b" (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY, '
-            "name text, big text GENERATED ALWAYS AS (upper(name)) STORED)",
+            "name text, big text GENERATED ALWAYS AS (upper(name)) STORED)"
+        )
+        moment = format_time(time.time())
+        await shop.sql(
             """INSERT INTO "A b" (name) VALUES ('a'), ('b')""",
             'DELETE FROM "A b"',
             """INSERT INTO "A b" (name) VALUES ('c')""",
