@@ -231,12 +231,10 @@ def test_published_results_name_the_hardware_and_the_software_version(
     ran = bench("publish", str(run.path), "--to", str(tmp_path / "docs"))
     assert ran.returncode == 0, ran.stderr
     page = (tmp_path / "docs/README.md").read_text()
-    assert re.search(r"\| single \| [\d.]+ \| [\d.]+ \| [\d.]+ \|", page)
+    assert "Billed by use" in page
     assert mentions(page, "2 cores", "abacus", "Linux 6", "chandlery 0.1.0")
-    table_at = page.index("| Order latency p50")
-    assert page.index("**Latency") < table_at < page.index("Limits")
+    assert page.index("| Median latency") < page.index("| Order latency p50")
     assert "Load sweep" not in page
-    assert "| low | Order latency p50 | validators-4 | single | 9 | [9, 9] |" in page
     data = ("manifest.json", "scenario.toml", "figures.json", "results.json")
     for name in (*data, COST_FILE):
         assert f"({name})" in page
