@@ -29,14 +29,15 @@ from chandlery.bench.faults.processes import (
 )
 from chandlery.bench.faults.storage import DATABASE_ROLES, NODE_ROLES, ServerStorage
 from chandlery.bench.results.descriptor import PRIMARY
+from chandlery.common.documents import read_json
 from chandlery.common.durable_files import PRIVATE_MODE, make_folder, write_durably
-from chandlery.node.storage.fork_files import load_fork_record
 
 START_EMPTY_FILE = "start-empty"
 MAY_LEAD_FILE = "may-lead"
 LEASE_STORE_FOLDER = "lease-store"
 REPLACED_BY_RESTORE = ("data", LEASE_STORE_FOLDER, "damaged", MAY_LEAD_FILE)
 KEPT_NODE_FILES = ("key.json", "password", "node.toml", "genesis.json")
+FORK_FILE = "fork.json"
 DISCARD_OPTIONS = ("--discard", "--i-understand")
 SELF_REPAIR_TIMEOUT_S = 20.0
 SELF_REPAIR_POLL_INTERVAL_S = 0.5
@@ -296,8 +297,7 @@ class Operator:
     def _forks(self) -> list[dict[str, Any]]:
         """Return the evidence of a fork that each node has stored, if it has any."""
         folders = map(self.storage.folder_of, self.storage.with_role(NODE_ROLES))
-        records = (load_fork_record(folder).open_fork for folder in folders)
-        return [record for record in records if record]
+        return [read_json(path) for one in folders for path in one.glob(FORK_FILE)]
 
     async def choose_branch(self) -> None:
         """Keep the branch that most nodes are on, and repair all other nodes."""
@@ -310,6 +310,8 @@ class Operator:
                     await self._run("recover", folder, option, kept)
                 except BenchError:  # This node knows no branch with that block.
                     await self._run("recover", folder, option := "--blocks")
+                # The signers are honest again, so the evidence has been dealt with.
+                self.storage.remove(name, folder.glob(FORK_FILE))
                 self.report.record_step(f"ran `chandlery recover {option}` for {name}")
         if self.storage.restart_gateway is not None:
             await self.storage.restart_gateway()
