@@ -1,5 +1,6 @@
 """Gives the live page the figures of the report, once a trial or the run has ended."""
 
+from dataclasses import replace
 from pathlib import Path
 
 from chandlery.bench.analysis.failures.outcome import fault_outcome, worst_outcome
@@ -12,6 +13,7 @@ from chandlery.bench.report.failures.outcomes import format_share, outcome_text
 from chandlery.bench.report.page import html_report
 from chandlery.bench.results.folder import RunFolder
 from chandlery.bench.results.history import read_trial
+from chandlery.bench.results.upgrade import complete_events
 from chandlery.bench.workload.scenario import derive_scenario_for_stored_trial
 from chandlery.bench.workload.wording import capitalized
 
@@ -21,6 +23,7 @@ def describe_finished_trial(run: RunFolder, target: str, folder: Path) -> str:
     raw = read_trial(folder)
     _, scenario = read_manifest_and_scenario(run.path)
     scenario = derive_scenario_for_stored_trial(scenario, target, raw.metadata)
+    raw = replace(raw, events=complete_events(raw.events, scenario.faults))
     trial = analyse_trial(raw, scenario, 0)
     if not trial.faults:
         return ""
