@@ -45,7 +45,8 @@ TITLE_BY_TOPOLOGY = {
     "multi-region": "Redundant PostgreSQL in two regions",
 }
 TITLE_SUFFIX_BY_NAME_PATTERN = {
-    r"-web-(\d+)\b": r"\1 web servers",
+    r"-web-1\b": "1 web server",
+    r"-web-(?!1\b)(\d+)\b": r"\1 web servers",
     r"-size-(\d+)\b": r"\1x CPU",
     r"-dbsize-(\d+)\b": r"\1x database CPU",
     r"-pyevm\b": "py-evm",

@@ -15,6 +15,7 @@ from chandlery.bench.report.first_screen import first_table, table_notes
 from chandlery.bench.report.page import html_report, markdown_report, summary_lines
 from chandlery.bench.report.targets import targets_section
 from chandlery.bench.results.descriptor import COMPONENTS_BY_TOPOLOGY, ConsensusSettings
+from chandlery.bench.results.records import DetectionTimeout
 from chandlery.bench.workload.reading import find_scenario, load_scenario
 from tests.bench.made_run import make_run
 from tests.bench.released_runs import RELEASED_SCENARIO_NAMES, released_run
@@ -50,6 +51,9 @@ class GivenFault:
 
     def worst(self, target):
         return self.outcomes[target]
+
+    def detection_timeout(self, _target):
+        return DetectionTimeout("lease", 20.0, "lease 20 s")
 
     def was_repaired_early(self, _target):
         return False
