@@ -87,9 +87,7 @@ class RunGenerator:
         [fault] = trial.faults
         start_s = fault.impact.fault_injected_at_s
         end_s = start_s + downtime * self.random.uniform(*DOWNTIME_RANGE_S)
-        impact = replace(
-            fault.impact, downtime_periods_s=((start_s, end_s),), observed_until_s=end_s
-        )
+        impact = replace(fault.impact, downtime_periods_s=((start_s, end_s),))
         return replace(
             trial,
             load_name=planned.load_level.name,
@@ -232,9 +230,9 @@ def test_target_that_no_longer_recovers_never_passes(generate, observed_s, expec
     start_s = fault.impact.fault_injected_at_s
     end_s = start_s + observed_s
     impact = replace(fault.impact, downtime_periods_s=((start_s, end_s),))
-    after = with_trials(
-        before, faults=[replace(fault, impact=impact)], load_duration_s=end_s
-    )
+    impact = replace(impact, observed_until_s=end_s)
+    unrepaired = replace(fault, impact=impact, running_again_at_s=None)
+    after = with_trials(before, faults=[unrepaired], load_duration_s=end_s)
     assert code(after, before) is expected
     assert code(after, after) is ExitCode.OK
 
