@@ -124,7 +124,7 @@ async def test_every_difference_from_the_aiohttp_server_is_deliberate(
         101,
         200,
         204,
-        308,
+        302,
         400,
         401,
         403,
