@@ -213,6 +213,9 @@ async def test_gateway_verifies_the_head_of_a_node_that_pruned_old_blocks(
             with pytest.raises(RpcError) as refused:
                 await rpc(gateway, "eth_getLogs", logs_filter(20, "0x0"))
             assert refused.value.code == 4444
+            with pytest.raises(RpcError) as refused:
+                await rpc(gateway, "eth_getTransactionReceipt", digest)
+            assert refused.value.code == 4444
         finally:
             await gateway.close()
 
