@@ -26,8 +26,8 @@ function judge(table, footer) {
     severity += 1 - Number(dataset.loadMax) / load.valueAsNumber;
   }
   const title = table.rows[0].cells[cellIndex].textContent;
-  const isBroken = Boolean(dataset.shortfall);
-  return { footer, title, shortfalls, isBroken, severity, rank: Number(dataset.rank) };
+  const broken = dataset.shortfall ? 1 : 0;
+  return { footer, title, shortfalls, broken, severity, rank: Number(dataset.rank) };
 }
 
 /** Name every target that qualifies, cheapest first, or else the closest one. */
@@ -37,7 +37,7 @@ function showChoice(table) {
   );
   targets.sort(
     (a, b) =>
-      a.isBroken - b.isBroken ||
+      a.broken - b.broken ||
       a.shortfalls.length - b.shortfalls.length ||
       a.severity - b.severity ||
       a.rank - b.rank,
