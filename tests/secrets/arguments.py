@@ -80,6 +80,7 @@ TEXTS = {
     *("node new --address", "peers allow line"),
     *("changes propose --at", "genesis continue --without"),
     *("verify --continued", "gateway --continued", "dev --fork-transaction-hash"),
+    *("recover --branch", "gateway --branch"),
     *("snapshot --endpoint", "snapshot --blocks", "peers remove line"),
     *("init --fund", "init --hardfork", "init --mnemonic", "fault delay delay"),
     *("compare --service", "compare --variant"),
@@ -134,7 +135,7 @@ AS_GIVEN = {
         "bench publish --to",
         "bench cost --into",
     ),
-    *("bench spof --into", "dev --dir", "dev --dump-state"),
+    *("bench spof --into", "dev --dir", "dev --dump-state", "gateway --dir"),
     *("bench run --accounts", "compare --accounts", "bench run --workers"),
     *("compare --cluster", "bench run --cluster", "bench reproduce --cluster"),
     *("compare --workers", "bench reproduce --workers", "validators list --block"),
@@ -179,6 +180,10 @@ LINES = {
         f"gateway --node http://{CLOSED_PORT} --trust genesis.json --continued {{}}"
     ),
     "gateway --node": "gateway --trust genesis.json --node {}",
+    "gateway --branch": (
+        f"gateway --node http://{CLOSED_PORT} --trust genesis.json --branch {{}}"
+    ),
+    "recover --branch": "recover nowhere --branch {}",
     "genesis agree lines": "genesis agree {} --time 1900000000",
     "genesis agree --time": "genesis agree line --time {}",
     "genesis agree --fund": f"{AGREE} --fund {{}}",
