@@ -103,6 +103,7 @@ CENTRAL_ROOMS = {
     "config": 2,
     "shop": 2,
     "dns": 2,
+    "record": 3,
     "web": 3,
     "servers": 4,
     "backup": 5,

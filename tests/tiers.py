@@ -49,7 +49,7 @@ SLOW = (
     *_below("tests/bench", "test_verdict.py analysis/test_projection.py"),
     *_below("tests/bench", "load/test_generator.py"),
     *_below("tests/bench/clients", "test_central.py test_nodes.py"),
-    *_below("tests/bench/report", "test_caveats.py test_external.py test_findings.py"),
+    *_below("tests/bench/report", "test_caveats.py test_external.py"),
     *_below("tests/bench/report", "test_headline.py test_page.py test_publish.py"),
     *_below("tests/bench/report", "test_recovery.py test_regression.py"),
     *_below("tests/bench/report", "test_workloads.py"),

@@ -19,7 +19,6 @@ from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.terms import workload_wording
 from chandlery.bench.results.allowance import CpuAllowance
 from chandlery.bench.results.descriptor import TargetDescriptor
-from chandlery.bench.results.document import format_count
 from chandlery.bench.results.records import Manifest
 from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.scenario import Scenario
@@ -183,8 +182,8 @@ def _title(target: TargetResult, is_external: bool) -> str:
         for pattern, suffix in TITLE_SUFFIX_BY_NAME_PATTERN.items()
         if not is_external and (match := re.search(pattern, target.name))
     ]
-    if counts["follower"]:
-        options.append(format_count(counts["follower"], "follower"))
+    if followers := counts["follower"]:
+        options.append("1 follower" if followers == 1 else f"{followers} followers")
     return f"{title} ({', '.join(options)})" if options else title
 
 

@@ -84,6 +84,7 @@ TEXTS = {
     *("snapshot --endpoint", "snapshot --blocks", "peers remove line"),
     *("init --fund", "init --hardfork", "init --mnemonic", "fault delay delay"),
     *("compare --service", "compare --variant"),
+    *("central up --trusted-proxy", "central manifests --trusted-proxy"),
 }
 # These arguments are handled by the same code as one above.
 VERBS = ("vote", "remove", "retract", "accept", "leave", "drop")
@@ -94,7 +95,7 @@ ALIKE = {
     *(f"validators {verb} --node" for verb in VERBS),
     *(f"changes {verb} --rpc" for verb in ("propose", "vote", "withdraw")),
     *(f"changes {verb} --node" for verb in ("propose", "vote", "withdraw")),
-    *("changes list url", "bench reproduce --scenario"),
+    *("changes list url", "bench reproduce --scenario", "bench reproduce --target"),
     *(
         f"bench {verb} --{option}"
         for verb in ("run", "reproduce", "spof", "cost")
@@ -252,6 +253,8 @@ LINES = {
     "central manifests --etcd": "central manifests replicated --etcd {}",
     "central manifests --address": "central manifests cdn --address {}",
     "central manifests --domain": "central manifests cdn --domain {}",
+    "central up --trusted-proxy": "central up database --trusted-proxy {}",
+    "central manifests --trusted-proxy": "central manifests cdn --trusted-proxy {}",
     "central restart --component": "central restart database --component {}",
     "central restore backup": "central restore {}",
     "central restore --time": "central restore missing --time {}",
