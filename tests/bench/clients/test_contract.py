@@ -363,7 +363,7 @@ class Pools(NodeClient):
             for call, nonce in zip(calls, self.nonces[-1], strict=True)
             for words in [self.answers.get(nonce)]
         ]
-        return answers if calls is body else answers[0]
+        return answers if calls is body else answers[0], None
 
 
 class Impatient:
