@@ -12,7 +12,6 @@ a client needs them, and concurrent requests for the same block share one fetch.
 import asyncio
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from itertools import islice, pairwise
@@ -229,7 +228,7 @@ class VerifiedChain:
                 self._record_fork(known, certified)
             low, high = sorted((known, header), key=lambda one: one.number)
             numbers = range(low.number + 1, high.number)
-            with suppress(HistoryPruned):
+            try:
                 if len(numbers) > MAX_REQUESTS_PER_BATCH:
                     is_linked = [known] == await _fetch_headers(node, [known.number])
                 else:
@@ -238,9 +237,11 @@ class VerifiedChain:
                     is_linked = low == high or all(
                         child.parent_hash == parent.digest for parent, child in links
                     )
-                if not is_linked:
-                    await self.fetch_header_from(node, known.number)  # The evidence.
-                    raise ProofInvalid(f"block {header.number} is not in the chain")
+            except HistoryPruned:
+                continue
+            if not is_linked:
+                await self.fetch_header_from(node, known.number)  # The evidence.
+                raise ProofInvalid(f"block {header.number} is not in the chain")
         return between
 
     def _nearest_header(self, number: int) -> Header:

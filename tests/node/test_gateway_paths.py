@@ -16,6 +16,7 @@ from chandlery.node.gateway import adapter, follower, nodes, sender, state, trie
 from chandlery.node.gateway import chain as chain_module
 from chandlery.node.gateway.gateway import Gateway
 from chandlery.node.primitives.types import hex_data
+from chandlery.node.rpc.formats import header_json
 from chandlery.node.rpc.methods import blocks, certified
 from chandlery.node.rpc.methods.state import parse_simple_call
 from chandlery.node.upstream.state import LazyExecutor
@@ -264,6 +265,19 @@ async def test_second_certified_block_at_one_height_stops_the_gateway(network):
     assert (fork["height"], fork["own"]) == (2, hex_data(block.header.digest))
     [receipt] = await network.send(("eth_getTransactionReceipt", transaction_of(block)))
     assert "the chain forked" in receipt["error"]["message"]
+
+
+async def test_unlinked_header_is_not_kept_when_its_node_claims_pruning(network):
+    [liar] = await network.start(NO_WEBSOCKET)
+    skipped, newest = (network.chain.grow().header for _ in range(2))
+    forged = header_json(replace(skipped, receipts_root=bytes(32)))
+    liar.height, liar.oldest = newest.number, skipped.number
+    liar.lies["eth_getBlockByNumber"] = lambda true: (
+        forged if true["number"] == forged["number"] else true
+    )
+    await network.poll(liar)
+    assert network.gateway.chain.cached_header(skipped.number) is None
+    assert network.head.number < skipped.number
 
 
 # Changes of validators
