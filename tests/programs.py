@@ -38,8 +38,8 @@ DEBIAN = {
     "systemd-analyze": "systemd",
 }
 NPM = {
-    "typescript": ("typescript@5.9.3",),
-    "biome": ("@biomejs/biome@2.6.12",),
+    "typescript": ("typescript@7.1.2",),
+    "biome": ("@biomejs/biome@2.6.13",),
     "foundry": (
         *("@foundry-rs/anvil@1.7.1", "@foundry-rs/cast@1.7.1"),
         *("@foundry-rs/forge@1.7.1", "solc@0.8.39"),
@@ -108,8 +108,8 @@ UNPACKED = {
 }
 """Debian packages that are only unpacked, because installing would start a service."""
 SYSTEM_PATH = os.pathsep.join((os.environ["PATH"], "/usr/sbin"))
-NODE_VERSION = 22
-"""The oldest Node.js version that Hardhat 3 supports."""
+NODE_VERSION = 26
+"""The oldest version of Node.js that the checks and tests use."""
 
 
 def lacking(what: str) -> NoReturn:
@@ -172,7 +172,7 @@ def geth(name: str = "geth") -> Path:
 def javascript(folder: str) -> tuple[str, Path]:
     """Return Node.js and the packages of an NPM entry, or skip the test."""
     packages = FOLDER / folder / "node_modules"
-    node = node_for(folder)
+    node = find_node()
     if node is None or not packages.is_dir():
         lacking(f"Node.js with {NPM[folder][0]}")
     return node, packages
@@ -252,13 +252,12 @@ def judged(name: str, *words: str | Path, folder: Path | None = None) -> str:
     return said
 
 
-def node_for(folder: str) -> str | None:
-    """Return a Node.js that can run the folder's packages, preferring the system's."""
-    wanted = NODE_VERSION if folder == "hardhat3" else 0
+def find_node() -> str | None:
+    """Return a Node.js that is recent enough, preferring the system's."""
     for name in ("node", str(FOLDER / "node/bin/node")):
         if found := shutil.which(name):
             said = subprocess.run([found, "--version"], capture_output=True, text=True)
-            if int(said.stdout.strip("v\n").partition(".")[0] or 0) >= wanted:
+            if int(said.stdout.strip("v\n").partition(".")[0] or 0) >= NODE_VERSION:
                 return found
     return None
 
@@ -354,7 +353,7 @@ def _unpack(name: str) -> None:
 def _from_npm(name: str) -> None:
     def install() -> None:
         with MICROMAMBA_LOCK:  # Another thread may be installing Node.js.
-            if (node := node_for(name)) is None:
+            if (node := find_node()) is None:
                 _create_conda_environment("node", [f"nodejs>={NODE_VERSION}"])
                 node = str(FOLDER / "node/bin/node")
         npm = ("npm", "install", "--no-audit", "--no-fund", "--prefix")

@@ -2,6 +2,7 @@
 // memory for as long as the page is open.
 
 class Kept {
+  /** @type {"sessionStorage" | "localStorage"} */
   #area;
   #inMemory = new Map();
 
