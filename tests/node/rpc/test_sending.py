@@ -248,7 +248,7 @@ async def test_call_is_aborted_after_configured_timeout(
     executor: str,
 ) -> None:
     limited = RpcConfig(call_timeout_ms=50, call_gas_cap=10**12)
-    async with dev_chain(rpc=limited, gas_limit=10**12) as ask:
+    async with dev_chain(rpc=limited, gas_limit=10**12, hardfork="prague") as ask:
         await ask("anvil_setCode", AT, ENDLESS)
         late = "execution timeout: the call ran longer than 0.05 s"
         for method in ("eth_call", "eth_estimateGas", "debug_traceCall"):
@@ -259,7 +259,7 @@ async def test_call_is_aborted_after_configured_timeout(
 async def test_refusal_for_too_much_gas_names_the_binding_limit_and_its_option() -> (
     None
 ):
-    burn = {"data": "0x5b5f56"}
+    burn = {"data": "0x5f63ffffffff52"}  # MSTORE at an offset of 4 GiB
     async with dev_chain(hardfork="osaka") as ask:
         tx = {"from": ask.accounts[0], "to": STRANGER, "gas": hex(2**24 + 1)}
         sent = await refusal(ask, "eth_sendTransaction", tx)
