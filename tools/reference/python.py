@@ -87,7 +87,7 @@ DEVCHAIN_DEFAULTS = {"clock": AUTO_CLOCK_MODE}
 """The defaults in which `DevChain` differs from `DevSettings`."""
 INTRODUCTION = """\
 This page defines chandlery's public Python API. The [testing guide](../testing.md) has
-examples. Anything that neither page shows is internal. `DevChain` can also be
+examples. Any name that the manual does not show is internal. `DevChain` can also be
 imported from `chandlery` itself. The [configuration reference](configuration.md) lists
 the fields of `RpcConfig` under `[rpc]`, and those of `ConsensusConfig` with the genesis
 file."""
