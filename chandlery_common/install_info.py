@@ -59,11 +59,6 @@ def extras_install_hint(*extras: str) -> str:
     """Return advice for an error message: the command that installs the given optional
     dependency groups, such as "central".
     """
-    return pip_install_hint(*extra_requirements(*extras))
-
-
-def extra_requirements(*extras: str) -> list[str]:
-    """Return the requirements of the given optional dependency groups."""
     dist = _installed_distribution()
     matches = map(
         _OPTIONAL_DEPENDENCY_PATTERN.fullmatch, (dist and dist.requires) or ()
@@ -71,7 +66,7 @@ def extra_requirements(*extras: str) -> list[str]:
     requirements = [
         match[1].replace("'", '"') for match in matches if match and match[2] in extras
     ]
-    return list(dict.fromkeys(requirements))
+    return pip_install_hint(*dict.fromkeys(requirements))
 
 
 def rust_extension_install_hint() -> str:

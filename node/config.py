@@ -62,9 +62,7 @@ NON_CONFIG_ENV_VAR_HELP = {
     "VALKEY_BIN": "The Valkey program to use, or its directory.",
     "ETCD_BIN": "The etcd program to use, or its directory.",
     "CONDA_MIRROR": "The URL of a conda-forge mirror, from which missing server "
-    "programs and build tools are installed.",
-    "NO_TOOLCHAIN_DOWNLOAD": "If 1, the native executor's missing build tools are not "
-    "downloaded.",
+    "programs are installed.",
     "ETCD_HOSTS": "The etcd cluster for `central up --dcs etcd3`, as comma-separated "
     "`HOST:PORT` addresses.",
     "CGROUP": "A cgroup v2 directory below which a supervisor gives each component its "

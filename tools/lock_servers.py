@@ -1,4 +1,4 @@
-"""Locks the newest conda-forge builds of the server programs and the build tools.
+"""Locks the newest conda-forge builds of the server programs.
 
     python -m tools.lock_servers [PLATFORM...]
 
@@ -17,28 +17,16 @@ from chandlery.central_baseline.servers.binaries import SERVER_PROGRAMS
 from chandlery.central_baseline.servers.builds import LOCK_FILE
 from chandlery.central_baseline.servers.installer import resolve
 from chandlery.common.documents import read_toml
-from chandlery.toolchain import RUST_SPEC, TOOLCHAIN_SPECS
-
-RUST_RUNTIME = ("libgcc", "libzlib")
-"""conda-forge's Rust also depends on a C compiler, which most machines already have."""
-
-
-def is_needed(package_name: str, spec: str) -> bool:
-    is_rust = package_name.startswith("rust") or package_name in RUST_RUNTIME
-    return is_rust or spec != RUST_SPEC
 
 
 async def lock_text(platforms: list[str], index_cache: Path) -> str:
     specs = [spec for program in SERVER_PROGRAMS for spec in program.conda_specs]
-    specs += TOOLCHAIN_SPECS
     lines = ["# `python -m tools.lock_servers` generates this TOML file."]
     for platform in platforms:
         lines += ["", f"[{platform}]"]
         for spec in specs:
             lines.append(f'"{spec}" = [')
             for package in await resolve(spec, platform, index_cache):
-                if not is_needed(package.name, spec):
-                    continue
                 fields = asdict(package).items()
                 row = ", ".join(f"{key} = {json.dumps(value)}" for key, value in fields)
                 lines.append(f"  {{ {row} }},")

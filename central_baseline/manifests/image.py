@@ -41,7 +41,7 @@ DOCKERFILE_LINE_TO_INSTALL_ETCD = (
 )
 DOCKERFILE_TEMPLATE = f"""\
 # docker build -t {{image}} -f Dockerfile PATH-TO-A-CHECKOUT
-FROM rust:1.96-slim-bookworm AS rust
+FROM rust:1.100-slim-bookworm AS rust
 
 # Without the Python scripts, a change to one of them does not compile the crates again.
 FROM python:3.14-slim-bookworm AS crates

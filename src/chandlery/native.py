@@ -2,8 +2,8 @@
 
     python -m chandlery.native
 
-It builds the executor from the source from which chandlery was installed, and downloads
-the build tools that the machine lacks. In a clone, `make install` does the same.
+It builds the executor from the source from which chandlery was installed. In a clone,
+`make install` does the same.
 """
 
 import argparse
@@ -11,41 +11,18 @@ import shlex
 import signal
 import subprocess
 import sys
-from importlib import invalidate_caches
-from importlib.util import find_spec
 
 from chandlery.common.install_info import (
-    extra_requirements,
     install_command,
     rust_extension_install_hint,
     rust_extension_requirement,
 )
-from chandlery.toolchain import (
-    ToolchainUnavailable,
-    find_toolchain,
-    provide_toolchain,
-    why_download_is_off,
-)
-
-DOWNLOADER = "py-rattler"
-"""The package that downloads build tools. Only the extra `central` installs it."""
-
-
-def install_downloader() -> None:
-    """Install the package that downloads build tools, if it is missing."""
-    offered = extra_requirements("central")
-    requirements = [text for text in offered if text.startswith(DOWNLOADER)]
-    if requirements and not find_spec("rattler"):
-        print(f"installing {DOWNLOADER} to download build tools", flush=True)
-        subprocess.run([*install_command(), "--quiet", *requirements], check=True)
-        invalidate_caches()
+from chandlery.toolchain import ToolchainUnavailable, require_toolchain
 
 
 def install_native_executor(source: str) -> None:
     """Build and install the executor. `source` is a requirement for pip."""
-    if find_toolchain().problem_by_spec and not why_download_is_off():
-        install_downloader()
-    toolchain = provide_toolchain()
+    toolchain = require_toolchain()
     print("building the native executor, which takes a few minutes", flush=True)
     command = [*install_command(), source]
     subprocess.run(command, env=toolchain.environment, check=True)

@@ -1,50 +1,26 @@
-"""Finds the programs that build the native executor, and downloads the missing ones.
+"""Finds the programs that build the native executor.
 
-    toolchain = provide_toolchain()
+    toolchain = require_toolchain()
     subprocess.run(build_command, env=toolchain.environment)
 
-The build needs Rust, a C compiler and perl. Those that the machine lacks come from
-conda-forge, as the server programs do, and are locked in the same file. They stay in
-chandlery's cache, and only the build's own environment refers to them.
+The build needs Rust, a C compiler and perl, which the user installs.
 """
 
 import os
 import re
 import shutil
 import subprocess
-import sys
 import tempfile
-from collections.abc import Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from chandlery.central_baseline.errors import UsageError
-from chandlery.central_baseline.servers.builds import (
-    MIRROR_ENV_VAR,
-    install_build,
-    locked_build,
-)
-from chandlery.common.documents import user_cache_subfolder
+MINIMUM_RUST_VERSION = "1.100"
+"""The `rust-version` of the executor's Cargo.toml, which no wheel contains."""
+RUST_REMEDY = f"Rust {MINIMUM_RUST_VERSION} or newer (https://rustup.rs)"
+C_COMPILER_REMEDY = "a C compiler (apt install gcc; xcode-select --install)"
 
-MINIMUM_RUST_VERSION = "1.96"
-"""The `rust-version` of the executor's Cargo.toml, which no wheel contains. Machines
-without Rust download this version, so conda-forge must have it.
-"""
-RUST_SPEC = f"rust {MINIMUM_RUST_VERSION}.*"
-C_COMPILER_SPEC = "c-compiler 1.*"
-PERL_SPEC = "perl 5.*"
-TOOLCHAIN_SPECS = (RUST_SPEC, C_COMPILER_SPEC, PERL_SPEC)
-NO_DOWNLOAD_ENV_VAR = "CHANDLERY_NO_TOOLCHAIN_DOWNLOAD"
-CACHE_SIZE_GB = 3
-"""The disk space of all three tools and the crates, rounded up."""
-MANUAL_REMEDY_BY_SPEC = {
-    RUST_SPEC: f"Rust {MINIMUM_RUST_VERSION} or newer (https://rustup.rs)",
-    C_COMPILER_SPEC: "a C compiler (apt install gcc; xcode-select --install)",
-    PERL_SPEC: "perl",
-}
-
-Environment = Mapping[str, str]
+type Environment = Mapping[str, str]
 
 
 class ToolchainUnavailable(Exception):
@@ -53,151 +29,43 @@ class ToolchainUnavailable(Exception):
 
 @dataclass(frozen=True)
 class Toolchain:
-    """The environment variables of a build, and what its programs lack."""
+    """The environment variables of a build, and its compilers."""
 
     environment: Environment
-    problem_by_spec: Mapping[str, str]
-    """What the machine has instead of each missing program, such as "no perl", by the
-    conda-forge build that provides the program.
-    """
-
-    @property
-    def problems(self) -> str:
-        return f"this machine has {', '.join(self.problem_by_spec.values())}"
-
-    @property
-    def description(self) -> str:
-        """The compilers, such as "rustc 1.91.1 (ed61e7d7e 2025-11-07), cc"."""
-        rustc = tool_version("rustc", self.environment)
-        return f"{rustc}, {self.environment.get('CC', 'cc')}"
+    description: str
+    """The compilers, such as "rustc 1.100.1 (20ddd0171 2026-11-25), cc"."""
 
 
-def provide_toolchain() -> Toolchain:
-    """Return a complete toolchain. Raises ToolchainUnavailable."""
-    toolchain = find_toolchain()
-    if not toolchain.problem_by_spec:
-        return toolchain
-    problems = toolchain.problems
-    needs = " and ".join(MANUAL_REMEDY_BY_SPEC[s] for s in toolchain.problem_by_spec)
-    if reason := why_download_is_off():
-        raise ToolchainUnavailable(f"{problems}, and {reason}; install {needs}")
-    cache = toolchain_cache()
-    builds = [locked_build(spec) for spec in toolchain.problem_by_spec]
-    builds = [build for build in builds if not build.is_installed_in(cache)]
-    if builds:
-        print(
-            f"the native executor needs build tools, but {problems}\ndownloading "
-            f"{', '.join(build.title for build in builds)} from conda-forge into "
-            f"{cache} ({NO_DOWNLOAD_ENV_VAR}=1 turns this off)",
-            flush=True,
-        )
-    try:
-        for build in builds:
-            install_build(build, cache)
-    except UsageError as error:
-        raise ToolchainUnavailable(
-            f"{problems}, and the download failed: {error}; set {MIRROR_ENV_VAR} to a "
-            "mirror of conda-forge or XDG_CACHE_HOME to a writable directory with "
-            f"{CACHE_SIZE_GB} GB free, or install {needs}"
-        ) from None
-    toolchain = find_toolchain()
-    if toolchain.problem_by_spec:
-        raise ToolchainUnavailable(
-            f"the tools in {cache} do not work ({toolchain.problems}); install {needs}"
-        )
-    return toolchain
-
-
-def why_download_is_off() -> str:
-    """Return why no build tools are downloaded, or "" if they are."""
-    if os.environ.get(NO_DOWNLOAD_ENV_VAR, "") not in ("", "0"):
-        return f"{NO_DOWNLOAD_ENV_VAR} turns the download off"
-    return "" if sys.platform == "linux" else "build tools are downloaded only on Linux"
-
-
-def toolchain_cache() -> Path:
-    return user_cache_subfolder("toolchain").absolute()
-
-
-def find_toolchain() -> Toolchain:
-    """Look for each program on the machine, and then in the cache. Raises
-    ToolchainUnavailable if the cache has a program that cannot be prepared for use.
-    """
-    environment: Environment = os.environ
-    problem_by_spec = {}
-    for spec in TOOLCHAIN_SPECS:
-        problem = diagnose(spec, environment)
-        if not problem:
-            continue
-        for other in _other_environments(spec, environment):
-            if not diagnose(spec, other):
-                environment = other
-                break
-        else:
-            problem_by_spec[spec] = problem
-    # maturin would otherwise install its own Rust, which is not locked.
-    return Toolchain({**environment, "MATURIN_NO_INSTALL_RUST": "1"}, problem_by_spec)
-
-
-def _other_environments(spec: str, environment: Environment) -> Iterator[Environment]:
-    """Yield the environments in which to look for a program that PATH lacks."""
-    cargo_home = Path(environment.get("CARGO_HOME") or Path.home() / ".cargo")
-    if spec == RUST_SPEC:
+def require_toolchain() -> Toolchain:
+    """Return the machine's toolchain. Raises ToolchainUnavailable."""
+    # rustup and maturin would otherwise download a missing Rust by themselves.
+    environment = {
+        **os.environ,
+        "RUSTUP_AUTO_INSTALL": "0",
+        "MATURIN_NO_INSTALL_RUST": "1",
+    }
+    if diagnose_rust(environment):
         # A shell that was opened before rustup ran lacks its folder, or finds the
         # distribution's Rust first.
-        yield _with_folder_first(cargo_home / "bin", environment)
-    build, cache = locked_build(spec), toolchain_cache()
-    if not build.is_installed_in(cache):
-        return
-    cached = _with_folder_first(build.prefix(cache) / "bin", environment)
-    try:
-        if spec == RUST_SPEC:
-            cached["CARGO_HOME"] = str(_private_cargo_home(cache, cargo_home))
-        if spec == C_COMPILER_SPEC:
-            cached["CC"] = "cc"
-            _remove_gcc_specs(build.prefix(cache))
-    except OSError as error:
+        cargo_home = Path(os.environ.get("CARGO_HOME") or Path.home() / ".cargo")
+        path = os.environ.get("PATH", os.defpath)
+        environment["PATH"] = f"{cargo_home / 'bin'}{os.pathsep}{path}"
+    compiler = environment.get("CC") or "cc"
+    problem_by_remedy = {
+        RUST_REMEDY: diagnose_rust(environment),
+        C_COMPILER_REMEDY: diagnose_c_compiler(compiler),
+        "perl": "" if shutil.which("perl") else "no perl",
+    }
+    if remedies := [remedy for remedy, found in problem_by_remedy.items() if found]:
+        problems = ", ".join(filter(None, problem_by_remedy.values()))
         raise ToolchainUnavailable(
-            f"the tools in {cache} cannot be used ({error.strerror}); set "
-            "XDG_CACHE_HOME to a writable directory"
-        ) from None
-    yield cached
+            f"this machine has {problems}; install {' and '.join(remedies)}"
+        )
+    return Toolchain(environment, f"{tool_version('rustc', environment)}, {compiler}")
 
 
-def _remove_gcc_specs(prefix: Path) -> None:
-    """Make conda-forge's gcc use its built-in settings. Its file of settings only adds
-    the cache to the search paths, also to those of the executor, and does so without
-    quotes, which fails if the path has a space.
-    """
-    for specs in prefix.glob("lib/gcc/*/*/specs"):
-        specs.unlink(missing_ok=True)
-
-
-def _with_folder_first(folder: Path, environment: Environment) -> dict[str, str]:
-    path = environment.get("PATH", os.defpath)
-    return {**environment, "PATH": f"{folder}{os.pathsep}{path}"}
-
-
-def _private_cargo_home(cache: Path, own_home: Path) -> Path:
-    """Return a folder in the cache for the crates that cargo downloads. The user's
-    settings still apply, because they may name a mirror or a proxy.
-    """
-    home = cache / "cargo"
-    home.mkdir(exist_ok=True)
-    link, settings = home / "config.toml", own_home.absolute() / "config.toml"
-    if settings.exists():
-        with suppress(FileExistsError):  # An earlier or a concurrent build made it.
-            link.symlink_to(settings)
-    return home
-
-
-def diagnose(spec: str, environment: Environment) -> str:
-    """Describe the missing or unusable program of a build, or return "" if it works."""
-    if spec == C_COMPILER_SPEC:
-        return diagnose_c_compiler(environment)
-    if spec == PERL_SPEC:
-        has_perl = shutil.which("perl", path=environment.get("PATH"))
-        return "" if has_perl else "no perl"
+def diagnose_rust(environment: Environment) -> str:
+    """Describe a cargo or rustc that is missing or too old, or return ""."""
     for tool in ("cargo", "rustc"):
         version = tool_version(tool, environment)
         if not meets_minimum_rust_version(version, MINIMUM_RUST_VERSION):
@@ -207,8 +75,6 @@ def diagnose(spec: str, environment: Environment) -> str:
 
 def tool_version(tool: str, environment: Environment) -> str:
     """Return a tool's version line, or a description of why it does not run."""
-    # rustup would otherwise download a missing toolchain into the user's home.
-    environment = {**environment, "RUSTUP_AUTO_INSTALL": "0"}
     try:
         result = subprocess.run(
             [tool, "--version"], env=environment, capture_output=True, text=True
@@ -228,15 +94,14 @@ def meets_minimum_rust_version(version: str, needed: str) -> bool:
     return match is not None and tuple(map(int, match.groups())) >= required
 
 
-def diagnose_c_compiler(environment: Environment) -> str:
+def diagnose_c_compiler(compiler: str) -> str:
     """Describe a compiler that cannot build a small C program, or return ""."""
-    compiler = environment.get("CC") or "cc"
     program = "#include <stdlib.h>\nint main(void) { return EXIT_SUCCESS; }\n"
     with tempfile.TemporaryDirectory() as folder:
         command = [*compiler.split(), "-x", "c", "-", "-o", str(Path(folder) / "a")]
         try:
             result = subprocess.run(
-                command, env=environment, input=program, capture_output=True, text=True
+                command, input=program, capture_output=True, text=True
             )
         except OSError:
             return f"no {compiler}"

@@ -3,10 +3,10 @@
     python provide.py [--wheels WHERE] [--again] [--beside COMMAND ...]
 
 Run this with the Python of a virtual environment in which chandlery is installed.
-`chandlery.toolchain` downloads the build tools that the machine lacks. A failure does
-not stop the installation: nodes then run on py-evm, and one line explains the cause and
-the remedy. A failed build is not retried until the sources or the toolchain change, or
-`--again` is given. An interrupted build resumes.
+`chandlery.toolchain` finds the programs that a build needs. A failure does not stop the
+installation: nodes then run on py-evm, and one line explains the cause and the remedy.
+A failed build is not retried until the sources or the toolchain change, or `--again` is
+given. An interrupted build resumes.
 
 WHERE is a folder, a page with links to wheels (a release), or a package index whose URL
 ends in /simple. With `--beside`, the executor is built and installed at the lowest
@@ -27,7 +27,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from chandlery.toolchain import Toolchain, ToolchainUnavailable, provide_toolchain
+from chandlery.toolchain import Toolchain, ToolchainUnavailable, require_toolchain
 
 SOURCE_DIRECTORY = Path(__file__).resolve().parent
 CRATE_FOLDERS = (".", "border", "python", "tables")
@@ -107,8 +107,8 @@ class NativeExecutorInstaller:
             self._record_wheel(self._build_wheel(toolchain))
 
     def prepare_build(self, again: bool = False) -> Toolchain | None:
-        """Download what is needed. Return the toolchain for a build, or None if a wheel
-        is ready. Raises NativeExecutorUnavailable.
+        """Return the toolchain for a build, or None if a wheel is ready or could be
+        downloaded. Raises NativeExecutorUnavailable.
         """
         record = self._load_install_record()
         is_record_current = self._is_install_record_current(record)
@@ -123,7 +123,7 @@ class NativeExecutorInstaller:
             self._record_wheel(wheel)
             return None
         try:
-            toolchain = provide_toolchain()
+            toolchain = require_toolchain()
         except ToolchainUnavailable as reason:
             raise NativeExecutorUnavailable(
                 f"the native executor cannot be built: {reason}, and the next make "

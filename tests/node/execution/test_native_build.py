@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from chandlery.toolchain import MINIMUM_RUST_VERSION, NO_DOWNLOAD_ENV_VAR
+from chandlery.toolchain import MINIMUM_RUST_VERSION
 from tests.common.wording import figures_in, mentions
 
 RUST = Path(__file__).resolve().parents[3] / "node/execution/rust"
@@ -33,8 +33,6 @@ provide = load("provide")
 def no_toolchain(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setenv("CARGO_HOME", str(tmp_path))
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
-    monkeypatch.setenv(NO_DOWNLOAD_ENV_VAR, "1")
 
 
 def test_toolchain_asks_for_the_rust_version_of_the_crate():
@@ -61,7 +59,7 @@ def provider(tmp_path, monkeypatch):
     monkeypatch.setattr(provide, "run_command_with_log_file", run)
     monkeypatch.setattr(
         provide,
-        "provide_toolchain",
+        "require_toolchain",
         lambda: SimpleNamespace(description=made.toolchain, environment={}),
     )
     monkeypatch.setattr(provide.time, "monotonic", lambda: next(clock))
