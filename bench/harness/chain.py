@@ -288,7 +288,9 @@ class ChainUser(User):
         )
         if not final.succeeded:
             write.outcome = RequestOutcome.FAILED
-            revert = await self._revert_error(call, transaction, final)
+            revert = await self._revert_error(
+                call, transaction, write.transaction_hash, final
+            )
             return replace(receipt, refusal=self._accept_refusal(revert, reasons))
         self.writes += 1
         return receipt
@@ -306,6 +308,7 @@ class ChainUser(User):
         self,
         call: ContractCall,
         transaction: UnsignedTransaction,
+        transaction_hash: str,
         final: FinalizedTransaction,
     ) -> BenchError:
         if final.gas_used >= OUT_OF_GAS_THRESHOLD_FRACTION * transaction.gas:
@@ -316,7 +319,7 @@ class ChainUser(User):
         client = self._adapter.client
         account = client.wallets.accounts[self.operation.session.customer]
         error = await explain_revert(
-            client, account, transaction, final, call.name, call.abi
+            client, account, transaction, transaction_hash, final, call.name, call.abi
         )
         self._failed_write = error.answer
         return error

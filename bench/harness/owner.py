@@ -125,5 +125,11 @@ class OwnerTransactions:
                 queued.result = (transaction, final)
             else:
                 queued.result = await explain_revert(
-                    client, self._owner, queued.call, final, queued.name, queued.abi
+                    client,
+                    self._owner,
+                    queued.call,
+                    transaction.tx_hash,
+                    final,
+                    queued.name,
+                    queued.abi,
                 )

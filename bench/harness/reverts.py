@@ -2,7 +2,9 @@
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from chandlery.bench.clients.chain import ChainClient
@@ -18,6 +20,7 @@ from chandlery.bench.workload.contracts import revert_reason
 ERROR_TEXT_LENGTH_MAX = 120
 REPLAY_TIMEOUT_S = 5.0
 REVERT_PREFIX = "reverted: "
+TOP_CALL_TRACER = {"tracer": "callTracer", "tracerConfig": {"onlyTopCall": True}}
 
 
 def refusal_error(refusal: RpcRefusal, name: str, abi: Sequence[Any]) -> RequestError:
@@ -26,41 +29,53 @@ def refusal_error(refusal: RpcRefusal, name: str, abi: Sequence[Any]) -> Request
     text = str(refusal)
     is_revert = "revert" in str(refusal).lower()
     if is_revert and isinstance(data, str) and data.startswith("0x"):
-        reason = revert_reason(bytes.fromhex(data[2:]), abi)
-        text = REVERT_PREFIX + reason if reason else "reverted"
+        text = _describe_revert(data, abi)
     result = replace(
         refusal.as_attempt_result(not is_revert), error=text[:ERROR_TEXT_LENGTH_MAX]
     )
     return RequestError(result, f"{name}: {text}")
 
 
+def _describe_revert(data: str, abi: Sequence[Any]) -> str:
+    reason = revert_reason(bytes.fromhex(data[2:]), abi)
+    return REVERT_PREFIX + reason if reason else "reverted"
+
+
 async def explain_revert(
     client: ChainClient,
     sender: Account,
     transaction: UnsignedTransaction,
+    transaction_hash: str,
     final: FinalizedTransaction,
     name: str,
     abi: Sequence[Any],
 ) -> RequestError:
     """Return the error of a reverted transaction. A receipt has no reason, so the call
-    is replayed on the state after its block, and then on the state before it.
+    is replayed on the state after its block, and then on the state before it. If it
+    fails only within the block, a trace is needed, which costs the node much more.
     """
     heights = client.watcher.node_heights
-    node = heights.index(max(heights))
+    call = partial(client.direct_node_client.call, heights.index(max(heights)))
     parameters = eth_call_parameters(sender, transaction)
-    result = AttemptResult(RequestOutcome.FAILED, error="reverted")
-    for height in (final.block_number, final.block_number - 1):
-        try:
-            async with asyncio.timeout(REPLAY_TIMEOUT_S):
-                await client.direct_node_client.call(
-                    node, "eth_call", parameters, hex(height)
-                )
-        except RpcRefusal as refusal:
-            replayed = refusal_error(refusal, name, abi).answer
-            if not replayed.retryable:
-                result = replayed
-                break
-        except RequestFailed, TimeoutError:
-            break  # The revert is reported without its reason.
-    result = replace(result, acknowledged_at_ns=final.final_at_ns)
-    return RequestError(result, f"{name}: {result.error}")
+
+    async def find_reason() -> str:
+        for height in (final.block_number, final.block_number - 1):
+            try:
+                await call("eth_call", parameters, hex(height))
+            except RpcRefusal as refusal:
+                replayed = refusal_error(refusal, name, abi).answer
+                if not replayed.retryable:
+                    return replayed.error or ""
+        trace = await call("debug_traceTransaction", transaction_hash, TOP_CALL_TRACER)
+        output = trace.get("output") if isinstance(trace, dict) else None
+        return _describe_revert(output or "0x", abi)[:ERROR_TEXT_LENGTH_MAX]
+
+    text = "reverted"
+    # If the node cannot tell, the revert is reported without its reason.
+    with suppress(RequestFailed, RpcRefusal, TimeoutError):
+        async with asyncio.timeout(REPLAY_TIMEOUT_S):
+            text = await find_reason()
+    result = AttemptResult(
+        RequestOutcome.FAILED, error=text, acknowledged_at_ns=final.final_at_ns
+    )
+    return RequestError(result, f"{name}: {text}")

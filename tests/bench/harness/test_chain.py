@@ -144,6 +144,7 @@ async def check_costlier_calls(running: RunningTarget, folder: Path) -> None:
 
 WITHOUT_KEYS = """\
 from asyncio import gather
+from functools import partial
 from chandlery.workload import ChainWorkload, write
 
 
@@ -161,6 +162,18 @@ class Deposits(ChainWorkload):
         if not user.number:
             await user.transact(self.vault.announce())
         await user.transact(self.vault.deposit(bytes(32)))
+
+    @write(audit=False)
+    async def race(self, user):
+        if not user.number:
+            await user.transact(self.vault.enrol())
+            return
+        # The second deposit would succeed both before and after its block.
+        send = partial(user.transact, gas=100_000, expect="not announced")
+        deposit, announce = self.vault.deposit(bytes(32)), self.vault.announce()
+        await send(announce)
+        receipts = await gather(*map(send, [deposit, deposit, announce]))
+        self.refusals = [receipt.refusal for receipt in receipts]
 """
 
 
@@ -174,6 +187,7 @@ async def test_contract_without_keys_is_audited_by_hash_and_explains_reverts(tmp
             await adapter.setup(2, print)
             record = await perform(adapter, "deposit", user=1)
             verdict = await verdict_of(adapter, record)
+            raced = await perform(adapter, "race", user=1)
     finally:
         await launcher.stop()
     first, second, dependent = adapter.workload.receipts
@@ -184,6 +198,8 @@ async def test_contract_without_keys_is_audited_by_hash_and_explains_reverts(tmp
     assert record.attempts[-1].error == "reverted: not announced"
     assert [write.outcome for write in record.writes] == ["ok", "failed"]
     assert verdict.acknowledged_count == verdict.stored_count == 1
+    assert raced.outcome == "ok", raced.attempts
+    assert adapter.workload.refusals == ["", "not announced", ""]
 
 
 async def test_contract_workload_applies_retried_writes_only_once(
