@@ -437,6 +437,9 @@ def _check_resume_options_unchanged(
         )
         fields = BenchFieldReader(manifest, MANIFEST_FILE)
         stored_targets = stored_target_arguments(fields, targets)
+        # It is enough to repeat those whose credentials the run lacks.
+        if {*targets} == {*stored_targets} - {*fields.read_strings("target_texts")}:
+            targets = None
     cities = getattr(arguments, "sites", "")
     sites = manifest.get("scenario", {}).get("sites", ())
     options: dict[str, tuple[object, object]] = {
@@ -485,6 +488,11 @@ def reproduce(arguments: argparse.Namespace) -> int:
     fields = BenchFieldReader(manifest, str(path))
     source = fields.read_string("scenario_source")
     texts = stored_target_arguments(fields, arguments.target or ())
+    if not {*texts}.issuperset(arguments.target or ()):
+        raise BenchError(
+            "--target can only repeat one of the run's own targets; to measure another "
+            "one, use `chandlery compare`"
+        )
     seed = fields.read_integer("seed", low=-SEED_MAX, high=SEED_MAX)
     current = {
         "packages": package_versions(),

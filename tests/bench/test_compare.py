@@ -27,6 +27,7 @@ from chandlery.bench.workload.reading import (
     parse_scenario,
 )
 from chandlery.bench.workload.settings import SHIPPED_SCENARIOS_DIR
+from chandlery.node.cli.main import main
 from tests.bench.made_run import QUICK
 
 TEXTS = ("chain=https://me:hunter2@node.example/v3/hunter2", "single")
@@ -48,6 +49,28 @@ def test_resumed_run_needs_the_url_secrets_that_its_manifest_omits(
     for given in ([], ["chain=https://me:hunter2@other.example/v3/hunter2"]):
         with pytest.raises(BenchError, match="--target"):
             stored_target_arguments(fields, given)
+
+
+def test_target_option_of_a_stored_run_can_only_repeat_its_targets(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    texts = "chain=http://me:hunter2@127.0.0.1:1", "single"
+    run, quick = (
+        RunFolder.create(tmp_path, "own"),
+        load_scenario(find_scenario("quick")),
+    )
+    manifest = new_manifest(quick, parse_targets(texts), 1, run)
+    write_json(run.path / MANIFEST_FILE, manifest)
+    (run.path / SCENARIO_FILE).write_text(quick.source)
+    secret = f"--target={texts[0]}"
+    resume = ["compare", f"--resume={run.path}", "--seed=2", secret]
+    for words, refusal in (
+        (resume, "another seed"),
+        ([*resume, "--target=redundant"], "another target"),
+        (["bench", "reproduce", str(run.path), secret, "--target=cdn"], "only repeat"),
+    ):
+        assert main(words) == 2
+        assert refusal in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

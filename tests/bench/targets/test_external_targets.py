@@ -66,7 +66,8 @@ def test_shipped_scenario_that_needs_the_peak_refuses_external_targets():
 
 
 def test_external_target_cannot_take_the_name_that_a_shipped_fault_hits(capsys):
-    assert main(["compare", "--target=validators-4:chain=http://127.0.0.1:1"]) == 2
+    target = "--target=single-nobackup:chain=http://127.0.0.1:1"
+    assert main(["compare", "--scenario=disasters", target]) == 2
     assert "another name" in capsys.readouterr().err
 
 
