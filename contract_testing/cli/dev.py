@@ -487,6 +487,11 @@ def _run_validator_network(arguments: argparse.Namespace) -> int:
     from chandlery.node.networks.settings import read_network_settings
 
     _validate_arguments(arguments)
+    if arguments.enable_tx_gas_limit is False:
+        raise CommandError(
+            "--disable-tx-gas-limit is for the dev chain; --validators runs a real "
+            "network"
+        )
     for name in DEV_CHAIN_ONLY_OPTIONS:
         value = getattr(arguments, name)
         if value or type(value) in (int, float):  # Zero counts as given.

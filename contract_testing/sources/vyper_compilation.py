@@ -60,6 +60,8 @@ FIRST_RELEASE_BY_EVM_VERSION = {
     "paris": Version("0.3.7"),
     "london": Version("0.3.10"),
 }
+OPTIMIZER_VARIABLE = "VENOM_ENABLE_LEGACY_OPTIMIZER"
+"""The only environment variable that changes Vyper's code (compiler/settings.py)."""
 PRAGMA_PATTERN = re.compile(r"^[ \t]*#[ \t]*pragma[ \t]+([\w-]+)", re.MULTILINE)
 GENERATED_CODE_MARK = "\n# chandlery has generated the following functions.\n"
 """The lines after this mark appear neither in errors nor in coverage."""
@@ -85,7 +87,8 @@ class Compilation(NamedTuple):
     @property
     def digest(self) -> str:
         """The cache key."""
-        return hashlib.sha256(repr(self).encode()).hexdigest()
+        inputs = self, os.environ.get(OPTIMIZER_VARIABLE)
+        return hashlib.sha256(repr(inputs).encode()).hexdigest()
 
 
 def describe_compilation(

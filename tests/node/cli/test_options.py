@@ -112,6 +112,7 @@ def test_pausing_a_dead_node_fails(
         ("--chain-id 0", "--chain-id must be"),
         ("--gas-limit 0", "--gas-limit must be"),
         ("--validators 2 --gas-limit 50000000", "--gas-limit is for the dev chain"),
+        ("--validators 2 --disable-tx-gas-limit", "is for the dev chain"),
     ],
 )
 def test_dev_rejects_out_of_range_options(
