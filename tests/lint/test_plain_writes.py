@@ -30,6 +30,7 @@ FLUSHED_BY_OTHER_MEANS = {
     "node/cli/simulate.py": 1,
     "node/compiled/building.py": 3,
     "contract_testing/devchain/journal.py": 1,
+    "node/storage/directory.py": 2,
     "node/storage/safety_log.py": 2,
     "node/storage/system.py": 3,
 }
