@@ -43,11 +43,13 @@ def run_warnings(findings: RunFindings) -> list[str]:
         *cluster_caveats(run),
         *hybrid_cpu_caveats(run),
     ]
-    if findings.latency.is_machine_busy and findings.latency.comparable_latencies:
-        lines.append(
-            "The machine was more than half busy, so the latencies include waiting for "
-            "a core. That slows a target with many servers the most."
-        )
+    if findings.latency.main and not run.is_scaling_run:
+        load = findings.latency.loads[findings.latency.main[0]]
+        if load.is_machine_busy and not load.level.is_relative:
+            lines.append(
+                "The machine was more than half busy, so the latencies include waiting "
+                "for a core, and are not compared."
+            )
     return [replace_control_characters(line) for line in lines if line]
 
 

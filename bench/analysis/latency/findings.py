@@ -120,7 +120,7 @@ class Latency:
     @property
     def comparable_latencies(self) -> dict[str, Figure]:
         """The headline latency of each target that served its load. It is empty if the
-        targets had different loads.
+        loads differed or the machine was busy.
         """
         if self.main is None:
             return {}
@@ -129,14 +129,9 @@ class Latency:
         return {
             name: figure_of_metric(metric, one.values)
             for name, one in medians.items()
-            if one.is_complete and not one.has_too_many_failures
-            if not load.level.is_relative
+            if load.can_compare(metric) and one.is_complete
+            if not one.has_too_many_failures
         }
-
-    @property
-    def is_machine_busy(self) -> bool:
-        """Whether the machine was too busy to rank the headline latencies."""
-        return self.main is not None and self.loads[self.main[0]].is_machine_busy
 
     def compare(
         self, load: LoadResults, metric: Metric, sides: Sequence[str]

@@ -205,10 +205,12 @@ def test_first_screen_describes_the_cpu_and_flags_data_in_memory(run, filesystem
     assert any("slow cores" in line for line in run_warnings(findings_of(result)))
 
 
-def test_busy_machine_ranks_no_latency(tmp_path: Path) -> None:
+def test_busy_machine_compares_no_latency(tmp_path: Path) -> None:
     run = make_series(tmp_path, {"single": [5.0] * 2, "validators-4": [50.0] * 2})
     assert "lowest" in answer_text(findings_of(analyse_run(run)))
     for number in (1, 2):
         others_take(run, f"targets/single/trial-{number}", 1.5)
-    assert "lowest" not in answer_text(findings_of(analyse_run(run)))
+    findings = findings_of(analyse_run(run))
+    assert "lowest" not in answer_text(findings)
+    assert not findings.latency.comparable_latencies, "no factor and no chart either"
     assert "more than half busy" in told(run)
