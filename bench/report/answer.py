@@ -61,9 +61,8 @@ def answer(findings: RunFindings) -> list[Sentence]:
     latencies = findings.latency.comparable_latencies
     if choice.faults or len(titles) == 1 or not qualified(choice.options):
         return choice_sentences(choice, titles, latencies)
-    ranked = {} if findings.latency.is_machine_busy else latencies
     winners = {
-        "lowest median latency": clear_winner(ranked, run.margin),
+        "lowest median latency": clear_winner(latencies, run.margin),
         "highest throughput": clear_winner(
             findings.throughput.comparable_peaks, run.margin
         ),
@@ -141,7 +140,7 @@ def _unmet_needs(choice: ChoiceFindings, opening: str, subject: str) -> list[Sen
     """Name the faults that every target failed, or else those that lack evidence."""
     options = choice.options
     unmet = [f for f in choice.faults if not any(f in o.survived for o in options)]
-    failed = [f for f in unmet if all(f in option.outcomes for option in options)]
+    failed = [f for f in unmet if all(f in option.failed for option in options)]
     if not unmet:
         return []
     faults = _faults(failed or unmet, "or")

@@ -8,6 +8,7 @@ The HTML page shows the same parts, and lets readers apply their needs to the ta
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from chandlery.bench.analysis.failures.findings import FaultTrial
 from chandlery.bench.analysis.findings import RunFindings
 from chandlery.bench.analysis.judging.choice import Option
 from chandlery.bench.analysis.latency.findings import Latency, LoadResults
@@ -23,6 +24,7 @@ from chandlery.bench.results.document import (
     BulletList,
     Paragraph,
     ReportBlock,
+    ReportCell,
     ReportRow,
     ReportTable,
     format_count,
@@ -30,7 +32,7 @@ from chandlery.bench.results.document import (
     format_number,
     format_percent,
 )
-from chandlery.bench.workload.wording import capitalized
+from chandlery.bench.workload.wording import WorkloadWording, capitalized
 
 
 def first_screen(findings: RunFindings) -> list[ReportBlock]:
@@ -53,12 +55,7 @@ def first_table(findings: RunFindings) -> ReportTable:
     faults: list[ReportRow] = [
         [
             capitalized(fault.name),
-            *(
-                outcome_cell(fault.worst(target.name), run.wording)
-                if target.name in fault.targets
-                else NOT_AVAILABLE
-                for target in run.deployments
-            ),
+            *(_fault_cell(fault, one.name, run.wording) for one in run.deployments),
         ]
         for fault in findings.faults
     ]
@@ -71,6 +68,16 @@ def first_table(findings: RunFindings) -> ReportTable:
     ]
     header = ["", *(target.title for target in run.deployments)]
     return ReportTable(header, rows, is_sortable=False, has_numeric_columns=True)
+
+
+def _fault_cell(
+    fault: FaultTrial, target: str, wording: WorkloadWording
+) -> ReportCell | str:
+    if target not in fault.targets:
+        return NOT_AVAILABLE
+    if fault.was_repaired_early(target):
+        return "repaired too soon to tell"
+    return outcome_cell(fault.worst(target), wording)
 
 
 def _latency_rows(latency: Latency) -> list[ReportRow]:

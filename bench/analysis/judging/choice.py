@@ -42,6 +42,11 @@ class Option:
         return [name for name, outcome in self.outcomes.items() if outcome.is_survived]
 
     @property
+    def failed(self) -> list[str]:
+        """The faults that the target was shown not to survive."""
+        return [name for name, o in self.outcomes.items() if o.grade > Grade.RECOVERED]
+
+    @property
     def outage_s(self) -> float:
         """The longest downtime from which the target recovered by itself."""
         outcomes = (self.outcomes[name] for name in self.survived)
@@ -106,7 +111,7 @@ def _compare(option: Option, previous: Option | None) -> Recommendation:
     if previous is None:
         return Recommendation(option, None, option.survived, shortens_outage=False)
     further = [name for name in option.survived if name not in previous.survived]
-    gains = [name for name in further if name in previous.outcomes] or further
+    gains = [name for name in further if name in previous.failed] or further
     outage_s = max(option.outage_s, DOWNTIME_RESOLUTION_S_MIN)
     shortens_outage = (
         set(previous.survived) <= set(option.survived)

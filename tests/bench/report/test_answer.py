@@ -7,7 +7,12 @@ from dataclasses import replace
 
 from chandlery.bench.analysis.comparing.comparison import Figure
 from chandlery.bench.analysis.failures.outcome import FaultOutcome, Grade
-from chandlery.bench.analysis.judging.choice import ChoiceFindings, Option, qualified
+from chandlery.bench.analysis.judging.choice import (
+    ChoiceFindings,
+    Option,
+    qualified,
+    recommendations,
+)
 from chandlery.bench.analysis.judging.slo import Disqualification
 from chandlery.bench.report.answer import choice_sentences
 
@@ -27,6 +32,7 @@ def random_choice(generator: random.Random) -> ChoiceFindings:
                 fault: FaultOutcome(
                     generator.choice([*Grade, Grade.RECOVERED]),
                     generator.choice([0.4, 1.26, 9.0, 23.7]),
+                    is_audited=generator.random() < 0.95,
                 )
                 for fault in FAULTS
                 if generator.random() < 0.9
@@ -39,7 +45,7 @@ def random_choice(generator: random.Random) -> ChoiceFindings:
 
 def survives(option: Option, fault: str) -> bool:
     outcome = option.outcomes.get(fault)
-    return outcome is not None and outcome.grade <= Grade.RECOVERED
+    return bool(outcome and outcome.grade <= Grade.RECOVERED and outcome.is_audited)
 
 
 def longest_outage_s(option: Option, faults) -> float:
@@ -57,9 +63,24 @@ def check_advice(text, option, previous, latencies) -> None:
         before = [fault for fault in FAULTS if survives(previous, fault)]
         assert all(survives(option, fault) for fault in before)
         assert outage_s < longest_outage_s(previous, before) / 2
-    if factor := re.search(r"([\d.]+) times the latency", text):
+    if previous is not None:
+        assert text.startswith("To "), "a further target offers something"
         ratio = latencies[option.name].value / latencies[previous.name].value
-        assert abs(float(factor[1]) / ratio - 1) <= 0.05
+        factor = re.search(r"([\d.]+) times the latency", text)
+        assert abs(float(factor[1]) / ratio - 1) <= 0.05 if factor else ratio < 1.5
+
+
+def check_omissions(text, options) -> None:
+    """The answer begins with the cheapest target, and hides no better one."""
+    fit = [option for option in options if not option.disqualification]
+    named = [one for n in re.findall(r"t\d", text) for one in fit if one.name == n]
+    if not fit:
+        return
+    assert named[0] is min(fit, key=lambda one: (one.is_chain, one.cost))
+    counts = {one.name: sum(survives(one, fault) for fault in FAULTS) for one in fit}
+    assert max(counts[one.name] for one in named) == max(counts.values())
+    if not all(any(survives(one, fault) for one in options) for fault in FAULTS):
+        assert re.search("None survived|did not survive|does not show", text)
 
 
 def test_each_sentence_is_true_of_the_outcomes():
@@ -71,6 +92,7 @@ def test_each_sentence_is_true_of_the_outcomes():
         latencies = {name: Figure([generator.uniform(1, 30)]) for name in options}
         sentences = choice_sentences(choice, {n: n for n in options}, latencies)
         assert 1 <= len(sentences) <= 4
+        check_omissions(" ".join(text for _, text in sentences), choice.options)
         previous = None
         for _, text in sentences:
             faults = re.findall(r"f\d", text)
@@ -98,7 +120,9 @@ def worsened(option: Option, generator: random.Random) -> Option:
         return replace(option, disqualification=Disqualification.MISSED_SLO)
     if (outcome := outcomes.pop(fault, None)) and generator.random() < 0.8:
         grade = Grade(generator.randint(outcome.grade, Grade.HARMED))
-        outcomes[fault] = FaultOutcome(grade, 2 * outcome.downtime_s)
+        outcomes[fault] = replace(
+            outcome, grade=grade, downtime_s=2 * outcome.downtime_s
+        )
     return replace(option, outcomes=outcomes)
 
 
@@ -108,10 +132,14 @@ def test_worse_outcomes_never_qualify_a_target_or_move_it_forward():
     for _ in range(RUNS):
         first, *others = random_choice(generator).options
         needs = generator.sample(FAULTS, generator.randint(0, 2))
-        before, after = (
-            [option.name for option in qualified([one, *others], needs)]
-            for one in (first, worsened(first, generator))
+        runs = [[one, *others] for one in (first, worsened(first, generator))]
+        before, after = ([one.name for one in qualified(run, needs)] for run in runs)
+        was_named, is_named = (
+            any(step.option is run[0] for step in recommendations(choice))
+            for run in runs
+            for choice in [ChoiceFindings(run, FAULTS)]
         )
+        assert was_named or not is_named
         assert after in (before, [name for name in before if name != first.name])
         dropped += after != before
     assert dropped > 100

@@ -98,6 +98,13 @@ def test_all_formats_open_with_the_same_short_screen(tmp_path):
             assert part in " ".join(text.split())
 
 
+def test_repair_before_the_failover_is_not_shown_as_a_failure(tmp_path, monkeypatch):
+    findings = default_findings(tmp_path)
+    assert "down until repaired" in str(first_table(findings).rows)
+    monkeypatch.setattr(GivenFault, "was_repaired_early", lambda _, t: t == "single")
+    assert "down until repaired" not in str(first_table(findings).rows[-5])
+
+
 @pytest.mark.parametrize("scenario", ["choose", "disasters"])
 def test_answer_has_a_noun_for_each_shipped_fault_trial(scenario):
     names = load_scenario(find_scenario(scenario)).fault_trial_names
