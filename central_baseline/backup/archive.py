@@ -258,8 +258,8 @@ def _upgrade(index: dict[str, Any], folder: Path) -> dict[str, Any]:
             index["keys"] = [{"from_s": 0.0, "digests": keys}]
         lineage = None
         for entry in index["generations"]:
-            entry |= {"continues": entry["lineage"] == lineage, "restarted_s": 0.0}
-            entry["stopped_lsn"], lineage = entry["lsn"], entry["lineage"]
+            entry |= {"stopped_lsn": 0, "restarted_s": 0.0}
+            entry["continues"], lineage = entry["lineage"] == lineage, entry["lineage"]
     elif version != FORMAT_VERSION:
         raise ValueError("it is damaged, or needs a newer chandlery")
     return index

@@ -31,7 +31,7 @@ def add_backup_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--no-backup",
         action="store_true",
-        help="end the shop's backups, and leave their directory as it is",
+        help="end the shop's backups, and keep their directory",
     )
 
 
@@ -58,13 +58,13 @@ def run_restore(arguments: argparse.Namespace) -> int:
     from chandlery.central_baseline.backup.component import CHOICE_FILE
     from chandlery.central_baseline.errors import StorageError
 
-    time_s = restore.parse_time(arguments.time)
+    wanted_s = restore.parse_time(arguments.time)
     try:
         archive = Archive.load(arguments.backup.absolute())
         if not archive.shop:
             return _restore_manifest_keys(archive, arguments)
         folder = (arguments.dir or Path(f"central-{archive.topology}")).absolute()
-        time_s, kept = restore.restore_shop(archive, folder, time_s)
+        time_s, kept = restore.restore_shop(archive, folder, wanted_s)
     except OSError as error:
         raise StorageError(f"the restore has failed: {error}") from None
     if arguments.json:
@@ -72,6 +72,8 @@ def run_restore(arguments: argparse.Namespace) -> int:
         print(json.dumps(result | {"replaced": list(map(str, kept))}))
         return 0
     print(f"restored {archive.topology} to {format_time(time_s)}")
+    if wanted_s and time_s < wanted_s:
+        print("  note   the backup has no write between that moment and --time")
     for path in kept:
         print(f"  kept   {path}")
     print(
