@@ -9,12 +9,12 @@ A user's service may delete rows routinely, so only its first deletion is looked
 """
 
 import asyncio
+import math
 import re
 import sys
 import tempfile
 import time
-from collections import Counter
-from collections.abc import Iterator
+from collections import Counter, defaultdict
 from datetime import datetime
 from pathlib import Path
 from typing import Any
@@ -56,7 +56,13 @@ EXPORT_SQL = f"""DO $$ DECLARE t oid; BEGIN
         EXECUTE format('COPY %s TO %L (HEADER)', t::regclass,
             current_setting('data_directory') || '/table-' || t);
     END LOOP;
+    EXECUTE format('COPY (SELECT oid, relfilenode FROM pg_class) TO %L',
+        current_setting('data_directory') || '/filenodes');
 END $$""".replace("\n", " ")
+# A sequence gets a new file when it is restarted.
+SEQUENCES_SQL = """
+SELECT oid::text, relfilenode::text, relname FROM pg_class WHERE relkind = 'S'
+"""
 # A customer who has resent a deleted purchase has paid twice, and so gets both orders.
 # The addresses of an account that was closed meanwhile stay erased.
 ADAPT_ORDERS_SQL = """
@@ -122,17 +128,30 @@ async def _undelete(
             TABLES_SQL, [] if is_service else EXPIRING_TABLES
         )
         relations = {str(one[key]) for one in tables for key in ("oid", "filenode")}
-        moments = [*_deletions(settings, archive, time_s, relations)] or [time_s]
+        deletions = _deletions(settings, archive, time_s)
+        if all(map(relations.isdisjoint, deletions.values())):
+            deletions = {time_s: relations}
         counts: Counter[str] = Counter()
+        moment_s = math.inf
         async with connection.transaction():
             # The newest version of a row comes first.
-            for moment_s in moments[:1] if is_service else reversed(moments):
+            while moments := [
+                one
+                for one in deletions
+                if one < moment_s and deletions[one] & relations
+            ]:
+                moment_s = min(moments) if is_service else max(moments)
                 print(f"reading the rows of {format_time(moment_s)}", file=sys.stderr)
                 with tempfile.TemporaryDirectory(
                     prefix="undelete-", dir=scratch
                 ) as name:
                     data = Path(name, "data")
                     rebuild(archive, moment_s, data, database, EXPORT_SQL)
+                    lines = (data / "filenodes").read_text().splitlines()
+                    filenodes = dict(line.split() for line in lines)
+                    _check_sequences(await connection.fetch(SEQUENCES_SQL), filenodes)
+                    # Before TRUNCATE or VACUUM FULL, the WAL names another file.
+                    relations |= {filenodes.get(oid, oid) for oid in relations}
                     for table in tables:
                         count = await _insert(connection, table, data, is_service)
                         counts[table["name"]] += count
@@ -144,23 +163,36 @@ async def _undelete(
 
 
 def _deletions(
-    settings: ArchiverSettings, archive: Archive, time_s: float, relations: set[str]
-) -> Iterator[float]:
-    """Yield the moment before each later commit that has deleted from the relations.
-    TRUNCATE is recognized by its exclusive lock.
+    settings: ArchiverSettings, archive: Archive, time_s: float
+) -> dict[float, set[str]]:
+    """Return the relations from which each later commit has deleted, by the moment
+    before it. TRUNCATE is recognized by its exclusive lock.
     """
-    wal = archive.wal_files([g for g in archive.generations if g.until_s >= time_s])
     options = ("--rmgr=Heap", "--rmgr=Standby", "--rmgr=Transaction")
-    deleters = set()
-    for line in read_wal(Path(settings.bin_dir), wal, *options):
-        if (deletion := DELETION_PATTERN.search(line)) and deletion[2] in relations:
-            deleters.add(deletion[1])
-        elif (commit := COMMIT_PATTERN.search(line)) and deleters.intersection(
-            [commit[1], *(commit[3] or "").split()]
-        ):
-            committed_s = datetime.fromisoformat(f"{commit[2]}Z").timestamp()
-            if committed_s > time_s:
-                yield committed_s - MICROSECOND_S
+    by_transaction: dict[str, set[str]] = defaultdict(set)
+    by_moment: dict[float, set[str]] = defaultdict(set)
+    # Each generation is read on its own, because reading would end at a gap.
+    wals = (archive.wal_files([g]) for g in archive.generations if g.until_s >= time_s)
+    bin_dir = Path(settings.bin_dir)
+    for line in (line for wal in wals for line in read_wal(bin_dir, wal, *options)):
+        if deletion := DELETION_PATTERN.search(line):
+            by_transaction[deletion[1]].add(deletion[2])
+        elif commit := COMMIT_PATTERN.search(line):
+            for xid in by_transaction.keys() & {commit[1], *(commit[3] or "").split()}:
+                committed_s = datetime.fromisoformat(f"{commit[2]}Z").timestamp()
+                if committed_s > time_s:
+                    by_moment[committed_s - MICROSECOND_S] |= by_transaction[xid]
+    return by_moment
+
+
+def _check_sequences(sequences: list[Any], filenodes: dict[str, str]) -> None:
+    """Refuse to mix rows whose ids a restarted sequence issues a second time."""
+    names = [name for oid, now, name in sequences if filenodes.get(oid, now) != now]
+    if names:
+        raise UnsafeOperationError(
+            f"nothing was changed, because {', '.join(names)} restarted after that "
+            "time, so old and new rows would share ids. Use `chandlery central restore`"
+        )
 
 
 async def _insert(connection: Any, table: Any, data: Path, is_service: bool) -> int:

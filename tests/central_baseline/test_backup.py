@@ -184,6 +184,16 @@ async def test_undelete_brings_back_orders_as_they_were_and_keeps_later_ones(
         await shop.sql("TRUNCATE orders, events")
         assert await undelete(moment_s) == (0, {"orders": 8, "events": 9})
         assert await undelete(moment_s) == (0, {})
+
+        moment_s = time.time()
+        await shop.buy(1)
+        await shop.sql("DELETE FROM orders", "VACUUM FULL orders")
+        assert await undelete(moment_s) == (0, {"orders": 9})
+
+        moment_s = time.time()
+        await shop.sql("TRUNCATE orders, events RESTART IDENTITY")
+        code, output = await undelete(moment_s)
+        assert (code, "orders_id_seq" in output) == (3, True)
         code, output = await shop.restore(moment_s)
         assert (code, "central down" in output) == (3, True)
     paths = (shop.backup, *shop.backup.rglob("*"))
