@@ -57,6 +57,8 @@ def make_working_copy(
         with suppress(FileNotFoundError):  # It was a temporary file.
             if not is_copied:
                 destination.symlink_to(path)
+            elif _is_absolute_link_into(folder, path):
+                destination.symlink_to(os.path.relpath(path.resolve(), path.parent))
             elif path.is_dir() and not path.is_symlink():
                 destination.mkdir(mode=path.stat().st_mode | 0o700)
             else:
@@ -98,6 +100,12 @@ def keep_new_logs(copy: Path, folder: Path) -> None:
         is_new = not (path.is_symlink() or os.path.lexists(destination))
         if is_new and _is_log(path) and os.access(folder, os.W_OK):
             shutil.move(path, destination)
+
+
+def _is_absolute_link_into(folder: Path, path: Path) -> bool:
+    """Return whether a copy of `path` would still lead to the user's own files."""
+    is_absolute_link = path.is_symlink() and path.readlink().is_absolute()
+    return is_absolute_link and path.resolve().is_relative_to(folder)
 
 
 def _is_log(path: Path) -> bool:

@@ -26,8 +26,10 @@ def test_changes_in_a_copy_reach_neither_the_folder_nor_the_next_copy(tmp_path):
     folder = tmp_path / "project/app"
     write(folder, "app.py", "data/1.log", "seed.json", "../shared.txt")
     (folder / "link.json").symlink_to("seed.json")
+    (folder / "data/absolute").symlink_to(folder / "seed.json")
     first = make_working_copy(folder, tmp_path / "first")
     (first / "link.json").write_text("changed")
+    assert (first / "data/absolute").read_text() == "changed"
     (first / "data/1.log").write_text("changed")
     (first / "app.py").unlink()
     write(first, "uploads/1", "server.log")
