@@ -163,7 +163,7 @@ class Dispatcher:
 
     def parse_message(self, body: bytes) -> RpcMessage:
         """Parse an HTTP body or WebSocket message, even if it is invalid."""
-        if _has_too_many_json_values(body):
+        if len(body) > MAX_JSON_VALUES and count_json_values(body) > MAX_JSON_VALUES:
             return _parse_oversized_message(body)
         try:
             document = orjson.loads(body)
@@ -470,12 +470,9 @@ def _parse_oversized_message(body: bytes) -> RpcMessage:
     return RpcMessage([{"id": request_id}], [""], is_batch, error)
 
 
-def _has_too_many_json_values(body: bytes) -> bool:
+def count_json_values(body: bytes) -> int:
     """Estimate the number of JSON values by counting commas and brackets."""
-    return (
-        len(body) > MAX_JSON_VALUES
-        and 1 + sum(map(body.count, (b",", b"[", b"{"))) > MAX_JSON_VALUES
-    )
+    return 1 + body.count(b",") + body.count(b"[") + body.count(b"{")
 
 
 def _as_rpc_error(method: str, error: Exception) -> RpcError:

@@ -19,7 +19,13 @@ from functools import partial
 from typing import NamedTuple
 
 from chandlery.common.timing import TokenBucketMap
-from chandlery.node.rpc.dispatch import Dispatcher, HandlersByMethod, RpcMessage
+from chandlery.node.rpc.dispatch import (
+    MAX_JSON_VALUES,
+    Dispatcher,
+    HandlersByMethod,
+    RpcMessage,
+    count_json_values,
+)
 from chandlery.node.rpc.errors import LIMIT_EXCEEDED, RpcError
 from chandlery.node.rpc.overload import SEND_METHODS, OverloadBackoff, OverloadRule
 from chandlery.node.txpool.queues import RefusalReason
@@ -28,10 +34,12 @@ MAX_RATE_LIMIT_BUCKETS = 4_096
 """Maximum number of client addresses that are tracked for rate limiting."""
 UNMETERED_BYTES_PER_REQUEST = 16_384
 MAX_IN_FLIGHT_REQUEST_BYTES = 64_000_000
-"""Maximum memory for the bodies of all requests in progress. The first
-UNMETERED_BYTES_PER_REQUEST of each body are not counted, so small requests are still
-accepted when large ones have used up this limit.
+"""Maximum memory for the bodies and the parsed JSON of all requests in progress. The
+first UNMETERED_BYTES_PER_REQUEST of each request are not counted, so small requests are
+still accepted when large ones have used up this limit.
 """
+BYTES_PER_JSON_VALUE = 100
+"""The memory that is counted for a parsed value, whose text may be only two bytes."""
 SMALL_RESPONSE_THRESHOLD_BYTES = 65_536
 MAX_UNREAD_RESPONSE_BYTES = 128_000_000
 """Maximum memory for all responses that clients have not read yet."""
@@ -54,7 +62,7 @@ of the metric `chandlery_rpc_refusals_total`.
 
 
 class RequestMemoryBudget:
-    """Limits the total memory that the bodies of unanswered requests use.
+    """Limits the total memory that unanswered requests use.
 
     A single large request may exceed the limit if it is the only large request.
     """
@@ -140,8 +148,21 @@ class AdmissionController:
         self, body: bytes, client: str, extra: HandlersByMethod | None = None
     ) -> RpcReply:
         """Answer a JSON-RPC request or batch. `extra` holds the handlers that belong to
-        the client's connection, such as eth_subscribe.
+        the client's connection, such as eth_subscribe. The caller has reserved the
+        memory of `body`.
         """
+        value_count = min(count_json_values(body), MAX_JSON_VALUES)
+        parsed_size = len(body) + BYTES_PER_JSON_VALUE * value_count
+        if not self.request_memory_budget.resize_reservation(len(body), parsed_size):
+            return self.refuse_request_for_lack_of_memory(body)
+        try:
+            return await self._admit_and_answer(body, client, extra)
+        finally:
+            self.request_memory_budget.resize_reservation(parsed_size, len(body))
+
+    async def _admit_and_answer(
+        self, body: bytes, client: str, extra: HandlersByMethod | None
+    ) -> RpcReply:
         began_at_s = time.monotonic()
         rule = self.overload_rule
         try:
