@@ -521,6 +521,7 @@ class EthUtilityMethods:
     async def fork_config(self, raw: Any) -> dict[str, Any]:
         """Return the active hard fork as `current` (EIP-7910). `next` and `last` are
         null, because a fork starts at a block height, so its time is not known before.
+        `activationTime` is null on a node that has pruned the fork's first block.
         """
         Params(raw, 0)
         current = await self._chain.read(self._current_fork_config)
@@ -530,10 +531,10 @@ class EthUtilityMethods:
         height = self._chain.head.number
         forks = [fork for fork in self._chain.forks if fork.height <= height]
         newest = forks[-1]
-        activation_time = 0
+        activation_time: int | None = 0
         if newest.height:
-            first_block = self._chain.require_block(BlockId(number=newest.height))
-            activation_time = first_block.header.timestamp
+            first_block = self._chain.block(newest.height)
+            activation_time = first_block.header.timestamp if first_block else None
         precompiles = PRECOMPILES | (
             {} if newest.fork in PRE_OSAKA_FORKS else P256_PRECOMPILE
         )

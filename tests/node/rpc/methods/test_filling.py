@@ -82,7 +82,7 @@ async def test_get_storage_values_reads_many_slots_in_one_request(ask: Asker) ->
         await ask("eth_getStorageValues", {TO: ["0x0"] * 2_000})
 
 
-async def configured(height: int) -> dict[str, Any]:
+async def configured(height: int, oldest: int = 0) -> dict[str, Any]:
     """Return eth_config at this height, for a chain with two scheduled hard forks."""
 
     def block(number: int) -> Any:
@@ -103,8 +103,7 @@ async def configured(height: int) -> dict[str, Any]:
         forks=forks,
         supports_blobs=False,
         head=SimpleNamespace(number=height),
-        block=lambda number: block(number) if number <= height else None,
-        require_block=lambda block_id: block(block_id.number),
+        block=lambda number: None if 0 < number < oldest else block(number),
         read=read,
     )
     return await EthUtilityMethods(chain, 0).fork_config([])
@@ -121,3 +120,5 @@ async def test_eth_config_reports_only_forks_whose_time_is_known() -> None:
     second = zlib.crc32((10).to_bytes(8, "big"), first)
     assert [before["forkId"], begun["forkId"]] == [f"0x{first:08x}", f"0x{second:08x}"]
     assert (answers[0]["next"], answers[0]["last"]) == (None, None)
+    pruned = await configured(30, oldest=25)
+    assert pruned["current"] == {**after, "activationTime": None}
