@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from chandlery.node.chain.transaction import decode_transaction
+from chandlery.node.chain.transaction import TxSummary, decode_transaction
 from chandlery.node.driver.heads import BlockAndReceipts
 from chandlery.node.execution.executor import ErrorKind, TxError
 from chandlery.node.execution.validation import recover_senders_for_admission
@@ -34,6 +34,8 @@ client then needs one poll instead of several, and gets the receipt sooner.
 """
 
 ReceiptGetter = Callable[[Hash32], Awaitable[dict[str, Any] | None]]
+type WaitKey = Hash32 | tuple[Address, int]
+"""What a request waits for: a transaction's outcome, or a sender's next nonce."""
 
 
 class TransactionMethods:
@@ -42,10 +44,10 @@ class TransactionMethods:
     def __init__(self, chain: Chain, receipt: ReceiptGetter) -> None:
         self._chain = chain
         self._get_receipt = receipt
-        self._receipt_waiters: dict[Hash32, list[asyncio.Event]] = defaultdict(list)
+        self._waiters: dict[WaitKey, list[asyncio.Event]] = defaultdict(list)
         self.unsubscribe_from_heads = chain.new_heads_topic.subscribe(self._on_head)
         self.unsubscribe_from_drops = chain.dropped_txs_topic.subscribe(
-            lambda dropped: self._wake_receipt_waiters(dropped.hash)
+            lambda dropped: self._wake_waiters(dropped.hash)
         )
         self.waiter_count = 0
         """The number of requests that are waiting for a receipt."""
@@ -118,32 +120,48 @@ class TransactionMethods:
         """Send a signed transaction, and return its receipt once it is final
         (EIP-7966). Params: [transaction, timeout in milliseconds]. A timeout gives
         error 4. So does a drop from the pool, at once; a gateway names the drop only at
-        the timeout. A transaction with a nonce gap is refused with error 6.
+        the timeout. A nonce gap that lasts for a second is refused with error 6.
         """
         params = Params(raw, 2)
         timeout_ms = parse_receipt_timeout_ms(params)
         if self.waiter_count >= MAX_RECEIPT_WAITERS:
             raise server_error(f"more than {MAX_RECEIPT_WAITERS} clients wait already")
         transaction = params.hex_bytes(0)
-        expected = None
-        with suppress(RpcError):  # A gateway can send without knowing the next nonce.
-            expected = await self._chain.read(lambda: self._missing_nonce(transaction))
-        if expected is not None:
-            message = f"nonce too high: the sender's next nonce is {expected}"
-            raise RpcError(NONCE_GAP_ERROR_CODE, message, hex(expected))
-        tx_hash = await self._submit_transaction(transaction)
+        executor = self._chain.executor
+        [tx] = await self._chain.read(
+            lambda: recover_senders_for_admission(executor, [transaction])
+        )
+        if isinstance(tx, TxError):  # The submission reports the error.
+            tx_hash = await self._submit_transaction(transaction)
+        else:
+            await self._require_no_nonce_gap(tx)
+            tx_hash = await self._submit_transaction(transaction)
+            self._wake_waiters((tx.sender, tx.nonce + 1))
         return await self.wait_for_receipt(tx_hash, timeout_ms)
 
-    def _missing_nonce(self, transaction: bytes) -> int | None:
+    async def _require_no_nonce_gap(self, tx: TxSummary) -> None:
+        """Raise error 6 if a gap lasts for MAX_POLL_HOLD_S. The preceding transaction
+        may still be on its way, in a concurrent request or from another node.
+        """
+        with self._watching((tx.sender, tx.nonce)) as is_next, suppress(TimeoutError):
+            if await self._missing_nonce(tx) is not None:
+                await asyncio.wait_for(is_next.wait(), MAX_POLL_HOLD_S)
+            return
+        if (expected := await self._missing_nonce(tx)) is not None:
+            message = f"nonce too high: the sender's next nonce is {expected}"
+            raise RpcError(NONCE_GAP_ERROR_CODE, message, hex(expected))
+
+    async def _missing_nonce(self, tx: TxSummary) -> int | None:
         """Return the nonce for which a new transaction would have to wait, if any."""
         chain = self._chain
-        [tx] = recover_senders_for_admission(chain.executor, [transaction])
-        if isinstance(tx, TxError):
-            return None  # The submission reports the error.
-        expected = chain.next_nonce(tx.sender)
-        # To refuse a transaction that is queued already would invite a second payment.
-        is_refused = tx.nonce > expected and chain.pooled_transaction(tx.hash) is None
-        return expected if is_refused else None
+        with suppress(RpcError):  # A gateway can send without knowing the next nonce.
+            expected = await chain.read(lambda: chain.next_nonce(tx.sender))
+            # To refuse a transaction that is queued would invite a second payment.
+            if tx.nonce > expected and not await chain.read(
+                lambda: chain.pooled_transaction(tx.hash)
+            ):
+                return expected
+        return None
 
     async def get_receipt(self, raw: Any) -> dict[str, Any] | None:
         """Return a transaction's receipt, or null. For a pending transaction, a node
@@ -196,19 +214,19 @@ class TransactionMethods:
         return result
 
     def _on_head(self, head: BlockAndReceipts) -> None:
-        if not self._receipt_waiters:
+        if not self._waiters:
             return
         for transaction_hash in head.block.transaction_hashes():
-            self._wake_receipt_waiters(transaction_hash)
+            self._wake_waiters(transaction_hash)
 
-    def _wake_receipt_waiters(self, tx_hash: Hash32) -> None:
-        for waiter in self._receipt_waiters.get(tx_hash, ()):
+    def _wake_waiters(self, key: WaitKey) -> None:
+        for waiter in self._waiters.get(key, ()):
             waiter.set()
 
     @contextmanager
-    def _watching(self, tx_hash: Hash32) -> Iterator[asyncio.Event]:
-        """Yield an event that is set when a transaction is included or dropped."""
-        waiters = self._receipt_waiters[tx_hash]
+    def _watching(self, key: WaitKey) -> Iterator[asyncio.Event]:
+        """Yield an event that is set when there is news about `key`."""
+        waiters = self._waiters[key]
         waiters.append(has_news := asyncio.Event())
         self.waiter_count += 1
         try:
@@ -217,7 +235,7 @@ class TransactionMethods:
             self.waiter_count -= 1
             waiters.remove(has_news)
             if not waiters:
-                del self._receipt_waiters[tx_hash]
+                del self._waiters[key]
 
     async def transaction_status(self, raw: Any) -> dict[str, Any]:
         """Return what this node knows about a transaction. Params: [hash].

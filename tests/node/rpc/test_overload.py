@@ -7,15 +7,18 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from chandlery.node.app.chain import NodeChain
 from chandlery.node.config import RpcConfig
+from chandlery.node.damage import DamageLog
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import hex_data
-from chandlery.node.rpc import overload
+from chandlery.node.repair.scrub import Scrub
+from chandlery.node.rpc import gate, overload
 from chandlery.node.rpc.methods import transactions
 from chandlery.node.rpc.overload import OverloadBackoff, OverloadRule
 from chandlery.node.rpc.service import RpcService
@@ -193,6 +196,34 @@ async def test_saturated_chain_refuses_new_transactions_and_finishes_the_accepte
         assert "result" in await port.ask(call(SEND, unsent[0]))
 
 
+@pytest.mark.usefixtures("endless_hold")
+@pytest.mark.parametrize("nonces", [(0, 1, 2, 3), (3, 1, 2, 0)])
+async def test_concurrent_synchronous_sends_of_one_sender_are_no_nonce_gap(
+    tmp_path: Path, nonces: tuple[int, ...]
+) -> None:
+    async with serving(Cluster(tmp_path, 1)) as port:
+        sends = [call("eth_sendRawTransactionSync", transfer(0, n)) for n in nonces]
+        assert outcomes(await asyncio.gather(*map(port.ask, sends))) == [0] * 4
+
+
+async def test_waiting_request_counts_with_the_memory_of_its_parsed_json(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(gate, "MAX_IN_FLIGHT_REQUEST_BYTES", 100_000)
+    monkeypatch.setattr(transactions, "MAX_POLL_HOLD_S", 2 * DEADLINE_S)
+    cluster = Cluster(tmp_path, 2)
+    async with serving(cluster) as port:
+        await cluster.nodes[1].kill()
+        await port.ask(call(SEND, raw := transfer(0, 0)))
+        padding = {"padding": [[]] * 3_000}  # 12 kB as text, and 200 kB once parsed
+        polling = await port.start_held_poll(poll(raw) | padding)
+        assert outcomes([await port.ask(READ | padding)]) == [REFUSED]
+        assert "result" in await port.ask(READ)
+        polling.cancel()
+        await asyncio.wait([polling])
+        assert port.gate.request_memory_budget.held_bytes == 0
+
+
 async def test_backlog_refuses_on_arrival_only_what_is_new_and_offers_no_higher_tip(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -281,6 +312,35 @@ async def test_reads_are_refused_after_a_late_block_but_not_while_the_chain_has_
         assert outcomes([await port.ask(READ)]) == [REFUSED]
         assert "result" in await port.ask(READ, "light")
         assert not pool.are_blocks_late(at_ms + backlog.MAX_WAIT_MS)
+
+
+@pytest.mark.parametrize(("block_time_ms", "is_late"), [(0, True), (15_000, False)])
+def test_block_is_not_late_if_its_transactions_waited_only_for_the_block_time(
+    block_time_ms: int, is_late: bool
+) -> None:
+    infos = [SimpleNamespace(sender=n, priority_fee=1) for n in range(4)]
+    entries: Any = [SimpleNamespace(info=info, at_ms=0) for info in infos]
+    limit = backlog.BacklogLimit()
+    limit.on_block(entries, [21_000] * 4, block_time_ms, 15_000)
+    assert limit.is_half_used(backlog.MIN_LIMIT, 15_000) == is_late
+
+
+async def test_only_a_requested_scrub_runs_while_the_node_is_overloaded() -> None:
+    damage, slices = DamageLog(), asyncio.Queue[bool]()
+    scrub = Scrub(lambda: iter(()), damage)
+    scrub.must_wait = lambda: True
+
+    async def thread(work: Any) -> Any:
+        slices.put_nowait(True)
+        return work()
+
+    running = asyncio.create_task(scrub.run(thread))
+    await asyncio.sleep(0)
+    assert slices.empty()
+    wanted = scrub.request_full_speed()
+    await asyncio.wait_for(slices.get(), DEADLINE_S)
+    assert damage.completed_scrub_count == wanted
+    running.cancel()
 
 
 def test_retry_after_grows_while_an_overload_lasts_and_starts_anew_after_it(
