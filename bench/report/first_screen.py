@@ -190,12 +190,10 @@ def _trials_note(findings: RunFindings) -> str:
         return ""
     counts = (t.trial_count for t in latency.loads[latency.main[0]].targets.values())
     note = f"Latency is from {format_count(min(filter(None, counts)), 'trial')}"
-    repeats = min((fault.repeats for fault in findings.run.scenario.faults), default=0)
-    if not findings.faults:
-        return f"{note}."
-    if repeats > 1:
+    judged = (f.trial_count(name) for f in findings.faults for name in f.targets)
+    if (repeats := min(filter(None, judged), default=0)) > 1:
         return f"{note}, and each fault shows the worst of {repeats}."
-    return f"{note}, and each fault shows its worst trial."
+    return f"{note}, and each fault from 1." if repeats else f"{note}."
 
 
 @dataclass(frozen=True, slots=True)

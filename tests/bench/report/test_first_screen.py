@@ -55,6 +55,9 @@ class GivenFault:
     def detection_timeout(self, _target):
         return DetectionTimeout("lease", 20.0, "lease 20 s")
 
+    def trial_count(self, _target):
+        return 1
+
     def was_repaired_early(self, _target):
         return False
 
