@@ -12,14 +12,9 @@ from itertools import groupby, pairwise
 
 from chandlery.bench.running.planning import PlannedTrial
 from chandlery.bench.targets.spec import TargetSpec
-from chandlery.bench.workload.fault_kinds import DISK_LOSS_FAULT, MISTAKEN_WRITE_FAULT
+from chandlery.bench.workload.fault_kinds import DISK_LOSS_FAULT
 from chandlery.bench.workload.scenario import Scenario
 from chandlery.bench.workload.shop import SHOP_WORKLOAD
-
-FAULTS_FOR_USED_TARGETS = (DISK_LOSS_FAULT, MISTAKEN_WRITE_FAULT)
-"""These need nothing prepared at the target's start, and their harm is counted in the
-trial's own orders. A thief would also take the money of earlier trials.
-"""
 
 
 def group_trials(
@@ -46,7 +41,11 @@ def group_trials(
 def may_reuse_target(
     scenario: Scenario, groups: Sequence[Sequence[PlannedTrial]], trial: PlannedTrial
 ) -> bool:
-    """Return whether the next group may use a target that `trial` has left intact."""
+    """Return whether the next group may use a target that `trial` has left intact.
+
+    Only a lost disk may. Other faults need something prepared at the target's start, or
+    also hit the orders of earlier trials, for which the audit cannot account.
+    """
     following = next((after for group, after in pairwise(groups) if trial in group), ())
     faults = [
         fault
@@ -55,7 +54,7 @@ def may_reuse_target(
         for fault in other.scenario(scenario).faults
     ]
     is_retimed = any(f.detection_s for f in (*faults, *trial.scenario(scenario).faults))
-    suits = all(fault.kind in FAULTS_FOR_USED_TARGETS for fault in faults)
+    suits = all(fault.kind == DISK_LOSS_FAULT for fault in faults)
     return bool(faults) and suits and not is_retimed
 
 

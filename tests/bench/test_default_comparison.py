@@ -132,6 +132,12 @@ def test_money_stock_and_replicas_are_intact_after_the_machine_loss(target) -> N
         assert checks["all copies agree"]["passed"] or target["name"] == "single"
 
 
+def test_a_mistake_leaves_money_and_stock_conserved(target) -> None:
+    for trial in trials_with(target, "mistaken-write"):
+        assert trial["checks"]["money conserved"]["passed"]
+        assert trial["checks"]["stock matches orders"]["passed"]
+
+
 def test_each_fault_harms_the_data_of_the_expected_setups(comparison) -> None:
     faults = findings_of(analyse_run(RunFolder(comparison.folder))).faults
     everybody = list(FAILING_ROLE_BY_TARGET)

@@ -52,7 +52,7 @@ def test_choose_measures_latency_alone_and_five_faults_side_by_side() -> None:
     assert expected_run_minutes(CHOOSE, CHOOSE.targets) <= 12
 
 
-def test_intact_targets_are_reused_only_for_a_lost_disk_and_a_mistake() -> None:
+def test_intact_targets_are_reused_only_for_a_lost_disk() -> None:
     specs = parse_targets(CHOOSE.targets)
     groups = group_trials(CHOOSE, specs, plan_run(CHOOSE, specs, 1))
     kept_after = [
@@ -60,7 +60,7 @@ def test_intact_targets_are_reused_only_for_a_lost_disk_and_a_mistake() -> None:
         for group in groups
         if any(may_reuse_target(CHOOSE, groups, trial) for trial in group[1:])
     ]
-    assert kept_after == ["one machine is lost", "one disk is lost"]
+    assert kept_after == ["one machine is lost"]
 
 
 @pytest.mark.parametrize(
