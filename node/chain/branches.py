@@ -53,6 +53,8 @@ class ForkRecord:
 
     evidence: ForkEvidence | None = None
     decided_at_s: int = 0
+    abandoned: str | None = None
+    """The hash of a block that the decision gave up. Peers may still offer it."""
 
     def is_decided(self, evidence: ForkEvidence) -> bool:
         """Return whether the operator's decision covers this evidence."""

@@ -208,7 +208,7 @@ def _choose_branch(arguments: argparse.Namespace) -> int:
     genesis = load_genesis(directory)
     fork = load_fork_record(directory).open_fork
     if fork and chosen == fork["other"]:
-        return _move_stored_blocks_aside(arguments)
+        return _move_stored_blocks_aside(arguments, abandoned=fork["own"])
     with (
         closing(StateDirectory.open(directory)),
         closing(SqliteBlockStore.open(directory / "blocks", genesis.digest)) as store,
@@ -230,8 +230,11 @@ def _choose_branch(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def _move_stored_blocks_aside(arguments: argparse.Namespace) -> int:
+def _move_stored_blocks_aside(
+    arguments: argparse.Namespace, abandoned: str | None = None
+) -> int:
     """Move the stored blocks aside, so that the node fetches them again from its peers.
+    It will refuse the block with the hash `abandoned`.
 
     This needs no `--i-understand`, because it cannot make the validator sign
     conflicting blocks.
@@ -257,7 +260,7 @@ def _move_stored_blocks_aside(arguments: argparse.Namespace) -> int:
         directory, genesis, read_node_key_address(directory)
     )
     if load_fork_record(directory).open_fork:
-        save_fork_decision(directory, time.time())
+        save_fork_decision(directory, time.time(), abandoned)
     if arguments.json:
         print_json({"old_blocks": str(backup_path) if backup_path else None})
         return 0

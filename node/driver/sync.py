@@ -56,6 +56,7 @@ class SyncRunner:
                 context.signing_domain,
                 context.ports.signature_verifier,
                 context.header_rules,
+                context.ports.fork_record.abandoned,
             ),
             SyncLimits(settings.sync_start_delay_ms, settings.sync_timeout_ms),
         )

@@ -29,7 +29,7 @@ from chandlery.node.chain.validators import (
     validate_certificate,
 )
 from chandlery.node.gossip.messages import MAX_BLOCKS_PER_RESPONSE, Blocks, GetBlocks
-from chandlery.node.primitives.types import Address
+from chandlery.node.primitives.types import Address, hex_data
 
 
 class BlockRefused(ValueError):
@@ -53,6 +53,8 @@ class BlockVerificationContext:
     signing_domain: SigningDomain
     signature_verifier: SignatureVerifier
     header_rules: HeaderRules
+    abandoned: str | None = None
+    """The hash of a block that the operator gave up after a fork."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +91,8 @@ def verify_certified_block(
             raise BlockRefused("the certificate is for another height")
         if certificate.digest != block.digest:
             raise BlockRefused("the certificate is for another block")
+        if hex_data(block.digest) == checks.abandoned:
+            raise BlockRefused("its branch was given up, as fork.decided records")
         signers = validate_certificate(
             certificate, validators, checks.signing_domain, checks.signature_verifier
         )

@@ -29,7 +29,7 @@ def load_fork_record(directory: Path, files: FileSystem = OS_FILE_SYSTEM) -> For
                 f"{path} records a fork of the chain, but cannot be read ({error}): "
                 "ask the other operators which branch counts, and then remove the file"
             ) from error
-    return ForkRecord(values[0], values[1] or 0)
+    return ForkRecord(values[0], **(values[1] or {}))
 
 
 def save_fork_evidence(directory: Path, evidence: ForkEvidence) -> None:
@@ -38,9 +38,12 @@ def save_fork_evidence(directory: Path, evidence: ForkEvidence) -> None:
         write_durably(directory / FORK_EVIDENCE_FILE, json.dumps(evidence, indent=1))
 
 
-def save_fork_decision(directory: Path, now_s: float) -> None:
+def save_fork_decision(
+    directory: Path, now_s: float, abandoned: str | None = None
+) -> None:
     """Record that the operator has chosen the history that this directory follows."""
     # The stored evidence must be covered even if this machine's clock is behind.
     evidence = load_fork_record(directory).evidence
     decided_at_s = max(int(now_s), evidence["timestamp"] if evidence else 0)
-    write_durably(directory / FORK_DECISION_FILE, f"{decided_at_s}\n")
+    decision = {"decided_at_s": decided_at_s, "abandoned": abandoned}
+    write_durably(directory / FORK_DECISION_FILE, json.dumps(decision))

@@ -42,6 +42,20 @@ def test_both_branches_stop_until_their_operators_choose_one(tmp_path):
         network.close()
         assert "the chain forked" in called("doctor", str(surviving.directory)).stdout
         assert run("recover", surviving.directory, "--branch", "0x" + "12" * 32) == 3
+        # A peer that still serves the branch that a node gave up cannot lead it back.
+        emptied, backup = guilty[0], tmp_path / "undecided"
+        shutil.copytree(emptied.directory, backup)
+        must("recover", emptied.directory, "--branch", fork["other"])
+        for node in (emptied, surviving):
+            node.start()
+        until(
+            lambda: emptied.head() or "given up" in emptied.output.read_text(),
+            "it is offered that branch",
+        )
+        assert emptied.head() < fork["height"]
+        network.close()
+        copy_back(emptied, backup)
+        (emptied.directory / IDENTITY_FILE).unlink()  # The copy has all its votes.
         for node in network.nodes:
             must("recover", node.directory, "--branch", fork["own"])
         network.start()
