@@ -9,6 +9,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from selenium.webdriver import Keys
 
 from tests.browser import Shopper
+from tests.common.wording import mentions
 from tests.shop_contract.storefront.conftest import (
     CentralShop,
     Visit,
@@ -193,6 +194,8 @@ def test_retry_with_a_corrected_address_goes_to_that_address(
     heal(buyer)
     buyer.type("#address", "2 Right Street")
     buyer.click("#buy")
+    assert mentions(buyer.text("dialog"), "1 Wrong Street", "2 Right Street")
+    buyer.click("#yes")
     number = order_number(buyer)
     assert buyer.text("#facts .address") == "2 Right Street"
     assert open_addresses(board, key, number) == "2 Right Street"

@@ -23,6 +23,7 @@ from tests.shop_contract.storefront.conftest import (
 )
 from tests.shop_contract.storefront.faults import (
     FAULTY_NETWORK,
+    NO_POLLING,
     Fault,
     break_network,
     heal,
@@ -92,6 +93,63 @@ def test_retrying_checkout_after_a_lost_response_orders_each_basket_item_once(
     assert view_of(shopper) == "orders"
     assert len(central_shop.orders(token)) == 2
     assert shopper.find("#open-purchases:not([hidden])") is None
+
+
+def stored_addresses(shop: CentralShop, token: str, shopper: Shopper) -> list[str]:
+    """Return each order's address. The page shows one only if the shop holds it."""
+    addresses = []
+    for number in shop.orders(token):
+        shopper.open(f"#order/{number}")
+        addresses.append(shopper.text("#facts .address"))
+    return addresses
+
+
+@pytest.mark.parametrize(
+    ("button", "is_looked_up"),
+    [("#buy-basket", False), ("#buy", False), ("#buy", True)],
+)
+def test_corrected_address_applies_to_every_order_of_a_lost_basket(
+    central_shop: CentralShop, visit: Visit, token: str, button: str, is_looked_up: bool
+) -> None:
+    before = SIGNED_IN % token + FAULTY_NETWORK + NO_POLLING
+    shopper = visit(central_shop.url + "/", before=before)
+    fill_basket(shopper)
+    design(shopper, "taper", "small", "none", 1)
+    break_network(shopper, Fault("POST /api/batches", arrives=True))
+    shopper.click("#buy-basket")
+    notice(shopper, "outcome_unknown")
+    numbers = [str(number) for number in central_shop.orders(token)]
+    if is_looked_up:
+        shopper.driver.execute_script("document.hidden = false")
+        assert mentions(notice(shopper, "earlier-known"), *numbers)
+        assert shopper.find("#basket[hidden] + #status")
+    shopper.type("#address", "2 Right Street")
+    shopper.click(button)
+    assert mentions(shopper.text("dialog"), *numbers)
+    shopper.click("#yes")
+    assert mentions(notice(shopper, "placed"), *numbers)
+    assert stored_addresses(central_shop, token, shopper) == ["2 Right Street"] * 2
+
+
+def test_same_candle_for_another_address_can_become_a_second_order(
+    central_shop: CentralShop, visit: Visit, token: str
+) -> None:
+    shopper = come(visit, central_shop, token)
+    shopper.type("#address", "1 Home Street")
+    break_network(shopper, UNASKED, LOST)
+    shopper.click("#buy")
+    notice(shopper, "outcome_unknown")
+    shopper.open()
+    shopper.wait_for("#open-purchases [data-fate='placed']")
+    shopper.type("#address", "2 Gift Street")
+    shopper.click("#buy")
+    shopper.click("#no")
+    notice(shopper, "address-kept")
+    assert len(central_shop.orders(token)) == 1
+    shopper.click("#buy")
+    order_number(shopper)
+    stored = stored_addresses(central_shop, token, shopper)
+    assert stored == ["1 Home Street", "2 Gift Street"]
 
 
 # Each case is a status, a body, and whether the order was definitely not placed.

@@ -42,6 +42,7 @@ READ = """
 const [wanted] = arguments;
 const read = () => {
   if (!at("#main")) return { view: "elsewhere", said: "" };
+  at("dialog #yes")?.click(); // A tab cannot read the address that another has sent.
   const view = at("#main h1")?.dataset.view;
   const isIdle = !at("[aria-busy]") && at("#main").dataset.route === location.hash;
   if (!isIdle || ["closed", "failed"].includes(view)) return null;
@@ -360,8 +361,9 @@ class Walk:
         if page["said"] and self.log[-1:] != [page["said"]]:
             self.log.append(page["said"])
         if page["said"].startswith("Thank you"):
+            placed = page["said"].partition(" But ")[0]
             for line in self._lines:
-                line.is_due |= line.candles.words in page["said"]
+                line.is_due |= line.candles.words in placed
         return page
 
     def _js(self, script: str, *arguments: object) -> Any:

@@ -244,12 +244,12 @@ export class App {
     this.#tell(notice);
   }
 
-  // Puts the notice below its control, or else below the title, where it covers nothing.
+  // Puts the notice below its control, or where that was before it was hidden, or else below the title.
   #place() {
     const { id, isConnected } = this.#control ?? {};
     const control = isConnected ? this.#control : id && document.getElementById(id);
-    const isShown = control && !control.closest("[hidden], details:not([open])");
-    const near = isShown ? control : main.querySelector("h1");
+    const isUnfolded = control && !control.closest("details:not([open])");
+    const near = isUnfolded ? (control.closest("[hidden]") ?? control) : main.querySelector("h1");
     (near?.closest(".buttons, .field, .wide") ?? near)?.after(status);
   }
 

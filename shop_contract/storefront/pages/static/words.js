@@ -210,7 +210,13 @@ export const PURCHASES = {
     "In another browser it could become a second order: look under “My orders” there first. It may take a while to be listed.",
   unkept:
     "This browser does not let the page store anything. Keep this tab open, without reloading it, until you know.",
-  known: "There is news about your earlier order at the top of the page.",
+  known: (orders) => `Your earlier attempt was placed after all, as ${orders}. See the top of the page.`,
+  redirect: (orders, earlier, address) =>
+    `Your earlier attempt had already been placed as ${orders}, ${earlier ? `for “${earlier}”` : "perhaps for another address"}. Change the address to “${address}”? For a second order, keep the earlier address and order again.`,
+  redirected: (orders) => ` The address of ${orders} is changed.`,
+  kept: (orders) => `The address of ${orders} is unchanged, and nothing more was ordered. If you order now, it is a new order.`,
+  mayGoElsewhere: (orders) => ` But ${orders} may go to the address of your earlier attempt: check that under “My orders”.`,
+  stillOpen: (candles) => ` But your earlier attempt also had ${candles}, which may still be placed for its address: check “My orders”.`,
   notThere: "The shop does not have this order yet. It may still arrive.",
   placed: "An earlier order was placed after all.",
   gone: "An earlier order was not placed, and none of it can arrive any more:",

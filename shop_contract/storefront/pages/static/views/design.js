@@ -3,7 +3,6 @@
 
 /** @import { App, Catalogue } from "../types.js" */
 
-import { knownAddress } from "../addresses.js";
 import { candle } from "../candle.js";
 import { find } from "../catalogue.js";
 import { MAX_TEXT_BYTES } from "../delivery.js";
@@ -15,7 +14,7 @@ import { inBackground } from "../presses.js";
 import RULES from "../rules.js";
 import { explain, PURCHASES, SEEN } from "../words.js";
 import { basketPart, describe, obstacleTo, pricedLines, quantityInput } from "./basket.js";
-import { openPurchases } from "./open.js";
+import { openPurchases, orderNames, reviewRetry } from "./open.js";
 import { arrival } from "./orders.js";
 
 const KINDS = [
@@ -200,7 +199,7 @@ class Workbench {
       const placed = await app.checkout.pay(wanted, address).catch(async (error) => {
         throw await this.#explained(error, wanted);
       });
-      if (!who || who === app.world.who) await this.#thank(wanted, placed, address);
+      if (!who || who === app.world.who) await this.#thank(control, wanted, placed, address);
     });
   }
 
@@ -221,34 +220,21 @@ class Workbench {
     return error;
   }
 
-  async #thank(wanted, { orders, isOld, isRetry }, address) {
+  async #thank(control, wanted, { orders: paid, isOld, isRetry }, address) {
     const app = this.#app;
-    const problem = isRetry ? await correctAddress(app.world, orders, address) : "";
-    const what = wanted.map((line) => describe(this.#catalogue, line)).join(", ");
-    const numbers = new Intl.ListFormat("en").format(orders.map(String));
-    const subject = orders.length > 1 ? `Orders ${numbers} are` : `Order ${numbers} is`;
+    const review = isRetry ? await reviewRetry(app, this.#catalogue, control, paid, address) : { others: [], words: "" };
+    const orders = [...paid, ...review.others.map(({ order }) => order)];
+    if (review.isDeclined) {
+      app.checkout.acknowledge(orders);
+      return app.say("address-kept", review.words);
+    }
+    const what = [...wanted, ...review.others].map((line) => describe(this.#catalogue, line)).join(", ");
+    const subject = `${orderNames(orders, "Order")} ${orders.length > 1 ? "are" : "is"}`;
     const once = isOld ? " It had been placed before, and is paid only once." : "";
-    app.say("placed", `Thank you! ${subject} placed: ${what}.${once}${problem}${await app.feeWords()}`, problem ? "bad" : "good");
+    app.say("placed", `Thank you! ${subject} placed: ${what}.${once}${review.words}${await app.feeWords()}`, review.isWarning ? "bad" : "good");
     // The address stays for the lines that are still in the basket.
     if (!app.checkout.basket().length) setDraft("address", undefined);
     await app.go(orders.length > 1 ? "#orders" : `#order/${orders[0]}`, () => app.checkout.acknowledge(orders));
-  }
-}
-
-// An earlier attempt may have placed the orders with another address. Sends them to `address`, which
-// is "" for the account's, and returns a warning if that is not possible.
-async function correctAddress(world, ids, address) {
-  try {
-    for (const id of ids) {
-      const order = await world.order(id);
-      const known = order ? await knownAddress(world, order) : "";
-      if (known && !address) return " Check its address, which may be that of your earlier attempt.";
-      if (known !== address) await world.redirect(id, address);
-    }
-    return "";
-  } catch (error) {
-    logUnexpected(error);
-    return ` But it may go to the address of your earlier attempt: change that on the order's page. ${explain(error).words}`;
   }
 }
 
