@@ -28,6 +28,7 @@ from tests.shop_contract.storefront.faults import (
 )
 from tests.shop_contract.storefront.scenes import PASSWORD, Scene
 from tests.shop_contract.storefront.test_board import open_addresses, save_address
+from tests.shop_contract.storefront.walk import WEI_PER_CENT
 
 
 @pytest.fixture
@@ -97,6 +98,39 @@ def test_basket_quantity_can_be_edited(scene: Scene) -> None:
     assert page.text("#basket dd") == "€155.00"
     page.click("#buy-basket")
     assert "12 \u00d7 small jar" in notice(page, "placed")
+
+
+def set_price(scene: Scene, cents: int) -> None:
+    """Set the price of the large plain pillar as a colleague."""
+    candle = {"shape": 0, "size": 2, "scent": 0}
+    prices = [{"design": candle, "price": str(cents * WEI_PER_CENT)}]
+    scene.shop.ask("/api/prices", scene.staff, {"prices": prices}, "PUT")
+
+
+def test_price_edit_never_undoes_a_later_price_without_a_question(scene: Scene) -> None:
+    page, field = scene.page, "#price-2-0"
+    scene.open("board", scene.staff)
+    scene.run(FAULTY_NETWORK)
+    page.type(field, "22.5")
+    scene.update()
+    assert (value_of(page, field), page.text("#unsaved")) == ("22.5", "")
+    set_price(scene, 2300)
+    scene.update()
+    assert value_of(page, field) == "23.00"
+
+    page.type(field, "24")
+    break_network(page, Fault("PUT /api/prices", arrives=True))
+    page.click("#save-shelf")
+    notice(page, "outcome_unknown")
+    assert (value_of(page, field), page.text("#unsaved")) == ("24.00", "")
+
+    page.type(field, "22.50")
+    set_price(scene, 2500)
+    page.click("#save-shelf")
+    assert mentions(page.text("dialog"), "€25.00", "€22.50")
+    page.click("#yes")
+    notice(page, "shelf-saved")
+    assert (value_of(page, field), page.text("#unsaved")) == ("22.50", "")
 
 
 def test_wrong_token_and_wrong_key_file_are_reported(

@@ -25,6 +25,24 @@ const setEdit = (name, text) => setDraft("shelf", { ...edits(), [name]: text });
 
 const forgetEdits = () => setDraft("shelf", undefined);
 
+// The edits, each with its `kind`, its `design` and that design's `sku`.
+const editsIn = (catalogue) =>
+  Object.entries(edits()).map(([name, text]) => {
+    const [kind, ...numbers] = name.split("-");
+    const [shape, size, scent] = numbers.map(Number);
+    const design = { shape, size, scent };
+    return { name, text, kind, design, sku: find(catalogue, design) };
+  });
+
+const savedText = (world, kind, sku) => (kind === "price" ? editable(sku.price, world) : "0");
+
+// Text that means what is saved is no edit, however it is written. Kept as one, it would hide a
+// later change, and undo it at the next save.
+function isSaved(world, { kind, text, sku }) {
+  if (kind === "stock") return Number(text) === 0;
+  return text === savedText(world, kind, sku) || entered(text, world) === sku.price;
+}
+
 /**
  * The form, the `designs` that it shows, and `show` for a newer catalogue.
  * @param {App} app
@@ -50,6 +68,7 @@ export function shelfPart(app, catalogue) {
   const rows = designs.map((design) => shelfRow(world, catalogue, design, count));
   const show = (newer) => {
     catalogue = newer;
+    for (const edit of editsIn(catalogue)) if (isSaved(world, edit)) setEdit(edit.name, undefined);
     rows.forEach((row) => row.show(catalogue));
     count();
   };
@@ -81,11 +100,13 @@ export function shelfPart(app, catalogue) {
 
 function shelfRow(world, catalogue, design, onEdit) {
   const name = `${catalogue.sizes[design.size]}, ${catalogue.scents[design.scent]}`;
-  const saved = { price: "", stock: "0" };
+  let sku = find(catalogue, design);
   const inputOf = (kind, label, inputmode) => {
     const input = h("input", { id: `${kind}-${design.size}-${design.scent}`, "aria-label": `${label}, ${name}`, inputmode });
     input.addEventListener("input", () => {
-      setEdit(editName(kind, design), input.value === saved[kind] ? undefined : input.value);
+      const [edit, text] = [editName(kind, design), input.value];
+      if (kind === "price" && !(edit in edits())) setDraft(`seen ${edit}`, String(sku.price));
+      setEdit(edit, isSaved(world, { kind, text, sku }) ? undefined : text);
       onEdit();
     });
     return input;
@@ -93,12 +114,13 @@ function shelfRow(world, catalogue, design, onEdit) {
   const inputs = { price: inputOf("price", "Price", "decimal"), stock: inputOf("stock", "Add to stock", "text") };
   const stock = h("td");
   const show = (newer) => {
-    const sku = find(newer, design);
-    saved.price = editable(sku.price, world);
+    sku = find(newer, design);
     renew(stock, new Text(String(sku.stock)));
     for (const [kind, input] of Object.entries(inputs)) {
-      const text = edits()[editName(kind, design)] ?? saved[kind];
-      if (input.value !== text) input.value = text;
+      const text = edits()[editName(kind, design)] ?? savedText(world, kind, sku);
+      // "12.5" may be on its way to "12.55".
+      const isBeingTyped = input === document.activeElement && isSaved(world, { kind, text: input.value, sku });
+      if (input.value !== text && !isBeingTyped) input.value = text;
     }
   };
   const cells = [h("th", { scope: "row" }, name), h("td", {}, inputs.price), stock, h("td", {}, inputs.stock)];
@@ -108,15 +130,11 @@ function shelfRow(world, catalogue, design, onEdit) {
 // Checks every edit. Throws a refusal that names the first wrong row.
 function changesOf(world, catalogue) {
   const [prices, stocks] = [[], []];
-  for (const [name, text] of Object.entries(edits())) {
-    const [kind, ...numbers] = name.split("-");
-    const [ofShape, size, scent] = numbers.map(Number);
-    const design = { shape: ofShape, size, scent };
-    const sku = find(catalogue, design);
+  for (const { name, text, kind, design, sku } of editsIn(catalogue)) {
     const row = { name, text, design, sku, label: nameOf(catalogue, design) };
     const wrong = (words) =>
       Object.assign(refusal(`wrong_${kind}`, `Nothing was saved. The ${row.label}: ${words}`), {
-        fields: [`${kind}-${size}-${scent}`],
+        fields: [`${kind}-${design.size}-${design.scent}`],
         design,
       });
     if (kind === "price") {
@@ -138,12 +156,17 @@ function changesOf(world, catalogue) {
 const isLarge = ({ sku, price }) =>
   100n * (price > sku.price ? price - sku.price : sku.price - price) > LARGE_CHANGE_PERCENT * sku.price;
 
-function confirmLarge(world, save, prices) {
-  const large = prices.filter(isLarge).map(({ label, sku, price }) => {
-    return `${label} from ${priceWords(sku.price, world)} to ${price ? priceWords(price, world) : "not for sale"}`;
-  });
-  const question = `This is a large change: ${large.join("; ")}. Save it?`;
-  return !large.length || confirmed(save, question, "Save it", "Go back");
+// Whether the price was changed elsewhere after the owner began to edit it.
+const isOvertaken = ({ name, sku }) => draft(`seen ${name}`) !== String(sku.price);
+
+function confirmPrices(world, save, prices) {
+  const describe = ({ label, sku, price }) =>
+    `${label} from ${priceWords(sku.price, world)} to ${price ? priceWords(price, world) : "not for sale"}`;
+  const doubt = (words, rows) => (rows.length ? `${words}: ${rows.map(describe).join("; ")}. ` : "");
+  const doubts =
+    doubt("This is a large change", prices.filter(isLarge)) +
+    doubt("This replaces a price that has changed since you began", prices.filter(isOvertaken));
+  return !doubts || confirmed(save, `${doubts}Save it?`, "Save it", "Go back");
 }
 
 /** @param {App} app */
@@ -160,7 +183,7 @@ async function saveShelf(app, save) {
     throw error;
   }
   const { prices, stocks } = changes;
-  if (!(await confirmLarge(world, save, prices))) return;
+  if (!(await confirmPrices(world, save, prices))) return;
   for (const batch of batches(prices)) {
     await world.setPrices(batch.map(({ design, price }) => ({ ...design, price })));
     batch.forEach(({ name }) => setEdit(name, undefined));
@@ -173,7 +196,6 @@ async function saveShelf(app, save) {
   }
   const saved = [prices.length && "prices", stocks.length && "stock"].filter(Boolean);
   if (saved.length) return app.done("shelf-saved", `Saved: ${saved.join(" and ")}.`);
-  forgetEdits();
   await app.done("shelf-unchanged", "Nothing has changed.");
 }
 
