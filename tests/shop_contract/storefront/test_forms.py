@@ -166,6 +166,14 @@ def test_my_orders_and_the_account_follow_the_shop(scene: Scene) -> None:
     scene.act("refund", number)
     scene.update()
     assert scene.page.text("#owed") == "€10.00"
+    scene.page.go("orders")
+    assert "€10.00" in scene.page.text("#waiting")
+    scene.page.click("#orders a")
+    assert "€10.00" in scene.page.text("#facts [data-refund='waiting']")
+    scene.page.click("#take")
+    assert "€10.00" in scene.page.text("#facts [data-refund='taken']")
+    scene.page.go("orders")
+    assert scene.page.find("#waiting") is None
 
 
 def test_refunded_order_offers_only_money_that_includes_its_own(scene: Scene) -> None:
@@ -175,6 +183,8 @@ def test_refunded_order_offers_only_money_that_includes_its_own(scene: Scene) ->
     scene.act("refund", waiting)
     scene.open(f"order/{taken}", scene.customer)
     assert scene.page.find("#take") is None
+    scene.open(f"order/{waiting}", scene.customer)
+    assert scene.page.find("[data-refund]:not([data-refund='taken'])")
 
 
 def test_prices_with_half_a_cent_add_up(scene: Scene) -> None:

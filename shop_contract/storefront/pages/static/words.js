@@ -134,6 +134,13 @@ export const STEPS = {
   expired: "Ended because it took too long: the buyer gets the money back",
 };
 
+// Where the refund of an order is.
+export const REFUNDS = {
+  waiting: "waiting for you to take it",
+  taken: "paid out to you",
+  unclear: "credited to you; “Account” shows what is left to take",
+};
+
 // What a buyer can expect next; `by` is the deadline for it.
 export const NEXT = {
   placed: (by) => `Please pay by ${by}.`,

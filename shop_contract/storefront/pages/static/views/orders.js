@@ -10,7 +10,7 @@ import { approximate, feeNote, price } from "../money.js";
 import { inBackground } from "../presses.js";
 import { allowedActions, stepsAhead } from "../actions.js";
 import RULES from "../rules.js";
-import { ACTIONS, CONFIRMED, DONE, NEXT, NOTHING_SENT, REASONS, STATUSES, STEPS } from "../words.js";
+import { ACTIONS, CONFIRMED, DONE, NEXT, NOTHING_SENT, REASONS, REFUNDS, STATUSES, STEPS } from "../words.js";
 import { openPurchases } from "./open.js";
 import { keepingPart, recordParts } from "./proof.js";
 
@@ -45,7 +45,8 @@ export async function ordersView(app) {
     await Promise.all(unknown.slice(0, FEE_LOOKUPS_PER_POLL).map(lookUp));
     const cards = orders.map((order) => orderCard(app, catalogue, order, paidWords(world, order, fees.get(keyOf(order)))));
     const end = isSearching ? searchingHint() : more && moreButton(app, "more", "Show older orders", () => (pages += 1));
-    inBackground(() => renew(list, cards.length ? h("ul", { class: "cards", id: "orders" }, cards) : !more && noOrders(app, account), end));
+    const refund = orders.some(isRefunded) && waitingMoney(world, await world.owed());
+    inBackground(() => renew(list, refund, cards.length ? h("ul", { class: "cards", id: "orders" }, cards) : !more && noOrders(app, account), end));
     // An order that appears later may go unnoticed, so it stays among the open purchases.
     if (isOpening) app.checkout.acknowledge(orders.map(({ id }) => id));
     open.show();
@@ -53,6 +54,10 @@ export async function ordersView(app) {
   await follow();
   return Object.assign([title, open.part, list], { poll: () => isBusy() || follow(), pollMs: FOLLOW_MS });
 }
+
+const waitingMoney = (world, owed) =>
+  owed > 0n &&
+  h("p", { class: "notice good", id: "waiting" }, `${price(owed, world)} is waiting for you. `, h("a", { href: "#account" }, "Take it under “Account”"), ".");
 
 // What an order has cost its buyer. `fees` is missing while they are not known.
 function paidWords(world, { total }, fees) {
@@ -115,8 +120,8 @@ export async function orderView(app, id) {
     const now = [order.status, order.deadline, owed, address, ...allowed].join();
     if (now !== before) {
       const [steps, fees] = await Promise.all([world.steps(order), world.feesOf(order)]);
-      const waiting = (await isRefundWaiting(world, order, steps, owed)) ? owed : 0n;
-      const parts = { catalogue, order, steps, allowed, redirect, owed: waiting, fees, isOwn, address };
+      const refund = isRefunded(order) && isOwn && wasPaid(steps) ? await refundState(world, order, steps, owed) : null;
+      const parts = { catalogue, order, steps, allowed, redirect, owed: refund === "waiting" ? owed : 0n, refund, fees, isOwn, address };
       inBackground(() => renew(live, orderParts(app, parts)));
       if (world.receipt) renew(records, recordParts(world, order, steps, fees?.[0]));
       before = now;
@@ -131,18 +136,25 @@ export async function orderView(app, id) {
 
 const isRefunded = ({ status }) => ["cancelled", "refunded", "expired"].includes(status);
 
-// A withdrawal takes all that is owed. So an order's refund is still in the shop if the amount
-// owed covers it and all refunds since.
-async function isRefundWaiting(world, order, steps, owed) {
-  if (owed < order.total) return false;
+const wasPaid = (steps) => steps.some(({ status }) => status === "paid");
+
+// A key of REFUNDS. A withdrawal takes all that is owed. So an order's refund is still in the shop
+// if the amount owed covers it and all refunds since. Those of the same second or block may have
+// come before or after it.
+async function refundState(world, order, steps, owed) {
+  if (owed < order.total) return "taken";
   const others = (await world.ownOrders(1)).orders.filter((other) => isRefunded(other) && other.id !== order.id);
+  const histories = await Promise.all(others.map((other) => world.steps(other)));
   const endOf = (all) => all.at(-1).block ?? all.at(-1).at ?? 0;
-  const ends = await Promise.all(others.map(async (other) => endOf(await world.steps(other))));
-  const later = others.filter((_, at) => ends[at] >= endOf(steps));
-  return later.reduce((sum, { total }) => sum + total, order.total) <= owed;
+  const coversSince = (end) => {
+    const later = others.filter((_, at) => wasPaid(histories[at]) && endOf(histories[at]) >= end);
+    return later.reduce((sum, { total }) => sum + total, order.total) <= owed;
+  };
+  if (coversSince(endOf(steps))) return "waiting";
+  return coversSince(endOf(steps) + 1) ? "unclear" : "taken";
 }
 
-function orderParts(app, { catalogue, order, steps, allowed, redirect, owed, fees, isOwn, address }) {
+function orderParts(app, { catalogue, order, steps, allowed, redirect, owed, refund, fees, isOwn, address }) {
   const { world } = app;
   const buttons = BUYERS_ACTIONS.filter((action) => allowed.includes(action)).map((action) =>
     actionButton(app, order, action),
@@ -161,6 +173,7 @@ function orderParts(app, { catalogue, order, steps, allowed, redirect, owed, fee
     ["Shop", ["The candle shop", world.contact].filter(Boolean).join(", ")],
     ["Status", STATUSES[order.status]],
   ];
+  if (refund) facts.push(["Refund", h("span", { "data-refund": refund }, `${price(order.total, world)}, ${REFUNDS[refund]}`)]);
   const ahead = stepsAhead(order);
   const last = latest(order, ahead);
   if (last)
