@@ -85,7 +85,10 @@ def test_typed_order_survives_a_reload_and_a_session_but_not_another_person(
     assert value_of(page, "#address") == ""
 
 
-def test_basket_quantity_can_be_edited(scene: Scene) -> None:
+def test_basket_quantity_can_be_corrected_on_a_phone(
+    central_shop: CentralShop, visit: Visit
+) -> None:
+    scene = Scene(central_shop, visit, (390, 844))
     page = scene.page
     scene.open("design", scene.customer)
     fill_basket(page)
@@ -93,7 +96,9 @@ def test_basket_quantity_can_be_edited(scene: Scene) -> None:
     page.click("#buy-basket")
     notice(page, "zero_quantity")
     assert page.focused() == page.find("#basket li input")
+    assert page.wait_for("#status").size["width"] > 250
     page.type("#basket li input", "1")
+    assert page.find("#status .notice") is None
     page.press("2")
     assert page.text("#basket dd") == "€155.00"
     page.click("#buy-basket")

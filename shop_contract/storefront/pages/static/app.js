@@ -229,7 +229,7 @@ export class App {
     inBackground(() => this.#tell(h("p", { class: "notice", "data-event": event }, text), false));
   }
 
-  // Shows an error, next to the form field that caused it if there is one.
+  // Shows an error. If a form field caused it, it stays next to that field until the field is edited.
   fail(error, control = null) {
     const notice = failure(error);
     const ids = error.fields ?? FIELDS[notice.dataset.reason] ?? [];
@@ -238,7 +238,10 @@ export class App {
     if (wrong) {
       this.#control = wrong;
       wrong.setAttribute("aria-invalid", "true");
-      wrong.addEventListener("input", () => wrong.removeAttribute("aria-invalid"));
+      wrong.addEventListener("input", () => {
+        wrong.removeAttribute("aria-invalid");
+        notice.remove();
+      });
       wrong.focus();
     }
     this.#tell(notice);
