@@ -63,7 +63,7 @@ def change_shelf(board: Shopper) -> None:
     board.type("#stock-2-5", "-7")
     before = board.text("#main tr:has(#price-2-5) td:nth-child(3)")
     board.click("#save-shelf")
-    assert mentions(board.text("dialog"), "large pillar", "€23.375", "€50.00")
+    assert mentions(board.text("dialog"), "large pillar", "€23.40", "€50.00")
     board.click("#yes")
     assert mentions(notice(board, "shelf-saved"), "prices", "stock")
     after = "#main tr:has(#price-2-5) td:nth-child(3)"
@@ -78,7 +78,7 @@ def change_shelf(board: Shopper) -> None:
     design(board, "pillar", "large", "orange", 2)
     assert "€100." in board.text("#total")
     board.go("board")
-    board.type("#price-2-5", "23,38")
+    board.type("#price-2-5", "23,40")
     board.click("#save-shelf")
     board.click("#yes")
     assert mentions(notice(board, "shelf-saved"), "prices")

@@ -236,7 +236,7 @@ def test_contract_rejections_are_shown_in_plain_language(
     buyer.driver.execute_script("document.hidden = false")
     send_as_owner(chain_shop, "set_prices", [(4, 2, 5, price + 10**14)])
     buyer.until(
-        lambda: "€4.625" in buyer.text("#price"), "the new price without a reload"
+        lambda: "€4.65" in buyer.text("#price"), "the new price without a reload"
     )
 
 

@@ -8,6 +8,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from selenium.webdriver import Keys
 
+from chandlery.shop_contract.rules import default_catalogue
 from tests.browser import Shopper
 from tests.common.wording import mentions
 from tests.shop_contract.storefront.conftest import (
@@ -105,10 +106,10 @@ def test_basket_quantity_can_be_corrected_on_a_phone(
     assert "12 \u00d7 small jar" in notice(page, "placed")
 
 
-def set_price(scene: Scene, cents: int) -> None:
+def set_price(scene: Scene, cents: float) -> None:
     """Set the price of the large plain pillar as a colleague."""
     candle = {"shape": 0, "size": 2, "scent": 0}
-    prices = [{"design": candle, "price": str(cents * WEI_PER_CENT)}]
+    prices = [{"design": candle, "price": str(int(cents * WEI_PER_CENT))}]
     scene.shop.ask("/api/prices", scene.staff, {"prices": prices}, "PUT")
 
 
@@ -192,11 +193,19 @@ def test_refunded_order_offers_only_money_that_includes_its_own(scene: Scene) ->
     assert scene.page.find("[data-refund]:not([data-refund='taken'])")
 
 
+def test_default_prices_are_whole_cents() -> None:
+    assert {sku.price % WEI_PER_CENT for sku in default_catalogue().skus.values()} == {
+        0
+    }
+
+
 def test_prices_with_half_a_cent_add_up(scene: Scene) -> None:
+    set_price(scene, 2262.5)
     scene.open("design", scene.customer)
-    design(scene.page, "tealight", "small", "orange", 2)
-    assert scene.page.text("#price") == "€2.125 each"
-    assert scene.page.text("#total dd") == "€4.25"
+    design(scene.page, "pillar", "large", "none", 2)
+    assert scene.page.text("#price") == "€22.625 each"
+    assert scene.page.text("#total dd") == "€45.25"
+    set_price(scene, 2250)
 
 
 def enter_as_new_buyer(visit: Visit, url: str, before: str | None = None) -> Shopper:
