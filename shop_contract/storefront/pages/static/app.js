@@ -265,7 +265,7 @@ export class App {
     if (scrolls) status.scrollIntoView({ block: "nearest" });
   }
 
-  // Like `attempt`, for an action that moves an order, money or stock. If it may have happened
+  // Like `attempt`, for an action that changes what the view shows. If it may have happened
   // already, the view is refreshed, so that nobody repeats it by mistake.
   change(control, action) {
     return this.attempt(control, async () => {

@@ -154,7 +154,7 @@ async function addressPart(app) {
   };
   const onsubmit = (event) => {
     event.preventDefault();
-    app.attempt(save, store);
+    app.change(save, store);
   };
   const state = has
     ? "An address is saved. Only the shop can open it, so this page cannot show it. A new one replaces it, also for the orders that use it and are not yet shipped."

@@ -329,7 +329,7 @@ function redirectForm(app, id) {
   };
   const onsubmit = (event) => {
     event.preventDefault();
-    app.attempt(button, send);
+    app.change(button, send);
   };
   return h(
     "form",
