@@ -160,11 +160,6 @@ class DetectionTimeout:
     seconds: float | None
     text: str
 
-    @property
-    def is_experimental(self) -> bool:
-        """Whether the timeout is shorter than the unmodified server program allows."""
-        return self.text.endswith("(experimental)")
-
 
 DETECTION_TIMEOUT_PATTERN = re.compile(
     r"(.+?) (?:(\d+) x )?(\d+(?:\.\d+)?) s(?: \(experimental\))?"

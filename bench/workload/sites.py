@@ -236,17 +236,6 @@ def assign_components_to_sites(
     )
 
 
-def find_roles_confined_to_site(
-    sites: Sequence[Site], roles: Mapping[str, str], place: str
-) -> set[str]:
-    """Return the roles whose components are all at the site `place`."""
-    site_of = assign_components_to_sites(sites, roles).site_by_component
-    roles_elsewhere = {
-        roles[name] for name, index in site_of.items() if sites[index].name != place
-    }
-    return {roles[name] for name in site_of} - roles_elsewhere
-
-
 def _explicit_placements(
     sites: Sequence[Site], roles: Mapping[str, str]
 ) -> dict[str, int]:

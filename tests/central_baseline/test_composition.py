@@ -168,8 +168,8 @@ def test_short_lease_is_labelled_and_keeps_the_default_health_checks(seconds) ->
     assert found == DetectionTimeouts(seconds, seconds)
     lease, *others = parse_detection_timeouts(found.describe(RUNGS["cdn"]))
     assert (lease.name, lease.seconds) == ("lease", seconds)
-    assert lease.is_experimental
-    assert not any(timeout.is_experimental for timeout in others)
+    assert "experimental" in lease.text
+    assert not any("experimental" in timeout.text for timeout in others)
 
 
 @pytest.mark.parametrize(("rung", "seconds"), [("cdn", 20), ("horizontal", 3)])
