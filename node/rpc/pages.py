@@ -6,7 +6,7 @@ two more files for each page.
 
 `/NAME/static/config.json` identifies the chain and includes the content of NAME.json
 from the node's directory. For example, `chandlery shop deploy` records the shop's
-address in shop.json.
+address in shop.json. In a local network, its `names` has each node's name by address.
 
 `/NAME/static/interfaces.json` holds the contract ABIs that packages publish as
 `chandlery.interfaces` entry points (functions that return a JSON ABI). ABI
@@ -48,6 +48,7 @@ MAX_NODE_URLS_IN_CSP_HEADER = 16
 The shop's web page queries no more nodes than this.
 """
 GENESIS_FILE = "genesis.json"
+NETWORK_DESCRIPTOR_FILE = "descriptor.json"
 URL_QUERY_SAFE_CHARACTERS = "%&=+/:@,;"
 """Characters of a query string that are not percent-encoded in a redirect."""
 CSP_HEADER = "Content-Security-Policy"
@@ -140,6 +141,7 @@ class _WebPage:
     ) -> None:
         self._name = name
         self._files = files
+        self._directory = directory
         self._get_public_rpc_urls = public_urls
         self._config_json_values = page_config
         self._settings_path = None if directory is None else directory / f"{name}.json"
@@ -155,9 +157,10 @@ class _WebPage:
             location = f"{self._name}/?{query}" if query else f"{self._name}/"
             return HttpResponse(308, headers={"Location": location})
         if path == "static/config.json":
-            response = _json_response(
-                {**self._config_json_values, **self._read_front_end_config()}
-            )
+            config = {**self._config_json_values, **self._read_front_end_config()}
+            if self._directory and (names := _read_node_names(self._directory)):
+                config["names"] = names
+            response = _json_response(config)
             # Send the Content-Security-Policy with config.json. The page's JavaScript
             # reads this header to find out which URLs the browser allows.
             response.headers[CSP_HEADER] = self._content_security_policy()
@@ -218,6 +221,22 @@ class _WebPage:
             logger.warning("%s", error)
             return {}
         return {self._settings_path.stem: document}
+
+
+def _read_node_names(directory: Path) -> dict[str, str]:
+    """Return the names that `chandlery network` uses for a node and its siblings, by
+    address. A node that is not part of a local network has none.
+    """
+    directory = directory.resolve()
+    path = directory.parent / NETWORK_DESCRIPTOR_FILE
+    if not path.exists():
+        return {}
+    try:
+        names = {row["address"]: row["name"] for row in read_json(path)["components"]}
+    except (UnreadableInputError, LookupError, TypeError) as error:
+        logger.warning("cannot read the nodes' names from %s: %s", path, error)
+        return {}
+    return names if directory.name in names.values() else {}
 
 
 def _json_response(document: Any) -> HttpResponse:

@@ -163,10 +163,8 @@ def test_explorer_shows_validators_and_block_signers(
     page = open_page(qbft_network.nodes[0].url, "#validators")
     shown = page.text("#main")
     assert "Quorum\n2 of 2" in shown
-    for node in qbft_network.nodes:
-        assert page.text(f"td a[href='#address/{node.address}']").startswith(
-            "validator"
-        )
+    for number, node in enumerate(qbft_network.nodes, 1):
+        assert page.text(f"td a[href='#address/{node.address}']") == f"node{number}"
     page.open("#block/1")
     assert "Signed by" in page.text("#main")
 

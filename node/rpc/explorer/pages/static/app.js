@@ -17,7 +17,6 @@ import { validators } from "./views/validators.js";
 
 const REFRESH_MS = 500; // The shortest pause between two refreshes, however fast blocks arrive.
 const POLL_MS = 2_000; // The longest pause, because a WebSocket may be silent or unavailable.
-const LETTERS = "ABCDEFGHIJKLMNOPQRSTUVWXYZ";
 
 // `read` turns the argument in the URL into the node's spelling. A view with `byBlock` changes
 // only when the newest block does.
@@ -158,12 +157,6 @@ async function nothing(wanted) {
   throw new Refused(`“${wanted}” is not a block number, hash or address. To find an order, type for example “order 4”.`);
 }
 
-// Gives the first validators letters, because the chain records no names. A shop's settings may have some.
-async function nameValidators() {
-  const first = await one("qbft_getValidatorsByBlockNumber", "0x0").catch(() => null); // The first view reports a failure.
-  for (const [at, address] of (first ?? []).slice(0, LETTERS.length).entries()) names.set(address, `validator ${LETTERS[at]}`);
-}
-
 async function start() {
   const config = await (await fetch("static/config.json")).json();
   document.getElementById("chain").textContent = `chain ${config.chain_id}`;
@@ -174,7 +167,9 @@ async function start() {
     delete VIEWS[name];
     document.querySelector(`nav a[href="#${name}"]`).parentElement.remove();
   }
-  await Promise.all([loadInterfaces(), nameValidators()]);
+  // A node without a name is shown by its address, as in `chandlery status`.
+  for (const [address, name] of Object.entries(config.names ?? {})) names.set(address, name);
+  await loadInterfaces();
   addEventListener("hashchange", () => render());
   document.getElementById("search").addEventListener("submit", find);
   document.querySelector(".skip").addEventListener("click", (event) => {
