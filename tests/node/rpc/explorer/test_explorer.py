@@ -155,18 +155,28 @@ def test_pages_fit_phone_width_without_horizontal_scrolling(
             assert page.driver.execute_script(hidden) == [0], fragment
 
 
-@pytest.mark.qbft(validators=2)
-def test_explorer_shows_validators_and_block_signers(
+@pytest.mark.qbft(validators=4)
+def test_explorer_names_the_validators_and_says_which_are_missing(
     qbft_network: QbftNetwork, open_page: Visit
 ) -> None:
     qbft_network.wait_for_height(2)
     page = open_page(qbft_network.nodes[0].url, "#validators")
-    shown = page.text("#main")
-    assert "Quorum\n2 of 2" in shown
+    page.until(lambda: "3 needed, 4 available" in page.text("#main"), "a full set")
     for number, node in enumerate(qbft_network.nodes, 1):
         assert page.text(f"td a[href='#address/{node.address}']") == f"node{number}"
     page.open("#block/1")
     assert "Signed by" in page.text("#main")
+
+    page.open("")
+    page.until(lambda: not page.find("#outage"), "a healthy chain")
+    qbft_network.kill(2)
+    page.wait_for("#live[data-state='degraded']")
+    page.until(lambda: "node3" in page.text("#outage"), "the missing validator")
+    qbft_network.kill(3)
+    page.open("#validators")
+    page.until(lambda: "3 needed, 2 available" in page.text("#main"), "no quorum")
+    page.until(lambda: "no new blocks" in page.text("#outage"), "the halt")
+    assert "node4" in page.text("#outage")
 
 
 def test_account_page_lists_only_the_transactions_of_that_account(

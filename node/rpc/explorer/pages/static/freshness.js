@@ -1,5 +1,7 @@
 // The label in the header that says whether the page shows the chain's present state.
 
+import { missingValidators } from "./outage.js";
+
 const STALE_MS = 10_000;
 
 const label = document.getElementById("live");
@@ -29,11 +31,13 @@ export const isHeld = () =>
 
 export function showFreshness() {
   const age_ms = performance.now() - updated_ms;
+  const missing = missingValidators(status).length;
   if (age_ms > STALE_MS) say("stale", `stale: not updated for ${duration(age_ms / 1000)}`);
   else if (problem) say("stale", "stale: trying again");
   else if (status?.head?.overdue) say("halted", `no block for ${status.head.age_s < 10 ? "too long" : duration(status.head.age_s)}`);
   else if (status?.syncing) say("stale", "stale: the node is catching up");
   else if (isHeld()) say("paused", "paused");
+  else if (missing) say("degraded", `live, ${missing} of ${status.validators.length} validators missing`);
   else say("live", "live");
 }
 

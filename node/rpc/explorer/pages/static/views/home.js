@@ -2,6 +2,7 @@
 
 import { newestBlocks } from "../blocks.js";
 import { h, table } from "../dom.js";
+import { outageNotice } from "../outage.js";
 import { one } from "../rpc.js";
 import { hasShop } from "../shop.js";
 import { addressLink, blockLink, gwei, moment, number, short, code } from "../show.js";
@@ -21,6 +22,7 @@ export async function home(_, { head, status }) {
   return [
     h("h1", { tabindex: "-1" }, "Blocks"),
     h("p", {}, WHAT, hasShop() ? ORDERS : ""),
+    outageNotice(status),
     h(
       "dl",
       { class: "tiles" },

@@ -1,6 +1,7 @@
 // The validators, their messages in the current round, and the rounds of recent blocks.
 
 import { facts, h, table } from "../dom.js";
+import { missingValidators, outageNotice } from "../outage.js";
 import { ask } from "../rpc.js";
 import { addressLink, blockLink, number } from "../show.js";
 
@@ -15,15 +16,17 @@ export async function validators(_, { head, status }) {
     ];
   }
   const { consensus } = status;
+  const available = status.validators.length - missingValidators(status).length;
   return [
     h("h1", { tabindex: "-1" }, "Validators"),
+    outageNotice(status),
     facts([
       ["This node", addressLink(status.node, true)],
       ["Deciding", `height ${number(consensus.height)}, round ${consensus.round}`],
       ["Phase", consensus.phase],
       ["Proposer", addressLink(consensus.proposer, true)],
       ["Signs", consensus.signing],
-      ["Quorum", `${status.quorum} of ${status.validators.length}`],
+      ["Quorum", h("span", { class: available < status.quorum ? "bad" : null }, `${status.quorum} needed, ${available} available`)],
       ["Peers", number(status.peers.length)],
       ["Settings", settings(status.settings)],
       ["Scheduled settings", status.next_settings ? `from block ${number(status.next_settings.height)} on: ${settings(status.next_settings)}` : "none"],
