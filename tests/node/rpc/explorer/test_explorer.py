@@ -37,8 +37,8 @@ class Shop:
     def __init__(self, chain: InProcessChain) -> None:
         self.chain = chain
         self.owner, self.stranger = chain.request("eth_accounts")[:2]
-        deployed = self.send(self.owner, load_artifact().bytecode)
-        receipt = chain.request("eth_getTransactionReceipt", deployed)
+        self.deployed = self.send(self.owner, load_artifact().bytecode)
+        receipt = chain.request("eth_getTransactionReceipt", self.deployed)
         self.address: str = receipt["contractAddress"]
         self.added = self.add("pillar")
         paused = encode_call("set_paused", True)
@@ -243,14 +243,20 @@ def test_a_reverted_block_is_replaced_by_the_new_block_with_its_number(
     assert page.find(f"a[href='#tx/{reverted}']") is None
 
 
-def test_account_page_loads_older_transactions_on_click(
+def test_account_page_finds_its_last_change_at_any_age_and_the_rest_on_click(
     shop: Shop, open_page: Visit
 ) -> None:
+    last = shop.send(shop.stranger, b"", to=shop.owner)
     shop.chain.request("anvil_mine", hex(210))
     page = open_page(shop.chain.serve(), f"#address/{shop.stranger}")
+    assert page.find(f"a[href='#tx/{last}']") is not None
     assert page.find(f"a[href='#tx/{shop.refused}']") is None
     page.click("#main button")
     page.wait_for(f"a[href='#tx/{shop.refused}']")
+    page.open(f"#address/{shop.address}")
+    assert page.find(f".facts a[href='#tx/{shop.deployed}']") is not None
+    assert page.find(f"td a[href='#tx/{shop.deployed}']") is not None
+    assert "Contracts created" not in page.text("#main")
 
 
 def test_explorer_is_marked_stale_only_while_its_requests_fail(
