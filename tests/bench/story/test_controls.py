@@ -247,6 +247,36 @@ def test_key_that_is_struck_twice_does_not_undo_its_action(page: Presenter) -> N
     assert page.driver.execute_script("return sent") == ["kill"]
 
 
+def test_right_arrow_goes_forward_after_a_guess(page: Presenter) -> None:
+    arrange(page, (0, 1))
+    page.click(GUESS)
+    page.press(Keys.ARROW_DOWN)
+    page.wait_for(f"{GUESS} + label :checked")
+    page.press(Keys.ARROW_RIGHT)
+    page.wait_for(at(0, 2))
+
+
+def test_trial_waits_for_a_component_that_is_behind(
+    page: Presenter, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    arrange(page, (0, 1))
+    page.click(GUESS)
+    [shop] = page.story._running_chapters[0].shops
+    read_diagram = shop._read_diagram
+
+    async def with_server_behind() -> dict[str, Any]:
+        diagram = await read_diagram()
+        diagram["parts"][-1]["state"] = "behind"
+        return diagram
+
+    monkeypatch.setattr(shop, "_read_diagram", with_server_behind)
+    page.wait_for("#kill[data-step='starting']:disabled")
+    page.press("k")
+    monkeypatch.undo()
+    page.wait_for("#kill[data-step='act']:enabled")
+    assert page.driver.execute_script("return sent") == []
+
+
 def test_question_lapses_on_escape_and_when_its_component_changes(
     page: Presenter,
 ) -> None:

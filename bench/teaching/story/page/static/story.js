@@ -1,6 +1,7 @@
 // The story's page. A chapter is a sequence of scenes: what the shop is, its trials (predict,
 // act, explain), and why the shop grows. Keys: right arrow, page down or N go forward; left
-// arrow, page up or B go back; K performs the trial's action, and undoes it.
+// arrow, page up or B go back; K performs the trial's action, and undoes it. The up and down
+// arrows choose among the guesses.
 //
 // The chapter belongs to the server, so all tabs show the same one. The scene belongs to the tab.
 
@@ -8,7 +9,7 @@ import { ignoreRepeatedInput, untilReleased } from "./input.js";
 import { drawPicture, remedyOf } from "./picture.js";
 import { openSource, recall, remember } from "./source.js";
 
-const UNWELL = ["down", "frozen", "cut", "starting", "emptied", "lies"];
+const UNWELL = ["down", "frozen", "cut", "starting", "behind", "emptied", "lies"];
 const STATES_AFTER = { kill: "down", cut: "cut" };
 const WORDS = {
   "machine-loss": "Power off",
@@ -425,6 +426,7 @@ function drawLive() {
   const remedy = remedyOf(broken);
   const isBusy = UNWELL.includes(broken?.state);
   if (remedy) write(act, killed ? repairText(broken) : `First ${repairText(broken).replace(/^./, (c) => c.toLowerCase())}`);
+  else if (broken?.state === "behind") write(act, `${broken.label} is catching up …`);
   else write(act, broken?.state === "starting" ? "It is starting …" : trial().do);
   // The picture can show an action's effect before the server has confirmed the action.
   const step = remedy ? "repair" : isBusy ? "starting" : killed ? "done" : "act";
@@ -478,9 +480,8 @@ addEventListener("unhandledrejection", showFailure);
 addEventListener("keydown", (press) => {
   const target = /** @type {Element} */ (press.target);
   const isTaken = press.ctrlKey || press.metaKey || press.altKey || (press.key.length === 1 && target.closest(".part"));
-  const isChoice = target.matches("input") && press.key.startsWith("Arrow");
   const act = KEYS[press.key] ?? KEYS[press.key.toLowerCase()];
-  if (!act || isTaken || isChoice) return;
+  if (!act || isTaken) return;
   press.preventDefault();
   act();
 });
