@@ -43,11 +43,14 @@ class OrderBook:
         self.carried_ids = frozenset(order.order_id for order in carried)
         self._audited_ids = self.carried_ids
         self._audited_record_count = 0
+        self._ids_before_event = self.carried_ids
+        self.late_count = 0
+        """The number of stored orders whose shoppers gave up before a confirmation."""
         self.written_off: set[str] = set()
         """The orders that an earlier event has harmed. No later one is blamed."""
 
     def count(self, records: Sequence[OperationRecord]) -> int:
-        """Return the number of orders that the last check found, or that were confirmed
+        """Return the number of orders that the last read found, or that were confirmed
         after it. `records` is the shoppers' whole history.
         """
         later = records[self._audited_record_count :]
@@ -56,11 +59,23 @@ class OrderBook:
             | {r.order for r in later if r.order and r.outcome == "ok"}
         )
 
+    def begin_event(self) -> None:
+        """Make later checks expect every order that has been counted, including those
+        that no simulated shopper saw confirmed.
+        """
+        self._ids_before_event = self._audited_ids
+
+    async def recount(self, history: Sequence[OperationRecord]) -> None:
+        """Count the stored orders again. Raises BenchError or OSError."""
+        record_count = len(history)
+        stored = await self._shop.read_stored_orders()
+        self._take_count(history[:record_count], stored)
+
     async def check(
         self, history: Sequence[OperationRecord], until_ns: float = math.inf
     ) -> OrderVerdict:
-        """Compare the stored orders with the carried ones, and with the records of the
-        growing `history` that had ended by `until_ns`.
+        """Compare the stored orders with those counted before the event, and with the
+        records of the growing `history` that had ended by `until_ns`.
 
         Failed reads are retried, because the shop may still be recovering. Missing
         orders are looked for again, because a former primary serves old data until it
@@ -84,22 +99,37 @@ class OrderBook:
                 verdict = self._compare(records, stored)
                 losses += bool(verdict.lost)
                 if not verdict.lost or losses == AUDITS_TO_CONFIRM_LOSS:
-                    self._audited_ids = frozenset(order.order_id for order in stored)
-                    self._audited_record_count = record_count
+                    self._take_count(history[:record_count], stored)
                     return verdict
             await asyncio.sleep(AUDIT_RETRY_PAUSE_S)
+
+    def _take_count(
+        self, records: Sequence[OperationRecord], stored: Sequence[StoredOrder]
+    ) -> None:
+        self._audited_ids = frozenset(order.order_id for order in stored)
+        self._audited_record_count = len(records)
+        self.late_count = len(self._compare(records, stored).in_doubt_but_stored)
 
     def _compare(
         self, records: Sequence[OperationRecord], stored: Sequence[StoredOrder]
     ) -> OrderVerdict:
         new = [order for order in stored if order.order_id not in self.carried_ids]
         verdict = check_orders(records, new)
-        carried = self.carried_ids - self.written_off
+        confirmed = {r.order for r in records if r.outcome == "ok"}
+        others = self._ids_before_event - confirmed - self.written_off
         return replace(
             verdict,
-            acknowledged_count=verdict.acknowledged_count + len(carried),
-            lost=(*verdict.lost, *carried - {order.order_id for order in stored}),
+            acknowledged_count=verdict.acknowledged_count + len(others),
+            lost=(*verdict.lost, *others - {order.order_id for order in stored}),
         )
+
+
+def describe_late_orders(count: int) -> str:
+    """Return a sentence about the orders that nobody saw confirmed, if any."""
+    if not count:
+        return ""
+    whose = "its shopper" if count == 1 else "their shoppers"
+    return f"That includes {count:,} that went through although {whose} gave up."
 
 
 def describe_order_audit(confirmed: int, lost: int, event: str) -> str:

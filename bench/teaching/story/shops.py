@@ -21,7 +21,7 @@ from collections.abc import (
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from importlib import import_module
-from itertools import islice
+from itertools import islice, takewhile
 from pathlib import Path
 from typing import Any
 from urllib.parse import urljoin, urlsplit
@@ -68,6 +68,7 @@ from chandlery.bench.teaching.story.mistake import (
 from chandlery.bench.teaching.story.order_book import (
     OrderBook,
     OrderReader,
+    describe_late_orders,
     describe_order_audit,
 )
 from chandlery.bench.teaching.story.order_trace import (
@@ -90,6 +91,10 @@ TRACE_INTERVAL_S = 10.0
 ORDERS_SAMPLED_FOR_TRACING = 3
 # Minimum seconds between the presenter's action and the check for lost orders.
 AUDIT_DELAY_AFTER_ACTION_S = 2.0
+# An order can still go through after its shopper has given up. For this many seconds
+# afterwards, the stored orders are therefore counted again at the given interval.
+RECOUNT_WINDOW_S = 60.0
+RECOUNT_INTERVAL_S = 3.0
 FAULT_PHRASES = {
     "machine-loss": ("lost power", "the power cut"),
     "kill": ("died", "the crash"),
@@ -139,6 +144,8 @@ class RunningShop:
         # if no check for lost orders is pending.
         self._audit_pending_since_s: float | None = None
         self._audit_task: asyncio.Task[None] | None = None
+        self._recount_task: asyncio.Task[None] | None = None
+        self._recounted_at_s = 0.0
         # The experiment in progress and its component. No other action may disturb it.
         self._experiment: tuple[str, str] | None = None
         self._mistake: Mistake | None = None
@@ -180,9 +187,9 @@ class RunningShop:
         """Cancel any running check for lost orders. The shop's servers are stopped by
         `open_shop`, not here.
         """
-        if self._audit_task is not None:
-            self._audit_task.cancel()
-            await asyncio.wait({self._audit_task})
+        for task in filter(None, (self._audit_task, self._recount_task)):
+            task.cancel()
+            await asyncio.wait({task})
 
     async def state(self) -> dict[str, Any]:
         """Return the shop's current state for the guided tour's page.
@@ -190,7 +197,8 @@ class RunningShop:
         The keys `said`, `outcome` and `counted` describe the presenter's latest
         action. `event` is its sequence number, and `is_current` says whether it is
         still in force. The key `said_now` describes what customers experienced in the
-        last few seconds. `orders` is the number of orders that the shop holds.
+        last few seconds. `orders` is the number of orders that the shop holds, and
+        `late` explains those among them that their shoppers did not see confirmed.
         """
         session = self._session
         stats = self._customer_stats
@@ -206,6 +214,7 @@ class RunningShop:
             with self._background_errors.catch_and_record_errors("Tracing an order"):
                 await self._trace_recent_order(leaders[0] if leaders else None)
             self._audit_if_due(order)
+            self._recount_if_due(order)
         action = self._last_action
         is_hit_broken = action is not None and any(
             part["id"] == action.component and part["state"] in FAILED_COMPONENT_STATES
@@ -215,11 +224,13 @@ class RunningShop:
         diagram["shoppers"] = stats.customer_counts_for_diagram(
             action.began_at_s if action else None
         )
-        diagram["shoppers"]["bought"] += len(self._order_book.carried_ids)
+        order_count = self._order_book.count(session.records)
+        diagram["shoppers"]["bought"] = order_count
         return {
             "picture": diagram,
             "sold": stats.order_count,
-            "orders": self._order_book.count(session.records),
+            "orders": order_count,
+            "late": describe_late_orders(self._order_book.late_count),
             "wait_ms": latency_s and latency_s * 1000,
             "said_now": stats.describe_impact(),
             "event": self._action_count,
@@ -320,6 +331,28 @@ class RunningShop:
         self._audit_pending_since_s = None
         if self._last_action is not None:
             self._start_audit(self._audit_orders(self._last_action))
+
+    def _recount_if_due(self, order: OperationRecord) -> None:
+        """Count the stored orders again if a shopper has given up lately, and the shop
+        is selling. `order` is the newest acknowledged order.
+        """
+        session = self._session
+        is_due = order.final_ns / NS_PER_S > self._recounted_at_s + RECOUNT_INTERVAL_S
+        is_running = self._recount_task is not None and not self._recount_task.done()
+        if not is_due or is_running:
+            return
+        since_ns = (session.now_s - RECOUNT_WINDOW_S) * NS_PER_S
+        recent = takewhile(lambda r: r.final_ns > since_ns, reversed(session.records))
+        if any(record.outcome == "unknown" for record in recent):
+            self._recounted_at_s = session.now_s
+            self._recount_task = asyncio.create_task(self._recount())
+            self._background_errors.watch_task(self._recount_task, "Counting orders")
+
+    async def _recount(self) -> None:
+        # The shop may fail during the read. The check after its repair counts again,
+        # and reports a shop that cannot be read.
+        with suppress(BenchError, OSError):
+            await self._order_book.recount(self._session.records)
 
     def _start_audit(self, coroutine: Coroutine[Any, Any, None]) -> None:
         """Run a check of the orders as a background task, and cancel any previous
@@ -443,8 +476,9 @@ class RunningShop:
         """Record a new action by the presenter, and cancel any running check for lost
         orders.
         """
-        if self._audit_task is not None:
-            self._audit_task.cancel()
+        for task in filter(None, (self._audit_task, self._recount_task)):
+            task.cancel()
+        self._order_book.begin_event()
         self._last_action = PresenterAction(
             description, short_name, self._session.now_s, part
         )

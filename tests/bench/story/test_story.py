@@ -250,7 +250,8 @@ async def test_tutorial_copies_orders_to_the_next_chapter_even_from_a_killed_ser
         [came] = figures_in(second["kept"])
         [shop] = second["shops"]
         assert came >= sold
-        assert shop["picture"]["shoppers"]["bought"] == came + shop["sold"]
+        assert shop["picture"]["shoppers"]["bought"] == shop["orders"]
+        assert shop["orders"] >= came + shop["sold"]
         await act(story, "app1", "pause")
         [audited] = figures_in(await audit_sentence_after(story, "app1", "resume"))
         assert audited >= came + shop["sold"]

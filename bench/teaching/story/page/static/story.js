@@ -345,16 +345,16 @@ function drawShop(shop, number) {
   if (!pictures[number]) {
     const stage = make("div", "stage");
     const numbers = make("p", "numbers");
-    const counted = make("p", "counted");
+    const [late, counted] = [make("p", "late"), make("p", "counted")];
     const link = make("a", "", "Buy a candle here yourself");
     Object.assign(link, { target: "_blank", rel: "noopener" });
     const hands = make("p", "hands");
     const classroom = make("p", "classroom");
-    const below = make("div", "below", numbers, counted, link, classroom);
+    const below = make("div", "below", numbers, late, counted, link, classroom);
     const way = make("div", "way");
     at("shops").append(make("section", "shop", stage, hands, below, way));
     const act = (part, action) => ask(number, part, action);
-    pictures[number] = { picture: drawPicture(stage, { act }), numbers, counted, link, classroom, hands, way };
+    pictures[number] = { picture: drawPicture(stage, { act }), numbers, late, counted, link, classroom, hands, way };
     drawn = "";
   }
   const { picture, link } = pictures[number];
@@ -372,10 +372,11 @@ function drawShop(shop, number) {
   picture.show({ ...shop.picture, title, said, shoppers: shoppers && { ...shoppers, earlier } });
 }
 
-function drawFigures({ numbers, counted, link, classroom }, shop, showsEvent) {
+function drawFigures({ numbers, late, counted, link, classroom }, shop, showsEvent) {
   const sold = `${shop.orders.toLocaleString("en")} order${shop.orders === 1 ? "" : "s"}`;
   const isShut = shop.wait_ms === null || shop.fate === "shut";
   write(numbers, isShut ? sold : `${sold}; a shopper waits ${duration(shop.wait_ms)}`);
+  write(late, shop.late ?? "");
   write(counted, showsEvent ? shop.counted : "");
   if (link.href !== shop.page) link.href = shop.page;
   if (source.book.classroom)
