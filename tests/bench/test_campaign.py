@@ -127,7 +127,7 @@ def test_campaign_runs_load_sweep_and_trials_and_writes_report(tmp_path: Path) -
     assert result.is_valid
     assert result.passes_all_checks
     page = write_html_report(findings_of(result), tmp_path / "report.html").read_text()
-    assert "Peak throughput" in page
+    assert "Peak orders/s" in page
 
 
 def test_load_sweep_can_reuse_the_target_already_started_for_the_trial(
