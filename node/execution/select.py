@@ -32,7 +32,7 @@ from chandlery.node.primitives.types import Address, Hash32
 
 EXECUTOR_KINDS = ("auto", "native", "pyevm")
 NATIVE_MODULE_NAME = "chandlery_native"
-REQUIRED_NATIVE_VERSION = "0.9.0"
+REQUIRED_NATIVE_VERSION = "0.9.1"
 """The version in `rust/Cargo.toml`. Any other build may compute or store other results.
 """
 STATE_CORRUPTION_MESSAGES = (

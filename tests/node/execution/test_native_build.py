@@ -166,6 +166,7 @@ SOURCES_BY_VERSION = {
     "0.7.0": "b3a0ef5365e22f06",
     "0.8.0": "a04dcdff44edcc7d",
     "0.9.0": "875bfdc087c5bba5",
+    "0.9.1": "7a0a8dd9657ea61e",
 }
 
 
