@@ -179,9 +179,9 @@ def _run_vyper(compilation: Compilation) -> Any:
         for folder in reversed(import_path):  # The last one takes precedence.
             # The root is the working directory, which may be a mirror of it.
             options += ["-p", "." if folder == os.path.abspath(root) else folder]
-    sys.stderr.write(f"compiling {name} with Vyper {compiler.version}\n")
     with tempfile.TemporaryDirectory() as temporary:
         if text is not None:
+            sys.stderr.write(f"compiling {name} with Vyper {compiler.version}\n")
             root = _mirror_with_file(root, Path(temporary), Path(name), text)
         failure = f"{name} cannot be compiled"
         output, _ = run_compiler([*compiler.command, *options, name], root, "", failure)
