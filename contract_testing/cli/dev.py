@@ -577,12 +577,14 @@ def anvil_settings_from_arguments(arguments: argparse.Namespace) -> dict[str, An
     if "balance" in settings:
         settings["balance"] *= ETHER
     settings |= {name: True for name in BOOLEAN_OPTIONS if getattr(arguments, name)}
-    if arguments.enable_tx_gas_limit is None:
+    if arguments.enable_tx_gas_limit is not None:
+        settings[GAS_CAP_SETTING] = arguments.enable_tx_gas_limit
+    elif arguments.gas_limit == UNLIMITED_BLOCK_GAS and arguments.hardfork is None:
+        settings[GAS_CAP_SETTING] = False
+    else:
         settings |= default_gas_cap_setting(
             project_root(Path.cwd()), arguments.hardfork
         )
-    else:
-        settings[GAS_CAP_SETTING] = arguments.enable_tx_gas_limit
     if arguments.mixed_mining and not arguments.block_time:
         raise CommandError("--mixed-mining needs --block-time")
     if arguments.dir and (arguments.number or arguments.accounts or arguments.state):
