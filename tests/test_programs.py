@@ -27,7 +27,7 @@ def fake_program(tmp_path, monkeypatch):
     monkeypatch.setattr(programs, "FOLDER", tmp_path / "programs")
     monkeypatch.setattr(installers, "CANCELLED", threading.Event())
     programs.FOLDER.mkdir()
-    write("node", "echo v22.0.0")
+    write("node", f"echo v{programs.NODE_VERSION}.0.0")
     return write
 
 
