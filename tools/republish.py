@@ -21,7 +21,6 @@ from chandlery.bench.analysis.run import RunResult
 from chandlery.bench.cli import DEFAULT_SCENARIO
 from chandlery.bench.commands.runs import publish_report
 from chandlery.bench.errors import BenchError
-from chandlery.bench.report.answer import answer
 from chandlery.bench.report.caveats import run_warnings
 from chandlery.bench.report.charts import trade_off_chart
 from chandlery.bench.report.first_screen import first_screen
@@ -45,6 +44,7 @@ from chandlery.bench.results.document import (
 from chandlery.bench.results.folder import RunFolder, read_json
 from chandlery.bench.workload.reading import find_scenario, load_scenario
 from tools.contract_figures import comparison_blocks
+from tools.story_ending import story_ending
 
 REPOSITORY_ROOT = Path(__file__).parents[1]
 RESULTS_DIR = REPOSITORY_ROOT / "docs" / "results"
@@ -110,7 +110,7 @@ def _story_pages(run: RunResult) -> dict[Path, str]:
     """Return the story's pages, which end with the run's answer."""
     block = "".join(
         f"      <dt>{html.escape(need)}</dt><dd>{html.escape(text)}</dd>\n"
-        for need, text in answer(findings_of(run))
+        for need, text in story_ending(findings_of(run))
     )
     return {
         path: STORY_CHOICE_PATTERN.sub(
