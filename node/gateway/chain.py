@@ -11,10 +11,12 @@ a client needs them, and concurrent requests for the same block share one fetch.
 
 import asyncio
 import time
+from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from itertools import islice, pairwise
+from itertools import batched, islice
 from typing import Any, NoReturn
 
 from cachetools import FIFOCache
@@ -48,6 +50,7 @@ from chandlery.node.driver.heads import BlockAndReceipts
 from chandlery.node.execution.dev import RemoteChainError
 from chandlery.node.execution.select import ordered_trie_root
 from chandlery.node.gateway.nodes import (
+    DataUnavailable,
     HistoryPruned,
     SharedFetches,
     UpstreamNode,
@@ -169,8 +172,7 @@ class VerifiedChain:
         self, node: UpstreamNode, number: int
     ) -> CertifiedHeader:
         """Fetch a header from one node, and pass it to `add_header`."""
-        responses = await node.require(_header_requests(number))
-        certified = _parse_certified_header(number, responses)
+        certified = await _fetch_certified_header(node, number)
         await self.add_header(node, certified)
         return certified
 
@@ -178,13 +180,8 @@ class VerifiedChain:
         """Verify and cache a header, and advance the head to it. `node` must prove any
         change of the validators.
         """
-        header, certificate = certified.header, certified.certificate
-        number = header.number
-        if (certificate.height, certificate.digest) != (number, header.digest):
-            raise ProofInvalid(f"the certificate is not for block {number}")
-        await self._fetch_validators_named_by(node, self.cached_header(number - 1))
-        if not self._is_signed_by_known_validators(certified):
-            await self._fetch_validator_changes(node, certified)
+        header, number = certified.header, certified.header.number
+        await self._verify_certificate(node, certified)
         ancestors = await self._link_to_known_header(node, certified)
         self.require_no_fork()
         if number > self.head_header.number:
@@ -192,9 +189,20 @@ class VerifiedChain:
             # this block, and its later reads must not return an older state.
             self.head_arrived_at_s = time.time()
             self.advance_head(certified)
-        self.certificate_cache[number] = certificate.encode()
+        self.certificate_cache[number] = certified.certificate.encode()
         for verified in (*ancestors, header):
             self._cache_header(verified)
+
+    async def _verify_certificate(
+        self, node: UpstreamNode, certified: CertifiedHeader
+    ) -> None:
+        header, certificate = certified.header, certified.certificate
+        number = header.number
+        if (certificate.height, certificate.digest) != (number, header.digest):
+            raise ProofInvalid(f"the certificate is not for block {number}")
+        await self._fetch_validators_named_by(node, self.cached_header(number - 1))
+        if not self._is_signed_by_known_validators(certified):
+            await self._fetch_validator_changes(node, certified)
 
     def advance_head(self, verified: CertifiedHeader) -> None:
         """Make a verified header the head."""
@@ -206,43 +214,75 @@ class VerifiedChain:
         """Check that a node has the verified chain's block at a height."""
         own = await self.header(number)
         if [own] != await _fetch_headers(node, [number]):
-            await self.fetch_header_from(node, number)
+            await self.fetch_header_from(node, number)  # The evidence, if there is any.
+            raise ProofInvalid(f"block {number} was sent in two versions")
 
     async def _link_to_known_header(
         self, node: UpstreamNode, certified: CertifiedHeader
     ) -> list[Header]:
         """Raise unless a certified header is on the branch of the nearest verified one.
-        Return the headers between the two, if they were fetched.
+        Return some headers between the two, if they were fetched.
 
-        Hashes prove that for a distance of up to one batch. Beyond it, the node must
-        have the verified header too. A node that has pruned it can show neither.
+        Hashes prove that, or else half of the nodes must have both blocks. The second
+        way is tried first if the hashes would take more than one request.
         """
         header = certified.header
-        checked, between = None, list[Header]()
-        # Another node may advance the head while this one is being asked.
-        while (
-            known := self._nearest_header(header.number)
-        ) != checked and known.number:
-            checked, between = known, []
+        while (known := self._nearest_header(header.number)).number:
             if contradicts(known, header):
-                self._record_fork(known, certified)
-            low, high = sorted((known, header), key=lambda one: one.number)
-            numbers = range(low.number + 1, high.number)
+                self._refuse_other_branch(known, certified)
+            first = partial(self._link_by_hashes, node, known, certified)
+            second = partial(self._link_by_nodes, known, certified)
+            if abs(known.number - header.number) > MAX_REQUESTS_PER_BATCH:
+                first, second = second, first
             try:
-                if len(numbers) > MAX_REQUESTS_PER_BATCH:
-                    is_linked = [known] == await _fetch_headers(node, [known.number])
-                else:
-                    between = await _fetch_headers(node, numbers)
-                    links = pairwise([low, *between, high])
-                    is_linked = low == high or all(
-                        child.parent_hash == parent.digest for parent, child in links
-                    )
-            except HistoryPruned:
-                continue
-            if not is_linked:
-                await self.fetch_header_from(node, known.number)  # The evidence.
-                raise ProofInvalid(f"block {header.number} is not in the chain")
-        return between
+                between = await first()
+            except RemoteChainError:
+                self.require_no_fork()
+                between = await second()
+            if not self._has_head_moved(known, header):
+                return between
+        return []
+
+    def _has_head_moved(self, known: Header, header: Header) -> bool:
+        """Return whether `header` was to follow `known`, which is the head no more."""
+        return known.number < min(header.number, self.head_header.number)
+
+    async def _link_by_hashes(
+        self, node: UpstreamNode, known: Header, certified: CertifiedHeader
+    ) -> list[Header]:
+        low, child = sorted((known, certified.header), key=lambda one: one.number)
+        between = deque[Header](maxlen=MAX_REQUESTS_PER_BATCH)
+        numbers = range(child.number - 1, low.number, -1)
+        for batch in batched(numbers, MAX_REQUESTS_PER_BATCH, strict=False):
+            if self._has_head_moved(known, certified.header):
+                return []  # The caller begins again at the new head.
+            for parent in await _fetch_headers(node, batch):
+                if parent.digest != child.parent_hash:
+                    raise ProofInvalid(f"block {parent.number} is not in the chain")
+                between.appendleft(parent)
+                child = parent
+        if contradicts(low, child):
+            self._refuse_other_branch(known, certified)
+        return [*between]
+
+    async def _link_by_nodes(
+        self, known: Header, certified: CertifiedHeader
+    ) -> list[Header]:
+        number = certified.header.number
+
+        async def require_both(node: UpstreamNode) -> None:
+            with suppress(HistoryPruned):  # It can vouch only for what it keeps.
+                await self.compare_block_of(node, known.number)
+            its = await _fetch_certified_header(node, number)
+            if its.header != certified.header:
+                await self._verify_certificate(node, its)
+                # Neither is ours yet, and a decision covers the pair by the older one.
+                pair = sorted((its, certified), key=lambda one: -one.header.timestamp)
+                self._record_fork(*pair)
+                raise DataUnavailable(f"{node.masked_url} has another block {number}")
+
+        await self.upstream_nodes.ask_all(require_both)
+        return []
 
     def _nearest_header(self, number: int) -> Header:
         """Return the lowest verified header from `number` on, or else the head."""
@@ -251,20 +291,22 @@ class VerifiedChain:
         later = (known for known in self.header_cache if known >= number)
         return self.cached_header(min(later, default=-1)) or self.head_header
 
-    def _record_fork(self, known: Header, other: CertifiedHeader) -> NoReturn:
+    def _refuse_other_branch(self, known: Header, other: CertifiedHeader) -> NoReturn:
         # A header that was verified by its hash has no certificate here.
         certificate = CommitCertificate(known.number, 0, known.digest, ())
         if self.certified_head and known == self.head_header:
             certificate = self.certified_head.certificate
         elif encoded := self.certificate_cache.get(known.number):
             certificate = CommitCertificate.decode(encoded)
-        own = CertifiedHeader(known, certificate)
+        self._record_fork(CertifiedHeader(known, certificate), other)
+        self.require_no_fork()
+        raise ProofInvalid(f"block {other.header.number} is on an abandoned branch")
+
+    def _record_fork(self, own: CertifiedHeader, other: CertifiedHeader) -> None:
         evidence = make_evidence(own, other, self._signing_domain, Secp256k1Verifier())
         if not (self.fork_record.open_fork or self.fork_record.is_decided(evidence)):
             self.fork_record = replace(self.fork_record, evidence=evidence)
             self.upstream_nodes.notify()
-        self.require_no_fork()
-        raise ProofInvalid(f"block {other.header.number} is on an abandoned branch")
 
     def _cache_header(self, header: Header) -> None:
         self.header_cache[header.number] = header
@@ -507,6 +549,11 @@ async def _fetch_headers(node: UpstreamNode, numbers: Sequence[int]) -> list[Hea
     """Return a node's headers, which are not verified."""
     responses = await node.require([_header_requests(n)[0] for n in numbers])
     return [*map(header_from_json, responses)]
+
+
+async def _fetch_certified_header(node: UpstreamNode, number: int) -> CertifiedHeader:
+    """Return a node's header and certificate, which are not verified."""
+    return _parse_certified_header(number, await node.require(_header_requests(number)))
 
 
 def _validators_request(number: int) -> RpcRequest:

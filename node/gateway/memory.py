@@ -37,8 +37,8 @@ def choose_branch(directory: Path, block_hash: str) -> None:
     """
     fork = load_fork_record(directory).open_fork
     if fork and block_hash in (fork["own"], fork["other"]):
-        if block_hash == fork["other"]:
-            write_durably(directory / HEAD_FILE, json.dumps(fork["proof"][1]))
+        chosen = fork["proof"][0 if block_hash == fork["own"] else 1]
+        write_durably(directory / HEAD_FILE, json.dumps(chosen))
         save_fork_decision(directory, time.time())
 
 

@@ -267,17 +267,48 @@ async def test_second_certified_block_at_one_height_stops_the_gateway(network):
     assert "the chain forked" in receipt["error"]["message"]
 
 
-async def test_unlinked_header_is_not_kept_when_its_node_claims_pruning(network):
+async def test_false_header_between_two_certified_ones_is_not_kept(network):
     [liar] = await network.start(NO_WEBSOCKET)
     skipped, newest = (network.chain.grow().header for _ in range(2))
     forged = header_json(replace(skipped, receipts_root=bytes(32)))
-    liar.height, liar.oldest = newest.number, skipped.number
+    liar.height = newest.number
     liar.lies["eth_getBlockByNumber"] = lambda true: (
         forged if true["number"] == forged["number"] else true
     )
     await network.poll(liar)
     assert network.gateway.chain.cached_header(skipped.number) is None
     assert network.head.number < skipped.number
+
+
+@pytest.mark.parametrize("honest_height", [2, 8])
+@pytest.mark.parametrize(("batch", "oldest"), [(3, 0), (3, 8), (100, 8)])
+async def test_one_node_cannot_hide_a_fork_by_distance_or_by_pruning(
+    network, monkeypatch, batch, oldest, honest_height
+):
+    monkeypatch.setattr(chain_module, "MAX_REQUESTS_PER_BATCH", batch)
+    liar, *honest = await network.start(*[NO_WEBSOCKET] * 3)
+    own = await network.grow({0: 50})
+    liar.chain = StateChain()
+    for _ in range(7):
+        liar.chain.grow()
+        network.chain.grow()
+    liar.chain.blocks[2], liar.height, liar.oldest = own, 8, oldest
+    for node in honest:
+        node.height = honest_height
+    await network.poll(liar)
+    assert network.head == own.header
+    # Only hashes, or a second block at its height, prove that it is another branch.
+    is_proven = not oldest or honest_height == 8
+    assert bool((await network.ask("qbft_status"))["fork"]) == is_proven
+
+
+async def test_one_unpruned_node_of_three_proves_an_old_block(network, monkeypatch):
+    monkeypatch.setattr(chain_module, "MAX_REQUESTS_PER_BATCH", 3)
+    old, *_ = (network.chain.grow() for _ in range(9))
+    _, *pruned = await network.start(*[NO_WEBSOCKET] * 3)
+    for node in pruned:
+        node.oldest = node.height
+    assert await network.ask("eth_getTransactionReceipt", transaction_of(old))
 
 
 # Changes of validators
