@@ -241,7 +241,10 @@ def _move_stored_blocks_aside(
     """
     from chandlery.node.chain.genesis import load_genesis
     from chandlery.node.config import load_config
-    from chandlery.node.repair.lost_blocks import replace_lost_store
+    from chandlery.node.repair.lost_blocks import (
+        known_peer_addresses,
+        replace_lost_store,
+    )
     from chandlery.node.storage.directory import (
         has_lost_safety_log_marker,
     )
@@ -249,13 +252,14 @@ def _move_stored_blocks_aside(
     from chandlery.node.storage.keystore import read_node_key_address
 
     directory: Path = arguments.directory
-    if not load_config(directory).p2p.peers:
+    genesis = load_genesis(directory)
+    # After a fork, the evidence shows that somebody has the chosen branch.
+    if not (abandoned or known_peer_addresses(load_config(directory), genesis)):
         raise CommandError(
             f"{directory} has no peers to fetch the chain from ([p2p] peers in "
             "node.toml): restore it from a backup with `chandlery restore`",
             ExitCode.STORAGE_ERROR,
         )
-    genesis = load_genesis(directory)
     backup_path = replace_lost_store(
         directory, genesis, read_node_key_address(directory)
     )

@@ -34,7 +34,7 @@ from chandlery.node.driver.ports import (
 )
 from chandlery.node.execution.executor import BlockInvalid, Executor, UnknownState
 from chandlery.node.gossip.block_sync import CertifiedBlock
-from chandlery.node.primitives.types import Hash32
+from chandlery.node.primitives.types import Hash32, hex_data
 
 log = logging.getLogger(__name__)
 
@@ -174,6 +174,10 @@ class BlockCommitter:
             if body.height != context.head_height + 1:
                 return
             digest = body.reference.digest
+            if hex_data(digest) == context.ports.fork_record.abandoned:
+                # Anybody can replay its votes. Block sync brings the chosen block.
+                log.warning("block %d is refused: its branch was given up", body.height)
+                return
             final_block = FinalBlock(
                 block=Block(body.reference.header, body.raw_transactions),
                 receipts=body.execution_result.receipts,

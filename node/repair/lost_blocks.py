@@ -104,9 +104,7 @@ def refuse_if_sole_copy(config: NodeConfig, genesis: Genesis) -> None:
     folders beside it and have lost their blocks.
     """
     directory = config.directory
-    peers = {line.partition("@")[0].lower()[-40:] for line in config.p2p.peers}
-    # Nodes that have joined a founder dial it, so its node.toml need not list them.
-    peers = peers or _saved_peer_addresses(directory, genesis)
+    peers = known_peer_addresses(config, genesis)
     without_blocks = set()
     for file in directory.resolve().parent.glob("*/node.toml"):
         with suppress(KeyFileError, OSError):  # Such a folder may still hold a copy.
@@ -120,10 +118,14 @@ def refuse_if_sole_copy(config: NodeConfig, genesis: Genesis) -> None:
         )
 
 
-def _saved_peer_addresses(directory: Path, genesis: Genesis) -> set[str]:
+def known_peer_addresses(config: NodeConfig, genesis: Genesis) -> set[str]:
+    """Return the peers from which a node could fetch the chain, as hex digits."""
+    if config.p2p.peers:
+        return {line.partition("@")[0].lower()[-40:] for line in config.p2p.peers}
+    # Nodes that have joined a founder dial it, so its node.toml need not list them.
     domain = SigningDomain(genesis.chain_id, genesis.digest)
-    records = KnownNodesFile(directory).load(domain, Secp256k1Verifier())
-    own = read_node_key_address(directory)
+    records = KnownNodesFile(config.directory).load(domain, Secp256k1Verifier())
+    own = read_node_key_address(config.directory)
     return {record.address.hex() for record in records if record.address != own}
 
 

@@ -22,6 +22,7 @@ from chandlery.node.chain.genesis import Genesis
 from chandlery.node.config import ExecutorConfig, NodeConfig
 from chandlery.node.execution.chunks import ANCESTOR_HASH_COUNT, ChunkInvalid
 from chandlery.node.execution.select import choose_executor, open_snapshot_importer
+from chandlery.node.primitives.types import Hash32
 from chandlery.node.repair.chain_verifier import ChainVerifier
 from chandlery.node.repair.salvage import (
     DISCARD_OWN_BLOCKS_HINT,
@@ -40,7 +41,11 @@ from chandlery.node.storage.directory import (
     delete_staged_restore_data,
     restore_staging_folder,
 )
-from chandlery.node.storage.fork_files import save_fork_evidence
+from chandlery.node.storage.fork_files import (
+    FORK_DECISION_FILE,
+    load_fork_record,
+    save_fork_evidence,
+)
 from chandlery.node.storage.snapshot_file import (
     AccountStateChunk,
     PreimageChunk,
@@ -109,6 +114,12 @@ class StagedSnapshot:
         `StateDirectory.install_restored_data`. Raises RestoreRefused and StorageFailed.
         """
         with closing(SqliteBlockStore(self.staging_directory / "blocks")) as store:
+            abandoned = load_fork_record(self.node_directory).abandoned
+            if abandoned and store.height_of(Hash32(bytes.fromhex(abandoned[2:]))):
+                raise RestoreRefused(
+                    f"the snapshot has block {abandoned}, whose branch was given up, "
+                    f"as {FORK_DECISION_FILE} records. Use another snapshot"
+                )
             changes = [
                 f"the snapshot has blocks {store.oldest} to {self.manifest.height}"
             ]

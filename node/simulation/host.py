@@ -500,9 +500,11 @@ class Host:
 
     def choose_branch(self, is_own: bool) -> None:
         """Run `chandlery recover --branch`, for the node's own branch or the other."""
+        fork = self.fork_record.open_fork
+        abandoned = fork["own"] if fork and not is_own else None
         if not is_own:
             self.lose_blocks(0.0)
-        self.repair_commands.record_fork_decision(self.clock.wall_s())
+        self.repair_commands.record_fork_decision(self.clock.wall_s(), abandoned)
 
     def copy_disk_from(self, other: Host) -> None:
         """Copy another host's whole disk, like a wrongly restored backup."""

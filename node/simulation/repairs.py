@@ -111,10 +111,10 @@ class StorageRepairCommands:
         with self._temporary_node_directory() as path:
             replace_lost_store(path, self.genesis, self.validator_address)
 
-    def record_fork_decision(self, now_s: int) -> None:
+    def record_fork_decision(self, now_s: int, abandoned: str | None) -> None:
         """Record the decision, as `chandlery recover --branch` and `--discard` do."""
         with self._temporary_node_directory() as path:
-            save_fork_decision(path, now_s)
+            save_fork_decision(path, now_s, abandoned)
 
     def resume_signing(self, above: int) -> None:
         """Create the safety log with which a restored validator restarts itself."""

@@ -41,9 +41,14 @@ def save_fork_evidence(directory: Path, evidence: ForkEvidence) -> None:
 def save_fork_decision(
     directory: Path, now_s: float, abandoned: str | None = None
 ) -> None:
-    """Record that the operator has chosen the history that this directory follows."""
+    """Record that the operator has chosen the history that this directory follows.
+    Without `abandoned`, the block that an earlier decision gave up stays refused.
+    """
+    record = load_fork_record(directory)
     # The stored evidence must be covered even if this machine's clock is behind.
-    evidence = load_fork_record(directory).evidence
-    decided_at_s = max(int(now_s), evidence["timestamp"] if evidence else 0)
-    decision = {"decided_at_s": decided_at_s, "abandoned": abandoned}
+    evidence_s = record.evidence["timestamp"] if record.evidence else 0
+    decision = {
+        "decided_at_s": max(int(now_s), evidence_s),
+        "abandoned": abandoned or record.abandoned,
+    }
     write_durably(directory / FORK_DECISION_FILE, json.dumps(decision))

@@ -13,6 +13,7 @@ import pytest
 from chandlery.node.app.diagnosis import describe_faults
 from chandlery.node.app.status import status_json
 from chandlery.node.chain.block import Block
+from chandlery.node.chain.branches import ForkRecord
 from chandlery.node.chain.contracts import MAX_VALIDATORS
 from chandlery.node.chain.validators import (
     CommitCertificate,
@@ -50,7 +51,7 @@ from chandlery.node.gossip.messages import (
 )
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.trie import ordered_trie_root
-from chandlery.node.primitives.types import Address
+from chandlery.node.primitives.types import Address, hex_data
 from chandlery.node.txpool.pool import TxPool
 from tests.node.driver.cluster import CONSENSUS_MESSAGES, Hub, key_of, transfer
 from tests.node.driver.test_virtual_time import runs
@@ -424,3 +425,15 @@ def test_block_without_a_quorum_is_no_evidence_of_a_fork(net: Net, seals: str) -
 
     net.run(change, lambda: net.reach(B, 6))
     assert asked
+
+
+def test_votes_of_a_quorum_do_not_bring_back_an_abandoned_block(net: Net) -> None:
+    def change(_: Address, to: Address, sent: WireMessage) -> WireMessage | None:
+        if isinstance(sent, ProposalMessage) and sent.block.header.number == 2:
+            context = net.drivers[D]._context
+            decision = ForkRecord(abandoned=hex_data(sent.block.digest))
+            context.ports = replace(context.ports, fork_record=decision)
+        return None if to == D and isinstance(sent, Blocks) else sent
+
+    net.run(change, lambda: net.reach(A, 3))
+    assert net.drivers[D].head.header.number == 1

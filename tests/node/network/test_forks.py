@@ -45,7 +45,9 @@ def test_both_branches_stop_until_their_operators_choose_one(tmp_path):
         # A peer that still serves the branch that a node gave up cannot lead it back.
         emptied, backup = guilty[0], tmp_path / "undecided"
         shutil.copytree(emptied.directory, backup)
+        must("snapshot", emptied.directory, network.snapshot)
         must("recover", emptied.directory, "--branch", fork["other"])
+        assert run("restore", emptied.directory, network.snapshot, "--discard") == 3
         for node in (emptied, surviving):
             node.start()
         until(
@@ -56,6 +58,7 @@ def test_both_branches_stop_until_their_operators_choose_one(tmp_path):
         network.close()
         copy_back(emptied, backup)
         (emptied.directory / IDENTITY_FILE).unlink()  # The copy has all its votes.
+        abandoned.configure({"p2p.peers": []})  # The others dial it, as a founder.
         for node in network.nodes:
             must("recover", node.directory, "--branch", fork["own"])
         network.start()
