@@ -11,8 +11,6 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any, TypeAlias
 
-import orjson
-
 from chandlery.common.documents import (
     parse_json,
     read_json,
@@ -153,7 +151,8 @@ def read_compiler_output(path: Path) -> Any:
 def read_cache_entry[T](kind: str, key: str, parse: Callable[[Any], T]) -> T | None:
     """Return a parsed cache entry, or None if it is missing or damaged."""
     try:
-        return parse(orjson.loads(_cache_path(kind, key).read_bytes()))
+        # orjson would round a storage slot above 2**64 to a float.
+        return parse(json.loads(_cache_path(kind, key).read_bytes()))
     except OSError, ValueError, LookupError, TypeError, AttributeError:
         return None
 
