@@ -21,6 +21,9 @@ IMPORT_STATEMENT_PATTERN = re.compile(
     r"(?P<names>\([^)]*\)|[^\n;]*)",
     re.MULTILINE,
 )
+COMMENT_OR_STRING_PATTERN = re.compile(
+    r"""#[^\n]*|("{3}|'{3}|["'])(?:\\.|[^\\])*?\1""", re.DOTALL
+)
 STANDARD_LIBRARY = os.path.dirname(os.__file__)
 
 
@@ -113,7 +116,7 @@ def _read_source(path: str) -> str:
 
 def imported_modules(text: str) -> Iterator[tuple[int, str]]:
     """Yield the number of leading dots and the module of each import, in order."""
-    code = re.sub(r"#.*", "", "\n".join(text.splitlines()))
+    code = COMMENT_OR_STRING_PATTERN.sub("", "\n".join(text.splitlines()))
     for match in IMPORT_STATEMENT_PATTERN.finditer(code.replace("\\\n", " ")):
         package = "".join((match["package"] or "").split())
         for entry in match["names"].strip("()").split(","):
