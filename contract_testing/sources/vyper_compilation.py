@@ -53,6 +53,10 @@ FIRST_RELEASE_BY_SETTING = {
     "experimental_codegen": Version("0.4.0"),
 }
 """The settings that Vyper takes as options, each with the first release that has it."""
+VALUES_BY_TEXT_SETTING = {
+    "evm_version": 'the name of a hard fork, such as "cancun"',
+    "optimize": '"gas", "codesize" or "none"',
+}
 FIRST_RELEASE_BY_EVM_VERSION = {
     "prague": Version("0.4.3"),
     "cancun": Version("0.3.8"),
@@ -124,10 +128,14 @@ def describe_compilation(
 
 
 def validate_settings(settings: VyperSettings) -> VyperSettings:
-    """Return the settings if Vyper knows their names. Raises SourcesError."""
-    for name in settings.keys() - FIRST_RELEASE_BY_SETTING:
-        hint = did_you_mean_hint(name, FIRST_RELEASE_BY_SETTING)
-        raise SourcesError(f"the Vyper setting {name} is not supported; {hint}")
+    """Return the settings if their names and types are right. Raises SourcesError."""
+    for name, value in settings.items():
+        if name not in FIRST_RELEASE_BY_SETTING:
+            hint = did_you_mean_hint(name, FIRST_RELEASE_BY_SETTING)
+            raise SourcesError(f"the Vyper setting {name} is not supported; {hint}")
+        if isinstance(value, bool) == (name in VALUES_BY_TEXT_SETTING):
+            expected = VALUES_BY_TEXT_SETTING.get(name, "true or false")
+            raise SourcesError(f"the Vyper setting {name} must be {expected}")
     return settings
 
 

@@ -8,7 +8,11 @@ import pytest
 from packaging.version import Version
 
 from chandlery.contract_testing.sources import vyper_compilation
-from chandlery.contract_testing.sources.files import MTIME_RESOLUTION_NS
+from chandlery.contract_testing.sources.files import (
+    MTIME_RESOLUTION_NS,
+    read_cache_entry,
+    write_cache_entry,
+)
 from chandlery.contract_testing.sources.project import SmartContractProject
 from chandlery.contract_testing.sources.source_map import SourcesError
 from chandlery.contract_testing.sources.vyper_imports import find_inputs
@@ -168,11 +172,18 @@ def test_pragma_beats_given_settings_which_beat_foundry_toml(tmp_path, compiler)
         with chain.vyper_settings(optimize="none"):
             assert size("Marked") == small < size("Plain")
         assert size("Plain") == small
-        with (
-            pytest.raises(SourcesError, match="optimize"),
-            chain.vyper_settings(optimise="gas"),
-        ):
-            pass
+        for wrong in ({"optimise": "gas"}, {"optimize": False}):
+            with (
+                pytest.raises(SourcesError, match="optimize"),
+                chain.vyper_settings(**wrong),
+            ):
+                pass
+
+
+def test_cache_keeps_large_storage_slots_exact(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    write_cache_entry("vyper", "layout", {"slot": 2**64 + 9})
+    assert read_cache_entry("vyper", "layout", dict) == {"slot": 2**64 + 9}
 
 
 @pytest.mark.parametrize(
@@ -209,3 +220,12 @@ def test_installed_library_constants_blueprints_and_deployment_errors(
         for deploy in (chain.deploy, chain.deploy_blueprint):
             with pytest.raises(DevChainError, match=r"(?s)Boat.*optimize=codesize"):
                 deploy("Boat")
+
+
+def test_import_in_a_docstring_is_no_import(tmp_path):
+    """snekmate's modules show their own import as an example."""
+    module = '"""\n@dev Use it with:\n    import lib\n"""\nFEE: constant(uint256) = 3\n'
+    (tmp_path / "lib.vy").write_text(module)
+    (tmp_path / "Main.vy").write_text("import lib  # It's the fee.\n")
+    with DevChain(tmp_path) as chain:
+        assert chain.deploy("Main").constants.lib.FEE == 3
