@@ -344,6 +344,15 @@ def _add_maintenance_commands(commands: Subparsers) -> None:
         help="any moment before the mistake, such as 2027-01-31T14:05:00Z, or without "
         "Z for local time",
     )
+    undelete.add_argument(
+        "--transaction",
+        metavar="ID",
+        type=int,
+        action="append",
+        default=[],
+        help="bring back only what this transaction has deleted; can be repeated. A "
+        "--service needs it, and lists the candidates without it",
+    )
     undelete.set_defaults(run=run_undelete)
 
     password = commands.add_parser(

@@ -78,13 +78,14 @@ async def mistaken_write(
         return
     async with _administrator(folder) as database:
         tables = ["orders"]
-        if not runs_built_in_shop(folder, descriptor):
+        if is_service := not runs_built_in_shop(folder, descriptor):
             tables = [row[0] for row in await database.fetch(USER_TABLES_SQL)]
         # Foreign keys and triggers are off, so that the order of the tables is free.
         await database.execute("SET session_replication_role = replica")
         before = await database.fetchval("SELECT clock_timestamp()")
         async with database.transaction():
             tags = [await database.execute(f"DELETE FROM {table}") for table in tables]
+            mistake = await database.fetchval("SELECT pg_current_xact_id()")
     if not (row_count := sum(int(tag.split()[1]) for tag in tags)):
         raise BenchError("the database has no row to delete yet")
     where = tables[0] if len(tables) == 1 else format_count(len(tables), "table")
@@ -92,7 +93,7 @@ async def mistaken_write(
     report.evidence.append(f"the administrator deleted {rows} from {where}")
     yield
     if operator.has_backup:
-        await operator.undelete(before)
+        await operator.undelete(before, mistake if is_service else None)
 
 
 @asynccontextmanager

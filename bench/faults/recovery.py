@@ -67,9 +67,13 @@ class Operator:
             raise BenchError("the target has no backup")
         return self.storage.backup_folder
 
-    async def undelete(self, before: datetime) -> None:
-        """Bring back the rows that a running shop has deleted since a moment."""
+    async def undelete(self, before: datetime, transaction: int | None) -> None:
+        """Bring back the rows that a running shop has deleted since a moment. For a
+        user's service, the operator must name the mistaken transaction.
+        """
         options = ["--dir", self.storage.root, "--time", before.isoformat()]
+        if transaction is not None:
+            options += ["--transaction", transaction]
         await self._run("central", "undelete", *options)
         self.report.record_step(
             "restored the deleted rows with `central undelete`", restored_data=True

@@ -13,10 +13,12 @@ Nothing is deleted but those and the generations that have expired.
 import hashlib
 import json
 import os
+import re
 import shutil
 import subprocess
 import tempfile
 import time
+from collections import deque
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, field, fields, is_dataclass
 from datetime import UTC, datetime
@@ -41,6 +43,7 @@ MOVED_FILE = "moved.json"
 DAY_S = 86_400
 SEGMENT_BYTES = 16 * 2**20
 TIMELINE_DIGITS = 8
+COMMIT_PATTERN = re.compile(r"lsn: (\S+), .* desc: COMMIT (\S+ \S+) UTC")
 ANOTHER_SHOP = (
     "{} holds the backup of another shop or database. Bring that one back with "
     "`chandlery central restore`, or choose another directory with --backup"
@@ -61,15 +64,16 @@ class Generation:
     # The WAL is on disk at least up to this position, which was written at `until_s`.
     timeline: int = 0
     lsn: int = 0
-    # If the database has stopped since `until_s`, these are the position of its last
-    # commit and the time of its next start. Each is 0 until that has happened.
+    # If the database has stopped since, this is the position of its last commit.
     stopped_lsn: int = 0
-    restarted_s: float = 0.0
+    # A restore has found that the shop committed nothing from then until this time.
+    idle_until_s: float = 0.0
 
-    def lasts_until(self, time_s: float) -> bool:
-        """Return whether the WAL is known to have all commits up to a time."""
-        was_stopped = bool(self.stopped_lsn) and not 0 < self.restarted_s < time_s
-        return time_s <= self.until_s or was_stopped
+    @property
+    def segment(self) -> str:
+        """The name of the WAL file in which `lsn` ends."""
+        high, low = divmod((self.lsn - 1) // SEGMENT_BYTES, 2**32 // SEGMENT_BYTES)
+        return f"{self.timeline:08X}{high:08X}{low:08X}"
 
 
 @dataclass
@@ -258,7 +262,7 @@ def _upgrade(index: dict[str, Any], folder: Path) -> dict[str, Any]:
             index["keys"] = [{"from_s": 0.0, "digests": keys}]
         lineage = None
         for entry in index["generations"]:
-            entry |= {"stopped_lsn": 0, "restarted_s": 0.0}
+            entry |= {"stopped_lsn": 0, "idle_until_s": 0.0}
             entry["continues"], lineage = entry["lineage"] == lineage, entry["lineage"]
     elif version != FORMAT_VERSION:
         raise ValueError("it is damaged, or needs a newer chandlery")
@@ -310,6 +314,20 @@ def read_wal(bin_dir: Path, files: dict[str, Path], *options: str) -> Iterator[s
                 errors="replace",
             ) as process:
                 yield from process.stdout or ()
+
+
+def find_last_commit(
+    bin_dir: Path, files: dict[str, Path], generation: Generation
+) -> tuple[int, float]:
+    """Return a position in the last commit of some WAL files, and its Unix time. The
+    search begins near the end of a generation, and gives zeros if it finds none.
+    """
+    later = {name: path for name, path in files.items() if name >= generation.segment}
+    lines = read_wal(bin_dir, later, "--rmgr=Transaction")
+    for commit in deque(filter(None, map(COMMIT_PATTERN.search, lines)), maxlen=1):
+        time_s = datetime.fromisoformat(f"{commit[2]}Z").timestamp()
+        return parse_lsn(commit[1]) + 1, time_s
+    return 0, 0.0
 
 
 def parse_lsn(text: str) -> int:

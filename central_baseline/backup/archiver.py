@@ -20,7 +20,6 @@ import fcntl
 import hashlib
 import logging
 import os
-import re
 import shutil
 import signal
 import sys
@@ -29,7 +28,6 @@ from collections import deque
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
-from datetime import datetime
 from pathlib import Path
 from typing import Any
 
@@ -41,8 +39,7 @@ from chandlery.central_baseline.backup.archive import (
     SEGMENT_BYTES,
     Archive,
     Generation,
-    parse_lsn,
-    read_wal,
+    find_last_commit,
 )
 from chandlery.central_baseline.config import read_json_object
 from chandlery.central_baseline.db.database import STATEMENT_ERROR_TYPES
@@ -61,7 +58,6 @@ PROBLEM_FILE = "problem"
 # A server without an application's database may still be reset by `first_start`.
 IDENTITY_SQL = f"""
 SELECT system_identifier::text AS system_id,
-       extract(epoch FROM pg_postmaster_start_time())::float8 AS started_s,
        coalesce(shobj_description(oid, 'pg_database'), '') AS lineage
 FROM pg_control_system(), pg_database
 WHERE datname = 'postgres' AND NOT pg_is_in_recovery()
@@ -75,11 +71,10 @@ SELECT extract(epoch FROM now())::float8 AS time_s,
 # The newest timeline's file of a segment also has the part before that timeline began.
 WAL_DIGEST_SQL = """
 SELECT sha256(pg_read_binary_file('pg_wal/' || max(name), 0, $2)) FROM pg_ls_waldir()
-WHERE substr(name, 9) = $1 AND pg_current_wal_lsn() >= $3
+WHERE substr(name, 9) = substr($1, 9) AND pg_current_wal_lsn() >= $3
 """
 TABLESPACE_SQL = f"SELECT spcname FROM pg_tablespace WHERE oid >= {FIRST_USER_OID}"
 RECEIVED_SQL = "SELECT application_name, write_lsn FROM pg_stat_replication"
-COMMIT_PATTERN = re.compile(r"lsn: (\S+), .* desc: COMMIT (\S+ \S+) UTC")
 ERRORS = (CentralError, OSError, *STATEMENT_ERROR_TYPES)
 
 
@@ -125,7 +120,7 @@ class _Session:
         self._heartbeats: deque[Any] = deque(maxlen=MAX_UNCONFIRMED_HEARTBEATS)
         self._tablespace: str | None = None
 
-    async def run(self, system_id: str, started_s: float) -> None:
+    async def run(self, system_id: str) -> None:
         archive, settings = self._archive, self._settings
         if archive.generations and archive.system_id != system_id:
             raise CentralError(ANOTHER_SHOP.format(archive.folder))
@@ -134,8 +129,6 @@ class _Session:
         archive.identity, archive.keep_days = settings.identity, settings.keep_days
         await self._delete_expired()
         last = archive.generations[-1] if archive.generations else None
-        if last:
-            last.restarted_s = last.restarted_s or started_s
         continued = last if last and await self._can_continue(last) else None
         tasks = [
             asyncio.create_task(self._record_progress()),
@@ -154,15 +147,13 @@ class _Session:
         """Return whether the server has the stored WAL's last segment, up to the last
         confirmed position. Each record there refers to the one before it.
         """
-        number, last_offset = divmod(generation.lsn - 1, SEGMENT_BYTES)
-        segment = "{:08X}{:08X}".format(*divmod(number, 2**32 // SEGMENT_BYTES))
-        files = self._archive.wal_files([generation])
-        file = files.get(f"{generation.timeline:08X}{segment}")
+        file = self._archive.wal_files([generation]).get(generation.segment)
         if not file or generation.lineage != self._lineage:
             return False
-        stored = file.read_bytes()[: last_offset + 1]
+        length = (generation.lsn - 1) % SEGMENT_BYTES + 1
+        stored = file.read_bytes()[:length]
         digest = await self._connection.fetchval(
-            WAL_DIGEST_SQL, segment, last_offset + 1, generation.lsn
+            WAL_DIGEST_SQL, generation.segment, length, generation.lsn
         )
         is_same = bool(digest == hashlib.sha256(stored).digest())
         return is_same and self._archive.is_present(generation)
@@ -180,24 +171,19 @@ class _Session:
                 position = received.get(stream.name) or 0
                 if beats := [one for one in self._heartbeats if one["lsn"] < position]:
                     generation.until_s, generation.timeline, generation.lsn = beats[-1]
-                    generation.stopped_lsn, generation.restarted_s = 0, 0.0
+                    generation.stopped_lsn = 0
                     stream.has_advanced.set()
             self._save()
             await asyncio.sleep(FLUSH_INTERVAL_S)
 
     def _record_stop(self, generation: Generation) -> None:
-        """Note the last commit of a server that has stopped, if the backup had kept up
-        with it. No heartbeat confirms the WAL of its last second.
+        """Note the last commit of a server that has stopped. No heartbeat confirms the
+        WAL of its last second.
         """
-        if self._heartbeats and generation.until_s > (
-            self._heartbeats[-1]["time_s"] - RESPONSE_TIMEOUT_S
-        ):
-            files = sorted(self._archive.wal_files([generation]).items())[-2:]
-            lines = read_wal(Path(self._settings.bin_dir), dict(files), "-rTransaction")
-            generation.stopped_lsn = generation.lsn
-            for lsn, moment in COMMIT_PATTERN.findall("".join(deque(lines, maxlen=9))):
-                generation.stopped_lsn = parse_lsn(lsn) + 1
-                generation.until_s = datetime.fromisoformat(f"{moment}Z").timestamp()
+        files = self._archive.wal_files([generation])
+        lsn, time_s = find_last_commit(Path(self._settings.bin_dir), files, generation)
+        if lsn > max(generation.lsn, generation.stopped_lsn):
+            generation.stopped_lsn, generation.until_s = lsn, time_s
             self._save()
 
     def _save(self) -> None:
@@ -367,7 +353,7 @@ async def _archive_from(settings: ArchiverSettings, server: str) -> None:
     try:
         if identity := await connection.fetchrow(IDENTITY_SQL):
             session = _Session(settings, server, connection, identity["lineage"])
-            await session.run(identity["system_id"], identity["started_s"])
+            await session.run(identity["system_id"])
     finally:
         connection.terminate()
 

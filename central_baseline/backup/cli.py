@@ -101,7 +101,7 @@ def undelete_rows(folder: Path, arguments: argparse.Namespace) -> int:
     settings = archiver.ArchiverSettings(**read_json_object(file))
     is_service = read_record(folder)[1].get("service") is not None
     with using_own_database():
-        rows = undelete(settings, time_s, folder, is_service)
+        rows = undelete(settings, time_s, folder, is_service, arguments.transaction)
     result = {"time_s": time_s, "rows": rows}
     print(json.dumps(result) if arguments.json else describe_undeleted(rows))
     return 0

@@ -117,21 +117,6 @@ def _check_may_write(
         )
 
 
-def _note_start_without_backup(shop: Path) -> None:
-    """Tell the backup that a shop leaves that it runs again. A restore would otherwise
-    take every later moment for one at which the shop was still stopped.
-    """
-    try:
-        if choice := BackupChoice.load(shop):
-            archive = Archive.load(Path(choice.folder))
-            if archive.shop == str(shop) and archive.generations:
-                last = archive.generations[-1]
-                last.restarted_s = last.restarted_s or time.time()
-                archive.save()
-    except (StorageError, OSError) as error:
-        LOG.warning("the earlier backup cannot record this start: %s", error)
-
-
 def build_backup_components(
     settings: DeploymentSettings, layout: DirectoryLayout, servers: Iterable[str]
 ) -> list[Component]:
@@ -140,7 +125,6 @@ def build_backup_components(
     """
     shop = layout.folder.resolve()
     if settings.no_backup:
-        _note_start_without_backup(shop)
         remove_durably(layout.folder / CHOICE_FILE)
     choice = choose_backup(layout.folder, settings.backup, settings.backup_days)
     if choice is None:
@@ -155,8 +139,6 @@ def build_backup_components(
     os.close(archiver.lock_archive(folder))
     if archive.generations:
         _check_may_write(archive, shop, choice, settings.backup is not None)
-    if (earlier := BackupChoice.load(shop)) and earlier.folder != choice.folder:
-        _note_start_without_backup(shop)
     choice = replace(choice, start_count=archive.start_count + 1)
     choice.remember(layout.folder)
     data = postgres_data_folders(layout.folder)

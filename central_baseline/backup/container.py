@@ -45,7 +45,9 @@ def restore_volumes(
     if archive.identity != settings.identity:
         raise UnsafeOperationError(ANOTHER_SHOP.format(archive.folder))
     kept, is_cluster = restore.name_for_replaced_data(), len(settings.servers) > 1
+    restore.extend_while_idle(archive, volumes[: len(settings.servers)])
     time_s = restore.replace_database(archive, time_s, volumes, kept, is_cluster)
+    restore.save_idle_time(archive)
     restore.allow_start(volumes)
     print(
         f"restored to {format_time(time_s)}; each volume keeps its old data in {kept}"
@@ -72,7 +74,7 @@ def main(argv: list[str]) -> int:
         elif time_s is None:
             raise UsageError("--undelete needs --time")
         else:
-            rows = undelete(settings, time_s, arguments.volumes[0], is_service=False)
+            rows = undelete(settings, time_s, arguments.volumes[0])
             print(describe_undeleted(rows))
     except (CentralError, OSError) as error:
         print(f"{arguments.action}: {error}", file=sys.stderr)

@@ -19,6 +19,7 @@ import sys
 from collections import deque
 from collections.abc import Mapping
 from pathlib import Path
+from typing import NamedTuple
 
 from chandlery.central_baseline.backup.archive import (
     SEGMENT_BYTES,
@@ -44,16 +45,25 @@ READY_BANNER = "PostgreSQL stand-alone backend"
 END_OF_WAL_ERROR = "recovery ended before configured recovery target was reached"
 
 
+class Commit(NamedTuple):
+    """A place in the WAL: just before or just after a transaction's commit."""
+
+    transaction: int
+    is_included: bool
+
+
 def rebuild(
     archive: Archive,
     time_s: float | None,
     data: Path,
     database: str = "postgres",
     sql: str = "",
+    stop: Commit | None = None,
 ) -> float:
     """Create a cleanly stopped database on a new timeline, and run one line of SQL in
     it. Return the restored Unix time, which is earlier than `time_s` if the shop was
-    stopped then. Raises StorageError.
+    stopped then. With `stop`, the replay continues from that time to a commit. Raises
+    StorageError.
     """
     errors = []
     try:
@@ -63,7 +73,9 @@ def rebuild(
     for n, generation in reversed(list(enumerate(history))):
         if time_s is None or generation.from_s <= time_s:
             try:
-                return _rebuild_from(archive, history[n:], time_s, data, database, sql)
+                return _rebuild_from(
+                    archive, history[n:], time_s, data, database, sql, stop
+                )
             except (StorageError, OSError) as error:
                 errors.append(f"{archive.folder_of(generation)}: {error}")
                 if n:
@@ -83,6 +95,7 @@ def _rebuild_from(
     data: Path,
     database: str,
     sql: str,
+    stop: Commit | None,
 ) -> float:
     shutil.copytree(archive.base_of(history[0]), data)
     _run(data, "pg_verifybackup", "--quiet", str(data))
@@ -107,13 +120,20 @@ def _rebuild_from(
     (data / "pg_tblspc").chmod(0o500)
     try:
         if time_s is not None:
-            target = f"--recovery_target_time={format_time(time_s)}"
+            target = [f"--recovery_target_time={format_time(time_s)}"]
+            if stop:
+                target = [
+                    f"--recovery_target_xid={stop.transaction}",
+                    f"--recovery_target_inclusive={stop.is_included}",
+                ]
             try:
-                _run(data, "postgres", *options, target, database, wal=wal, sql=sql)
+                _run(data, "postgres", *options, *target, database, wal=wal, sql=sql)
                 return time_s
             except StorageError as error:
-                if END_OF_WAL_ERROR not in str(error) or not last.lasts_until(time_s):
+                if stop or END_OF_WAL_ERROR not in str(error):
                     raise
+                if time_s > max(last.until_s, last.idle_until_s):
+                    raise StorageError("its WAL ends before that time") from None
         _run(data, "postgres", *options, database, wal=wal, sql=sql)
     finally:
         (data / "pg_tblspc").chmod(0o700)

@@ -8,14 +8,20 @@ clone it. The lease store begins empty, as it describes the old data.
 
 import os
 import shutil
+import sys
 import tempfile
+import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 
-from chandlery.central_baseline.backup.archive import MOVED_FILE, Archive
+from chandlery.central_baseline.backup.archive import (
+    MOVED_FILE,
+    Archive,
+    find_last_commit,
+)
 from chandlery.central_baseline.backup.component import BackupChoice
 from chandlery.central_baseline.backup.replay import rebuild
 from chandlery.central_baseline.config import (
@@ -24,11 +30,13 @@ from chandlery.central_baseline.config import (
     DirectoryLayout,
 )
 from chandlery.central_baseline.errors import (
+    CentralError,
     UnsafeOperationError,
     UsageError,
 )
 from chandlery.central_baseline.record import read_record
 from chandlery.central_baseline.rungs import find_topology
+from chandlery.central_baseline.servers.binaries import POSTGRES, find_companion_tool
 from chandlery.central_baseline.servers.etcd import STORE_FOLDER
 from chandlery.central_baseline.servers.first_start import reset_external_etcd
 from chandlery.central_baseline.servers.lost_data import (
@@ -90,8 +98,9 @@ def restore_shop(
     kept = name_for_replaced_data()
     with layout.lock():
         kill_leftover_processes(layout.folder)
-        first = layout.folder / ("db1" if is_cluster else "database")
-        nodes = [first, *sorted(layout.folder.glob("db[2-9]"))]
+        is_writer = archive.shop == str(folder.resolve())
+        extend_while_idle(archive, _nodes(Path(archive.shop), is_cluster))
+        nodes = _nodes(layout.folder, is_cluster)
         restored_s = replace_database(archive, time_s, nodes, kept, is_cluster)
         replace_keys(keys, layout.folder, kept)
         if etcd_hosts:
@@ -100,11 +109,42 @@ def restore_shop(
         choice = BackupChoice.load(folder) or BackupChoice(
             str(archive.folder), archive.keep_days
         )
-        if archive.shop == str(folder.resolve()):
+        if is_writer:
             replace(choice, start_count=archive.start_count).remember(folder)
+            save_idle_time(archive)
         allow_start(nodes)
     paths = (path / kept for path in (folder, *nodes))
     return restored_s, list(filter(Path.exists, paths))
+
+
+def _nodes(shop: Path, is_cluster: bool) -> list[Path]:
+    return [shop / ("db1" if is_cluster else "database"), *sorted(shop.glob("db[2-9]"))]
+
+
+def extend_while_idle(archive: Archive, nodes: Sequence[Path]) -> None:
+    """Let the backup cover the time until now if its last commit is also the last one
+    on its shop's database nodes. The backup alone cannot tell a stopped shop from one
+    that sells without it.
+    """
+    now_s, wals = time.time(), [node / "data/pg_wal" for node in nodes]
+    if not archive.generations or not all(map(os.path.isdir, wals)):
+        return
+    last = archive.generations[-1]
+    with suppress(CentralError):  # If the base backup is damaged, `rebuild` says so.
+        tool = find_companion_tool(POSTGRES, "pg_waldump", [archive.base_of(last)])
+        files = ({path.name: path for path in wal.glob("[0-9A-F]*")} for wal in wals)
+        commit = max(find_last_commit(tool.parent, one, last) for one in files)
+        if commit == (last.stopped_lsn, last.until_s):
+            last.idle_until_s = now_s
+
+
+def save_idle_time(archive: Archive) -> None:
+    """Keep the result of `extend_while_idle`, whose proof a restore has replaced."""
+    try:
+        if archive.generations[-1].idle_until_s:
+            archive.save()
+    except OSError as error:
+        print(f"the backup cannot record the shop's stop: {error}", file=sys.stderr)
 
 
 def restore_manifest_keys(archive: Archive, folder: Path) -> None:

@@ -11,7 +11,8 @@ others first, and meanwhile tells them that it is empty:
   That needs a majority of them.
 
 A member's data is deleted if a majority runs without listing it, because it belongs to
-an earlier store, or to a member that was replaced while its disk was missing.
+an earlier store, or to a member that was replaced while its disk was missing. A member
+with data therefore also waits, until too few others are left to form such a majority.
 
 Source: etcd documentation, "Runtime reconfiguration"; etcdserver/api/etcdhttp/peer.go;
 wal/wal.go (Create).
@@ -204,60 +205,80 @@ class Membership:
         """Return the options with which the member may start, once it may. Raises
         ProcessStartError.
         """
-        data_dir, members = self._config.data_dir, self._config.members
-        if read_identity(data_dir) and 2 * await self.count_deniers() <= len(members):
-            return []  # etcd takes the members from its log.
-        await asyncio.to_thread(delete_member_data, data_dir)
         deadline_s = time.monotonic() + timeout_s
-        async with self._saying_that_it_is_empty():
+        async with self._saying_that_it_waits():
             while True:
                 try:
+                    if await self._may_keep_data():
+                        return []  # etcd takes the members from its log.
+                    await asyncio.to_thread(delete_member_data, self._config.data_dir)
                     return await self._find_place()
                 except _NotYet as reason:
                     if time.monotonic() > deadline_s:
                         raise ProcessStartError(
-                            f"{self._config.own.name} has no copy of the lease store, "
-                            f"and {reason}. If most copies are lost, stop all members, "
-                            f"delete the directory {STORE_FOLDER} of each, and start "
-                            "them again; it holds no orders"
+                            f"{self._config.own.name} has no copy of the lease store "
+                            f"that it may use, and {reason}. If most copies are lost, "
+                            f"stop all members, delete the directory {STORE_FOLDER} of "
+                            "each, and start them again; it holds no orders"
                         ) from None
                 await asyncio.sleep(POLL_INTERVAL_S)
 
-    async def count_deniers(self) -> int:
-        """Count the running members that do not list the owner of this one's data. If
-        it has none, count those that know that it had some.
-        """
-        views = await asyncio.gather(*map(self._ask_for_members, self._config.others))
+    async def _may_keep_data(self) -> bool:
         if (identity := read_identity(self._config.data_dir)) is None:
-            return sum(self._config.own.has_run_in(view or []) for view in views)
-        return sum(
-            all(record["id"] != identity.member for record in view)
+            return False
+        views = await self._views_without(identity)
+        half = len(self._config.members) / 2
+        if sum(map(bool, views)) <= half < len(views):
+            raise _NotYet("too few members confirm its data")
+        return len(views) <= half
+
+    async def _views_without(self, own: StoredIdentity) -> list[list[MemberRecord]]:
+        """Return the lists that lack this member, and [] for each that may yet."""
+        views = await self._ask_others(own.store)
+        return [
+            view
             for view in views
-            if view
-        )
+            if view is not None and all(record["id"] != own.member for record in view)
+        ]
+
+    async def is_denied(self) -> bool:
+        """Return whether a running member does not list the owner of this one's data.
+        If it has none, return whether one knows that it had some.
+        """
+        if identity := read_identity(self._config.data_dir):
+            return any(await self._views_without(identity))
+        views = await self._ask_others()
+        return any(self._config.own.has_run_in(view or []) for view in views)
 
     @asynccontextmanager
-    async def _saying_that_it_is_empty(self) -> AsyncIterator[None]:
-        async def answer(_: web.BaseRequest) -> web.Response:
-            # A connection can outlive this server, and etcd's peers would reuse it.
-            response = web.json_response(None)
-            response.force_close()
-            return response
+    async def _saying_that_it_waits(self) -> AsyncIterator[None]:
+        async def answer(request: web.BaseRequest) -> web.Response:
+            own = read_identity(self._config.data_dir)
+            agrees = own is None or request.query.get("store") == str(own.store)
+            return web.json_response(None if agrees else [])
 
-        config = self._config
-        runner = web.ServerRunner(web.Server(answer, access_log=None))
-        await runner.setup()
+        loop = asyncio.get_running_loop()
+        server = await loop.create_server(
+            web.Server(answer, access_log=None),
+            self._config.listen_host,
+            self._config.own.peer_port,
+            ssl=self._tls_context(ssl.PROTOCOL_TLS_SERVER),
+        )
         try:
-            tls = self._tls_context(ssl.PROTOCOL_TLS_SERVER)
-            port = config.own.peer_port
-            await web.TCPSite(runner, config.listen_host, port, ssl_context=tls).start()
             yield
         finally:
-            await runner.cleanup()
+            # asyncio leaks a connection that it has accepted in the last iteration
+            # before `close`. No other may remain either, as etcd's peers would use it.
+            for listener in server.sockets:
+                loop.remove_reader(listener)
+            await asyncio.sleep(0)
+            server.close()
+            server.abort_clients()
+            await server.wait_closed()
 
     async def _find_place(self) -> list[str]:
         own, others = self._config.own, self._config.others
-        answers = await asyncio.gather(*map(self._ask_for_members, others))
+        answers = await self._ask_others()
         if own == self._config.members[0] and all(one is None for one in answers):
             return self._founding_options(secrets.token_hex(8))
         views = {one: view for one, view in zip(others, answers, strict=True) if view}
@@ -274,15 +295,18 @@ class Membership:
                 continue  # Another member may belong to a majority.
         raise _NotYet("no majority of the members admits it")
 
-    async def _ask_for_members(self, member: Member) -> list[MemberRecord] | None:
-        """Return None if the member is empty, and [] if it does not respond."""
-        try:
-            records: list[MemberRecord] | None = await self._request(
-                member.member_list_url
-            )
-        except REQUEST_ERRORS:
-            return []
-        return records
+    async def _ask_others(self, store: int = 0) -> list[list[MemberRecord] | None]:
+        """Return each other member's list. It is None for one that waits with no data
+        or with that of `store`, and [] for one that has other data or does not respond.
+        """
+
+        async def ask(member: Member) -> Any:
+            try:
+                return await self._request(f"{member.member_list_url}?store={store}")
+            except REQUEST_ERRORS:
+                return []
+
+        return await asyncio.gather(*map(ask, self._config.others))
 
     async def _join(self, helper: Member, records: list[MemberRecord]) -> list[str]:
         own, members = self._config.own, self._config.members
@@ -379,7 +403,7 @@ class EtcdServer(ThirdPartyServer):
         """etcd exits when it learns that it has been replaced, or that it has run
         before. The others cannot tell `prepare` so until they have replayed their logs.
         """
-        return await self._membership.count_deniers() > 0
+        return await self._membership.is_denied()
 
     async def is_ready(self) -> bool:
         return await self._membership.is_serving()

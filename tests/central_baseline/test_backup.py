@@ -201,25 +201,40 @@ async def test_undelete_brings_back_orders_as_they_were_and_keeps_later_ones(
 
 
 @pytest.mark.long
-async def test_undelete_brings_back_the_rows_of_a_service(tmp_path_factory):
+async def test_undelete_brings_back_only_what_a_services_mistake_deleted(
+    tmp_path_factory,
+):
     shop = new_shop("single", tmp_path_factory)
     service = "python -m http.server {port} --bind 127.0.0.1"
     options = ("--service", service, "--service-dir", tmp_path_factory.mktemp("site"))
     async with shop.running("--backup", shop.backup, *options):
         await shop.sql(
             'CREATE TABLE "A b" (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY, '
-            "name text, big text GENERATED ALWAYS AS (upper(name)) STORED)"
-        )
-        moment = format_time(time.time())
-        await shop.sql(
+            "name text, big text GENERATED ALWAYS AS (upper(name)) STORED)",
+            'CREATE TABLE jobs (id int PRIMARY KEY, owner int REFERENCES "A b")',
             """INSERT INTO "A b" (name) VALUES ('a'), ('b')""",
-            'DELETE FROM "A b"',
-            """INSERT INTO "A b" (name) VALUES ('c')""",
+            "INSERT INTO jobs SELECT generate_series(1, 4), 1",
         )
-        code, output = await central("undelete", shop.folder, "--time", moment)
+        undelete = ("undelete", shop.folder, "--time", format_time(time.time()))
+        delete = "DELETE FROM jobs WHERE id = {} RETURNING pg_current_xact_id()".format
+        _, mistake, _, _ = [await shop.sql(delete(job)) for job in range(1, 5)]
+        truncation = await shop.sql(
+            'TRUNCATE "A b" CASCADE',
+            "SELECT xmin FROM pg_class WHERE relname = 'A b'",
+        )
+        await shop.sql("""INSERT INTO "A b" (name) VALUES ('c')""")
+
+        code, output = await central(*undelete)
+        assert (code, f"{mistake}  deleted 1 in" in output) == (3, True), output
+        assert f"{truncation}  truncated" in output
+        code, output = await central(*undelete, "--transaction", mistake)
+        assert (code, "jobs_owner_fkey" in output) == (3, True), output
+        both = (f"--transaction={one}" for one in (mistake, truncation))
+        code, output = await central(*undelete, *both)
         assert code == 0, output
         names = await shop.sql('SELECT array_agg(big ORDER BY id) FROM "A b"')
         assert names == ["A", "B", "C"]
+        assert await shop.sql("SELECT array_agg(id) FROM jobs") == [2]
 
 
 @dataclass
@@ -298,6 +313,26 @@ async def test_backup_with_damaged_wal_is_restored_to_an_earlier_time(
     await shop.restored(stopped.moment_s)
     async with shop.running():
         assert await shop.orders() == stopped.early
+
+
+async def test_moment_after_the_backups_end_needs_proof_that_the_shop_was_stopped(
+    stopped, tmp_path_factory
+):
+    shop = stopped.shop.copy_to(tmp_path_factory.mktemp("b"))
+    archive = Archive.load(shop.backup)
+    archive.shop = str(shop.folder)
+    archive.save()
+    rehearsal = Shop("single", shop.folder.with_name("rehearsal"), shop.backup)
+    await rehearsal.restored(time.time())
+    async with shop.running():  # The backup learns nothing of this start.
+        await shop.buy(1)
+    moment_s = time.time()
+    for target in (rehearsal, shop):
+        code, output = await target.restore(moment_s)
+        assert (code, "ends before" in output) == (4, True)
+    file = shop.folder / "run/backup/archiver.json"
+    arguments = [file, shop.folder / "database", "--time", format_time(moment_s)]
+    assert container.main(["restore", *map(str, arguments)]) == 4
 
 
 async def test_restore_leaves_another_shop_alone(stopped, tmp_path):

@@ -1,6 +1,7 @@
 """Runs seeded sequences of an operator's actions on real shops, and compares every
 restore with a model: the orders that were acknowledged at a moment, each with the key
-that opens its address. Only a damaged backup may be refused, and then nothing changes.
+that opens its address. Only a damaged backup may be refused, or a moment after its end
+once the shop's own data is gone, and then nothing changes.
 """
 
 import asyncio
@@ -34,9 +35,24 @@ class Model:
     shops: AsyncExitStack
     orders: Orders = field(default_factory=dict)
     moments: list[tuple[Shop, float, Orders]] = field(default_factory=list)
+    unproven_s: set[float] = field(default_factory=set)
 
     def mark(self) -> None:
         self.moments.append((self.shop, time.time(), dict(self.orders)))
+
+    def lose_proof_of_stop(self) -> None:
+        until_s = self.shop.generations[-1].until_s
+        self.unproven_s |= {time_s for _, time_s, _ in self.moments if time_s > until_s}
+
+    async def restores(self, shop: Shop, time_s: float, orders: Orders) -> bool:
+        before = contents(shop.folder)
+        code, output = await shop.restore(time_s)
+        if code == 0:
+            await self.check(shop, orders)
+        else:
+            assert (code, time_s in self.unproven_s) == (4, True), output
+            assert not before or contents(shop.folder) == before
+        return code == 0
 
     async def up(self) -> None:
         if not self.shop.rung.layout.is_locked():
@@ -86,6 +102,7 @@ class Model:
         await self.shop.archived()
         await self.down()
         shutil.rmtree(self.shop.folder)
+        self.lose_proof_of_stop()
         await self.shop.restored()
         await self.check(self.shop, self.orders)
 
@@ -93,17 +110,15 @@ class Model:
         await self.down()
         own = [moment for moment in self.moments if moment[0] is self.shop]
         _, time_s, orders = self.rng.choice(own)
-        await self.shop.restored(time_s)
-        await self.check(self.shop, orders)
-        self.orders = dict(orders)
+        if await self.restores(self.shop, time_s, orders):
+            self.orders = dict(orders)
 
     async def rehearse(self, moment: tuple[Shop, float, Orders] | None = None) -> None:
         shop, time_s, orders = moment or self.rng.choice(self.moments)
         if shop.rung.layout.is_locked():
             await shop.archived()
         rehearsal = Shop(shop.topology, self.root / "rehearsal", shop.backup)
-        await rehearsal.restored(time_s)
-        await self.check(rehearsal, orders)
+        await self.restores(rehearsal, time_s, orders)
         shutil.rmtree(rehearsal.folder)
 
     async def damage(self) -> None:
@@ -125,6 +140,7 @@ class Model:
         ).restore()
         print(f"with {file} damaged: {output}")
         if code == 0:
+            self.lose_proof_of_stop()  # Only the copy of the backup has recorded it.
             await self.check(self.shop, self.orders)
         else:
             assert code == 4

@@ -3,7 +3,6 @@
 import json
 import os
 import shutil
-import time
 
 import pytest
 
@@ -88,29 +87,13 @@ def test_only_the_writer_or_an_explicit_successor_gets_the_backup(tmp_path):
     start(shop)
 
 
-@pytest.mark.parametrize("has_another", [False, True])
-def test_backup_lasts_only_until_its_shop_starts_without_it(tmp_path, has_another):
-    shop, copy, backup = tmp_path / "shop", tmp_path / "copy", tmp_path / "backup"
-    plan_start(shop, backup=str(backup))
-    stopped = Generation(1, "", stopped_lsn=1)
-    Archive(backup, "single", str(shop), generations=[stopped]).save()
-    shutil.copytree(shop, copy)
-    plan_start(copy, no_backup=True)
-    stopped_s = time.time()
-    options = {"backup": str(tmp_path / "new")} if has_another else {"no_backup": True}
-    plan_start(shop, **options)
-    [generation] = Archive.load(backup).generations
-    assert generation.lasts_until(stopped_s)
-    assert not generation.lasts_until(time.time())
-
-
 def test_index_of_format_1_promises_no_moment_after_its_last_heartbeat(tmp_path):
     entry = dict(number=1, lineage="", from_s=1, until_s=2, timeline=1, lsn=9)
     index = dict(format=1, topology="single", shop="", system_id="", keep_days=7)
     index |= {"keys": {}, "generations": [entry]}
     (tmp_path / "backup.json").write_text(json.dumps(index))
     [generation] = Archive.load(tmp_path).generations
-    assert (generation.lasts_until(2), generation.lasts_until(3)) == (True, False)
+    assert (generation.until_s, generation.idle_until_s) == (2, 0)
 
 
 @pytest.mark.parametrize(

@@ -2,6 +2,7 @@
 
 import asyncio
 import shutil
+from contextlib import closing
 
 import pytest
 
@@ -9,11 +10,12 @@ from chandlery.central_baseline.servers.etcd import (
     EtcdServer,
     Member,
     MemberConfig,
+    Membership,
     read_identity,
 )
 from chandlery.central_baseline.servers.etcd_identity import derive_identity_files
 from chandlery.common.ports import LOOPBACK_HOST, find_free_ports
-from chandlery.common.processes.children import ProcessManager
+from chandlery.common.processes.children import ProcessManager, ProcessStartError
 from chandlery.common.processes.component import Component
 from chandlery.common.processes.meter import ResourceMeter
 from tests.central_baseline.test_lease_store import ask
@@ -50,7 +52,7 @@ async def run_once(machines, folder):
     return [read_identity(folder / machine.name) for machine in machines]
 
 
-async def test_disk_of_an_earlier_store_is_replaced_in_the_running_one(
+async def test_disk_of_an_earlier_store_is_replaced_if_all_start_together(
     machines, tmp_path
 ):
     [earlier] = {ids.store for ids in await run_once(machines, tmp_path)}
@@ -60,8 +62,19 @@ async def test_disk_of_an_earlier_store_is_replaced_in_the_running_one(
     assert later != earlier
     shutil.rmtree(tmp_path / "c")
     (tmp_path / "earlier-c").rename(tmp_path / "c")
-    await asyncio.gather(*(machine.start() for machine in machines[:2]))
     assert {ids.store for ids in await run_once(machines, tmp_path)} == {later}
+
+
+async def test_member_that_stops_waiting_closes_an_unfinished_handshake(machines):
+    [server] = machines[0].server_processes
+    waiting = asyncio.create_task(Membership(server._config).wait_for_place(1))
+    await asyncio.sleep(0.1)
+    port = server._config.own.peer_port
+    reader, writer = await asyncio.open_connection(LOOPBACK_HOST, port)
+    with closing(writer):
+        with pytest.raises(ProcessStartError, match="not all other"):
+            await waiting
+        assert await asyncio.wait_for(reader.read(), 20) == b""
 
 
 async def test_disk_of_a_replaced_member_returns_at_the_next_start(machines, tmp_path):
