@@ -94,20 +94,23 @@ const { choose } = await load("chain/branches");
 const [old, rolledBack, anchor, seenHeight, newHeight] = given;
 localStorage.clear();
 anchor.chainId = BigInt(anchor.chainId);
-// Each visit is a new page, which has only the browser's storage.
-const visit = (chain, newest) => {
-  const told = {
-    eth_getBlockByNumber: (at) => (at > newest ? null : chain[at][0]),
-    qbft_getCommitCertificate: (at) => chain[at][1],
-    qbft_getValidatorsByBlockNumber: () => anchor.validators,
-  };
-  const ask = async (calls) => calls.map(([method, at]) => told[method](Number(at)));
-  const rpc = { agreed: async () => newest, first: (prove) => prove(ask) };
-  const head = new ProvenState(rpc, anchor).head();
-  return head.then((block) => Number(block.number), (error) => error);
+// A visit is a new page with only the browser's storage, unless the tab stays open.
+let [chain, newest, state] = [];
+const told = {
+  eth_getBlockByNumber: (at) => (at > newest ? null : chain[at][0]),
+  qbft_getCommitCertificate: (at) => chain[at][1],
+  qbft_getValidatorsByBlockNumber: () => anchor.validators,
+};
+const ask = async (calls) => calls.map(([method, at]) => told[method](Number(at)));
+const rpc = { agreed: async () => newest, first: (prove) => prove(ask) };
+const visit = async (served, height, staysOpen = false) => {
+  [chain, newest] = [served, height];
+  if (staysOpen) await state.renew();
+  else state = new ProvenState(rpc, anchor);
+  return state.head().then((block) => Number(block.number), (error) => error);
 };
 const seen = [await visit(old, seenHeight)];
-const error = await visit(rolledBack, newHeight);
+const error = await visit(rolledBack, newHeight, newHeight !== seenHeight);
 seen.push(error, await visit(old, seenHeight));
 if (error.blocks) choose(error, error.blocks[1]);
 seen.push(await visit(rolledBack, 8), await visit(old, 8));

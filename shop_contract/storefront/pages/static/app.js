@@ -3,6 +3,7 @@
 /** @import { World } from "./types.js" */
 
 import { forgetAddresses } from "./addresses.js";
+import { Forked } from "./chain/branches.js";
 import { Checkout } from "./checkout.js";
 import { h, heading } from "./dom.js";
 import { keepDraftsOf, SIGNED_OUT } from "./drafts.js";
@@ -14,6 +15,7 @@ import { aboutView } from "./views/about.js";
 import { accountView } from "./views/account.js";
 import { countBasket } from "./views/basket.js";
 import { boardView, forgetBoard } from "./views/board.js";
+import { forkedView } from "./views/continued.js";
 import { designView } from "./views/design.js";
 import { orderView, ordersView } from "./views/orders.js";
 import { explain, FIELDS, REASONS } from "./words.js";
@@ -48,6 +50,7 @@ export class App {
   #onRead = () => {};
   #control = null; // The control that the current notice belongs to.
   #back = null; // The view to return to after signing in.
+  #fork = null; // A Forked error, whose view replaces every other.
 
   /** @param {World} world */
   constructor(world) {
@@ -111,15 +114,26 @@ export class App {
 
   /** @returns {Promise<View>} */
   async #load(name, id) {
+    if (this.#fork) {
+      status.replaceChildren(); // It may still confirm a payment.
+      return forkedView(this.#fork, () => location.reload());
+    }
     try {
       if (name === "order") return await orderView(this, Number(id));
       return await (Object.hasOwn(VIEWS, name) ? VIEWS[name] : VIEWS.design).view(this);
     } catch (error) {
+      if (this.#noteFork(error)) return this.#load(name, id);
       const retry = h("button", { type: "button", id: "again", onclick: () => this.show() }, "Try again");
       // The view also retries by itself, without taking the focus from elsewhere.
       const poll = () => (main.contains(document.activeElement) ? this.refresh(true) : this.show({ focus: false, isUnasked: true }));
       return Object.assign([heading("failed", "That did not work"), failure(error), retry], { poll, pollMs: RETRY_MS });
     }
+  }
+
+  // Whether the error shows that the chain has forked, so that no view may stay.
+  #noteFork(error) {
+    if (error instanceof Forked) this.#fork = error;
+    return error instanceof Forked;
   }
 
   // Removes a person's data from the tab once that person is no longer the one signed in.
@@ -147,6 +161,7 @@ export class App {
       await view.poll();
       if (view.isStale?.()) words = OUTDATED;
     } catch (error) {
+      if (this.#noteFork(error)) return this.show();
       logUnexpected(error);
       words = OUTDATED;
     }
@@ -231,6 +246,7 @@ export class App {
 
   // Shows an error. If a form field caused it, it stays next to that field until the field is edited.
   fail(error, control = null) {
+    if (this.#noteFork(error)) return void this.show();
     const notice = failure(error);
     const ids = error.fields ?? FIELDS[notice.dataset.reason] ?? [];
     const form = (control?.isConnected ? control : document.getElementById(control?.id))?.form;

@@ -14,7 +14,7 @@ export class Forked extends Unproven {
   constructor(blocks, genesis) {
     const height = Math.min(...blocks.map(({ number }) => number));
     super(
-      `This shop's chain forked at or before block ${height}, so recent payments may be lost. Reload the page to decide whether to continue.`,
+      `This shop's chain forked at or before block ${height}, so recent payments may be lost.`,
     );
     this.words = this.message;
     this.height = height;

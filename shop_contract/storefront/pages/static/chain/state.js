@@ -93,6 +93,10 @@ export class ProvenState {
   async #look() {
     const began = Date.now();
     const agreed = Number(await this.#rpc.agreed("eth_blockNumber"));
+    if (agreed && agreed < this.#least) {
+      // The nodes are behind, or were rolled back. Only the evidence of a rollback matters here.
+      await this.#rpc.first((ask) => this.#proven(ask, agreed)).catch(() => requireNoFork(this.#anchor.genesis));
+    }
     const number = Math.max(agreed, this.#least);
     if (number !== Number(this.#head?.number ?? -1)) {
       const found = await this.#rpc.first((ask) => this.#proven(ask, number));
