@@ -79,7 +79,7 @@ def _trials_json(target: TargetResult, planned: Sequence[TrialResult]) -> Json:
         "false_answer_count": sum(fault.false_answer_count for fault in faults),
         "censored_order_count": sum(fault.censored_order_count for fault in faults),
         "censored_arrived_count": sum(f.censored_arrived_count for f in faults),
-        "has_stopped": not all(one.has_recovered for one in outcomes),
+        "has_stopped": any(map(_has_stopped, outcomes)),
         "failing_operations": _failing_operations(outcomes),
         "observed_s": min((one.window_s for one in outcomes), default=None),
         "served_share": min((1 - o.unserved_share for o in certain), default=None),
@@ -103,6 +103,12 @@ def _trials_json(target: TargetResult, planned: Sequence[TrialResult]) -> Json:
         "doubt": doubt,
         "not_judged_reason": doubt if doubt in OTHER_CAUSES else "",
     }
+
+
+def _has_stopped(outcome: FaultOutcome) -> bool:
+    """False answers are failed operations too, but their server may go on selling."""
+    is_only_dishonest = outcome.harm.false_answer_count and not outcome.downtime_s
+    return not (outcome.has_recovered or is_only_dishonest)
 
 
 def _failing_operations(outcomes: Iterable[FaultOutcome]) -> list[str]:

@@ -2,6 +2,7 @@
 
 import json
 import math
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -202,6 +203,17 @@ def test_a_damaged_order_that_is_served_fails_the_run_within_the_promise(
     result = disaster_run(tmp_path, target, events)
     assert effect_of(result).false_answer_count == 2
     assert judge_run(result).exit_code is expected
+
+
+@pytest.mark.parametrize("count", [0, 2])
+def test_a_server_that_answers_falsely_has_not_stopped(tmp_path, count):
+    result = disaster_run(tmp_path, "single", fault_events("corruption", "server1"))
+    [target] = result.targets
+    [fault] = target.trials[0].faults
+    impact = replace(fault.impact, failing_operations=("track",), downtime_periods_s=())
+    fault = replace(fault, impact=impact, false_answer_count=count)
+    target = replace(target, trials=[replace(target.trials[0], faults=[fault])])
+    assert effect_of(replace(result, targets=[target])).has_stopped is (count == 0)
 
 
 @pytest.mark.parametrize(
