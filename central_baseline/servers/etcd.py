@@ -306,7 +306,7 @@ class Membership:
             except REQUEST_ERRORS:
                 return []
 
-        return await asyncio.gather(*map(ask, self._config.others))
+        return list(await asyncio.gather(*map(ask, self._config.others)))
 
     async def _join(self, helper: Member, records: list[MemberRecord]) -> list[str]:
         own, members = self._config.own, self._config.members
