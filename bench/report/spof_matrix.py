@@ -108,7 +108,8 @@ def _summary(matrix: SpofMatrix, faults: Sequence[FaultResult]) -> list[str]:
     if faults:
         found = ", ".join(matrix.single_points_of_failure) or "none"
         count = format_count(len(faults), "fault")
-        lines.append(f"Single points of failure after {count}: {found}.")
+        tested = format_count(len({fault.component for fault in faults}), "component")
+        lines.append(f"Single points of failure after {count} on {tested}: {found}.")
     else:
         lines.append("No fault was run, so nothing is known.")
     if matrix.workload is not None and matrix.sessions_per_s:

@@ -152,7 +152,7 @@ def _reaction_rows(_: RunSetup, timeline: Timeline) -> Iterator[list[str]]:
 def _trials_table(failures: FailureFindings) -> list[ReportBlock]:
     header = (
         *("trial", "component", f"offered {failures.run.wording.rate_unit}", "outcome"),
-        *("repair after", "database back after", "normal after", "doubt"),
+        *("repair after", "database was back after", "normal after", "doubt"),
     )
     rows = _rows_by_fault(failures, _trial_row, shows_every_trial=True)
     return _captioned(header, rows, TRIALS_CAPTION)
