@@ -492,6 +492,7 @@ class CentralAdapter(ServiceWorkloadAdapter):
         self._initial_stock = 0
         self._last_preexisting_order_id = 0
         self._last_preexisting_reference = ""
+        self._preexisting_item_count = 0
         self._initial_escrow_balance = 0
 
     async def open(self) -> None:
@@ -502,6 +503,7 @@ class CentralAdapter(ServiceWorkloadAdapter):
         async for page in self._fetch_pages_of_orders(0):
             self._last_preexisting_order_id = int(page[-1]["id"])
             self._last_preexisting_reference = page[-1]["reference"]
+            self._preexisting_item_count += sum(order["quantity"] for order in page)
         ledger = _response_body_or_raise(
             await self._admin_request("GET", "/admin/ledger")
         )
@@ -637,6 +639,7 @@ class CentralAdapter(ServiceWorkloadAdapter):
             if references != [self._last_preexisting_reference]:
                 # The shop has lost its database, and numbers its orders from 1 again.
                 self._last_preexisting_order_id = self._initial_escrow_balance = 0
+                self._initial_stock += self._preexisting_item_count
         pages = self._fetch_pages_of_orders(self._last_preexisting_order_id)
         return tuple(
             [self._parse_stored_order(order) async for page in pages for order in page]

@@ -12,10 +12,11 @@ from chandlery.bench.clients.superuser import database_addresses, superuser_sess
 from chandlery.bench.faults.devices import compile_preload_library
 from chandlery.bench.faults.loop_disk import why_no_loop_disk
 from chandlery.bench.results.history import RawTrial, read_trial
+from chandlery.bench.running.preload import preload_orders
 from chandlery.bench.running.trial import TrialPlan, run_trial
 from chandlery.bench.targets.launch import Launcher
 from chandlery.bench.targets.spec import parse_target
-from chandlery.bench.workload.reading import parse_scenario
+from chandlery.bench.workload.reading import find_scenario, load_scenario, parse_scenario
 
 pytestmark = pytest.mark.system
 long = pytest.mark.long
@@ -34,6 +35,8 @@ think = {{ mean_ms = 50, max_ms = 100 }}
 session = [{{ name = "buyer", weight = 1, steps = ["place_order", "track"] }}]
 fault = [{{ kind = "{kind}", duration_s = 0.1, {settings} }}]
 """  # noqa: E501
+OUTLASTING_LOAD = {"after_s": 8}
+"""Orders must still arrive when the fault strikes, which a busy machine delays."""
 
 
 @dataclass
@@ -147,7 +150,9 @@ async def test_postgresql_that_flushes_late_loses_orders_in_a_power_loss(
     setting, tmp_path
 ):
     plant = with_setting(f"{setting} = off")
-    outcome = await measure("single", "power-loss", tmp_path, plant=plant, backup=True)
+    outcome = await measure(
+        "single", "power-loss", tmp_path, plant=plant, backup=True, **OUTLASTING_LOAD
+    )
     assert outcome.verdict.lost
 
 
@@ -190,9 +195,18 @@ async def test_node_that_skips_its_flush_loses_orders_in_a_power_loss(
 
 
 async def test_single_server_without_its_disk_loses_every_earlier_order(tmp_path):
-    outcome = await measure("single", "disk-loss", tmp_path)
+    @asynccontextmanager
+    async def sell_before_the_trial(running):
+        scenario = replace(load_scenario(find_scenario("quick")), past_orders=5)
+        await preload_orders(running, scenario, print)
+        yield
+
+    outcome = await measure(
+        "single", "disk-loss", tmp_path, plant=sell_before_the_trial
+    )
     assert outcome.earlier_orders <= set(outcome.verdict.lost)
     assert "empty database" in outcome.steps
+    assert [c.name for c in outcome.failed_checks] == ["no acknowledged order lost"]
 
 
 @long
@@ -239,7 +253,9 @@ async def test_replicas_refill_a_lost_disk(target, count, step, tmp_path):
 
 async def test_database_that_acknowledges_alone_loses_orders_with_its_disk(tmp_path):
     plant = with_setting("synchronous_commit = local")
-    outcome = await measure("replicated-detect-5s", "disk-loss", tmp_path, plant=plant)
+    outcome = await measure(
+        "replicated-detect-5s", "disk-loss", tmp_path, plant=plant, **OUTLASTING_LOAD
+    )
     assert outcome.verdict.lost
     assert "was held back" in outcome.events["done"]["evidence"]
 
