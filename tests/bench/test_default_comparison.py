@@ -138,14 +138,20 @@ def test_a_mistake_leaves_money_and_stock_conserved(target) -> None:
         assert trial["checks"]["stock matches orders"]["passed"]
 
 
-def test_each_fault_harms_the_data_of_the_expected_setups(comparison) -> None:
+def test_each_fault_gets_the_expected_grade_on_each_setup(comparison) -> None:
     faults = findings_of(analyse_run(RunFolder(comparison.folder))).faults
-    everybody = list(FAILING_ROLE_BY_TARGET)
-    harmed = [
-        [name for name in everybody if fault.worst(name).grade is Grade.HARMED]
+    unaided, aided, harmed = Grade.RECOVERED, Grade.NEEDED_OPERATOR, Grade.HARMED
+    grades = [
+        [max(unaided, fault.worst(name).grade) for name in FAILING_ROLE_BY_TARGET]
         for fault in faults
     ]
-    assert harmed == [[], ["single"], everybody[2:], everybody[:-1], everybody]
+    assert grades == [
+        [aided, unaided, unaided, unaided],
+        [harmed, unaided, unaided, unaided],
+        [aided, aided, harmed, harmed],
+        [harmed, harmed, harmed, unaided],
+        [harmed, harmed, harmed, harmed],
+    ]
 
 
 def test_throughput_latency_cost_and_downtime_are_measured(target) -> None:

@@ -86,10 +86,16 @@ SCENARIO_BY_TRIAL = {
     for whole in reversed(SCENARIOS)
     for trial in plan_fault_trials(whole, parse_targets(whole.targets), whole.seed)
 }
+CASES = [
+    (trial, target, operator)
+    for operator in ("idles", "acts")
+    for trial, target in SCENARIO_BY_TRIAL
+    if operator == "idles" or trial not in SCENARIOS[0].fault_trial_names
+]
+"""`make test-compare` grades the default's faults with an operator who acts."""
 
 
-@pytest.mark.parametrize("operator", ["acts", "idles"])
-@pytest.mark.parametrize(("trial", "target"), SCENARIO_BY_TRIAL)
+@pytest.mark.parametrize(("trial", "target", "operator"), CASES)
 async def test_unaided_recovery_is_the_same_if_the_operator_does_nothing(
     trial, target, operator, tmp_path
 ):
