@@ -16,7 +16,11 @@ from chandlery.bench.running.preload import preload_orders
 from chandlery.bench.running.trial import TrialPlan, run_trial
 from chandlery.bench.targets.launch import Launcher
 from chandlery.bench.targets.spec import parse_target
-from chandlery.bench.workload.reading import find_scenario, load_scenario, parse_scenario
+from chandlery.bench.workload.reading import (
+    find_scenario,
+    load_scenario,
+    parse_scenario,
+)
 
 pytestmark = pytest.mark.system
 long = pytest.mark.long
