@@ -2,13 +2,15 @@
 
     print(answer_text(findings))
 
-Each sentence is a fixed template. `analysis.judging.choice` decides what it says.
+Each sentence is a fixed template. `analysis.judging.choice` decides what it says. Its
+only figure is an outage that the first table shows for one of the faults that it names.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from chandlery.bench.analysis.comparing.comparison import Figure, clear_winner
+from chandlery.bench.analysis.failures.outcome import PAUSE_S_MAX
 from chandlery.bench.analysis.findings import RunFindings
 from chandlery.bench.analysis.judging.choice import (
     ChoiceFindings,
@@ -16,7 +18,7 @@ from chandlery.bench.analysis.judging.choice import (
     qualified,
     recommendations,
 )
-from chandlery.bench.results.document import format_number
+from chandlery.bench.report.failures.outcomes import rounded_outage_s
 from chandlery.bench.workload.wording import capitalized
 
 NOUN_BY_FAULT_TRIAL = {
@@ -36,6 +38,7 @@ NOUN_BY_FAULT_TRIAL = {
 """How a sentence names the shipped fault trials. Other names are quoted."""
 SLOWDOWN_MIN = 1.5
 """The answer mentions a higher latency only from this factor on."""
+NO_NEED = "If faults do not matter"
 NOTHING_QUALIFIES = "No target was shown to meet the SLO and pass every check."
 NO_FAULT_TESTED = "This run compared no faults, so it recommends no target."
 
@@ -83,7 +86,10 @@ def choice_sentences(
     if len(titles) == 1:
         sentences = _only_target(steps[0], titles[steps[0].option.name])
         return sentences + _unmet_needs(choice, "It did not survive", "it")
-    sentences = [_advice(step, titles[step.option.name], latencies) for step in steps]
+    sentences, named = [], []
+    for step in steps:
+        named += [option.name for option in (step.option, step.faster) if option]
+        sentences.append(_advice(step, titles, _is_last_slower(named, latencies)))
     return sentences + _unmet_needs(choice, "None survived", "any target")
 
 
@@ -91,49 +97,42 @@ def _only_target(step: Recommendation, title: str) -> list[Sentence]:
     sentences = [Sentence("No fault", f"{title} met the SLO.")]
     if step.gains:
         faults = _faults(step.gains, "and")
-        outage = f", with {_outage(step)}" if step.option.outage_s else ""
-        sentences.append(
-            Sentence(capitalized(faults), f"It survived {faults}{outage}.")
-        )
+        text = f"It survived {faults}{_with(_outage(step))}."
+        sentences.append(Sentence(capitalized(faults), text))
     return sentences
 
 
 def _advice(
-    step: Recommendation, title: str, latencies: Mapping[str, Figure]
+    step: Recommendation, titles: Mapping[str, str], is_slower: bool
 ) -> Sentence:
-    goals, costs = [], []
-    if step.gains:
-        goals.append(f"survive {_faults(step.gains, 'or')}")
-    if step.shortens_outage:
-        goals.append(_shorter_outage(step.option.outage_s))
-    elif step.option.outage_s:
-        costs.append(_outage(step))
-    if (factor := _slowdown(step, latencies)) >= SLOWDOWN_MIN:
-        costs.append(f"{format_number(factor, 2)} times the latency")
-    need = (
-        f"To {', or to '.join(goals)}" if goals else "If you need not survive a fault"
+    """`is_slower` applies to the last target that the sentence names."""
+    need = f"To survive {_faults(step.gains, 'or')}" if step.gains else NO_NEED
+    text = f"{need}, choose {_in_sentence(titles[step.option.name])}"
+    if step.faster is None:
+        costs = _with(_outage(step), "higher latency" if is_slower else "")
+        return Sentence(need, f"{text}{costs}.")
+    other = _in_sentence(titles[step.faster.name])
+    cost = " but higher latency" if is_slower else ""
+    return Sentence(
+        need, f"{text}{_with(_outage(step))}, or {other} for shorter outages{cost}."
     )
-    cost = f", and expect {' and '.join(costs)}" if costs else ""
-    return Sentence(need, f"{need}, choose {_in_sentence(title)}{cost}.")
+
+
+def _with(*costs: str) -> str:
+    return f", with {' and '.join(filter(None, costs))}" if any(costs) else ""
 
 
 def _outage(step: Recommendation) -> str:
-    return f"an outage of up to {format_number(step.option.outage_s, 2)} s"
+    """Quote the table's longest outage in the step's faults, unless it is brief."""
+    outage_s = step.option.outage_s(step.gains)
+    text = f"outages up to {rounded_outage_s(outage_s):g} s"
+    return text if outage_s >= PAUSE_S_MAX else ""
 
 
-def _shorter_outage(outage_s: float) -> str:
-    if not outage_s:
-        return "avoid that outage"
-    return f"cut that outage to {format_number(outage_s, 2)} s"
-
-
-def _slowdown(step: Recommendation, latencies: Mapping[str, Figure]) -> float:
-    """Return the median latency as a multiple of the previous target's, or 0."""
-    if step.previous is None or not {step.option.name, step.previous.name} <= {
-        *latencies
-    }:
-        return 0.0
-    return latencies[step.option.name].value / latencies[step.previous.name].value
+def _is_last_slower(names: Sequence[str], latencies: Mapping[str, Figure]) -> bool:
+    """Return whether the last target has a higher latency than the one before it."""
+    medians = [latencies[name].value for name in names[-2:] if name in latencies]
+    return len(medians) == 2 and medians[1] >= SLOWDOWN_MIN * medians[0]
 
 
 def _unmet_needs(choice: ChoiceFindings, opening: str, subject: str) -> list[Sentence]:
@@ -146,7 +145,7 @@ def _unmet_needs(choice: ChoiceFindings, opening: str, subject: str) -> list[Sen
     faults = _faults(failed or unmet, "or")
     if not failed:
         opening = f"The run does not show that {subject} survives"
-    return [Sentence(f"To survive {faults}", f"{opening} {faults}.")]
+    return [Sentence(f"To survive {faults}", f"{opening} {faults} unaided.")]
 
 
 def _faults(names: Iterable[str], conjunction: str) -> str:

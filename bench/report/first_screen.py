@@ -160,7 +160,8 @@ def _allowance_text(throughput: Throughput) -> str:
         return f"Peaks are not comparable, because {obstacle}."
     if not allowance.method:
         return "Peaks were measured on equal hosts."
-    return f"Peaks had {format_core_count(allowance.cores)} per server."
+    cores = format_core_count(allowance.cores)
+    return f"Peaks had {cores} per server, which favours more servers."
 
 
 def _peak_note(findings: RunFindings) -> str:
@@ -189,11 +190,11 @@ def _trials_note(findings: RunFindings) -> str:
     if latency.main is None:
         return ""
     counts = (t.trial_count for t in latency.loads[latency.main[0]].targets.values())
-    note = f"Latency is from {format_count(min(filter(None, counts)), 'trial')}"
+    note = f"Latencies had {format_count(min(filter(None, counts)), 'trial')}"
     judged = (f.trial_count(name) for f in findings.faults for name in f.targets)
     if (repeats := min(filter(None, judged), default=0)) > 1:
-        return f"{note}, and each fault shows the worst of {repeats}."
-    return f"{note}, and each fault from 1." if repeats else f"{note}."
+        return f"{note}, and faults {repeats} (worst shown)."
+    return f"{note}, and faults 1." if repeats else f"{note}."
 
 
 @dataclass(frozen=True, slots=True)

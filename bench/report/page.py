@@ -21,6 +21,7 @@ from chandlery.bench.analysis.setups import Deployment, RunSetup
 from chandlery.bench.report.answer import answer_text
 from chandlery.bench.report.audit import audit_summary
 from chandlery.bench.report.caveats import run_warnings
+from chandlery.bench.report.failures.outcomes import rounded_outage_s
 from chandlery.bench.report.first_screen import (
     choice_columns,
     first_screen,
@@ -137,6 +138,7 @@ def html_report(findings: RunFindings, progress_notice: str = "") -> str:
         notes=BulletList(table_notes(findings)),
         columns=[] if progress_notice else choice_columns(findings),
         fault_by_label={capitalized(name): name for name in findings.choice.faults},
+        rounded_outage_s=rounded_outage_s,
         has_peaks=findings.throughput.has_sweep,
         audit=_audit_text(findings),
         warnings=BulletList(run_warnings(findings)),

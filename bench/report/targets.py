@@ -74,11 +74,11 @@ def trusted_parties(descriptor: TargetDescriptor, clients_verify: bool) -> str:
 def _servers_text(descriptor: TargetDescriptor) -> str:
     if not (counts := count_roles(descriptor)):
         return f"unknown, behind {format_count(len(descriptor.endpoints), 'URL')}"
-    if descriptor.rung == "three-servers":
-        return "3 servers, each with a load balancer, a web server and PostgreSQL"
     parts = [
         format_count(n, NOUN_BY_ROLE.get(role, role)) for role, n in counts.items()
     ]
+    if descriptor.rung == "three-servers":
+        parts = ["3 servers (each with a load balancer, a web server and PostgreSQL)"]
     if descriptor.has_external_database:
         parts.append("an external database")
     if descriptor.has_backup:

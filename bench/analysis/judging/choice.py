@@ -46,10 +46,9 @@ class Option:
         """The faults that the target was shown not to survive."""
         return [name for name, o in self.outcomes.items() if o.grade > Grade.RECOVERED]
 
-    @property
-    def outage_s(self) -> float:
-        """The longest downtime from which the target recovered by itself."""
-        outcomes = (self.outcomes[name] for name in self.survived)
+    def outage_s(self, faults: Collection[str]) -> float:
+        """Return the longest downtime in these faults, all of which it survived."""
+        outcomes = (self.outcomes[name] for name in faults)
         downtimes_s = (o.downtime_s for o in outcomes if o.grade is Grade.RECOVERED)
         return max(downtimes_s, default=0.0)
 
@@ -67,13 +66,12 @@ class Recommendation:
     """A target, and what it offers beyond the recommendation before it."""
 
     option: Option
-    previous: Option | None
     gains: Sequence[str]
     """The faults that it survived and the previous target failed, or else those for
     which the previous target lacks evidence.
     """
-    shortens_outage: bool
-    """Whether it survived all that the previous target did, and clearly faster."""
+    faster: Option | None
+    """The cheapest target that survived these faults with a clearly shorter outage."""
 
 
 def qualified(options: Sequence[Option], faults: Collection[str] = ()) -> list[Option]:
@@ -88,7 +86,7 @@ def qualified(options: Sequence[Option], faults: Collection[str] = ()) -> list[O
 
 
 def recommendations(choice: ChoiceFindings) -> list[Recommendation]:
-    """Return at most three targets, each of which offers more than the one before.
+    """Return at most three targets, each of which survived a further fault.
 
     They answer whether a reader needs a chain: the candidates are the cheapest target,
     then the centralized one that survived the most faults, and then the chain that did.
@@ -101,23 +99,25 @@ def recommendations(choice: ChoiceFindings) -> list[Recommendation]:
         candidates.append(max(group, key=lambda option: len(option.survived)))
     steps: list[Recommendation] = []
     for option in candidates:
-        step = _compare(option, steps[-1].option if steps else None)
-        if not steps or step.gains or step.shortens_outage:
-            steps.append(step)
+        gains = _gains(option, steps[-1].option) if steps else option.survived
+        if gains or not steps:
+            steps.append(Recommendation(option, gains, _faster(fit, option, gains)))
     return steps
 
 
-def _compare(option: Option, previous: Option | None) -> Recommendation:
-    if previous is None:
-        return Recommendation(option, None, option.survived, shortens_outage=False)
+def _gains(option: Option, previous: Option) -> list[str]:
     further = [name for name in option.survived if name not in previous.survived]
-    gains = [name for name in further if name in previous.failed] or further
-    outage_s = max(option.outage_s, DOWNTIME_RESOLUTION_S_MIN)
-    shortens_outage = (
-        set(previous.survived) <= set(option.survived)
-        and previous.outage_s > CERTAIN_RATIO_OF_MAXIMA * outage_s
-    )
-    return Recommendation(option, previous, gains, shortens_outage)
+    return [name for name in further if name in previous.failed] or further
+
+
+def _faster(
+    options: Sequence[Option], slower: Option, faults: Sequence[str]
+) -> Option | None:
+    for option in qualified(options, faults):
+        outage_s = max(option.outage_s(faults), DOWNTIME_RESOLUTION_S_MIN)
+        if slower.outage_s(faults) > CERTAIN_RATIO_OF_MAXIMA * outage_s:
+            return option
+    return None
 
 
 def analyse_choice(

@@ -43,13 +43,13 @@ def outcome_cell(outcome: FaultOutcome | None, wording: WorkloadWording) -> Repo
 
 def _disruption_text(outcome: FaultOutcome, wording: WorkloadWording) -> str:
     """Return the gravest figure of a disruption from which the target recovered."""
-    seconds = format_number(round(outcome.downtime_s, 1), 2)
+    outage = f"outage {rounded_outage_s(outcome.downtime_s):g} s"
     unserved, delayed = outcome.unserved_share, outcome.delayed_share
     buyers = wording.affected_plural
     figures = (
-        (outcome.downtime_s >= PAUSE_S_MAX, f"outage {seconds} s"),
+        (outcome.downtime_s >= PAUSE_S_MAX, outage),
         (unserved, f"{format_share(unserved)} of {buyers} not served"),
-        (outcome.downtime_s, f"pause {seconds} s"),
+        (outcome.downtime_s, outage),
         (delayed, f"{format_share(delayed)} of {buyers} delayed"),
     )
     return next((text for amount, text in figures if amount), "recovered by itself")
@@ -58,7 +58,7 @@ def _disruption_text(outcome: FaultOutcome, wording: WorkloadWording) -> str:
 def harm_texts(outcome: FaultOutcome, wording: WorkloadWording) -> list[str]:
     """Return each kind of harm that a fault did, starting with the gravest."""
     harm, orders = outcome.harm, wording.plural_noun
-    deceived = harm.false_answer_count
+    deceived, refunded = harm.false_answer_count, harm.refunded_share
     lost = wording.count(harm.lost_count)
     if harm.lost_share:  # `spof` knows no total.
         lost = f"{format_share(harm.lost_share)} of {orders}"
@@ -67,13 +67,18 @@ def harm_texts(outcome: FaultOutcome, wording: WorkloadWording) -> list[str]:
         (harm.is_shop_taken_over, "shop lost for good"),
         (harm.stolen_share, f"{format_share(harm.stolen_share)} of money stolen"),
         (harm.lost_count, f"{lost} lost"),
-        (harm.refunded_share, f"{format_share(harm.refunded_share)} of sales lost"),
+        (refunded, f"{format_share(refunded)} of {orders} refunded"),
         (harm.altered_share, f"{format_share(harm.altered_share)} of {orders} altered"),
         (deceived, format_count(deceived, "false answer")),
         (harm.censored_order_count, "one client censored"),
         (harm.stolen_share and not harm.is_shop_taken_over, "shop regained"),
     )
     return [text for amount, text in kinds if amount] or ["failed a check"]
+
+
+def rounded_outage_s(downtime_s: float) -> float:
+    """Return a downtime as the table shows it, which the answer and the choice use."""
+    return round(downtime_s, 1 if downtime_s < 10 else 0)
 
 
 def format_share(share: float) -> str:

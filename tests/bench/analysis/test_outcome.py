@@ -140,7 +140,7 @@ def refunds(audit):
     ("kind", "audit", "text"),
     [
         ("kill", lambda a: replace(a, orders=a.orders[15:]), "2 % of orders lost"),
-        ("mistaken-write", refunds, "20 % of sales lost"),
+        ("mistaken-write", refunds, "20 % of orders refunded"),
         ("compromise", replicas((9, "0xa"), (9, "0xb")), "the chain forked"),
         ("compromise", replicas((8, "0xa"), (9, "0xb")), "failed a check"),
         ("kill", lambda _: None, "no effect, not read back"),

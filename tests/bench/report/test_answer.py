@@ -5,6 +5,8 @@ import re
 from collections import Counter
 from dataclasses import replace
 
+import pytest
+
 from chandlery.bench.analysis.comparing.comparison import Figure
 from chandlery.bench.analysis.failures.outcome import FaultOutcome, Grade
 from chandlery.bench.analysis.judging.choice import (
@@ -14,8 +16,13 @@ from chandlery.bench.analysis.judging.choice import (
     recommendations,
 )
 from chandlery.bench.analysis.judging.slo import Disqualification
+from chandlery.bench.analysis.terms import workload_wording
 from chandlery.bench.report.answer import choice_sentences
+from chandlery.bench.report.failures.outcomes import outcome_text
+from tests.bench.made_run import SCENARIO
+from tests.common.wording import figures_in
 
+WORDING = workload_wording(SCENARIO.workload)
 FAULTS = ("f0", "f1", "f2")
 RUNS = 3000
 
@@ -53,21 +60,20 @@ def longest_outage_s(option: Option, faults) -> float:
     return max((o.downtime_s for o in outcomes if o.grade), default=0.0)
 
 
-def check_advice(text, option, previous, latencies) -> None:
-    assert option.disqualification is None
-    assert all(survives(option, fault) for fault in re.findall(r"f\d", text))
-    stated = re.search(r"outage (?:of up to|to) ([\d.]+) s", text)
-    outage_s = longest_outage_s(option, FAULTS)
-    assert float(stated[1] if stated else 0) == float(f"{outage_s:.2g}")
-    if "that outage" in text:
-        before = [fault for fault in FAULTS if survives(previous, fault)]
-        assert all(survives(option, fault) for fault in before)
-        assert outage_s < longest_outage_s(previous, before) / 2
-    if previous is not None:
-        assert text.startswith("To "), "a further target offers something"
-        ratio = latencies[option.name].value / latencies[previous.name].value
-        factor = re.search(r"([\d.]+) times the latency", text)
-        assert abs(float(factor[1]) / ratio - 1) <= 0.05 if factor else ratio < 1.5
+def check_advice(text, named, before, latencies) -> None:
+    """`named` are the sentence's targets, and `before` those of earlier sentences."""
+    faults = re.findall(r"f\d", text)
+    assert faults or not before, "a further target survives a further fault"
+    assert not any(option.disqualification for option in named)
+    assert all(survives(option, fault) for option in named for fault in faults)
+    first, *others = (longest_outage_s(option, faults) for option in named)
+    assert all(outage_s < first / 5 for outage_s in others)
+    if figures := figures_in(text):
+        cells = [outcome_text(named[0].outcomes[fault], WORDING) for fault in faults]
+        assert f"outage {figures[0]:g} s" in cells
+    assert figures == ([pytest.approx(first, rel=0.05)] if first >= 1 else [])
+    medians = [latencies[option.name].value for option in [*before, *named][-2:]]
+    assert ("higher latency" in text) is (medians[-1] >= 1.5 * medians[0])
 
 
 def check_omissions(text, options) -> None:
@@ -93,7 +99,7 @@ def test_each_sentence_is_true_of_the_outcomes():
         sentences = choice_sentences(choice, {n: n for n in options}, latencies)
         assert 1 <= len(sentences) <= 4
         check_omissions(" ".join(text for _, text in sentences), choice.options)
-        previous = None
+        before = []
         for _, text in sentences:
             faults = re.findall(r"f\d", text)
             pairs = [(option, fault) for option in options.values() for fault in faults]
@@ -106,11 +112,11 @@ def test_each_sentence_is_true_of_the_outcomes():
             elif text == "t0 met the SLO.":
                 assert options["t0"].disqualification is None
             else:
-                name = "t0" if text.startswith("It") else re.search(r"t\d", text)[0]
-                check_advice(text, options[name], previous, latencies)
-                previous = options[name]
-            seen.update(re.findall(r"^\w+ \w+|that outage|times", text))
-    assert len(seen) == 12, "each kind of sentence must occur"
+                named = [options[name] for name in re.findall(r"t\d", text) or ["t0"]]
+                check_advice(text, named, before, latencies)
+                before += named
+            seen.update(re.findall(r"^\w+ \w+|shorter|(?:but|and|with) higher", text))
+    assert len(seen) == 14, "each kind of sentence must occur"
 
 
 def worsened(option: Option, generator: random.Random) -> Option:
@@ -135,7 +141,7 @@ def test_worse_outcomes_never_qualify_a_target_or_move_it_forward():
         runs = [[one, *others] for one in (first, worsened(first, generator))]
         before, after = ([one.name for one in qualified(run, needs)] for run in runs)
         was_named, is_named = (
-            any(step.option is run[0] for step in recommendations(choice))
+            any(run[0] in (one.option, one.faster) for one in recommendations(choice))
             for run in runs
             for choice in [ChoiceFindings(run, FAULTS)]
         )

@@ -263,7 +263,7 @@ def test_one_changed_outcome_in_a_stored_run_changes_the_choice_and_its_reason(
     }
     result = make(tmp_path, shops)
     before = answer_text(findings_of(result))
-    assert mentions(before, "choose replicated PostgreSQL", "15 s", "avoid that outage")
+    assert mentions(before, "choose replicated PostgreSQL", "15 s", "shorter")
     loses_an_order(result.folder / "targets/replicated/trial-1")
     findings = findings_of(analyse_run(RunFolder.open(result.folder)))
     assert run_as_json(findings)["answer"]["choices"][1] == {
@@ -273,7 +273,7 @@ def test_one_changed_outcome_in_a_stored_run_changes_the_choice_and_its_reason(
         "next_cheaper": "replicated",
     }
     line = answer_text(findings)
-    assert mentions(line, "choose the 7-validator blockchain", "times the latency")
+    assert mentions(line, "choose the 7-validator blockchain", "higher latency")
     assert "replicated" not in line
     assert line in markdown_report(findings)
     assert line in " ".join(bench("report", str(result.folder)).stdout.split())

@@ -89,7 +89,7 @@ def default_findings(folder: Path) -> RunFindings:
 def test_all_formats_open_with_the_same_short_screen(tmp_path):
     findings = default_findings(tmp_path)
     answer = answer_text(findings)
-    assert mentions(answer, "single PostgreSQL", "22 s", "verifying clients", "4 times")
+    assert mentions(answer, "single PostgreSQL", "22 s", "shorter", "verifying")
     screen = markdown_report(findings).partition("\n## ")[0]
     assert count_words(screen) <= 300
     terminal = summary_lines(findings)
