@@ -219,8 +219,7 @@ def gate(arguments: argparse.Namespace) -> int:
         print(f"{label} {condition.name}: {condition.detail}")
     for line in skipped:
         print(f"NOT COMPARED {replace_control_characters(line)}")
-    has_passed = code is ExitCode.OK
-    print("the gate is open" if has_passed else f"the gate is shut ({int(code)})")
+    print(f"the run did not pass (exit code {int(code)})" if code else "the run passed")
     if any(condition.needs_more_trials for condition in conditions):
         print("more trials: 'count' below [trials] in the scenario, in both runs")
     return int(code)

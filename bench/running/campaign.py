@@ -326,7 +326,7 @@ class Campaign:
         targets = f"{len(trials)} targets:" if trials[1:] else first.target
         label = f"{planned.index(first) + 1}/{len(planned)} {targets}"
         if len(planned) > len(self._run.targets):
-            label += f" {first.load_level.name} {first.repetition}"
+            label += f" {first.label}"
         self._show_activity(label, extra_s)
 
     def _peak_sessions_per_s(self, trial: PlannedTrial) -> float | None:
@@ -499,9 +499,7 @@ class Campaign:
             "reason": reason,
         }
         self._run.manifest["left_out"].append(entry)
-        self._terminal.activity_prefix = (
-            f"{trial.target} {trial.load_level.name} {trial.repetition}: "
-        )
+        self._terminal.activity_prefix = f"{trial.target} {trial.label}: "
         self._terminal.print_line(f"skipped, because {reason}")
 
     def _estimate_remaining_run_s(self) -> float:

@@ -11,6 +11,7 @@ from chandlery.bench.targets.spec import (
 )
 from chandlery.bench.workload.fault_kinds import MISTAKEN_WRITE_FAULT
 from chandlery.bench.workload.scenario import (
+    DEFAULT_LOAD_LEVEL,
     Fault,
     LoadLevel,
     Scenario,
@@ -38,6 +39,13 @@ class PlannedTrial:
     def key(self) -> TrialKey:
         """The load name and repetition, which identify the trial on its target."""
         return self.load_level.name, self.repetition
+
+    @property
+    def label(self) -> str:
+        """The load and repetition, as progress lines show them."""
+        level = self.load_level
+        name = "trial" if level == DEFAULT_LOAD_LEVEL else level.name
+        return f"{name} {self.repetition}"
 
     def scenario(self, whole: Scenario, rate: float | None = None) -> Scenario:
         """Return the scenario of this trial."""

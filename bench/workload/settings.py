@@ -2,11 +2,10 @@
 
 A scenario is a TOML file. With `extends = "NAME"`, it inherits omitted keys from that
 shipped scenario. Keys that are still missing get their defaults. Tables are merged key
-by key, lists are replaced, and `false` removes an inherited table. An inherited setting
-that would defeat one of the file's own is dropped, such as the `[[load]]` tables if
-they would leave the file's rate or a fault unused. Unknown keys are errors. A run
-stores the completed scenario, so changing a default never changes what a stored run
-means.
+by key, lists are replaced, and `false` removes an inherited table. The file's own
+settings always take effect: if it sets `arrivals`, for example, it does not inherit
+`[[load]]` tables that would override that rate. Unknown keys are errors. A run stores
+the completed scenario, so changing a default never changes what a stored run means.
 """
 
 from collections.abc import Callable, Iterator

@@ -69,8 +69,8 @@ CHANGEABLE_SETTING_HELP = {
     ),
     "min_block_interval_ms": (
         "MS",
-        "the new minimum time between blocks; for on-demand blocks, give 1 if "
-        "genesis.json sets gathering_ms to 0, and otherwise 100",
+        "the new minimum time between blocks; to return to on-demand blocks, give the "
+        "default: 1 on a local network, and 100 on one from `genesis agree`",
     ),
     "round_timeout_ms": (
         "MS",

@@ -376,5 +376,5 @@ def test_finished_runs_are_reported_published_and_gated(tmp_path: Path) -> None:
     reader.types(gate, Promise("^FAILS.*latency", code=1))
     keep, gate = lines_of("docs/regressions.md", "--to baseline")
     reader.types(keep, Promise("baseline"))
-    reader.types(gate, Promise("the gate is open"))
+    reader.types(gate, Promise("the run passed"))
     assert not list((tmp_path / "baseline").rglob("*.jsonl"))

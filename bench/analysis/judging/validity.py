@@ -280,7 +280,7 @@ def observer_lag_checks(
         OBSERVER_LAG_FRACTION_OF_P95 * p95_ms,
     )
     description = (
-        f"the benchmark's block observer fell behind by {lag_ms:,.0f} ms (p90), so "
+        f"the benchmark read blocks too slowly, {lag_ms:,.0f} ms late (p90), so "
         "latencies and timeouts are not the target's; the node may lack "
         "eth_getBlockReceipts or limit the request rate"
     )

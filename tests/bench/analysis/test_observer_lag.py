@@ -35,7 +35,7 @@ def test_a_trial_is_invalid_if_over_a_tenth_of_its_receipts_were_read_late(
     assert trial.is_valid is is_valid
     for gate in (gate for gate in trial.validity_checks if not gate.passes):
         assert gate.name == OBSERVER_LAG_CHECK_NAME
-        assert "observer fell behind" in gate.result_sentence
+        assert "blocks too slowly" in gate.result_sentence
 
 
 def test_load_step_is_invalid_if_the_benchmark_lagged_in_reading_receipts() -> None:
@@ -45,5 +45,5 @@ def test_load_step_is_invalid_if_the_benchmark_lagged_in_reading_receipts() -> N
     assert not slow.sustained
     behind = judge_probe(samples(9000, [[8000, 100]]), scenario, 1)
     assert not behind.is_valid
-    assert "observer fell behind" in behind.outcome_text
+    assert "blocks too slowly" in behind.outcome_text
     assert capacity_from_probes([behind], 1.0) is None

@@ -228,7 +228,7 @@ def test_trial_is_invalid_if_a_slow_rpc_provider_delays_reading_receipts(
     figures = json.loads((tmp_path / "runs/latest/figures.json").read_text())
     [trial] = figures["targets"][0]["trials"]
     assert (done.returncode, trial["valid"]) == (5, False)
-    assert "observer fell behind" in done.stderr
+    assert "blocks too slowly" in done.stderr
 
 
 def assert_sold(found: dict[str, Any], client: str) -> None:

@@ -116,12 +116,12 @@ def test_guide_examples_for_validator_networks_pass(
     suite: pytest.Pytester,
 ) -> None:
     examples = [text for text in EXAMPLES if "qbft_network" in text]
-    assert len(examples) == 3
+    assert len(examples) == 2
     pytest.importorskip("vyper", reason="the compiler is not installed")
     (suite.path / "Token.vy").write_text(TOKEN)
     suite.makeconftest(SLOW_GOSSIP)
     suite.makepyfile(**{f"test_{at}": text for at, text in enumerate(examples)})
-    suite.runpytest_subprocess("-q").assert_outcomes(passed=3)
+    suite.runpytest_subprocess("-q").assert_outcomes(passed=2)
 
 
 def test_report_of_a_failed_simulation_test_shows_its_fault_schedule_and_seed(
