@@ -23,9 +23,10 @@ from chandlery.bench.analysis.failures.grouping import (
 )
 from chandlery.bench.analysis.latency.objective import judged_load_names
 from chandlery.bench.analysis.metrics import Metric, figure_of_metric, metric_values
-from chandlery.bench.analysis.run import RunResult, TargetResult, target_capacity
+from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.throughput.hosts import cluster_ranking_obstacle
 from chandlery.bench.analysis.throughput.peak import Peak
+from chandlery.bench.analysis.throughput.sweep import capacity_from_probes
 from chandlery.bench.analysis.trial import TrialResult
 from chandlery.bench.workload.scenario import (
     Scenario,
@@ -208,7 +209,8 @@ def peak_figure(
 
 def sustained_rate_figure(result: RunResult, target: TargetResult) -> Figure | None:
     """Return the highest rate within the SLO, for a stored sweep that has no peak."""
-    if (capacity := target_capacity(result, target)) is None:
+    capacity = capacity_from_probes(target.probes, result.scenario.orders_per_session)
+    if capacity is None or target.no_throughput_reason:
         return None
     slo = result.scenario.slo_for_load_sweep
     return Figure(

@@ -13,6 +13,7 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cache
+from operator import attrgetter
 
 from chandlery.bench.analysis.comparing.comparison import ASSUMED_DEVIATION, Figure
 from chandlery.bench.analysis.comparing.statistics import (
@@ -96,10 +97,6 @@ def _written_kb_per_order(trial: TrialResult) -> float | None:
     return None if written is None else written / 1000
 
 
-def _goodput_per_s(trial: TrialResult) -> float:
-    return trial.goodput_orders_per_s
-
-
 @cache
 def workload_metrics(workload: WorkloadProfile) -> tuple[Metric, ...]:
     """Return a workload's metrics, in the order in which reports list them."""
@@ -145,7 +142,7 @@ def workload_metrics(workload: WorkloadProfile) -> tuple[Metric, ...]:
             "Goodput at the offered rate",
             wording.rate_unit,
             True,
-            _goodput_per_s,
+            attrgetter("goodput_orders_per_s"),
         ),
         *(
             Metric(name, label, unit, False, extract, is_compared_across_targets=False)
@@ -171,17 +168,9 @@ def _operation_metrics(workload: WorkloadProfile) -> list[Metric]:
 
 METRICS_BY_NAME = {metric.name: metric for metric in workload_metrics(SHOP_WORKLOAD)}
 """The shop's metrics. `RunResult.metrics` has those of any workload."""
-RESOURCE_METRICS = tuple(
-    metric
-    for metric in METRICS_BY_NAME.values()
-    if not metric.is_compared_across_targets
-)
-"""Metrics that are given for each target, but are not compared between targets. Only
-figures.json has the CPU per additional order, which depends too much on the load.
-"""
 RESOURCE_TOTAL_METRIC_NAMES = (
     "cpu_ms_per_order",
-    *(metric.name for metric in RESOURCE_METRICS),
+    *(name for name, m in METRICS_BY_NAME.items() if not m.is_compared_across_targets),
 )
 """The names of the metrics that add up the resource use of all components."""
 

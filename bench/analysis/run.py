@@ -10,11 +10,9 @@ its code is executed.
 """
 
 import dataclasses
-import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from statistics import median
 from typing import Any
 
 from chandlery.bench.analysis.audit.answers import (
@@ -23,6 +21,7 @@ from chandlery.bench.analysis.audit.answers import (
 )
 from chandlery.bench.analysis.audit.orders import CheckResult, OrderVerdict
 from chandlery.bench.analysis.audit.promises import are_within_promise
+from chandlery.bench.analysis.comparing.statistics import known_median
 from chandlery.bench.analysis.metrics import Metric, workload_metrics
 from chandlery.bench.analysis.observations import LimitHitCount, merge_limit_hits
 from chandlery.bench.analysis.terms import workload_wording
@@ -33,9 +32,7 @@ from chandlery.bench.analysis.throughput.peak import (
     peak_of_rounds,
 )
 from chandlery.bench.analysis.throughput.sweep import (
-    MaxSustainedThroughput,
     ProbeResult,
-    capacity_from_probes,
     judge_probe,
     knee_sessions_per_s,
     rates_with_majority_verdict,
@@ -288,12 +285,8 @@ class TargetResult:
         """Return the fraction of the machine's CPU that all programs used at a load, as
         the median over the trials.
         """
-        shares = [
-            trial.machine_load.machine_cpu_fraction
-            for trial in self.valid_trials_at(load_name)
-        ]
-        known_shares = [share for share in shares if share is not None]
-        return median(known_shares) if known_shares else None
+        trials = self.valid_trials_at(load_name)
+        return known_median(trial.machine_load.machine_cpu_fraction for trial in trials)
 
 
 @dataclass(frozen=True, slots=True)
@@ -576,20 +569,6 @@ def _interrupted_trials(
         if (result.load_name, result.repetition) not in replaced:
             results.append(result)
     return results[-1:]
-
-
-def target_capacity(
-    result: RunResult, target: TargetResult, latency_ms: float = math.inf
-) -> MaxSustainedThroughput | None:
-    """Return the target's maximum throughput within both the SLO and the latency limit
-    `latency_ms`. Return None if no measured rate qualifies, or the target gets no
-    figure.
-    """
-    if target.no_throughput_reason:
-        return None
-    return capacity_from_probes(
-        target.probes, result.scenario.orders_per_session, latency_ms
-    )
 
 
 def analyse_unfinished_run(folder: RunFolder) -> RunResult:

@@ -134,7 +134,6 @@ class TrialResult:
     load_name: str
     repetition: int
     validity_checks: list[ValidityCheck]
-    session_count: int
     offered_orders_per_s: float
     goodput_orders_per_s: float
     operations: dict[str, OperationResult]
@@ -228,7 +227,6 @@ def analyse_trial(raw: RawTrial, scenario: Scenario, number: int) -> TrialResult
         repetition=metadata.repetition,
         validity_checks=validity_checks(raw, baseline, phases, scenario.validity)
         + observer_lag_checks(raw, orders, scenario.objective),
-        session_count=metadata.load.sessions,
         offered_orders_per_s=len(orders) / phases.baseline_s,
         goodput_orders_per_s=_goodput_per_s(all_orders, phases),
         operations={

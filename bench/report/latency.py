@@ -13,7 +13,6 @@ from chandlery.bench.report.cells import (
     milliseconds_cell,
 )
 from chandlery.bench.report.ratios import (
-    COMPARISON_OUTCOME_LABELS,
     format_confidence_interval,
 )
 from chandlery.bench.results.document import (
@@ -74,7 +73,7 @@ def ratios_section(latency: Latency) -> Section:
             pair.denominator_target.title,
             number_cell(pair.verdict.ratio),
             format_confidence_interval(pair.verdict.interval),
-            COMPARISON_OUTCOME_LABELS[pair.verdict.outcome],
+            pair.verdict.outcome.value,
         ]
         for pair in latency.ratios
         if pair.verdict.interval is not None

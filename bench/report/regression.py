@@ -12,8 +12,8 @@ from chandlery.bench.analysis.setups import RunSetup
 from chandlery.bench.errors import BenchError
 from chandlery.bench.report.changes import format_figure
 from chandlery.bench.report.condition import TOO_FEW_TRIALS_PHRASE, PassFailCondition
-from chandlery.bench.report.difference import metric_label, ratio_text
 from chandlery.bench.report.fitting import unequal_rate_advice
+from chandlery.bench.report.ratios import ratio_text
 from chandlery.bench.results.document import format_count, format_number
 from chandlery.common.commands import ExitCode
 
@@ -96,7 +96,7 @@ def _undecided(name: str, detail: str) -> PassFailCondition:
 def _figure_name(run: RunSetup, change: FigureChange) -> str:
     if change.metric is None:
         return change.label
-    label = metric_label(run.workload, change.metric) or change.metric.name
+    label = change.metric.label if run.workload.file else change.metric.name
     return f"{label}, {change.load_name} load"
 
 

@@ -118,7 +118,8 @@ def _gain_cell(step: ScalingStep) -> str | None:
 def utilization_section(throughput: Throughput) -> Section:
     """Return the section with the CPU utilization of every server at each peak."""
     title = "Utilization at the peak"
-    if not any(step.peak and step.servers for step in throughput.steps):
+    steps = (step for group in throughput.steps_by_mix.values() for step in group)
+    if not any(step.peak and step.servers for step in steps):
         return Section(title, [])
 
     def cells(step: ScalingStep, _mix: str) -> list[str | None]:

@@ -437,9 +437,7 @@ def _trial_of_medians(
         },
         "raw_metadata": {},
         **dict.fromkeys(("order_verdict", "block_statistics")),
-        **dict.fromkeys(
-            ("session_count", "offered_orders_per_s", "load_duration_s"), 0
-        ),
+        **dict.fromkeys(("offered_orders_per_s", "load_duration_s"), 0),
         **dict.fromkeys(("operation_success_rate", "peak_requests_per_s"), 0),
         **dict.fromkeys(("validity_checks", "faults", "failure_counts"), ()),
         **dict.fromkeys(("completed_orders_by_second", "order_latency_samples"), ()),

@@ -18,7 +18,7 @@ from chandlery.bench.analysis.costs.demand import (
 from chandlery.bench.analysis.failures.spof import SpofMatrix
 from chandlery.bench.analysis.run import RunResult, analyse_run
 from chandlery.bench.report.condition import gate_exit_code
-from chandlery.bench.report.difference import ratio_text
+from chandlery.bench.report.ratios import ratio_text
 from chandlery.bench.results.folder import RunFolder, read_json, write_json
 from chandlery.common.commands import ExitCode
 from tests.bench.analysis.test_cost import demand

@@ -143,24 +143,20 @@ def check_orders(
     return OrderVerdict(
         acknowledged_count=len(acknowledged),
         stored_count=len(orders),
-        lost=_sorted_order_references(acknowledged - present),
-        duplicated=_sorted_order_references(
-            {ref for ref, copies in stored.items() if len(copies) > 1}
+        lost=tuple(sorted(acknowledged - present)),
+        duplicated=tuple(sorted(ref for ref in stored if len(stored[ref]) > 1)),
+        unexpected=tuple(sorted(present - acknowledged - unknown)),
+        altered=tuple(
+            reference
+            for reference in sorted(paid & present)
+            if any(
+                _is_order_altered(requested[reference], order)
+                or (must_stay_paid and order.status != "paid")
+                for order in stored[reference]
+            )
         ),
-        unexpected=_sorted_order_references(present - acknowledged - unknown),
-        altered=_sorted_order_references(
-            {
-                reference
-                for reference in paid & present
-                if any(
-                    _is_order_altered(requested[reference], order)
-                    or (must_stay_paid and order.status != "paid")
-                    for order in stored[reference]
-                )
-            }
-        ),
-        in_doubt_but_stored=_sorted_order_references(unknown & present),
-        in_doubt_and_not_stored=_sorted_order_references(unknown - present),
+        in_doubt_but_stored=tuple(sorted(unknown & present)),
+        in_doubt_and_not_stored=tuple(sorted(unknown - present)),
         money_paid=float(sum(payments.values())),
         money_in_lost_orders=float(sum(payments[ref] for ref in paid - present)),
     )
@@ -217,10 +213,6 @@ def _is_order_altered(record: OperationRecord, order: StoredOrder) -> bool:
         or record.quantity != order.quantity
         or record.customer != order.customer
     )
-
-
-def _sorted_order_references(references: set[str]) -> tuple[str, ...]:
-    return tuple(sorted(references))
 
 
 @dataclass(frozen=True, slots=True)

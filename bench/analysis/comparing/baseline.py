@@ -48,7 +48,6 @@ class TargetChanges:
     """How one target compares with its counterpart in the baseline."""
 
     name: str
-    baseline_name: str
     changes: Sequence[FigureChange]
     gap: Gap | None
     missing_metrics: Sequence[str]
@@ -133,7 +132,7 @@ def _target_changes(
     }
     missing = [name for name in reasons if target.trials and not reasons[name]]
     inapplicable = {name: reason for name, reason in reasons.items() if reason}
-    return TargetChanges(target.name, earlier.name, own, gap, missing, inapplicable)
+    return TargetChanges(target.name, own, gap, missing, inapplicable)
 
 
 def _could_show_regression(change: FigureChange) -> bool:

@@ -126,18 +126,6 @@ class ResourceUsage:
         """Return the CPU seconds per order multiplied by `units` (1000 gives ms)."""
         return self.cpu_s * units / orders
 
-    def scaled_to(self, seconds: float) -> ResourceUsage:
-        """Return this usage extrapolated to a period of `seconds`."""
-        factor = seconds / self.duration_s
-        return ResourceUsage(
-            self.role,
-            seconds,
-            self.cpu_s * factor,
-            None if self.written_bytes is None else self.written_bytes * factor,
-            None if self.sent_bytes is None else self.sent_bytes * factor,
-            None if self.fsyncs is None else self.fsyncs * factor,
-        )
-
 
 def gateway_usage(seconds: float, cpu_s: float) -> ResourceUsage:
     """Return the use of the clients' gateway. Only its CPU time counts, because it
@@ -222,7 +210,7 @@ def compute_resource_demand(
         return None
     components = []
     for name, usage in loaded.items():
-        idle = rest[name].scaled_to(usage.duration_s)
+        idle_cores = rest[name].cpu_s / rest[name].duration_s
         components.append(
             ComponentResourceDemand(
                 name,
@@ -233,8 +221,8 @@ def compute_resource_demand(
                 None if usage.fsyncs is None else usage.fsyncs / orders,
                 # Clamp at zero. If orders do not use a component, measurement noise can
                 # make its CPU time lower under load than when idle.
-                max(0.0, usage.cpu_s - idle.cpu_s) / orders,
-                idle.cpu_s / usage.duration_s,
+                max(0.0, usage.cpu_s - idle_cores * usage.duration_s) / orders,
+                idle_cores,
             )
         )
     seconds = next(iter(loaded.values())).duration_s

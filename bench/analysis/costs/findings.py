@@ -7,7 +7,7 @@ from statistics import median
 from chandlery.bench.analysis.comparing.statistics import known_median
 from chandlery.bench.analysis.costs.demand import CostResult, Prices, load_run_costs
 from chandlery.bench.analysis.costs.resources import ComponentResourceUsage
-from chandlery.bench.analysis.metrics import METRICS_BY_NAME, metric_values
+from chandlery.bench.analysis.metrics import metric_values
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.setups import RunSetup
 
@@ -19,8 +19,6 @@ class TargetUsage:
     """
 
     name: str
-    unmetered: str
-    """The part of the target that was not measured, or ""."""
     components: Sequence[ComponentResourceUsage] | None
     """The use of each component in the first trial."""
     target_cores: float | None
@@ -59,7 +57,6 @@ def _usage(target: TargetResult, load: str) -> TargetUsage:
     blocks = filter(None, (trial.block_statistics for trial in trials))
     return TargetUsage(
         name=target.name,
-        unmetered=target.unmetered_components_text,
         components=usage.components if usage else None,
         target_cores=known_median(one.cores_used_by_target for one in loads),
         generator_cores=known_median(one.cores_used_by_load_generator for one in loads),
@@ -75,7 +72,7 @@ def _central_cpu_ms_per_request(result: RunResult) -> float | None:
         if target.descriptor and target.descriptor.world == "central"
         for trial in target.valid_trials_at(result.load_level_names[0])
     ]
-    values_ms = metric_values(trials, METRICS_BY_NAME["cpu_ms_per_additional_order"])
+    values_ms = metric_values(trials, result.metrics["cpu_ms_per_additional_order"])
     if not values_ms:
         return None
     scenario = result.scenario

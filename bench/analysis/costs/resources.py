@@ -42,8 +42,6 @@ class BaselineResourceUsage:
     order_count: int
     components: tuple[ComponentResourceUsage, ...]
     excludes_external_database: bool = False
-    block_count: int = 0
-    """Number of blocks that a chain finalized in that phase."""
 
     @property
     def cpu_s(self) -> float:
@@ -106,11 +104,7 @@ def baseline_resource_usage(
         )
         for name, usage in usages.items()
     )
-    blocks = sum(
-        first["at_ns"] <= line.get("final_ns", -1) < last["at_ns"]
-        for line in raw.client_observations
-    )
-    return BaselineResourceUsage(seconds, orders, components, block_count=blocks)
+    return BaselineResourceUsage(seconds, orders, components)
 
 
 def baseline_start_and_end_samples(

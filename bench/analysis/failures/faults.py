@@ -62,8 +62,8 @@ from chandlery.bench.analysis.failures.recovery import (
     calls_ended_before,
     failure_shares,
     measure_recovery,
+    was_up_to_target,
 )
-from chandlery.bench.analysis.latency.objective import is_generator_failure
 from chandlery.bench.analysis.terms import (
     any_counts_toward_throughput,
 )
@@ -263,12 +263,8 @@ def _buyer_timings(
             limit_s,
             counted,
         )
-        if wait is not None and _was_up_to_target(record):
+        if wait is not None and was_up_to_target(record):
             yield wait
-
-
-def _was_up_to_target(record: OperationRecord) -> bool:
-    return not (record.is_interrupted or is_generator_failure(record))
 
 
 def _measure_outages(
@@ -291,16 +287,12 @@ def _buyer_waits(
 ) -> list[_BuyerWait]:
     """Return one `_BuyerWait` for every client session that intended to order."""
     workload = scenario.workload
-    buyer_kinds = {
-        k.name
-        for k in scenario.sessions
-        if any_counts_toward_throughput(workload, k.steps)
-    }
+    steps = {kind.name: kind.steps for kind in scenario.sessions}
     waits = []
     # Operations that came before the order and missed the SLO, by session number.
     delayed: dict[int, OperationRecord] = {}
     for record in records:
-        if not _was_up_to_target(record):
+        if not was_up_to_target(record):
             continue
         is_ok = record.outcome == "ok"
         if record.operation in workload.counted:
@@ -309,21 +301,14 @@ def _buyer_waits(
             waits.append(_BuyerWait(slowest.intended_ns, slowest.final_ns, is_ok))
         elif scenario.objective.is_met(is_ok, record.latency_ns):
             continue
-        elif _has_order_in_remaining_steps(record, scenario, buyer_kinds):
+        elif any_counts_toward_throughput(
+            workload, steps.get(record.visit, ())[record.step :]
+        ):
             if is_ok:
                 delayed[record.session] = record
             else:
                 waits.append(_BuyerWait(record.intended_ns, record.final_ns, False))
     return waits
-
-
-def _has_order_in_remaining_steps(
-    record: OperationRecord, scenario: Scenario, buyer_kinds: set[str]
-) -> bool:
-    if record.visit not in buyer_kinds:
-        return False
-    (steps,) = (k.steps for k in scenario.sessions if k.name == record.visit)
-    return any_counts_toward_throughput(scenario.workload, steps[record.step :])
 
 
 def _customer_impact(
@@ -428,10 +413,6 @@ class FaultTimeline:
     """The time for which the load generator was paused or short of CPU, before the
     trial's first fault and during this fault's observation.
     """
-    offered_orders_by_second: tuple[tuple[int, int], ...] = ()
-    """The buyers who wanted to order in each second of the load, including those who
-    failed at an earlier step.
-    """
     repair_began_at_s: float | None = None
     """When the benchmark began to undo the fault, if that was during the load."""
     observation_limit_s: float | None = None
@@ -500,7 +481,6 @@ def fault_timelines(
     impact_by_time = dict(zip(faults_s, impacts, strict=True))
     overload = overload_before_fault(raw, scenario, faults_s[0])
     limited_before_s = generator_limited_s(raw, scenario.phases.warmup_s, faults_s[0])
-    offered = _buyers_by_second(raw.records, scenario)
     # Attribute each lost order to the first fault after the order was sent. If no fault
     # followed, attribute it to the last fault.
     lost_counts = Counter(lost or ())
@@ -532,7 +512,6 @@ def fault_timelines(
                 generator_limited_after_fault_s=generator_limited_s(
                     raw, fault_s, impact.observed_until_s
                 ),
-                offered_orders_by_second=offered,
                 **disaster,
             )
         )
@@ -552,15 +531,6 @@ def _before_repair_phase(
     phases = scenario.phases.truncated_at(end_ns / NS_PER_S)
     records = filter_records(raw.records, lambda record: record.intended_ns < end_ns)
     return records, dataclasses.replace(scenario, phases=phases)
-
-
-def _buyers_by_second(
-    records: Sequence[OperationRecord], scenario: Scenario
-) -> tuple[tuple[int, int], ...]:
-    buyers = _buyer_waits(records, scenario)
-    counts = Counter(buyer.began_at_ns // NS_PER_S for buyer in buyers)
-    seconds = range(math.ceil(scenario.phases.load_duration_s))
-    return tuple((second, counts[second]) for second in seconds)
 
 
 def _align_simultaneous_fault_times(
@@ -601,7 +571,7 @@ def _build_timeline(
     start_s = math.inf if injected_s is None else injected_s
     next_s = min((at_s for at_s in faults_s if at_s > start_s), default=math.inf)
     end_s = min(next_s, scenario.phases.load_duration_s)
-    since_fault = _records_ending_after(raw.records, start_s)
+    since_fault = [r for r in raw.records if r.final_ns >= start_s * 1e9]
     # Leave out operations that were still in progress when the next fault began; they
     # count towards the next fault.
     records = [record for record in since_fault if record.final_ns < next_s * 1e9]
@@ -677,13 +647,6 @@ def _last_failure_time_s(requests: Sequence[RequestSample]) -> float | None:
     """Return the time in seconds at which the last failed request ended."""
     ends = [(s.started_at_ns + s.latency_ns) / 1e9 for s in requests if not s.ok]
     return max(ends, default=None)
-
-
-def _records_ending_after(
-    records: Sequence[OperationRecord], time_s: float
-) -> list[OperationRecord]:
-    """Return the operations that ended at or after `time_s`."""
-    return [record for record in records if record.final_ns >= time_s * 1e9]
 
 
 def _measure_recovery_times(

@@ -60,22 +60,6 @@ class FaultTrial:
         """The targets that met the fault."""
         return [*self.timelines]
 
-    @property
-    def faults(self) -> list[FaultTimeline]:
-        """The faults of all targets and trials."""
-        groups = self.timelines.values()
-        return [fault for group in groups for one in group for fault in one.faults]
-
-    @property
-    def kinds(self) -> tuple[str, ...]:
-        """The kinds of the faults."""
-        return tuple(dict.fromkeys(fault.kind for fault in self.faults))
-
-    @property
-    def is_disaster(self) -> bool:
-        """Whether one of the faults attacks stored data."""
-        return any(fault.is_disaster for fault in self.faults)
-
     def worst(self, target: str) -> FaultOutcome | None:
         """Return a target's worst outcome, or None if no trial shows one."""
         return worst_outcome(one.outcome for one in self.timelines.get(target, ()))

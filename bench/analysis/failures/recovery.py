@@ -57,11 +57,16 @@ class Recovery:
     """The operations that worked before the fault, and do not work again."""
 
 
+def was_up_to_target(record: OperationRecord) -> bool:
+    """Return whether the target, and not the benchmark, decided an operation's end."""
+    return not (record.is_interrupted or is_generator_failure(record))
+
+
 def calls_by_operation(records: Iterable[OperationRecord]) -> CallsByOperation:
     """Group the operations whose outcome was up to the target."""
     calls = defaultdict[str, list[RequestTiming]](list)
     for record in records:
-        if not (record.is_interrupted or is_generator_failure(record)):
+        if was_up_to_target(record):
             calls[record.operation].append(request_timing_from_record(record))
     return dict(calls)
 

@@ -60,6 +60,7 @@ from chandlery.bench.results.folder import (
 )
 from chandlery.bench.results.samples import (
     BROWSER_ACTION_KINDS,
+    NS_PER_S,
     BrowserAction,
     OperationRecord,
 )
@@ -71,17 +72,16 @@ NOTICEABLE_DELAY_MS = 250.0
 OUTAGE_FAILURE_COUNT_MIN = 2
 SLO_MS = 3000.0
 """The latency limit of `steady.toml`, the load of `spof` and the lab."""
-NS_PER_S = 1_000_000_000
 
 
 class OperationImpact(StrEnum):
-    """The effect of a fault on one kind of operation."""
+    """The effect of a fault on one kind of operation, from the mildest to the worst."""
 
+    NO_REQUESTS = "not asked"
     WORKS = "works"
     DEGRADED = "degraded"
     STOPS = "stops"
     LOSES_DATA = "loses data"
-    NO_REQUESTS = "not asked"
 
 
 @dataclass(frozen=True, slots=True)
@@ -402,15 +402,10 @@ class FaultResult:
     @property
     def worst_impact(self) -> OperationImpact:
         """The most severe impact on any operation."""
-        order = [
-            OperationImpact.NO_REQUESTS,
-            OperationImpact.WORKS,
-            OperationImpact.DEGRADED,
-            OperationImpact.STOPS,
-            OperationImpact.LOSES_DATA,
-        ]
         impacts = [verdict.impact for verdict in self.verdicts_by_operation.values()]
-        return max(impacts, key=order.index, default=OperationImpact.NO_REQUESTS)
+        return max(
+            impacts, key=[*OperationImpact].index, default=OperationImpact.NO_REQUESTS
+        )
 
     def outcome(self, workload: WorkloadProfile) -> FaultOutcome:
         """Return the outcome. An operation that "stops" waited for the repair."""

@@ -2,7 +2,6 @@
 check and meet the SLO. A failed check counts even in an invalid trial.
 """
 
-from collections.abc import Sequence
 from enum import StrEnum
 
 from chandlery.bench.analysis.judging.validity import has_only_generator_problems
@@ -28,20 +27,14 @@ def disqualification_of(
         return Disqualification.NOT_MEASURED
     if not all(load.passes_all_checks for load in target.audited_loads):
         return Disqualification.FAILED_CORRECTNESS_CHECK
-    met_slo = _worst_outcome([is_met for _, is_met in slo_outcomes(result, target)])
-    if met_slo is False:
+    outcomes = {is_met for _, is_met in slo_outcomes(result, target)}
+    if False in outcomes:
         return Disqualification.MISSED_SLO
     planned = {load.name for load in result.planned_loads(target)}
     required = planned & {*judged_load_names(result.scenario)}
-    if met_slo is None or not all(map(target.valid_trials_at, required)):
+    if outcomes != {True} or not all(map(target.valid_trials_at, required)):
         return Disqualification.INVALID_MEASUREMENT
     return None
-
-
-def _worst_outcome(outcomes: Sequence[bool | None]) -> bool | None:
-    if False in outcomes:
-        return False
-    return True if outcomes and all(outcomes) else None
 
 
 def slo_outcomes(

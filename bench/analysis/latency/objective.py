@@ -45,8 +45,8 @@ from chandlery.bench.workload.scenario import (
 from chandlery.bench.workload.shop import SHOP_WORKLOAD
 from chandlery.bench.workload.wording import replace_control_characters
 
-GENERATOR_ERRORS = {
-    os.strerror(code).lower(): os.strerror(code).lower()
+GENERATOR_ERRORS = [
+    os.strerror(code).lower()
     for code in (
         errno.EMFILE,
         errno.ENFILE,
@@ -54,7 +54,7 @@ GENERATOR_ERRORS = {
         errno.ENOBUFS,
         errno.ENOMEM,
     )
-}
+]
 """Error texts that mean the load generator's own machine ran out of resources."""
 FAILURE_REASON_PATTERNS = (
     (r"^timeout$", "timed out"),
@@ -354,23 +354,18 @@ def _favourable_result(
 
 
 def _success_and_latency_stats(
-    steps: Iterable[_StepResult], quantile: float
+    steps: Sequence[_StepResult], quantile: float
 ) -> SuccessAndLatencyStats:
     """Count the orders or sessions, and compute their latency at `quantile`.
 
     The latency excludes refused requests. Timed-out requests count with their full
     duration.
     """
-    count = 0
-    ok = 0
-    latencies_ns = []
-    for step in steps:
-        count += 1
-        ok += step.is_ok
-        if not step.is_refused:
-            latencies_ns.append(step.max_latency_ns)
+    latencies_ns = [step.max_latency_ns for step in steps if not step.is_refused]
     return SuccessAndLatencyStats(
-        count, ok, nearest_rank_quantile_ms(latencies_ns, quantile)
+        len(steps),
+        sum(step.is_ok for step in steps),
+        nearest_rank_quantile_ms(latencies_ns, quantile),
     )
 
 

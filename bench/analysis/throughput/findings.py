@@ -51,7 +51,7 @@ from chandlery.bench.workload.scenario import Scenario
 
 @dataclass(frozen=True, slots=True)
 class TopRate:
-    """A target's peak under one mix, or its highest sustained rate if `peak` is None.
+    """A target's peak under one mix, or else its highest sustained rate.
 
     The spread is the uncertainty of a peak, or else reaches the first missed rate.
     """
@@ -60,7 +60,6 @@ class TopRate:
     sessions_per_s: float
     session_spread: tuple[float, float]
     bottleneck: ServerLoad | None
-    peak: Peak | None = None
 
 
 class SweepStep(NamedTuple):
@@ -125,8 +124,6 @@ class Throughput:
     """A run's findings on throughput."""
 
     run: RunSetup
-    mixes: Sequence[str]
-    """The names of the mixes, with the main one first."""
     targets: Mapping[str, TargetThroughput]
     ranking_obstacle: str
     """Why the targets are not ranked, as a clause that can follow "because", or ""."""
@@ -135,8 +132,6 @@ class Throughput:
     machine_drift: float | None
     """The fraction by which the machine's highest speed exceeded its lowest."""
     steps_by_mix: Mapping[str, Sequence[ScalingStep]]
-    steps: Sequence[ScalingStep]
-    """The scaling steps under the main mix."""
     projections: Sequence[CapacityProjection]
     projection_checks: Sequence[ProjectionAccuracy]
     projection_errors: Mapping[str, float]
@@ -165,24 +160,17 @@ def analyse_throughput(result: RunResult, run: RunSetup) -> Throughput:
     """Compute a run's findings on throughput."""
     scenario = result.scenario
     speeds = result.machine_speeds
-    steps = scaling_steps(result)
     return Throughput(
         run=run,
-        mixes=_mix_names(scenario),
         targets={t.name: target_throughput(scenario, t) for t in result.targets},
         ranking_obstacle=throughput_ranking_obstacle(result),
         machine_speed=known_median(speeds),
         machine_drift=max(speeds) / min(speeds) - 1 if len(speeds) > 1 else None,
         steps_by_mix={mix: scaling_steps(result, mix) for mix in scenario.mix_names},
-        steps=steps,
         projections=[*project_architectures(result)],
         projection_checks=[*check_projection_accuracy(result)],
         projection_errors=largest_projection_errors(result),
     )
-
-
-def _mix_names(scenario: Scenario) -> list[str]:
-    return scenario.mix_names or [""]
 
 
 def latency_limits_ms(scenario: Scenario) -> list[float]:
@@ -203,7 +191,7 @@ def target_throughput(scenario: Scenario, target: TargetResult) -> TargetThrough
     }
     peaks = {
         mix: target.peak(mix)
-        for mix in _mix_names(scenario)
+        for mix in scenario.mix_names or [""]
         if not is_mix_skipped(scenario, target, mix)
     }
     stand_in = None if target.peak_rounds else capacities[math.inf]
@@ -234,13 +222,11 @@ def _top_rate(
     peak: Peak | None, capacity: MaxSustainedThroughput | None
 ) -> TopRate | None:
     if peak is not None:
-        figure = figure_of_peak(peak)
         return TopRate(
-            figure,
+            figure_of_peak(peak),
             peak.sessions_per_s,
             session_rate_figure(peak).uncertainty_range,
             peak.bottleneck,
-            peak,
         )
     if capacity is None:
         return None

@@ -32,7 +32,6 @@ from chandlery.bench.analysis.observations import (
 )
 from chandlery.bench.analysis.throughput.hosts import shared_host_limit
 from chandlery.bench.analysis.throughput.sweep import (
-    SATURATED_CPU_FRACTION,
     ServerLoad,
     blocks_per_s_between,
     busiest_server,
@@ -114,19 +113,14 @@ class Peak:
         return median(r.requests_per_s for r in self.rounds)
 
     @property
-    def blocks_per_s(self) -> float:
-        """The rate of a chain's blocks."""
-        return median(r.blocks_per_s for r in self.rounds)
-
-    @property
     def gateway_cpu_ms_per_order(self) -> float | None:
         """The CPU time that the clients spent on verifying responses, if they did."""
         cores = known_median(r.gateway_cores for r in self.rounds)
         return cores and 1000 * cores / self.orders_per_s
 
-    def spread(self, field: str = "orders_per_s") -> tuple[float, float]:
-        """Return the lowest and the highest value of a rate in any round."""
-        values = [getattr(r, field) for r in self.rounds]
+    def spread(self) -> tuple[float, float]:
+        """Return the lowest and the highest throughput of any round."""
+        values = [r.orders_per_s for r in self.rounds]
         return min(values), max(values)
 
     @property
@@ -202,7 +196,7 @@ def count_peak_round(
     checks += observer_lag_checks(raw, orders, scenario.objective)
     checks += machine_cpu_checks(servers, machine_fraction)
     # A server that used up its allowance was the limit, however busy the generator was.
-    is_saturated = any((s.utilization or 0) >= SATURATED_CPU_FRACTION for s in servers)
+    is_saturated = any(server.is_saturated for server in servers)
     disturbance = "" if is_saturated else disturbance_from_checks(checks)
     gateway_cores = gateway_cores_between(raw, start_ns, end_ns)
     is_gateway_limit = not is_saturated and gateway_cores >= SATURATED_GATEWAY_CORES

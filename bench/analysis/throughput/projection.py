@@ -32,7 +32,6 @@ from chandlery.bench.analysis.throughput.scaling import (
     DAILY_VISITS_TO_PEAK_RATE_FACTOR,
     scaling_steps,
 )
-from chandlery.bench.analysis.throughput.sweep import SATURATED_CPU_FRACTION
 from chandlery.bench.results.folder import CPU_MS_PER_READ_KEY
 from chandlery.bench.workload.scenario import Scenario
 from chandlery.bench.workload.shop import SHOP_WORKLOAD
@@ -91,11 +90,6 @@ class CapacityModel:
     usable_cpu_fraction: float
     mix: str
 
-    @property
-    def target_name_without_numbers(self) -> str:
-        """The target's architecture, such as "validators-pyevm"."""
-        return architecture_name(self.target)
-
     def project_throughput(
         self, counts: ServerCounts, cores: float
     ) -> ProjectedMaxThroughput:
@@ -137,9 +131,7 @@ def fit_capacity_model(
     if not _has_equal_servers(peak):
         return None
     bottleneck = peak.bottleneck
-    if bottleneck is None or not bottleneck.allowance:
-        return None
-    if bottleneck.cores < SATURATED_CPU_FRACTION * bottleneck.allowance:
+    if not (bottleneck and bottleneck.allowance and bottleneck.is_saturated):
         return None
     counts = Counter(server.role for server in peak.server_loads)
     read_role = FOLLOWER_ROLE if FOLLOWER_ROLE in counts else VALIDATOR_ROLE
@@ -223,7 +215,7 @@ def check_projection_accuracy(result: RunResult) -> Iterator[ProjectionAccuracy]
     for model in fit_capacity_models(result):
         for step in scaling_steps(result, model.mix):
             name = step.name
-            if architecture_name(name) != model.target_name_without_numbers:
+            if architecture_name(name) != architecture_name(model.target):
                 continue
             if step.peak is None or not _has_equal_servers(step.peak):
                 continue
@@ -262,7 +254,7 @@ def confirmed_capacity_models(result: RunResult) -> list[CapacityModel]:
         model
         for model in fit_capacity_models(result)
         if (model.target, model.mix) in checked
-        and errors[model.target_name_without_numbers] <= PROJECTION_ERROR_MAX
+        and errors[architecture_name(model.target)] <= PROJECTION_ERROR_MAX
     ]
 
 
@@ -293,7 +285,7 @@ def project_architectures(result: RunResult) -> Iterator[CapacityProjection]:
     groups: dict[object, list[CapacityModel]] = {}
     for model in confirmed_capacity_models(result):
         counts = frozenset(model.scaled_server_counts(1).items())
-        key = (model.mix, model.target_name_without_numbers, counts, model.cores)
+        key = (model.mix, architecture_name(model.target), counts, model.cores)
         groups.setdefault(key, []).append(model)
     for models in groups.values():
         models.sort(key=lambda model: sum(model.server_counts.values()))

@@ -103,8 +103,6 @@ class ScalingStep:
         before = self.base.peak if self.base else None
         if self.peak is None or before is None or before.lower_bound_reason:
             return None
-        if not before.sessions_per_s:
-            return None
         return self.peak.sessions_per_s / before.sessions_per_s
 
     @property
@@ -113,7 +111,10 @@ class ScalingStep:
         before = self.base.peak if self.base else None
         if self.peak is None or before is None:
             return False
-        return differ_clearly(before, self.peak, self.margin)
+        figures = map(session_rate_figure, (before, self.peak))
+        return (
+            compare(*figures, margin=self.margin).outcome != Outcome.NOT_DISTINGUISHED
+        )
 
     @property
     def adds_availability(self) -> bool:
@@ -151,16 +152,6 @@ def session_rate_figure(peak: Peak) -> Figure:
         more_is_better=True,
         is_lower_bound=bool(peak.lower_bound_reason),
     )
-
-
-def differ_clearly(
-    one: Peak, other: Peak, margin: float = DIFFERENCE_RATIO_MIN
-) -> bool:
-    """Return whether the session rates of two peaks are distinguished."""
-    comparison = compare(
-        session_rate_figure(one), session_rate_figure(other), margin=margin
-    )
-    return comparison.outcome is not Outcome.NOT_DISTINGUISHED
 
 
 def is_mix_skipped(scenario: Scenario, target: TargetResult, mix: str | None) -> bool:

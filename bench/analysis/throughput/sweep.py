@@ -21,6 +21,7 @@ the minimum queue length, which bursts do not raise).
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from itertools import takewhile
 from statistics import median
 
 from chandlery.bench.analysis.comparing.statistics import (
@@ -118,7 +119,6 @@ class ProbeResult:
     completed_orders_per_s: float | None = None
     server_loads: list[ServerLoad] = field(default_factory=list)
     machine_cpu_fraction: float | None = None
-    blocks_per_s: float = 0.0
     rate_unit: str = SHOP_WORDING.rate_unit
     peak_fraction: float | None = None
     """The entry of `knee.steps`, or None in a stored sweep without a peak."""
@@ -185,7 +185,7 @@ def disturbance_from_checks(checks: Sequence[ValidityCheck]) -> str:
     if MACHINE_CPU_CHECK_NAME in failed:
         return "machine out of CPU"
     if OBSERVER_LAG_CHECK_NAME in failed:
-        return "block observer fell behind"
+        return "benchmark read blocks too slowly"
     return "generator at its limit" if failed else ""
 
 
@@ -246,7 +246,6 @@ def judge_probe(raw: RawTrial, scenario: Scenario, number: int) -> ProbeResult:
         completed_orders_per_s=_completed_orders_per_s(all_orders, start_ns, end_ns),
         server_loads=servers,
         machine_cpu_fraction=machine_share,
-        blocks_per_s=blocks_per_s_between(raw, start_ns, end_ns),
         peak_fraction=raw.typed_metadata.peak_fraction,
         rate_unit=workload_wording(workload).rate_unit,
     )
@@ -421,30 +420,6 @@ def machine_cpu_checks(
 # The verdict on each rate
 
 
-@dataclass(frozen=True, slots=True)
-class OfferedRateOutcome:
-    """One rate of the load sweep, and whether it was sustained."""
-
-    sessions_per_s: float
-    is_sustained: bool
-
-
-def max_sustained_rate(tried: Sequence[OfferedRateOutcome]) -> float | None:
-    """Return the highest sustained rate that is lower than every rate that failed, or
-    None if there is no such rate.
-    """
-    limit = lowest_failed_rate(tried) or math.inf
-    sustained_rates = (
-        t.sessions_per_s for t in tried if t.is_sustained and t.sessions_per_s < limit
-    )
-    return max(sustained_rates, default=None)
-
-
-def lowest_failed_rate(tried: Sequence[OfferedRateOutcome]) -> float | None:
-    """Return the lowest rate that was not sustained, or None if all were."""
-    return min((t.sessions_per_s for t in tried if not t.is_sustained), default=None)
-
-
 def probes_by_rate(probes: Sequence[ProbeResult]) -> dict[float, list[ProbeResult]]:
     """Group the load sweep's measurements by rate, in the order of the sweep."""
     grouped: dict[float, list[ProbeResult]] = {}
@@ -468,18 +443,21 @@ def count_passes_minus_failures(
 
 def rates_with_majority_verdict(
     probes: Sequence[ProbeResult], latency_ms: float = math.inf
-) -> list[OfferedRateOutcome]:
-    """Return the rates that their valid probes show to be sustained or missed."""
-    return [
-        OfferedRateOutcome(rate, margin > 0)
+) -> dict[float, bool]:
+    """Return whether each rate was sustained, if its valid probes decide that."""
+    return {
+        rate: margin > 0
         for rate, group in probes_by_rate(probes).items()
         if (margin := count_passes_minus_failures(group, latency_ms))
-    ]
+    }
 
 
-def knee_sessions_per_s(probes: Sequence[ProbeResult]) -> float | None:
+def knee_sessions_per_s(
+    probes: Sequence[ProbeResult], latency_ms: float = math.inf
+) -> float | None:
     """Return the highest sustained rate below the first missed one, or None."""
-    return max_sustained_rate(rates_with_majority_verdict(probes))
+    verdicts = rates_with_majority_verdict(probes, latency_ms)
+    return max(takewhile(verdicts.get, sorted(verdicts)), default=None)
 
 
 # The result of a sweep
@@ -512,7 +490,7 @@ def capacity_from_probes(
     `latency_ms`, or None if no measured rate qualifies.
     """
     rates = probes_by_rate(probes)
-    rate = max_sustained_rate(rates_with_majority_verdict(probes, latency_ms))
+    rate = knee_sessions_per_s(probes, latency_ms)
     if rate is None:
         return None
     throughput = median(
@@ -534,8 +512,9 @@ def capacity_from_probes(
     # Arrivals are random, so a probe may have offered more than its nominal rate.
     offered = (p.offered_orders_per_s for p in valid if p.aborted_at_s is None)
     upper_bound = max(next_rate * orders_per_session, throughput, *offered)
+    busiest = busiest_server([s for probe in valid for s in probe.server_loads])
     return MaxSustainedThroughput(
-        rate, throughput, next_rate, upper_bound, bottleneck=find_bottleneck(valid)
+        rate, throughput, next_rate, upper_bound, bottleneck=busiest
     )
 
 
@@ -552,11 +531,6 @@ def why_rate_is_inconclusive(probes: Sequence[ProbeResult], latency_ms: float) -
     if reasons.count("") > passed:
         return ""
     return max(reasons, default="") or "its probes disagreed"
-
-
-def find_bottleneck(probes: Sequence[ProbeResult]) -> ServerLoad | None:
-    """Return the server that used the most CPU in any of the probes."""
-    return busiest_server([server for probe in probes for server in probe.server_loads])
 
 
 def busiest_server(servers: Sequence[ServerLoad]) -> ServerLoad | None:

@@ -7,11 +7,10 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from chandlery.bench.analysis.throughput.sweep import (
-    OfferedRateOutcome,
     ProbeResult,
     backlog_at_start_and_end,
     judge_probe,
-    max_sustained_rate,
+    knee_sessions_per_s,
     rates_with_majority_verdict,
 )
 from chandlery.bench.results.history import RawTrial
@@ -133,25 +132,17 @@ def test_failed_load_step_is_invalid_if_the_load_generator_lagged() -> None:
     fine = probe(lambda at_s: 200.0, lag_us=900_000)
     assert (late.sustained, late.is_valid) == (False, False)
     assert (fine.sustained, fine.is_valid) == (True, True)
-    assert rates_with_majority_verdict([late, late, fine]) == [
-        OfferedRateOutcome(RATE, True)
-    ]
-    assert rates_with_majority_verdict([late, late]) == []
+    assert rates_with_majority_verdict([late, late, fine]) == {RATE: True}
+    assert rates_with_majority_verdict([late, late]) == {}
 
 
 def test_request_rate_counts_as_sustained_if_most_of_its_measurements_pass() -> None:
     late, fine = probe(lambda at_s: 1200.0), probe(lambda at_s: 200.0)
-    assert rates_with_majority_verdict([late, fine]) == []
-    assert rates_with_majority_verdict([late, late]) == [
-        OfferedRateOutcome(RATE, False)
-    ]
-    assert rates_with_majority_verdict([fine, fine]) == [OfferedRateOutcome(RATE, True)]
-    assert rates_with_majority_verdict([fine, late, late]) == [
-        OfferedRateOutcome(RATE, False)
-    ]
-    assert rates_with_majority_verdict([late, fine, fine]) == [
-        OfferedRateOutcome(RATE, True)
-    ]
+    assert rates_with_majority_verdict([late, fine]) == {}
+    assert rates_with_majority_verdict([late, late]) == {RATE: False}
+    assert rates_with_majority_verdict([fine, fine]) == {RATE: True}
+    assert rates_with_majority_verdict([fine, late, late]) == {RATE: False}
+    assert rates_with_majority_verdict([late, fine, fine]) == {RATE: True}
 
 
 def test_a_rate_that_the_generator_did_not_deliver_is_not_sustained() -> None:
@@ -173,9 +164,7 @@ def test_backlog_counts_started_but_unfinished_operations() -> None:
 
 
 def test_max_sustained_rate_ignores_passing_rates_above_a_failed_rate() -> None:
-    tried = [
-        OfferedRateOutcome(10, True),
-        OfferedRateOutcome(20, False),
-        OfferedRateOutcome(40, True),
-    ]
-    assert max_sustained_rate(tried) == 10
+    late, fine = probe(lambda at_s: 1200.0), probe(lambda at_s: 200.0)
+    tried = {40: fine, 10: fine, 20: late}
+    probes = [dataclasses.replace(one, sessions_per_s=n) for n, one in tried.items()]
+    assert knee_sessions_per_s(probes) == 10
