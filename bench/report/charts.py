@@ -318,11 +318,17 @@ def goodput_chart(latency: Latency) -> Chart | None:
 
 
 def trade_off_chart(findings: RunFindings) -> Chart | None:
-    """Return a chart of the faults that each target survived, and of its latency."""
+    """Return a chart of the faults that each target survived, and of its latency. If
+    the latencies are not comparable, the cost is the CPU time instead.
+    """
     run, faults = findings.run, findings.choice.faults
     latencies = findings.latency.comparable_latencies
-    if len(faults) < 2 or len(latencies) < 2:
-        return None
+    costs_ms: dict[str, float | None] = {n: one.value for n, one in latencies.items()}
+    cost, heading = "latency", "Median latency"
+    if not latencies:
+        peaks = findings.throughput.targets.values()
+        costs_ms = {one.name: one.peak_cpu_ms_per_order for one in peaks}
+        cost, heading = "CPU", f"CPU per {run.wording.singular_noun} at the peak"
     colours = target_colours(run)
     rows = [
         (
@@ -330,10 +336,12 @@ def trade_off_chart(findings: RunFindings) -> Chart | None:
             Bar(run.title(name), ms, format_milliseconds(ms), colours[name]),
         )
         for option in findings.choice.options
-        if (name := option.name) in latencies and (ms := latencies[name].value)
+        if (ms := costs_ms.get(name := option.name))
     ]
-    canvas = checked_bars_canvas(("Faults survived", "Median latency"), rows)
-    title = "Fault tolerance and its cost in latency"
+    if len(faults) < 2 or len(rows) < 2:
+        return None
+    canvas = checked_bars_canvas(("Faults survived", heading), rows)
+    title = f"Fault tolerance and its cost in {cost}"
     return Chart(
         title,
         "Each square is a fault of the first table. A filled one was survived: the "

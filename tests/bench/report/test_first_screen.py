@@ -11,6 +11,7 @@ from chandlery.bench.analysis.findings import RunFindings, findings_of
 from chandlery.bench.analysis.run import analyse_run
 from chandlery.bench.analysis.setups import TITLE_BY_TOPOLOGY, run_setup
 from chandlery.bench.report.answer import NOUN_BY_FAULT_TRIAL, answer_text
+from chandlery.bench.report.charts import trade_off_chart
 from chandlery.bench.report.first_screen import first_table, table_notes
 from chandlery.bench.report.page import html_report, markdown_report, summary_lines
 from chandlery.bench.report.targets import targets_section
@@ -130,6 +131,15 @@ def test_cpu_per_order_includes_the_gateway():
     [(_, *cells)] = [row for row in rows if row[0].startswith("CPU per order")]
     plain, verified = (float(cell.removesuffix(" ms")) for cell in cells)
     assert verified - plain == pytest.approx(5, abs=0.02)
+
+
+def test_trade_off_shows_cpu_time_if_the_machine_was_too_busy_for_latency(monkeypatch):
+    run = released_run("standard")
+    assert "latency" in trade_off_chart(findings_of(run)).title
+    monkeypatch.setattr(type(run), "is_machine_busy", lambda *_: True)
+    findings = findings_of(run)
+    assert "CPU per order" in trade_off_chart(findings).svg
+    assert "latency" not in answer_text(findings)
 
 
 def test_peaks_without_an_equal_allowance_are_not_compared(tmp_path):
