@@ -36,11 +36,15 @@ NOUN_BY_FAULT_TRIAL = {
     "region outage": "a lost region",
 }
 """How a sentence names the shipped fault trials. Other names are quoted."""
-SLOWDOWN_MIN = 1.5
-"""The answer mentions a higher latency only from this factor on."""
+COST_RATIO_MIN = 1.5
+"""The answer mentions a higher latency or CPU time only above this factor."""
 NO_NEED = "If faults do not matter"
 NOTHING_QUALIFIES = "No target was shown to meet the SLO and pass every check."
 NO_FAULT_TESTED = "This run compared no faults, so it recommends no target."
+
+type Amounts = Mapping[str, float | None]
+type Cost = tuple[str, float, Amounts]
+"""The words for a cost, the factor above which it counts, and each target's amount."""
 
 
 class Sentence(NamedTuple):
@@ -63,7 +67,11 @@ def answer(findings: RunFindings) -> list[Sentence]:
     titles = {target.name: target.title for target in run.deployments}
     latencies = findings.latency.comparable_latencies
     if choice.faults or len(titles) == 1 or not qualified(choice.options):
-        return choice_sentences(choice, titles, latencies)
+        peaks = findings.throughput
+        cpu_ms = {
+            n: peaks.targets[n].peak_cpu_ms_per_order for n in peaks.comparable_peaks
+        }
+        return choice_sentences(choice, titles, latencies, cpu_ms)
     winners = {
         "lowest median latency": clear_winner(latencies, run.margin),
         "highest throughput": clear_winner(
@@ -78,7 +86,10 @@ def answer(findings: RunFindings) -> list[Sentence]:
 
 
 def choice_sentences(
-    choice: ChoiceFindings, titles: Mapping[str, str], latencies: Mapping[str, Figure]
+    choice: ChoiceFindings,
+    titles: Mapping[str, str],
+    latencies: Mapping[str, Figure],
+    cpu_ms: Amounts | None = None,
 ) -> list[Sentence]:
     """Say which target to choose for which faults, and which faults none survived."""
     if not (steps := recommendations(choice)):
@@ -86,10 +97,15 @@ def choice_sentences(
     if len(titles) == 1:
         sentences = _only_target(steps[0], titles[steps[0].option.name])
         return sentences + _unmet_needs(choice, "It did not survive", "it")
+    costs: list[Cost] = [
+        ("higher latency", COST_RATIO_MIN, {n: f.value for n, f in latencies.items()}),
+        ("more servers", 1, {one.name: one.server_count for one in choice.options}),
+        ("more CPU", COST_RATIO_MIN, cpu_ms or {}),
+    ]
     sentences, named = [], []
     for step in steps:
         named += [option.name for option in (step.option, step.faster) if option]
-        sentences.append(_advice(step, titles, _is_last_slower(named, latencies)))
+        sentences.append(_advice(step, titles, _first_cost(named[-2:], costs)))
     return sentences + _unmet_needs(choice, "None survived", "any target")
 
 
@@ -102,19 +118,16 @@ def _only_target(step: Recommendation, title: str) -> list[Sentence]:
     return sentences
 
 
-def _advice(
-    step: Recommendation, titles: Mapping[str, str], is_slower: bool
-) -> Sentence:
-    """`is_slower` applies to the last target that the sentence names."""
+def _advice(step: Recommendation, titles: Mapping[str, str], cost: str) -> Sentence:
+    """`cost` is that of the last target that the sentence names."""
     need = f"To survive {_faults(step.gains, 'or')}" if step.gains else NO_NEED
     text = f"{need}, choose {_in_sentence(titles[step.option.name])}"
     if step.faster is None:
-        costs = _with(_outage(step), "higher latency" if is_slower else "")
-        return Sentence(need, f"{text}{costs}.")
+        return Sentence(need, f"{text}{_with(_outage(step), cost)}.")
     other = _in_sentence(titles[step.faster.name])
-    cost = " but higher latency" if is_slower else ""
+    but = cost and f" but {cost}"
     return Sentence(
-        need, f"{text}{_with(_outage(step))}, or {other} for shorter outages{cost}."
+        need, f"{text}{_with(_outage(step))}, or {other} for shorter outages{but}."
     )
 
 
@@ -129,10 +142,13 @@ def _outage(step: Recommendation) -> str:
     return text if outage_s >= PAUSE_S_MAX else ""
 
 
-def _is_last_slower(names: Sequence[str], latencies: Mapping[str, Figure]) -> bool:
-    """Return whether the last target has a higher latency than the one before it."""
-    medians = [latencies[name].value for name in names[-2:] if name in latencies]
-    return len(medians) == 2 and medians[1] >= SLOWDOWN_MIN * medians[0]
+def _first_cost(pair: Sequence[str], costs: Iterable[Cost]) -> str:
+    """Name the first cost in which a pair's second target exceeds the first, or ""."""
+    for words, ratio_min, amounts in costs:
+        before, after = amounts.get(pair[0]), amounts.get(pair[-1])
+        if before and after and after > ratio_min * before:
+            return words
+    return ""
 
 
 def _unmet_needs(choice: ChoiceFindings, opening: str, subject: str) -> list[Sentence]:

@@ -57,12 +57,10 @@ def audit_summary(audit: AuditFindings) -> str:
     beyond = format_count(audit.unpromised_trial_count, "trial")
     unidentified = sum(verdict.unidentified_count for verdict in verdicts)
     deleted = sum(verdict.deleted_count for verdict in verdicts)
+    scope = f"Outside the {beyond} with more faults than the target is built for, the"
+    subject = f"{scope if audit.unpromised_trial_count else 'The'} audit of {total}"
     sentences = (
-        (verdicts, f"The audit of {total} found {found}."),
-        (
-            audit.unpromised_trial_count,
-            f"It leaves out {beyond} with more faults than the target is built for.",
-        ),
+        (verdicts or audit.unpromised_trial_count, f"{subject} found {found}."),
         (audit.unread_trial_count, f"Not audited: the read-back failed in {unread}."),
         (reason, f"The run was not audited: {reason}."),
         (unaudited and not reason, f"Writes of {unaudited} were not audited."),

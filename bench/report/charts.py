@@ -319,24 +319,23 @@ def goodput_chart(latency: Latency) -> Chart | None:
 
 def trade_off_chart(findings: RunFindings) -> Chart | None:
     """Return a chart of the faults that each target survived, and of its latency. If
-    the latencies are not comparable, the cost is the CPU time instead.
+    the latencies are not comparable, the cost is the number of servers instead.
     """
     run, faults = findings.run, findings.choice.faults
     latencies = findings.latency.comparable_latencies
-    costs_ms: dict[str, float | None] = {n: one.value for n, one in latencies.items()}
-    cost, heading = "latency", "Median latency"
+    amounts: dict[str, float | None] = {n: one.value for n, one in latencies.items()}
+    cost, heading, format_amount = "latency", "Median latency", format_milliseconds
     if not latencies:
-        peaks = findings.throughput.targets.values()
-        costs_ms = {one.name: one.peak_cpu_ms_per_order for one in peaks}
-        cost, heading = "CPU", f"CPU per {run.wording.singular_noun} at the peak"
+        amounts = {one.name: one.server_count for one in findings.choice.options}
+        cost, heading, format_amount = "servers", "Servers", format_number
     colours = target_colours(run)
     rows = [
         (
             [fault in option.survived for fault in faults],
-            Bar(run.title(name), ms, format_milliseconds(ms), colours[name]),
+            Bar(run.title(name), amount, format_amount(amount), colours[name]),
         )
         for option in findings.choice.options
-        if (ms := costs_ms.get(name := option.name))
+        if (amount := amounts.get(name := option.name))
     ]
     if len(faults) < 2 or len(rows) < 2:
         return None

@@ -32,7 +32,7 @@ def random_choice(generator: random.Random) -> ChoiceFindings:
         Option(
             name=f"t{number}",
             is_chain=generator.random() < 0.5,
-            server_count=None,
+            server_count=generator.randint(1, 4),
             cost=(generator.randint(1, 4),),
             disqualification=generator.choice([None] * 6 + [*Disqualification][:1]),
             outcomes={
@@ -72,8 +72,12 @@ def check_advice(text, named, before, latencies) -> None:
         cells = [outcome_text(named[0].outcomes[fault], WORDING) for fault in faults]
         assert f"outage {figures[0]:g} s" in cells
     assert figures == ([pytest.approx(first, rel=0.05)] if first >= 1 else [])
-    medians = [latencies[option.name].value for option in [*before, *named][-2:]]
-    assert ("higher latency" in text) is (medians[-1] >= 1.5 * medians[0])
+    pair = [*before, *named][-2:]
+    medians = [latencies[option.name].value for option in pair]
+    is_slower = medians[-1] > 1.5 * medians[0]
+    is_larger = pair[-1].server_count > pair[0].server_count
+    assert ("higher latency" in text) is is_slower
+    assert ("more servers" in text) is (is_larger and not is_slower)
 
 
 def check_omissions(text, options) -> None:
@@ -115,8 +119,8 @@ def test_each_sentence_is_true_of_the_outcomes():
                 named = [options[name] for name in re.findall(r"t\d", text) or ["t0"]]
                 check_advice(text, named, before, latencies)
                 before += named
-            seen.update(re.findall(r"^\w+ \w+|shorter|(?:but|and|with) higher", text))
-    assert len(seen) == 14, "each kind of sentence must occur"
+            seen.update(re.findall(r"^\w+ \w+|shorter|higher|more", text))
+    assert len(seen) == 11, "each kind of sentence must occur"
 
 
 def worsened(option: Option, generator: random.Random) -> Option:

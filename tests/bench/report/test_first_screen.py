@@ -133,12 +133,12 @@ def test_cpu_per_order_includes_the_gateway():
     assert verified - plain == pytest.approx(5, abs=0.02)
 
 
-def test_trade_off_shows_cpu_time_if_the_machine_was_too_busy_for_latency(monkeypatch):
+def test_trade_off_shows_servers_if_the_machine_was_too_busy_for_latency(monkeypatch):
     run = released_run("standard")
     assert "latency" in trade_off_chart(findings_of(run)).title
     monkeypatch.setattr(type(run), "is_machine_busy", lambda *_: True)
     findings = findings_of(run)
-    assert "CPU per order" in trade_off_chart(findings).svg
+    assert "servers" in trade_off_chart(findings).title
     assert "latency" not in answer_text(findings)
 
 
