@@ -100,7 +100,7 @@ def choice_sentences(
     costs: list[Cost] = [
         ("higher latency", COST_RATIO_MIN, {n: f.value for n, f in latencies.items()}),
         ("more servers", 1, {one.name: one.server_count for one in choice.options}),
-        ("more CPU", COST_RATIO_MIN, cpu_ms or {}),
+        ("higher CPU use", COST_RATIO_MIN, cpu_ms or {}),
     ]
     sentences, named = [], []
     for step in steps:

@@ -133,7 +133,7 @@ def _throughput_rows(throughput: Throughput) -> list[ReportRow]:
     label = f"{'Peak' if throughput.has_peaks else 'Sustained'} {wording.rate_unit}"
     cpu_ms = (target.peak_cpu_ms_per_order for target in targets)
     return figure_row(label, map(_peak_text, targets)) + figure_row(
-        f"CPU per {wording.singular_noun} at the peak",
+        f"CPU per {wording.singular_noun} at peak",
         (format_milliseconds(ms) if ms else None for ms in cpu_ms),
     )
 
@@ -161,7 +161,7 @@ def _allowance_text(throughput: Throughput) -> str:
     if not allowance.method:
         return "Peaks were measured on equal hosts."
     cores = format_core_count(allowance.cores)
-    return f"Peaks had {cores} per server, which favours more servers."
+    return f"Peaks had {cores} per server, favouring more servers."
 
 
 def _peak_note(findings: RunFindings) -> str:
