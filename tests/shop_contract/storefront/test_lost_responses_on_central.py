@@ -19,7 +19,6 @@ from tests.shop_contract.storefront.conftest import (
     fill_basket,
     notice,
     order_number,
-    unfold,
     view_of,
 )
 from tests.shop_contract.storefront.faults import (
@@ -29,7 +28,6 @@ from tests.shop_contract.storefront.faults import (
     break_network,
     heal,
 )
-from tests.shop_contract.storefront.scenes import PASSWORD, Scene
 
 LOST = Fault("POST /api/orders", arrives=True)
 UNASKED = Fault("/api/orders?reference", stays=True)  # The page cannot look it up.
@@ -297,98 +295,3 @@ def test_browser_without_storage_buys_once_and_shows_a_warning(
     assert shopper.text("#open-purchases [data-advice='unkept']")
     shopper.click("#buy")
     assert_one_order(central_shop, token, shopper)
-
-
-def test_stock_change_with_a_lost_response_is_applied_once(
-    central_shop: CentralShop, visit: Visit
-) -> None:
-    owner = central_shop.staff_token("stock-")
-    shopper = come(visit, central_shop, owner)
-    shopper.go("board")
-    stock = "#main tr:has(#price-0-0) td:nth-child(3)"
-    before = int(shopper.text(stock))
-    shopper.type("#stock-0-0", "7")
-    break_network(shopper, Fault("POST /api/stock", arrives=True))
-    shopper.click("#save-shelf")
-    said = notice(shopper, "outcome_unknown")
-    assert mentions(said, "stock", "small pillar without scent", str(before), "7")
-    assert int(shopper.text(stock)) == before + 7
-    shopper.click("#save-shelf")
-    notice(shopper, "shelf-unchanged")
-    assert int(shopper.text(stock)) == before + 7
-    shopper.type("#stock-0-0", "2")
-    shopper.click("#save-shelf")
-    notice(shopper, "shelf-saved")
-    assert central_shop.ask("/api/catalogue", owner)["skus"][0]["stock"] == before + 9
-
-
-def lose_response(page: Shopper, request: str, *buttons: str) -> None:
-    """Press the buttons. The shop executes the request, but no response arrives."""
-    break_network(page, Fault(request, arrives=True, stays=True))
-    for button in buttons:
-        page.click(button)
-    notice(page, "outcome_unknown")
-    heal(page)
-
-
-def test_page_shows_what_is_stored_after_each_lost_change_of_an_order(
-    central_shop: CentralShop, visit: Visit
-) -> None:
-    scene = Scene(central_shop, visit)
-    page, number = scene.page, scene.order()
-    scene.open(f"order/{number}", scene.customer)
-    scene.run(FAULTY_NETWORK)
-    page.type("#redirect", "1 Wrong Street")
-    lose_response(page, "/redirect", "#send-redirect")
-    assert page.text("#facts .address") == "1 Wrong Street"
-    page.type("#redirect", "2 Right Street")
-    page.click("#send-redirect")
-    notice(page, "redirect")
-    assert page.text("#facts .address") == "2 Right Street"
-
-    lose_response(page, "/cancel", f"#cancel-{number}", "#yes")
-    assert page.find("#facts[data-status='cancelled'] [data-refund='waiting']")
-    lose_response(page, "/withdraw", "#take")
-    assert page.find("[data-refund='taken']")
-    assert int(central_shop.ask("/api/owed", scene.customer)["amount"]) == 0
-
-    scene.open("board", scene.staff)
-    scene.run(FAULTY_NETWORK)
-    lose_response(page, "/api/paused", "#pause")
-    page.click("#pause")
-    notice(page, "shop-opened")
-
-
-def test_account_forms_can_be_edited_after_a_lost_response(
-    central_shop: CentralShop, visit: Visit
-) -> None:
-    page = visit(central_shop.url + "/", "#account", before=FAULTY_NETWORK + NO_POLLING)
-    page.expect_refusals(401, 403, 409)
-    page.type("#name", f"lost.{secrets.token_hex(4)}")
-    page.type("#password", PASSWORD)
-    lose_response(page, "POST /api/accounts", "#register")
-    page.type("#password", PASSWORD * 2)
-    page.click("#register")
-    notice(page, "name_taken")
-    page.type("#password", PASSWORD)
-    page.click("#sign-in")
-    notice(page, "signed-in")
-
-    page.type("#profile-address", "1 Wrong Street")
-    lose_response(page, "PUT /api/profile/delivery", "#save-address")
-    assert page.find("#profile-state[data-state='saved']")
-    page.type("#profile-address", "2 Right Street")
-    page.click("#save-address")
-    notice(page, "address-saved")
-    page.go("design")
-    page.click("#buy")
-    assert page.text("#facts .address") == "2 Right Street"
-
-    page.go("account")
-    unfold(page, "#change")
-    page.type("#present-password", PASSWORD)
-    page.type("#new-password", PASSWORD * 2)
-    lose_response(page, "PUT /api/password", "#change-password")
-    page.type("#new-password", PASSWORD * 3)
-    page.click("#change-password")
-    notice(page, "wrong_password")

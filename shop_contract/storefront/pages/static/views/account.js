@@ -28,7 +28,7 @@ export async function accountView(app) {
   await follow();
   const leave = button("Sign out", "leave", "quiet");
   leave.addEventListener("click", () =>
-    app.attempt(leave, () => app.leave(() => app.world.leave(), "signed-out", "You are signed out.")),
+    app.change(leave, () => app.leave(() => app.world.leave(), "signed-out", "You are signed out.")),
   );
   const parts = [
     title,

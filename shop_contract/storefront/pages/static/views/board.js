@@ -182,7 +182,7 @@ async function keyPart(app, isOwner) {
   const isOurs = key && equal(key.publicBytes, published);
   const publish = button("Use this key for new addresses", "publish-key", "quiet");
   publish.addEventListener("click", () =>
-    app.attempt(publish, async () => {
+    app.change(publish, async () => {
       await app.world.publishDeliveryKey(key.publicBytes);
       const words = "This key opens the addresses that customers enter from now on.";
       await app.done("key-published", words);

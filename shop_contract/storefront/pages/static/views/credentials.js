@@ -119,7 +119,7 @@ function closingPart(app, name) {
   const onsubmit = (event) => {
     event.preventDefault();
     const action = () => app.world.close(password.value);
-    app.attempt(close, () => app.leave(action, "account-closed", "Your account is closed."));
+    app.change(close, () => app.leave(action, "account-closed", "Your account is closed."));
   };
   const form = h(
     "form",
