@@ -4,6 +4,7 @@ import asyncio
 
 from chandlery.bench.clients.superuser import database_addresses, superuser_session
 from chandlery.bench.faults.injector import FaultInjector
+from chandlery.bench.live.customer_stats import OUTAGE_THRESHOLD_S, LiveCustomerStats
 from chandlery.bench.results.samples import NS_PER_S
 from chandlery.bench.running.session import SteadyLoadSession
 from chandlery.bench.teaching.story.event import PresenterAction
@@ -22,9 +23,11 @@ class Mistake:
         self._injector = injector
         self.restore_request = asyncio.Event()
 
-    async def measure(self, book: OrderBook, action: PresenterAction) -> None:
-        """Record the harm, restore the backup on request, and record what came back.
-        Raises BenchError.
+    async def measure(
+        self, book: OrderBook, action: PresenterAction, shoppers: LiveCustomerStats
+    ) -> None:
+        """Record the harm, restore the backup on request, and record what came back
+        and the downtime. Raises BenchError.
         """
         records, before_ns = self._session.records, action.began_at_s * NS_PER_S
 
@@ -44,10 +47,14 @@ class Mistake:
         await self.restore_request.wait()
         await self._injector.end()
         lost_count = await audit()
+        stall_s = shoppers.measure_outage_since(action.began_at_s).longest_stall_s
+        downtime = "The shop stayed open."
+        if stall_s >= OUTAGE_THRESHOLD_S:
+            downtime = f"Nobody could buy for {stall_s:.0f} s."
         if not any(kept) and not lost_count:
-            action.freeze_outcome("restored", "The backup brought them back.")
+            action.freeze_outcome("restored", f"The backup restored them. {downtime}")
         else:
-            action.freeze_outcome("other", "The backup was restored.")
+            action.freeze_outcome("other", f"The backup was restored. {downtime}")
 
     async def _count_on_each_database(self, order_ids: list[str]) -> list[int]:
         folder = self._session.running_target.folder

@@ -455,7 +455,9 @@ class RunningShop:
             event.began_at_s = before_s
             event.freeze_outcome("", "Do the copies still have them?")
             self._mistake = Mistake(self._session, injector)
-            measurement = self._mistake.measure(self._order_book, event)
+            measurement = self._mistake.measure(
+                self._order_book, event, self._customer_stats
+            )
         elif action == DOUBLE_SPEND_ACTION:
             event = self._record_action("Two orders use the same money.", "", part)
             event.freeze_outcome("", "Which will count?")
