@@ -19,6 +19,7 @@ SYSTEM = (
     *_below("tests/bench", "faults/ live/ story/test_page.py story/test_story.py"),
     *_below("tests/bench", "story/test_recording.py cluster/test_machines.py"),
     *_below("tests/bench", "story/test_controls.py story/test_walk.py"),
+    "tests/bench/story/test_classroom.py",
     *_below("tests/bench", "clients/test_conformance.py load/test_workers.py"),
     *_below("tests/bench", "report/test_chart_rendering.py test_campaign.py"),
     *_below("tests/bench", "test_synthetic_target.py test_spof.py"),

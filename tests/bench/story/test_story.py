@@ -27,7 +27,6 @@ from chandlery.bench.teaching.story.chapters import (
     TourContent,
     load_tour_content,
 )
-from chandlery.bench.teaching.story.classroom import run_classroom_proxy
 from chandlery.bench.teaching.story.liar import Lie, judge_lie
 from chandlery.bench.teaching.story.order_book import OrderBook, describe_order_audit
 from chandlery.bench.teaching.story.recording import record_story
@@ -38,7 +37,7 @@ from chandlery.bench.teaching.story.shops import (
 )
 from chandlery.bench.teaching.story.story import Story, running_story
 from tests.bench.made_run import record
-from tests.browser import Chromium, Guest, other_processes
+from tests.browser import other_processes
 from tests.common.wording import figures_in, mentions
 
 BOOK = TourContent(
@@ -495,6 +494,7 @@ async def test_a_mistake_reaches_every_database_and_the_backup_undoes_it(
         [shop] = (await until(story, lambda s: s["shops"][0]["outcome"]))["shops"]
         assert shop["outcome"] == "restored", shop["counted"]
         assert figures_in(shop["counted"])[0] == confirmed <= shop["orders"]
+        assert re.search(r"stayed open|could buy for \d+ s", shop["said"])
 
         # A presenter who moves on without the restore still takes the orders along.
         await make_mistake()
@@ -523,48 +523,6 @@ def test_a_liar_counts_as_caught_only_with_proof_and_without_harm(
     verdict = OrderVerdict(1, 1, lost, (), (), (), (), ())
     lie = Lie({"false_answers_sent": 1}, is_proven)
     assert judge_lie(lie, [order, read], verdict)[0] == outcome
-
-
-def buy_as_a_pupil(chromium: Chromium, url: str, name: str) -> None:
-    page = Guest(chromium, url)
-    page.open()
-    page.type("#address", "Room 12")
-    page.click("#buy")
-    if name:
-        page.type("#name", name)
-        page.type("#password", "a long enough password")
-        page.click("#register")
-        page.click("#buy")
-    page.wait_for("h1[data-view='order']")
-    page.assert_clean()
-    chromium.close_window(page.window)
-
-
-@pytest.mark.needs("chromium")
-async def test_classroom_visitors_can_buy_but_cannot_reach_admin_functions(
-    tmp_path: Path,
-) -> None:
-    targets = ("single", "validators-1")
-    book = TourContent(tuple(Chapter(t, t, (), (t,)) for t in targets), "")
-    vote = {"jsonrpc": "2.0", "id": 1, "method": "qbft_proposeValidatorVote"}
-    chromium = Chromium(tmp_path)
-    try:
-        async with (
-            running_story(book, tmp_path, lambda _: None) as story,
-            run_classroom_proxy(story.shop_urls_by_backend, "127.0.0.1", 0) as url,
-            aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=False)) as http,
-        ):
-            for number, name in enumerate(("pupil", "")):
-                await story.go_to_chapter(number)
-                await until(story, lambda s, n=number: s["at"] == n and sells(s))
-                await asyncio.to_thread(buy_as_a_pupil, chromium, url, name)
-                kill = {"shop": 0, "part": "server", "action": "kill"}
-                assert (await http.post(f"{url}act", json=kill)).status == 404
-                for path in ("events", "admin/ledger", "metrics", "explorer/"):
-                    assert (await http.get(url + path)).status == 404
-                assert (await http.post(url, json=[vote])).status == 403
-    finally:
-        chromium.driver.quit()
 
 
 @pytest.mark.long
