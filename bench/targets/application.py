@@ -30,6 +30,7 @@ SERVICE_START_TIMEOUT_S = 60.0
 """Seconds that a topology allows each copy of a service for its start."""
 OWN_PYTHON_NAMES = ("python", "python3")
 WEB_ROLES = ("web", "server")
+WEB_SERVER_PATTERN = re.compile(r"server|app\d+")
 BYTES_SAVED_PER_LOG_MAX = 4 << 20  # Only this much of the end of each log is kept.
 SERVICE_FOLDER_MB_MAX = 200
 SERVICE_FOLDER_FILES_MAX = 100_000
@@ -151,14 +152,14 @@ def read_log_end(path: Path, secrets: Collection[str]) -> str:
 
 
 def save_service_logs(
-    target_dir: Path, names: list[str], log_folder: Path, secrets: Collection[str] = ()
+    target_dir: Path, log_folder: Path, runs_service: bool, secrets: Collection[str]
 ) -> None:
     """Append the logs of the topology in `target_dir` to files in `log_folder`, without
-    its passwords and `secrets`. The web servers in `names` run a user's service.
+    its passwords and `secrets`. The logs of a user's service get a prefix.
     """
     secrets = [*secrets, *topology_secrets(target_dir)]
     for path in target_dir.glob("logs/*.log"):
-        is_service = path.stem in names
+        is_service = runs_service and WEB_SERVER_PATTERN.fullmatch(path.stem)
         if (text := read_log_end(path, secrets)) or is_service:
             name = f"service-{path.name}" if is_service else path.name
             with (log_folder / name).open("a", encoding="utf-8") as log:

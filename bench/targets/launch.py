@@ -608,13 +608,11 @@ class Launcher:
                 log.writelines(read_log_end(one, ()) for one in storage.node_logs(name))
 
     def _save_logs_and_warnings(self) -> None:
-        target_dir = self._temp_folder / "t"
-        if self._service is None:
-            save_service_logs(target_dir, [], self._log_folder)
+        target_dir, service = self._temp_folder / "t", self._service
+        secrets = secret_values(service.env) if service else ()
+        save_service_logs(target_dir, self._log_folder, service is not None, secrets)
+        if service is None:
             return
-        names = web_server_names(self.spec)
-        secrets = secret_values(self._service.env)
-        save_service_logs(target_dir, names, self._log_folder, secrets)
         self.warnings += restart_warnings(self._log_folder)
         if self.disks is not None:
             self.warnings += self.disks.warnings()

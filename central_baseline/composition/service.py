@@ -271,7 +271,7 @@ class CustomAppTier(WebTier):
             self.command_args,
             Path(disk.folder),
             environment | disk.variables,
-            self.layout.log_file(machine),
+            self.layout.log_file(name),
             self.cores,
             [proxy for proxy in access.sidecars if isinstance(proxy, DatabaseProxy)],
             partial(self.wait_until_in_rotation, name)
@@ -286,7 +286,7 @@ class CustomAppTier(WebTier):
             service.preparation = build_preparation(settings, environment)
             if settings.service_worker is not None:
                 argv = split_custom_app_command(settings.service_worker)
-                log = self.layout.log_file(f"{machine}-worker")
+                log = self.layout.log_file(f"{name}-worker")
                 command = service.build_command(argv, log)
                 processes.append(WorkerProcess(machine, command))
         return processes

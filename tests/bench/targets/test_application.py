@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from chandlery.bench.analysis.logs import APPLICATION, POSTGRESQL, read_logs
 from chandlery.bench.commands.workload_options import (
     WorkloadOptions,
     apply_workload_to_targets,
@@ -185,18 +186,20 @@ def test_remote_host_must_provide_an_executable_unless_it_is_python_or_bundled(
 
 
 @pytest.mark.system
+@pytest.mark.parametrize("topology", ["single", "three-servers"])
 async def test_crashing_service_is_reported_and_logged_without_its_password(
-    tmp_path: Path,
+    tmp_path: Path, topology: str
 ) -> None:
     (tmp_path / "app.py").write_text("import os\nexit(os.environ['DATABASE_URL'])\n")
-    spec = target("single", UserApplication(tmp_path, ("python", "app.py")))
+    spec = target(topology, UserApplication(tmp_path, ("python", "app.py")))
     launcher = Launcher(spec, tmp_path)
     try:
         with pytest.raises(TargetError, match=r"ended with code 1\. Its last output"):
             await launcher.start()
     finally:
         await launcher.stop()
-    assert "://service:***@" in (tmp_path / "service-server.log").read_text()
+    assert any("://service:***@" in p.read_text() for p in tmp_path.glob("service-*"))
+    assert {source for source, _ in read_logs(tmp_path)} == {APPLICATION, POSTGRESQL}
 
 
 @pytest.mark.system
