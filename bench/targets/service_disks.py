@@ -12,13 +12,14 @@ import shutil
 import tempfile
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
-from itertools import cycle
+from itertools import cycle, filterfalse
 from pathlib import Path
 
 import psutil
 
 from chandlery.bench.harness.mistakes import WorkloadError
 from chandlery.bench.harness.service_files import ServiceFiles
+from chandlery.bench.machine.cleanup import OWNER_LOCK_FILE
 from chandlery.bench.targets.mount_namespace import UPPER_FOLDER, MountNamespace
 from chandlery.bench.targets.service_warnings import FolderWatch, list_names
 from chandlery.bench.targets.working_copy import (
@@ -184,7 +185,8 @@ class ServiceDisks:
         # An overlay would hide the mounts below it, and disconnect the sockets.
         mounts = [Path(mount.mountpoint) for mount in psutil.disk_partitions(all=True)]
         own = [self._root, self._folder, self._application.source_folder.resolve()]
-        kept = [*own, *self._shared, *mounts, *_socket_paths()]
+        others = filterfalse(_is_in_target_folder, [*mounts, *_socket_paths()])
+        kept = [*own, *self._shared, *others]
         namespace = MountNamespace(layer_by_path, kept, layers / "namespace")
         self._namespaces.append(namespace)
         self._inseparable |= namespace.errors
@@ -289,6 +291,11 @@ def _link_entries(original: Path, mirror: Path, home: Path) -> None:
             _link_entries(path, mirror / path.name, home)
         else:
             (mirror / path.name).symlink_to(path)
+
+
+def _is_in_target_folder(path: Path) -> bool:
+    """A target could not remove its disk while a namespace keeps a part of it."""
+    return any(os.path.exists(folder / OWNER_LOCK_FILE) for folder in path.parents)
 
 
 def _socket_paths() -> list[Path]:

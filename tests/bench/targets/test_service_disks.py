@@ -16,6 +16,7 @@ import pytest
 
 from chandlery.bench.clients.control import SupervisorClient
 from chandlery.bench.harness.mistakes import WorkloadError
+from chandlery.bench.machine.cleanup import OWNER_LOCK_FILE
 from chandlery.bench.targets import service_disks
 from chandlery.bench.targets.service_disks import ServiceDisks
 from chandlery.bench.workload.profile import UserApplication
@@ -162,8 +163,9 @@ def test_file_is_refused_as_a_shared_folder(create: Create) -> None:
 
 
 @pytest.mark.usefixtures("mounts")
-def test_service_reaches_a_socket_in_the_temporary_directory(
-    monkeypatch: pytest.MonkeyPatch, create: Create
+@pytest.mark.parametrize("neighbour", ["cache.pid", OWNER_LOCK_FILE])
+def test_service_reaches_a_temporary_socket_unless_another_target_owns_it(
+    monkeypatch: pytest.MonkeyPatch, create: Create, neighbour: str
 ) -> None:
     with (
         tempfile.TemporaryDirectory(dir="/tmp") as name,  # A socket's path is short.
@@ -171,7 +173,9 @@ def test_service_reaches_a_socket_in_the_temporary_directory(
     ):
         monkeypatch.setattr(service_disks, "TEMP_DIRECTORIES", (Path(name),))
         code = f"import socket; print(socket.socket(1).connect_ex('{name}/cache'))"
-        assert run(create(), "app1", f'"{sys.executable}" -c "{code}"') == "0\n"
+        Path(name, neighbour).touch()
+        error = int(run(create(), "app1", f'"{sys.executable}" -c "{code}"'))
+        assert bool(error) == (neighbour == OWNER_LOCK_FILE)
 
 
 @pytest.mark.usefixtures("mounts")
