@@ -8,7 +8,8 @@ import hashlib
 import os
 import re
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
+from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple
 
@@ -114,8 +115,10 @@ def _read_source(path: str) -> str:
         return ""
 
 
-def imported_modules(text: str) -> Iterator[tuple[int, str]]:
-    """Yield the number of leading dots and the module of each import, in order."""
+@lru_cache(maxsize=1024)
+def imported_modules(text: str) -> Sequence[tuple[int, str]]:
+    """Return the number of leading dots and the module of each import, in order."""
+    modules = []
     code = COMMENT_OR_STRING_PATTERN.sub("", "\n".join(text.splitlines()))
     for match in IMPORT_STATEMENT_PATTERN.finditer(code.replace("\\\n", " ")):
         package = "".join((match["package"] or "").split())
@@ -123,4 +126,5 @@ def imported_modules(text: str) -> Iterator[tuple[int, str]]:
             name = "".join(re.split(r"\bas\b", entry)[0].split())
             if name:
                 dots = len(package) - len(package.lstrip("."))
-                yield dots, f"{package}.{name}".lstrip(".")
+                modules.append((dots, f"{package}.{name}".lstrip(".")))
+    return modules
