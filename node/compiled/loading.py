@@ -39,7 +39,6 @@ COMPILED_MODULES_BY_PACKAGE = {
     "pacing participation peers ports proposals signatures sync transactions",
     "node.gossip": "block_sync gossip messages",
     "node.primitives": "secp256k1",
-    "node.storage": "system",
     "node.transport": "frames mesh peer",
     "node.txpool": "pool queues",
 }

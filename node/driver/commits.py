@@ -101,7 +101,8 @@ class BlockCommitter:
         """Commit a block that consensus has decided on, and then send a NewHeight event
         to the consensus engine.
         """
-        self._context.tasks.spawn(self._commit_decided_block(effect.certificate))
+        work = self._commit_decided_block(effect.certificate)
+        self._context.tasks.spawn(work, is_eager=True)
 
     async def _commit_decided_block(self, certificate: CommitCertificate) -> None:
         context = self._context

@@ -62,12 +62,16 @@ class DriverTasks:
         self._timers: list[Timer] = []
 
     def spawn(
-        self, work: Coroutine[Any, Any, None], height: int = -1
+        self, work: Coroutine[Any, Any, None], height: int = -1, is_eager: bool = False
     ) -> asyncio.Task[None]:
         """Start a task. If `height` is given, the task is cancelled when the block at
         that height becomes final.
+
+        An eager task runs within this call until it first has to wait. The steps of a
+        block start like that, because each further iteration of the event loop would
+        make the block wait for all requests that have arrived meanwhile.
         """
-        task = asyncio.get_running_loop().create_task(work)
+        task = asyncio.Task(work, loop=asyncio.get_running_loop(), eager_start=is_eager)
         self._tasks[task] = height
         task.add_done_callback(self._on_task_done)
         return task

@@ -131,13 +131,15 @@ class ProposalHandler:
         self._latest_build_request = effect
         # The task outlives its height. A heavy transaction can cost this node its turn,
         # and would do so at every turn if the build were cancelled before measuring it.
-        self._context.tasks.spawn(self._build_block_unless_superseded(effect))
+        work = self._build_block_unless_superseded(effect)
+        self._context.tasks.spawn(work, is_eager=True)
 
     def on_validate_block(self, effect: ValidateBlock) -> None:
         """Start validating a block, and post BlockValidated when it is done."""
         self._block_hash_awaiting_validation = effect.block.digest
         self._context.body_cache.mark_recently_used(effect.block.digest)
-        self._context.tasks.spawn(self._validate_block(effect), effect.height)
+        work = self._validate_block(effect)
+        self._context.tasks.spawn(work, effect.height, is_eager=True)
 
     def on_obtain_block(self, effect: ObtainBlock) -> None:
         """Start fetching a block, and post BlockObtained when it has arrived."""

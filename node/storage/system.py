@@ -10,19 +10,14 @@ import sys
 import threading
 import time
 from collections.abc import Awaitable, Callable
+from contextvars import Context, copy_context
 from pathlib import Path
 from queue import SimpleQueue
-from typing import Any, Protocol, TypeAlias, TypeVar
+from typing import Any, Protocol, Self, TypeVar
 
 from chandlery.node.driver.ports import WorkerThreads
 
 ResultT = TypeVar("ResultT")
-_Job: TypeAlias = (
-    "tuple[Callable[[], Any], asyncio.AbstractEventLoop, asyncio.Future[Any]]"
-)
-"""A job for a worker thread: the function to run, the caller's event loop, and the
-future that receives the result.
-"""
 
 
 class SystemClock:
@@ -44,6 +39,39 @@ def set_os_thread_name(name: str) -> None:
         comm.write_text(name)
 
 
+class _Job(asyncio.Future[Any]):
+    """The result of a function that a worker thread runs.
+
+    A plain future resumes its caller one iteration of the event loop after it got its
+    result. A block would then wait for the clients' requests twice per disk write.
+    """
+
+    def __init__(self, work: Callable[[], Any]) -> None:
+        super().__init__()
+        self.work = work
+        self._waiters: list[tuple[Callable[[Self], object], Context]] = []
+
+    def add_done_callback(
+        self, fn: Callable[[Self], object], /, *, context: Context | None = None
+    ) -> None:
+        context = copy_context() if context is None else context
+        super().add_done_callback(fn, context=context)
+        self._waiters.append((fn, context))
+
+    def finish(self, return_value: object, error: BaseException | None) -> None:
+        """Set the outcome and resume the caller. No task may be running."""
+        waiters, self._waiters = self._waiters, []
+        if self.cancelled():
+            return
+        waiters = [each for each in waiters if self.remove_done_callback(each[0])]
+        if error is None:
+            self.set_result(return_value)
+        else:
+            self.set_exception(error)
+        for callback, context in waiters:
+            context.run(callback, self)
+
+
 class BlockingWorkThread:
     """A worker thread that runs submitted functions in order.
 
@@ -62,10 +90,8 @@ class BlockingWorkThread:
         """Run `work` on the worker thread, and return an awaitable for its result."""
         if self._is_closed:
             raise RuntimeError(f"the thread {self._name!r} has ended")
-        loop = asyncio.get_running_loop()
-        future: asyncio.Future[ResultT] = loop.create_future()
-        self._job_queue.put((work, loop, future))
-        return future
+        self._job_queue.put(job := _Job(work))
+        return job
 
     def close(self) -> None:
         """Finish the submitted work and stop the thread."""
@@ -76,16 +102,15 @@ class BlockingWorkThread:
     def _run(self) -> None:
         set_os_thread_name(self._name)
         while (job := self._job_queue.get()) is not None:
-            work, loop, future = job
-            if future.cancelled():
+            if job.cancelled():
                 continue
-            return_value, error = _capture_result_or_exception(work)
+            return_value, error = _capture_result_or_exception(job.work)
             # The event loop may be closed by now.
             with contextlib.suppress(RuntimeError):
-                loop.call_soon_threadsafe(_resolve_future, future, return_value, error)
+                job.get_loop().call_soon_threadsafe(job.finish, return_value, error)
             # Drop the references to the finished job, so that its data is freed while
             # the thread waits for the next job.
-            del job, work, loop, future, return_value, error
+            del job, return_value, error
 
 
 def _capture_result_or_exception[ResultT](
@@ -96,17 +121,6 @@ def _capture_result_or_exception[ResultT](
         return work(), None
     except BaseException as error:  # The task that awaits the result re-raises this.
         return None, error
-
-
-def _resolve_future(
-    future: asyncio.Future[Any], return_value: object, error: BaseException | None
-) -> None:
-    if future.done():  # The caller has cancelled the future.
-        return
-    if error is None:
-        future.set_result(return_value)
-    else:
-        future.set_exception(error)
 
 
 def start_worker_threads() -> tuple[WorkerThreads, Callable[[], None]]:

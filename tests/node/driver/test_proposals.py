@@ -263,6 +263,31 @@ async def test_time_limit_for_building_a_block_grows_on_a_slow_machine(
         assert executor.given_ms[-1] >= 2 * FAST.build_time_ms
 
 
+async def test_block_that_waits_for_no_thread_or_peer_is_final_within_one_iteration(
+    tmp_path: Path,
+) -> None:
+    cluster, is_final = Cluster(tmp_path, 1), list[bool]()
+    (node,) = cluster.nodes
+
+    class Watched(PyEvmExecutor):
+        def build(
+            self,
+            parent: Header,
+            env: BlockEnv,
+            raws: Sequence[bytes],
+            limits: BuildLimits,
+        ) -> BuiltBlock:
+            asyncio.get_running_loop().call_soon(
+                lambda: is_final.append(node.driver.head.header != parent)
+            )
+            return super().build(parent, env, raws, limits)
+
+    node.executor_of = Watched
+    async with cluster:
+        await node.include([transfer(0, 0)])
+    assert set(is_final) == {True}
+
+
 @pytest.mark.parametrize(
     ("base_fee", "offers", "most"),
     [

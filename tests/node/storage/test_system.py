@@ -37,6 +37,26 @@ async def test_worker_thread_exception_propagates_to_the_caller():
     lane.close()
 
 
+async def test_caller_resumes_in_the_iteration_that_delivers_its_result():
+    lane, loop, order = BlockingWorkThread("disk"), asyncio.get_running_loop(), []
+    job = lane(int)
+    lane.close()  # The result is now on its way to the event loop.
+    loop.call_soon(order.append, "later callback")
+    await job
+    assert not order
+
+
+async def test_cancelled_caller_gets_no_result_and_its_queued_work_is_skipped():
+    lane, may_end, done = BlockingWorkThread("disk"), threading.Event(), []
+    callers = asyncio.gather(lane(may_end.wait), lane(lambda: done.append(True)))
+    callers.cancel()
+    may_end.set()
+    with pytest.raises(asyncio.CancelledError):
+        await callers
+    assert await lane(done.copy) == []
+    lane.close()
+
+
 def note(at: int) -> tuple[int, int]:
     return at, threading.get_ident()
 
