@@ -1,8 +1,8 @@
 """An event loop on its own thread, for the chains and relays that tests use.
 
 Tests are synchronous or have their own event loops, so these objects need a separate
-one. Handing work to that thread costs more than most contract calls, so a caller may
-also run a coroutine itself while the loop is idle.
+one. Handing work to that thread would more than double the CPU time of a contract call,
+so a caller may also run a coroutine itself while the loop is idle.
 """
 
 import asyncio

@@ -20,7 +20,8 @@ if TYPE_CHECKING:
 __all__ = ["DevChain"]
 
 # pytest rewrites the assertions of every package that ships a plugin, even a disabled
-# one. That would slow down its start, and no public interface turns it off.
+# one. That would double the time of a first run, and of every run without a bytecode
+# cache. No public interface turns it off.
 for _hook in sys.meta_path:
     getattr(_hook, "_must_rewrite", set()).discard("chandlery")
     getattr(_hook, "_marked_for_rewrite_cache", {}).clear()
