@@ -49,7 +49,7 @@ class _Job(asyncio.Future[Any]):
     def __init__(self, work: Callable[[], Any]) -> None:
         super().__init__()
         self.work = work
-        self._waiters: list[tuple[Callable[[Self], object], Context]] = []
+        self._waiters: list[tuple[Callable[[Any], object], Context]] = []
 
     def add_done_callback(
         self, fn: Callable[[Self], object], /, *, context: Context | None = None
