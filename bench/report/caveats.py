@@ -93,14 +93,23 @@ def _sweep_warnings(target: TargetThroughput) -> Iterator[str]:
         )
 
 
-def _idle_warnings(findings: RunFindings, target: TargetThroughput) -> Iterator[str]:
+def excessive_idle_share(findings: RunFindings, target: TargetThroughput) -> float:
+    """Return the share of its CPU allowance that a target uses without load, or 0 if
+    that is too little to lower its peak much.
+    """
     load = next(iter(findings.latency.loads.values()))
     idle_cores = load.targets[target.name].medians["idle_cores"].value or 0.0
     cores = sum(server.allowance or 0.0 for server in target.servers)
     if 0 < IDLE_SHARE_MAX * cores < idle_cores and not findings.run.is_scaling_run:
+        return idle_cores / cores
+    return 0.0
+
+
+def _idle_warnings(findings: RunFindings, target: TargetThroughput) -> Iterator[str]:
+    if share := excessive_idle_share(findings, target):
         yield (
-            f"background work takes {100 * idle_cores / cores:.0f} % of the CPU "
-            "allowance even without load, so the peak understates larger servers"
+            f"background work takes {100 * share:.0f} % of the CPU allowance even "
+            "without load, so the peak understates larger servers"
         )
 
 

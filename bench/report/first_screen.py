@@ -14,6 +14,7 @@ from chandlery.bench.analysis.judging.choice import Option
 from chandlery.bench.analysis.latency.findings import Latency, LoadResults
 from chandlery.bench.analysis.throughput.findings import TargetThroughput, Throughput
 from chandlery.bench.report.answer import answer_text
+from chandlery.bench.report.caveats import excessive_idle_share
 from chandlery.bench.report.cells import figure_row, rows_under_heading
 from chandlery.bench.report.failures.outcomes import outcome_cell
 from chandlery.bench.report.scaling import scaling_table, scaling_table_note
@@ -148,19 +149,23 @@ def _peak_text(target: TargetThroughput) -> str | None:
 def table_notes(findings: RunFindings) -> list[str]:
     """Return the notes on the peaks, the detection timeouts and the trials."""
     if findings.run.is_scaling_run:
-        notes = [_allowance_text(findings.throughput), scaling_table_note(findings.run)]
+        notes = [_allowance_text(findings), scaling_table_note(findings.run)]
     else:
         notes = [_peak_note(findings), _timeout_note(findings), _trials_note(findings)]
     return [note for note in notes if note]
 
 
-def _allowance_text(throughput: Throughput) -> str:
-    allowance = throughput.run.allowance
+def _allowance_text(findings: RunFindings) -> str:
+    throughput, allowance = findings.throughput, findings.run.allowance
     if obstacle := throughput.ranking_obstacle:
         return f"Peaks are not comparable, because {obstacle}."
     if not allowance.method:
         return "Peaks were measured on equal hosts."
     cores = format_core_count(allowance.cores)
+    for column, target in enumerate(throughput.targets.values(), 1):
+        if share := excessive_idle_share(findings, target):
+            idle = f"column {column} spends {100 * share:.0f} % on background work"
+            return f"Peaks had {cores} per server; {idle}."
     return f"Peaks had {cores} per server, favouring more servers."
 
 
@@ -168,7 +173,7 @@ def _peak_note(findings: RunFindings) -> str:
     throughput = findings.throughput
     if not throughput.has_sweep:
         return ""
-    sentences = [_allowance_text(throughput)]
+    sentences = [_allowance_text(findings)]
     limits = [bottleneck_text(t.top_rate) for t in throughput.targets.values()]
     if any(limits):
         texts = (limit or "unknown" for limit in limits)
