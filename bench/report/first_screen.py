@@ -162,11 +162,13 @@ def _allowance_text(findings: RunFindings) -> str:
     if not allowance.method:
         return "Peaks were measured on equal hosts."
     cores = format_core_count(allowance.cores)
+    subject = "Peaks" if findings.run.scenario.has_relative_load else "Only peaks"
+    limit = f"{subject} were limited ({cores} per server)"
     for column, target in enumerate(throughput.targets.values(), 1):
         if share := excessive_idle_share(findings, target):
             idle = f"column {column} spends {100 * share:.0f} % on background work"
-            return f"Peaks had {cores} per server; {idle}."
-    return f"Peaks had {cores} per server, favouring more servers."
+            return f"{limit}; {idle}."
+    return f"{limit}, favouring more servers."
 
 
 def _peak_note(findings: RunFindings) -> str:
@@ -177,16 +179,21 @@ def _peak_note(findings: RunFindings) -> str:
     limits = [bottleneck_text(t.top_rate) for t in throughput.targets.values()]
     if any(limits):
         texts = (limit or "unknown" for limit in limits)
-        sentences.append(f"Bottlenecks, by column: {', '.join(texts)}.")
-    if any(target.has_verifying_clients for target in findings.run.deployments):
-        sentences.append("Verifying clients share one gateway, whose CPU counts.")
+        sentences.append(f"Bottlenecks: {', '.join(texts)}.")
+    targets = findings.run.deployments
+    if any(target.is_chain for target in targets):
+        sentences.append("Busy chains batch work.")
+    if any(target.has_verifying_clients for target in targets):
+        sentences.append(
+            "Verifying clients share one unlimited gateway, whose CPU counts."
+        )
     return " ".join(sentences)
 
 
 def _timeout_note(findings: RunFindings) -> str:
     found = (f.detection_timeout(name) for f in findings.faults for name in f.targets)
     timeouts = dict.fromkeys(timeout.text for timeout in found if timeout)
-    note = f"Outages depend on detection timeouts: {', '.join(timeouts)}."
+    note = f"Outages reflect detection timeouts: {', '.join(timeouts)}."
     return note if timeouts else ""
 
 
