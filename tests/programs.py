@@ -45,7 +45,7 @@ NPM = {
         *("@foundry-rs/forge@1.7.1", "solc@0.8.39"),
     ),
     "javascript": (
-        *("ethers@6.17.0", "viem@2.58.13", "hardhat@2.29.1"),
+        *("ethers@6.18.0", "viem@2.58.24", "hardhat@2.29.1"),
         "@nomicfoundation/hardhat-ethers@3.1.3",
         "@nomicfoundation/hardhat-network-helpers@1.1.2",
         "@nomicfoundation/hardhat-ignition@0.15.16",
@@ -55,20 +55,22 @@ NPM = {
     "contracts": (
         *("@uniswap/v2-core@1.0.1", "@uniswap/v2-periphery@1.1.0-beta.0"),
         *("@uniswap/v3-periphery@1.4.4", "@safe-global/safe-contracts@1.4.1"),
-        *("@openzeppelin/contracts@5.4.0", "solc@0.8.39"),
+        *("@openzeppelin/contracts@5.7.0", "solc@0.8.39"),
     ),
     "hardhat3": (
-        *("ethers@6.17.0", "hardhat@3.18.0"),
+        *("ethers@6.18.0", "hardhat@3.18.0"),
         "@nomicfoundation/hardhat-ethers@4.2.0",
         "@nomicfoundation/hardhat-network-helpers@3.0.11",
-        "@nomicfoundation/hardhat-ignition@3.1.8",
+        "@nomicfoundation/hardhat-ignition@3.1.10",
         "@nomicfoundation/hardhat-ignition-ethers@3.1.6",
     ),
 }
-"""npm packages that can be installed together, by folder."""
+"""npm packages that can be installed together, by folder. `javascript` stays on Hardhat
+2 and its plugins, because many projects still use them.
+"""
 PYPI = {
     "titanoboa": ("titanoboa==0.2.8",),
-    "ape": ("eth-ape==0.8.51", "ape-foundry==0.8.12"),
+    "ape": ("eth-ape==0.8.52", "ape-foundry==0.8.12"),
 }
 """PyPI clients. Each gets its own environment, because their dependencies conflict."""
 VYPER = "vyper==0.4.3"
