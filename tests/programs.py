@@ -70,7 +70,8 @@ NPM = {
 """
 PYPI = {
     "titanoboa": ("titanoboa==0.2.8",),
-    "ape": ("eth-ape==0.8.52", "ape-foundry==0.8.12"),
+    # ape-foundry cannot be installed beside a newer Ape.
+    "ape": ("eth-ape==0.8.51", "ape-foundry==0.8.12"),
 }
 """PyPI clients. Each gets its own environment, because their dependencies conflict."""
 VYPER = "vyper==0.4.3"
