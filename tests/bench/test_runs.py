@@ -213,12 +213,10 @@ def test_reproduce_repeats_a_run_and_compares_it_with_the_original(
     again = analyse_run(RunFolder.open((tmp_path / "again/latest").resolve()))
     before = analyse_run(RunFolder.open(first))
     assert again.scenario.source == before.scenario.source
-    assert again.targets[0].trials[0].seed == before.targets[0].trials[0].seed
-    assert (
-        again.targets[0].trials[0].session_count
-        == before.targets[0].trials[0].session_count
-        > 0
-    )
+    new, old = (run.targets[0].trials[0] for run in (again, before))
+    assert new.seed == old.seed
+    sessions = [trial.raw_metadata["load"]["sessions"] for trial in (new, old)]
+    assert sessions[0] == sessions[1] > 0
 
 
 def test_published_results_name_the_hardware_and_the_software_version(

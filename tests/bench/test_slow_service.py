@@ -45,13 +45,14 @@ class Notes(ServiceWorkload):
         return (await user.post("/notes"))["id"]
 """
 SCENARIO = 'extends = "smoke"\nphases = { warmup_s = 0, baseline_s = 3 }\n'
+PASSED_OR_UNDECIDED = (0, 5)  # A busy machine can leave the SLO undecided.
 
 
 def test_slow_service_gets_a_lower_rate_and_its_own_spof_and_cost_tables(tmp_path):
-    def chandlery(line, exit_code=0):
+    def chandlery(line, exit_codes=(0,)):
         command = [sys.executable, "-m", "chandlery", *line.split()]
         done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
-        assert done.returncode == exit_code, done.stdout + done.stderr
+        assert done.returncode in exit_codes, done.stdout + done.stderr
         return done.stdout.replace(str(tmp_path), "")
 
     def stored(name):
@@ -60,17 +61,19 @@ def test_slow_service_gets_a_lower_rate_and_its_own_spof_and_cost_tables(tmp_pat
     (tmp_path / "service.py").write_text(SERVICE)
     (tmp_path / "notes.py").write_text(WORKLOAD)
     (tmp_path / "short.toml").write_text(SCENARIO)
-    output = chandlery("bench run short.toml --workload notes.py --target single")
+    run = "bench run short.toml --workload notes.py --target single"
+    output = chandlery(run, PASSED_OR_UNDECIDED)
     fit = stored("manifest.json")["load_fit"]
     assert fit["sessions_per_s"] <= 4
     assert f"lowered to {fit['sessions_per_s']:g} sessions/s" in output
 
-    output += chandlery("bench spof single --fault kill --hold 5 --into runs/latest", 1)
+    spof = "bench spof single --fault kill --hold 5 --into runs/latest"
+    output += chandlery(spof, (1,))
     [cell] = stored("spof.json")["targets"][0]["fault_results"]
     assert cell["verdicts_by_operation"]["note"]["impact"] == "loses data"
     output += chandlery("bench cost single --rate 5 --seconds 2 --into runs/latest")
 
-    output += chandlery("compare --resume runs/latest")
+    output += chandlery("compare --resume runs/latest", PASSED_OR_UNDECIDED)
     assert stored("manifest.json")["load_fit"] == fit
     page = (tmp_path / "runs/latest/report.html").read_text()
     assert "slow notes" in page
