@@ -36,6 +36,8 @@ QUICK = load_scenario(find_scenario("quick"))
 
 
 class VirtualClock:
+    start_ns = 0
+
     def __init__(self):
         self.time = asyncio.get_running_loop().time
         self.start_s = self.time()
