@@ -16,6 +16,7 @@ from chandlery.bench.analysis.throughput.peak import (
     count_peak_round,
     peak_of_rounds,
 )
+from chandlery.bench.analysis.throughput.sweep import ServerLoad
 from chandlery.bench.clients.interface import AttemptResult
 from chandlery.bench.load.closed_loop import ClosedLoopGenerator
 from chandlery.bench.results.history import RawTrial
@@ -263,7 +264,7 @@ def test_concurrency_limit_is_blamed_only_if_no_server_was_saturated(
 ):
     monkeypatch.setattr(
         "chandlery.bench.analysis.throughput.peak.server_and_machine_cpu_use",
-        lambda *_: ([SimpleNamespace(utilization=utilization)], 0.5),
+        lambda *_: ([ServerLoad("node1", "validator", utilization, 1)], 0.5),
     )
     loop = ClosedLoopMetadata("default", 1, 600, None, (0, 1), CLIENT_LIMIT_REASON)
     raw = RawTrial([], [], [], [], [], None, {"closed_loop": asdict(loop)})
@@ -279,7 +280,7 @@ def test_gateway_is_named_as_the_limit_only_if_it_alone_was_saturated(
 ):
     monkeypatch.setattr(
         "chandlery.bench.analysis.throughput.peak.server_and_machine_cpu_use",
-        lambda *_: ([SimpleNamespace(utilization=utilization)], 0.5),
+        lambda *_: ([ServerLoad("node1", "validator", utilization, 1)], 0.5),
     )
     loop = ClosedLoopMetadata("default", 1, 600, None, (2, 6), "")
     # The gateway is idle until the counted period begins.
