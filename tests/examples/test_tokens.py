@@ -122,6 +122,7 @@ def assert_has_every_figure(target: dict[str, Any]) -> None:
     assert audit["lost"] == audit["duplicated"] == 0 < audit["acknowledged"]
 
 
+@pytest.mark.long
 @pytest.mark.system
 @pytest.mark.timeout(900)
 def test_example_token_benchmark_reports_all_metrics_on_postgres_and_the_chain(

@@ -166,6 +166,7 @@ def test_killed_benchmark_leaves_no_processes_or_secrets_on_cluster_hosts(
         assert secret not in stored
 
 
+@pytest.mark.long
 def test_run_can_be_resumed_after_a_cluster_worker_dies(
     cluster: Machines,
 ) -> None:
