@@ -76,6 +76,6 @@ def test_slow_service_gets_a_lower_rate_and_its_own_spof_and_cost_tables(tmp_pat
     output += chandlery("compare --resume runs/latest", PASSED_OR_UNDECIDED)
     assert stored("manifest.json")["load_fit"] == fit
     page = (tmp_path / "runs/latest/report.html").read_text()
-    assert "slow notes" in page
+    assert "notes not served" in page
     assert "CPU ms/note" in page
     assert not SHOP_WORDS.findall(output)
