@@ -176,6 +176,7 @@ def files_below(root: Path) -> Iterator[Path]:
 MEANT = {
     "settings.json": "the daemon of a rung is told the database's address by it",
     "secrets.json": "a rung's passwords",
+    "record.json": "a shop remembers its --database-dsn, in a private file",
     "admin.json": "for those who provision and audit a rung",
     "secrets.yaml": "a rung's passwords for Kubernetes",
     "delivery*.pem": "opens the delivery addresses of customers",
