@@ -132,6 +132,8 @@ def _throughput_rows(throughput: Throughput) -> list[ReportRow]:
     wording = throughput.run.wording
     targets = throughput.targets.values()
     label = f"{'Peak' if throughput.has_peaks else 'Sustained'} {wording.rate_unit}"
+    if throughput.run.allowance.method and not throughput.ranking_obstacle:
+        label += ", throttled"
     cpu_ms = (target.peak_cpu_ms_per_order for target in targets)
     return figure_row(label, map(_peak_text, targets)) + figure_row(
         f"CPU per {wording.singular_noun} at peak",
@@ -162,8 +164,7 @@ def _allowance_text(findings: RunFindings) -> str:
     if not allowance.method:
         return "Peaks were measured on equal hosts."
     cores = format_core_count(allowance.cores)
-    subject = "Peaks" if findings.run.scenario.has_relative_load else "Only peaks"
-    limit = f"{subject} were limited ({cores} per server)"
+    limit = f"Throttled means {cores} per server"
     for column, target in enumerate(throughput.targets.values(), 1):
         if share := excessive_idle_share(findings, target):
             idle = f"column {column} spends {100 * share:.0f} % on background work"
