@@ -12,6 +12,8 @@
 - Other classes with a base class (errors, enums, protocols) stay Python classes.
 - Slice bounds may not call functions with side effects, because mypyc evaluates some
   bounds twice: `rest[os.write(file, rest) :]` would write twice.
+- A function may not catch different exception types under one name, because mypyc gives
+  that name the first type, and raises TypeError for the others.
 
 Line numbers are preserved, so tracebacks match the source. This module does no I/O.
 """
@@ -172,6 +174,14 @@ def _check_compilable(compiled: ast.Module) -> None:
             calls = [node for node in ast.walk(item) if isinstance(node, ast.Call)]
             if any(ast.unparse(call.func) not in PURE_BUILTINS for call in calls):
                 raise ValueError(f"line {item.lineno} has a call in a slice")
+        if isinstance(item, ast.FunctionDef):
+            caught = {
+                (node.name, ast.unparse(node.type))
+                for node in ast.walk(item)
+                if isinstance(node, ast.ExceptHandler) and node.name and node.type
+            }
+            if len(caught) > len(dict(caught)):
+                raise ValueError(f"{item.name} catches two types under one name")
 
 
 def _line_number_after_statement(item: ast.stmt) -> int:

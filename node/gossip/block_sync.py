@@ -421,9 +421,9 @@ class BlockSync:
                     self.next_block_validators,
                     self.verification_context,
                 )
-            except OtherParent as error:
+            except OtherParent as fork:
                 self._back_off_from_peer(buffered.source_peer, at_ms)
-                effects.append(ReportFork(error.block))
+                effects.append(ReportFork(fork.block))
                 continue
             except BlockRefused as error:
                 effects += self._penalize_peer(buffered.source_peer, str(error), at_ms)

@@ -121,6 +121,10 @@ def test_dataclass_rewritten_for_mypyc_keeps_equality_hash_and_replace() -> None
         ("@cache\nasync def f() -> None: ...", "f needs a return type"),
         ("@total_ordering\nclass A: ...", "A has another decorator"),
         ("rest = rest[write(rest) :]", "line 3 has a call in a slice"),
+        (
+            "def f():\n try: ...\n except A as e: ...\n except B as e: ...",
+            "f catches two types under one name",
+        ),
         ("x = 1\nclass A(Exception): ...", "line 3 is not empty"),
     ],
 )
