@@ -27,6 +27,7 @@ from chandlery.central_baseline.servers.disk_stall import (
     RESPONSE_TIMEOUT_S,
     is_disk_stalled,
 )
+from chandlery.central_baseline.servers.etcd import STORE_FOLDER
 from chandlery.central_baseline.servers.lost_data import DAMAGED_MARKER
 from chandlery.central_baseline.servers.patroni import LEADER_LEASE_S
 from chandlery.central_baseline.servers.postgres import SUPERUSER
@@ -35,6 +36,12 @@ DATABASE_ROLES = ("database", "server")
 STALLED_DISK = "disk stalled"
 FULL_DISK = "disk full"
 WAL_SEGMENT_BYTES = 16 << 20
+NEEDED_BYTES_BY_PART = {
+    **dict.fromkeys(("", "data", "data/pg_wal"), WAL_SEGMENT_BYTES),
+    # etcd reserves two log files of 64 MB, and frees them whenever it fails to start.
+    STORE_FOLDER: 128_000_000 + WAL_SEGMENT_BYTES,
+}
+"""The free space that the folders of a server need. Each may be a disk of its own."""
 NO_ANSWER = "not answering"
 DAMAGED_DATA = "damaged data"
 NOT_REPLICATING = "not replicating"
@@ -83,9 +90,9 @@ def find_full_disks(
         entry["name"]: FULL_DISK
         for entry in components
         if entry["role"] in DATABASE_ROLES
-        for part in ("", "data", "data/pg_wal")  # Each may be a disk of its own.
+        for part, needed_bytes in NEEDED_BYTES_BY_PART.items()
         if (path := _folder_of(layout, entry["name"]) / part).exists()
-        and shutil.disk_usage(path).free < WAL_SEGMENT_BYTES
+        and shutil.disk_usage(path).free < needed_bytes
     }
 
 

@@ -142,3 +142,6 @@ def test_status_names_the_full_disk_of_a_server_that_has_stopped(
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
     meaning = " ".join(operations.deployment_status(tmp_path)["meaning"])
     assert ("disk is full" in meaning) is (free_mib == 1)
+    (tmp_path / "database/lease-store").mkdir()
+    usage.free = 122 << 20  # An etcd that could not start has just freed this.
+    assert "disk is full" in " ".join(operations.deployment_status(tmp_path)["meaning"])
