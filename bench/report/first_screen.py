@@ -125,7 +125,8 @@ def _load_text(latency: Latency, load: LoadResults) -> str:
         return f"at {format_percent(load.level.of_knee)} of the sustained rate"
     if not (rate := load.offered_orders_per_s):
         return "without faults"
-    return f"at {format_number(rate, 2)} {latency.run.wording.rate_unit}"
+    text = f"at {format_number(rate, 2)} {latency.run.wording.rate_unit}"
+    return f"{text}, unthrottled" if latency.run.allowance.method else text
 
 
 def _throughput_rows(throughput: Throughput) -> list[ReportRow]:
