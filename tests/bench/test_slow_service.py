@@ -63,6 +63,7 @@ def test_slow_service_gets_a_lower_rate_and_its_own_spof_and_cost_tables(tmp_pat
     (tmp_path / "short.toml").write_text(SCENARIO)
     run = "bench run short.toml --workload notes.py --target single"
     output = chandlery(run, PASSED_OR_UNDECIDED)
+    assert "measurement valid · audit passed" in output
     fit = stored("manifest.json")["load_fit"]
     assert fit["sessions_per_s"] <= 4
     assert f"lowered to {fit['sessions_per_s']:g} sessions/s" in output
