@@ -121,10 +121,10 @@ def _only_target(step: Recommendation, title: str) -> list[Sentence]:
 def _advice(step: Recommendation, titles: Mapping[str, str], cost: str) -> Sentence:
     """`cost` is that of the last target that the sentence names."""
     need = f"To survive {_faults(step.gains, 'or')}" if step.gains else NO_NEED
-    text = f"{need}, choose {_in_sentence(titles[step.option.name])}"
+    text = f"{need}, choose {title_in_sentence(titles[step.option.name])}"
     if step.faster is None:
         return Sentence(need, f"{text}{_with(_outage(step), cost)}.")
-    other = _in_sentence(titles[step.faster.name])
+    other = title_in_sentence(titles[step.faster.name])
     but = cost and f" but {cost}"
     return Sentence(
         need, f"{text}{_with(_outage(step))}, or {other} for shorter outages{but}."
@@ -169,8 +169,8 @@ def _faults(names: Iterable[str], conjunction: str) -> str:
     return f"{', '.join(others)} {conjunction} {last}" if others else last
 
 
-def _in_sentence(title: str) -> str:
-    """Return a title as it reads after "choose"."""
+def title_in_sentence(title: str) -> str:
+    """Return a title as it reads inside a sentence."""
     if title.startswith(("Three ", "Redundant ", "Replicated ")):
         return title[0].lower() + title[1:]
     if title.startswith(("Single ", "External ")) or "-validator " in title:

@@ -17,9 +17,6 @@ from chandlery.bench.report.machine import hybrid_cpu_caveats, storage_caveats
 from chandlery.bench.results.document import format_count, format_number, join_with_and
 from chandlery.bench.workload.wording import replace_control_characters
 
-IDLE_SHARE_MAX = 0.25
-"""Beyond this share of its allowance, a target's idle CPU use distorts its peak."""
-
 
 def run_warnings(findings: RunFindings) -> list[str]:
     """Return one line for each warning. Targets with the same warning share a line."""
@@ -28,7 +25,6 @@ def run_warnings(findings: RunFindings) -> list[str]:
     for target in findings.conditions.targets:
         swept = findings.throughput.targets[target.name]
         texts = [*_target_warnings(run, target), *_sweep_warnings(swept)]
-        texts += _idle_warnings(findings, swept)
         texts += [
             f'in "{fault.name}", the repair began before the detection timeout had '
             "expired, so the run does not show whether it recovers by itself"
@@ -90,26 +86,6 @@ def _sweep_warnings(target: TargetThroughput) -> Iterator[str]:
         yield (
             f"other programs took at least {COMPETING_LOAD_CPU_SHARE_MIN * 100:.0f} % "
             f"of the CPU in {format_count(count, 'round')}, which may lower the peak"
-        )
-
-
-def excessive_idle_share(findings: RunFindings, target: TargetThroughput) -> float:
-    """Return the share of its CPU allowance that a target uses without load, or 0 if
-    that is too little to lower its peak much.
-    """
-    load = next(iter(findings.latency.loads.values()))
-    idle_cores = load.targets[target.name].medians["idle_cores"].value or 0.0
-    cores = sum(server.allowance or 0.0 for server in target.servers)
-    if 0 < IDLE_SHARE_MAX * cores < idle_cores and not findings.run.is_scaling_run:
-        return idle_cores / cores
-    return 0.0
-
-
-def _idle_warnings(findings: RunFindings, target: TargetThroughput) -> Iterator[str]:
-    if share := excessive_idle_share(findings, target):
-        yield (
-            f"background work takes {100 * share:.0f} % of the CPU allowance even "
-            "without load, so the peak understates larger servers"
         )
 
 

@@ -13,10 +13,9 @@ from chandlery.bench.analysis.findings import RunFindings
 from chandlery.bench.analysis.judging.choice import Option
 from chandlery.bench.analysis.latency.findings import Latency, LoadResults
 from chandlery.bench.analysis.throughput.findings import TargetThroughput, Throughput
-from chandlery.bench.report.answer import answer_text
-from chandlery.bench.report.caveats import excessive_idle_share
+from chandlery.bench.report.answer import answer_text, title_in_sentence
 from chandlery.bench.report.cells import figure_row, rows_under_heading
-from chandlery.bench.report.failures.outcomes import outcome_cell
+from chandlery.bench.report.failures.outcomes import format_share, outcome_cell
 from chandlery.bench.report.scaling import scaling_table, scaling_table_note
 from chandlery.bench.report.throughput import bottleneck_text, format_core_count
 from chandlery.bench.results.document import (
@@ -34,6 +33,9 @@ from chandlery.bench.results.document import (
     format_percent,
 )
 from chandlery.bench.workload.wording import WorkloadWording, capitalized
+
+IDLE_SHARE_MAX = 0.25
+"""Beyond this share of its allowance, a target's idle CPU use distorts its peak."""
 
 
 def first_screen(findings: RunFindings) -> list[ReportBlock]:
@@ -63,8 +65,10 @@ def first_table(findings: RunFindings) -> ReportTable:
     rows = [
         *figure_row("Servers", (str(count) if count else None for count in counts)),
         *_latency_rows(findings.latency),
-        *_throughput_rows(findings.throughput),
-        *_overload_rows(findings.latency),
+        *rows_under_heading(
+            _throughput_heading(findings.throughput),
+            [*_throughput_rows(findings.throughput), *_overload_rows(findings.latency)],
+        ),
         *rows_under_heading("After a fault", faults),
     ]
     header = ["", *(target.title for target in run.deployments)]
@@ -94,14 +98,14 @@ def _latency_rows(latency: Latency) -> list[ReportRow]:
         )
 
     subject = f"{main.operation_name} latency".lstrip()
-    rows = row(f"Median {subject} {_load_text(latency, load)}", main.name)
+    rows = row(f"Median {subject}", main.name)
     rows += row("p99 latency", "order_latency_ms_p99") or row(
         "p95 latency", "order_latency_ms_p95"
     )
     for metric in latency.metrics.values() if latency.run.workload.file else ():
         if metric.operation_name and metric != main:
             rows += row(f"Median {metric.operation_name} latency", metric.name)
-    return rows
+    return rows_under_heading(capitalized(_load_text(latency, load)), rows)
 
 
 def _overload_rows(latency: Latency) -> Iterator[ReportRow]:
@@ -126,18 +130,23 @@ def _load_text(latency: Latency, load: LoadResults) -> str:
     if not (rate := load.offered_orders_per_s):
         return "without faults"
     text = f"at {format_number(rate, 2)} {latency.run.wording.rate_unit}"
-    return f"{text}, unthrottled" if latency.run.allowance.method else text
+    return f"{text}, unlimited CPU" if latency.run.allowance.method else text
+
+
+def _throughput_heading(throughput: Throughput) -> str:
+    allowance = throughput.run.allowance
+    if throughput.ranking_obstacle or not allowance.method:
+        return "At full load"
+    return f"With {format_core_count(allowance.cores)} per server"
 
 
 def _throughput_rows(throughput: Throughput) -> list[ReportRow]:
     wording = throughput.run.wording
     targets = throughput.targets.values()
     label = f"{'Peak' if throughput.has_peaks else 'Sustained'} {wording.rate_unit}"
-    if throughput.run.allowance.method and not throughput.ranking_obstacle:
-        label += ", throttled"
     cpu_ms = (target.peak_cpu_ms_per_order for target in targets)
     return figure_row(label, map(_peak_text, targets)) + figure_row(
-        f"CPU per {wording.singular_noun} at peak",
+        f"CPU per {wording.singular_noun}",
         (format_milliseconds(ms) if ms else None for ms in cpu_ms),
     )
 
@@ -164,13 +173,23 @@ def _allowance_text(findings: RunFindings) -> str:
         return f"Peaks are not comparable, because {obstacle}."
     if not allowance.method:
         return "Peaks were measured on equal hosts."
-    cores = format_core_count(allowance.cores)
-    limit = f"Throttled means {cores} per server"
-    for column, target in enumerate(throughput.targets.values(), 1):
-        if share := excessive_idle_share(findings, target):
-            idle = f"column {column} spends {100 * share:.0f} % on background work"
-            return f"{limit}; {idle}."
-    return f"{limit}, favouring more servers."
+    if findings.run.is_scaling_run:
+        return f"Each server had {format_core_count(allowance.cores)}."
+    idle = [
+        f"Background work ({format_share(share)} of CPU) lowers the peak of "
+        f"{title_in_sentence(findings.run.title(name))}."
+        for name, target in throughput.targets.items()
+        if (share := _idle_share(findings, target)) > IDLE_SHARE_MAX
+    ]
+    return " ".join(idle) or "The CPU limit favours more servers."
+
+
+def _idle_share(findings: RunFindings, target: TargetThroughput) -> float:
+    """Return the share of its CPU allowance that a target uses without load."""
+    load = next(iter(findings.latency.loads.values()))
+    idle_cores = load.targets[target.name].medians["idle_cores"].value or 0.0
+    cores = sum(server.allowance or 0.0 for server in target.servers)
+    return min(1.0, idle_cores / cores) if cores else 0.0
 
 
 def _peak_note(findings: RunFindings) -> str:

@@ -143,14 +143,14 @@ def test_trade_off_shows_servers_if_the_machine_was_too_busy_for_latency(monkeyp
 
 
 @pytest.mark.parametrize(("idle_cores", "is_warned"), [(0.01, False), (0.19, True)])
-def test_peak_gets_a_warning_if_idle_cpu_takes_much_of_the_allowance(
+def test_peak_gets_a_note_if_idle_cpu_takes_much_of_the_allowance(
     idle_cores, is_warned
 ):
     run = released_run("standard")
     for trial in run.targets[0].trials:
         trial.raw_metadata["provisioning"]["idle_cores"] = idle_cores
     findings = findings_of(replace(run, targets=run.targets[:1]))
-    assert ("without load" in markdown_report(findings)) is is_warned
+    assert ("Background work" in table_notes(findings)[0]) is is_warned
 
 
 def test_peaks_without_an_equal_allowance_are_not_compared(tmp_path):
