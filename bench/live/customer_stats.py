@@ -36,6 +36,7 @@ from chandlery.bench.analysis.failures.outage import (
     buyer_request_timing,
     measure_outage,
 )
+from chandlery.bench.analysis.failures.outcome import FaultOutcome, Grade
 from chandlery.bench.analysis.failures.recovery import failure_shares, measure_recovery
 from chandlery.bench.analysis.terms import operation_label, workload_wording
 from chandlery.bench.errors import BenchError
@@ -229,28 +230,31 @@ class LiveCustomerStats:
             if op.started_at_s >= broken_s + FAULT_ONSET_DELAY_S
         )
 
-    def classify_fault_impact(self, broken_s: float) -> str:
-        """Classify how the fault at `broken_s` affected customers.
-
-        The result is "closed" (an outage continues), "recovered" (an outage has ended),
-        "harmed" (no outage, but some customers gave up), "unharmed", or "" if the
-        effect is not yet known. As in reports, an outage has ended only when every
-        operation works again.
+    def fault_outcome_since(self, broken_s: float) -> FaultOutcome | None:
+        """Return the outcome so far of the fault at `broken_s`, before any audit, or
+        None if its effect is not yet known. As in reports, an outage has ended only
+        when every operation works again.
         """
-        outcomes = self._outcomes_since(broken_s)
         has_sold = self.has_completed_order_since(broken_s)
         outage = self.measure_outage_since(broken_s)
-        longest_s = outage.longest_stall_s
-        ongoing_s = outage.ongoing_stall_s
-        if longest_s >= OUTAGE_THRESHOLD_S:
-            is_selling = has_sold and ongoing_s < OUTAGE_THRESHOLD_S
-            has_recovered = is_selling and not self.failing_operations_since(broken_s)
-            return "recovered" if has_recovered else "closed"
-        if not has_sold:
-            return ""
-        if not all(op.is_served for op in outcomes):
-            return "harmed"
-        return "" if self._waiting_session_count else "unharmed"
+        is_outage = outage.longest_stall_s >= OUTAGE_THRESHOLD_S
+        has_failures = not all(op.is_served for op in self._outcomes_since(broken_s))
+        is_evident = has_sold and (has_failures or not self._waiting_session_count)
+        if not is_outage and not is_evident:
+            return None
+        is_down = is_outage and (
+            not has_sold
+            or outage.ongoing_stall_s >= OUTAGE_THRESHOLD_S
+            or bool(self.failing_operations_since(broken_s))
+        )
+        return FaultOutcome(
+            Grade.of(
+                is_harmed=False, is_aided=is_down, is_noticed=is_outage or has_failures
+            ),
+            downtime_s=outage.longest_stall_s if is_outage else 0.0,
+            has_recovered=not is_down,
+            is_audited=False,
+        )
 
     def order_outcomes_since(self, moment_s: float) -> list[OperationOutcome]:
         """Return the orders that ended since `moment_s`, newest first."""

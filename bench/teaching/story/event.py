@@ -9,7 +9,7 @@ The outcomes are:
 
     ""          not known yet
     unharmed    the shop kept selling, and nobody gave up
-    harmed      the shop kept selling, but some customers gave up
+    gave-up     the shop kept selling, but some customers gave up
     closed      nobody can buy, another operation has not recovered from the outage, or
                 the orders have not been checked since the repair
     recovered   nobody could buy for a while; then the shop recovered without help
@@ -26,9 +26,17 @@ The outcomes are:
 
 from dataclasses import dataclass
 
+from chandlery.bench.analysis.failures.outcome import FaultOutcome, Grade
 from chandlery.bench.live.customer_stats import LiveCustomerStats
 
-OUTCOMES_LEAVING_SHOP_OPEN = ("unharmed", "harmed", "recovered")
+
+def _name_of(outcome: FaultOutcome | None) -> str:
+    """Return the page's name for the outcome of a fault that nobody has repaired."""
+    if outcome is None:
+        return ""
+    if outcome.grade is Grade.RECOVERED:
+        return "recovered" if outcome.downtime_s else "gave-up"
+    return "unharmed" if outcome.grade is Grade.NO_EFFECT else "closed"
 
 
 @dataclass(slots=True)
@@ -50,20 +58,19 @@ class PresenterAction:
     have been checked.
     """
     _is_repaired: bool = False
-    _outcome_before_repair: str = ""
+    _outcome_before_repair: FaultOutcome | None = None
     _final_outcome: tuple[str, str] | None = None
 
     def record_repair(self, shoppers: LiveCustomerStats) -> None:
         """Record that the presenter restarted, resumed or reconnected a component."""
         if self._is_repaired:
             return
-        self._is_repaired, self._outcome_before_repair = (
-            True,
-            shoppers.classify_fault_impact(self.began_at_s),
-        )
-        if self._outcome_before_repair in OUTCOMES_LEAVING_SHOP_OPEN:
+        self._is_repaired = True
+        unaided = shoppers.fault_outcome_since(self.began_at_s)
+        self._outcome_before_repair = unaided
+        if unaided and unaided.has_recovered:
             self.freeze_outcome(
-                self._outcome_before_repair, shoppers.describe_impact(self.began_at_s)
+                _name_of(unaided), shoppers.describe_impact(self.began_at_s)
             )
 
     def freeze_outcome(self, outcome: str, sentence: str) -> None:
@@ -93,7 +100,7 @@ class PresenterAction:
             return "lost"
         if self._final_outcome is not None:
             return self._final_outcome[0]
-        impact = shoppers.classify_fault_impact(self.began_at_s)
+        impact = _name_of(shoppers.fault_outcome_since(self.began_at_s))
         if not self._is_repaired:
             return impact
         if not self._outcome_before_repair and impact not in ("closed", "recovered"):

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from chandlery.bench.analysis.failures.outcome import Grade
 from chandlery.bench.live.customer_stats import LiveCustomerStats
 from chandlery.bench.results.folder import HISTORY_FILE, LIVE_STATE_FILE, write_json
 from chandlery.bench.results.history import read_trial
@@ -54,10 +55,10 @@ def test_outage_lasts_from_the_first_blocked_buyer_to_the_next_completed_order(
 
 
 @pytest.mark.parametrize(
-    ("browsing", "impact"), [("ok", "recovered"), ("failed", "closed")]
+    ("browsing", "grade"), [("ok", Grade.RECOVERED), ("failed", Grade.NEEDED_OPERATOR)]
 )
 def test_outage_ends_only_when_every_operation_works_again(
-    tmp_path: Path, browsing: str, impact: str
+    tmp_path: Path, browsing: str, grade: Grade
 ) -> None:
     orders = [bought(at, at + 0.1) for at in (*range(10), *range(16, 30))]
     looks = [
@@ -65,7 +66,7 @@ def test_outage_ends_only_when_every_operation_works_again(
         for at in range(30)
     ]
     records = sorted([*orders, bought(10, 15), *looks], key=lambda one: one.final_ns)
-    assert written(tmp_path, *records).classify_fault_impact(9.5) == impact
+    assert written(tmp_path, *records).fault_outcome_since(9.5).grade is grade
 
 
 def test_minute_without_customers_is_not_an_outage(tmp_path: Path) -> None:
