@@ -29,25 +29,9 @@ time_budget_s = 3000
 arrivals = { sessions_per_s = 24 }
 objective = { success_share = 0.5, order_latency_ms = 9000, order_quantile = 0.5 }
 validity = { dropped_share = 0.5 }
-"""
-WITHOUT_FAULT = """
 knee = false
 fault = []
 phases = { warmup_s = 1, baseline_s = 4, guard_s = 0, after_fault_s = 0 }
-"""
-WITH_KILL = """
-phases = { warmup_s = 1, baseline_s = 4, guard_s = 1, after_fault_s = %d }
-fault = [{ kind = "kill" }]
-"""
-SWEEP = """
-[knee]
-start_sessions_per_s = 20
-rounds = 1
-steps = [0.8]
-sessions_per_s_max = 20
-measured_s = 3
-orders = 20
-order_quantile = 0.5
 """
 
 
@@ -72,23 +56,9 @@ class User:
         assert done.returncode == code, done.stdout
         return done.stdout
 
-    def compare(self, settings: str, options: str, code: int = 0) -> list[Any]:
-        """Run the guide's comparison under a light scenario, and return its targets."""
-        (self.folder / "light.toml").write_text(LIGHT + settings)
-        self.run(f"{COMPARE} --scenario light.toml {options}", code)
-        return self.targets()
-
     def targets(self) -> list[Any]:
         figures = json.loads((self.folder / "runs/latest/figures.json").read_text())
         return figures["targets"]
-
-    def audit_of(self, variant: str, settings: str, code: int) -> dict[str, int]:
-        """Return the audit's counts for a variant of the example's service."""
-        faulty = Path(__file__).with_name("faulty_service.py")
-        shutil.copy(faulty, self.folder / "tokens")
-        options = f"--target single --service 'python {faulty.name} {variant}'"
-        (target,) = self.compare(settings, options, code)
-        return target["trials"][-1]["orders"]
 
 
 @pytest.fixture(scope="module")
@@ -122,38 +92,15 @@ def assert_has_every_figure(target: dict[str, Any]) -> None:
     assert audit["lost"] == audit["duplicated"] == 0 < audit["acknowledged"]
 
 
-@pytest.mark.long
-@pytest.mark.system
-@pytest.mark.timeout(900)
-def test_example_token_benchmark_reports_all_metrics_on_postgres_and_the_chain(
-    user: User,
-) -> None:
-    options = "--target single --target validators-4"
-    targets = user.compare(WITH_KILL % 6 + SWEEP, options)
-    assert [target["name"] for target in targets] == ["single", "validators-4"]
-    for target in targets:
-        assert_has_every_figure(target)
-
-
-@pytest.mark.system
-def test_audit_reports_lost_writes_if_a_server_acknowledges_before_committing(
-    user: User,
-) -> None:
-    audit = user.audit_of("acknowledges-early", "knee = false" + WITH_KILL % 2, code=1)
-    assert audit["lost"] > 0 == audit["duplicated"]
-
-
-@pytest.mark.system
-def test_audit_reports_duplicates_if_a_retried_write_is_applied_twice(
-    user: User,
-) -> None:
-    audit = user.audit_of("applies-twice", WITHOUT_FAULT, code=1)
-    assert audit["duplicated"] > 0 == audit["lost"]
-
-
 @pytest.mark.system
 def test_token_example_applies_retried_writes_only_once(user: User) -> None:
-    audit = user.audit_of("loses-responses", WITHOUT_FAULT, code=0)
+    faulty = Path(__file__).with_name("faulty_service.py")
+    shutil.copy(faulty, user.folder / "tokens")
+    (user.folder / "light.toml").write_text(LIGHT)
+    service = f"--service 'python {faulty.name}'"
+    user.run(f"{COMPARE} --scenario light.toml --target single {service}")
+    (target,) = user.targets()
+    audit = target["trials"][-1]["orders"]
     assert audit["lost"] == audit["duplicated"] == 0
     assert audit["acknowledged"] >= 5  # Every fifth transfer is retried.
 

@@ -150,16 +150,6 @@ def test_the_example_network_file_creates_a_network(tmp_path: Path) -> None:
     Reader(tmp_path).types(command, Promise("^node5 "))
 
 
-def test_testing_guide_example_passes_and_reports_gas_used(
-    reader: Reader,
-) -> None:
-    """All examples are run by tests/contract_testing/testing/test_plugin.py."""
-    reader.types(command_of("docs/testing.md", "def test_a_payment"), Promise("passed"))
-    reader.types(
-        command_of("docs/testing.md", "pytest --chandlery-gas"), Promise("gas used")
-    )
-
-
 def founded(reader: Reader) -> list[Reader]:
     """Return four users who have followed the guide up to the first start."""
     new = command_of("docs/multi-operator.md", "chandlery node new")

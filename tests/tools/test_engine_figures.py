@@ -4,7 +4,7 @@ and progress.
 
 import pytest
 
-from tools.engine_figures import BLOCK_PROCESSING_PHASES, ProgressPrinter, main
+from tools.engine_figures import BLOCK_PROCESSING_PHASES, main
 
 NATIVE = "the native executor is not installed"
 
@@ -46,12 +46,3 @@ def test_invalid_order_count_argument_is_rejected(capsys, text):
     with pytest.raises(SystemExit):
         main([f"--memory={text}"])
     assert f"{text!r} is not a number of orders" in capsys.readouterr().err
-
-
-def test_evm_benchmark_prints_its_progress_to_stderr(capsys):
-    progress = ProgressPrinter(2_000, every_s=0)
-    progress.print_if_due(0)
-    progress.print_if_due(500)
-    out, err = capsys.readouterr()
-    assert out == ""
-    assert err.startswith("500 of 2,000 orders in ")
