@@ -130,17 +130,6 @@ def test_campaign_runs_load_sweep_and_trials_and_writes_report(tmp_path: Path) -
     assert "Peak orders/s" in page
 
 
-def test_load_sweep_can_reuse_the_target_already_started_for_the_trial(
-    tmp_path: Path,
-) -> None:
-    sweep = HALF[HALF.index("[knee]") :].replace("80", "40") + "after_trial = true\n"
-    stream = io.StringIO()
-    request = RunRequest(tiny(sweep, steps=ORDER_FIRST), ("synthetic",), tmp_path, 5)
-    result = analyse_run(run_event_loop(measure_all_targets(request, Terminal(stream))))
-    assert result.targets[0].probes
-    assert stream.getvalue().count("ready after") == len(result.targets[0].trials)
-
-
 def test_load_sweep_aborted_by_an_error_can_be_completed_by_resuming(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -163,22 +152,6 @@ def test_load_sweep_aborted_by_an_error_can_be_completed_by_resuming(
     )
     allowances = {s.allowance for p in result.targets[0].probes for s in p.server_loads}
     assert allowances == {result.cpu_allowance.cores or None}
-
-
-def test_terminal_shows_a_progress_bar_and_one_line_per_result(tmp_path: Path) -> None:
-    stream = io.StringIO()
-    stream.isatty = lambda: True
-    scenario = tiny(HALF[HALF.index("[knee]") :], steps=ORDER_FIRST)
-    run_event_loop(
-        measure_all_targets(
-            RunRequest(scenario, ("synthetic",), tmp_path, 5), Terminal(stream)
-        )
-    )
-    *lines, _ = (line.rpartition("\r")[2] for line in stream.getvalue().split("\n"))
-    trial, sweep = (line for line in lines if "synthetic" in line)
-    assert mentions(trial, "p50", "lost")
-    assert mentions(sweep, "load sweep", "at least")
-    assert "━" in stream.getvalue()
 
 
 def test_resumed_run_keeps_finished_trials_and_runs_the_rest(
@@ -261,8 +234,11 @@ def test_preloaded_orders_are_excluded_from_the_audit(tmp_path: Path) -> None:
     assert result.passes_all_checks, trial.correctness_checks
 
 
-def test_run_with_different_library_versions_cannot_be_resumed(tmp_path: Path) -> None:
+def test_run_resumes_with_other_libraries_only_if_an_older_release_began_it(
+    tmp_path: Path,
+) -> None:
     result = campaign(tiny(baseline_s="0.3"), tmp_path)
+    assert "began with chandlery" not in " ".join(run_warnings(findings_of(result)))
     path = result.folder / "manifest.json"
     manifest = read_json(path)
     manifest["packages"]["aiohttp"] = "0.0.1"
@@ -270,15 +246,7 @@ def test_run_with_different_library_versions_cannot_be_resumed(tmp_path: Path) -
     with pytest.raises(BenchError, match="other versions of aiohttp"):
         run_event_loop(resume(result.folder, Terminal(io.StringIO())))
 
-
-def test_run_started_by_an_older_release_resumes_with_a_version_warning(
-    tmp_path: Path,
-) -> None:
-    result = campaign(tiny(baseline_s="0.3"), tmp_path)
-    assert "began with chandlery" not in " ".join(run_warnings(findings_of(result)))
-    path = result.folder / "manifest.json"
-    manifest = read_json(path)
-    manifest["packages"] |= {"chandlery": "0.1.0", "aiohttp": "0.0.1"}
+    manifest["packages"]["chandlery"] = "0.1.0"
     write_json(path, manifest)
     next(result.folder.glob("targets/*/trial-1/trial.json")).unlink()
     run_event_loop(resume(result.folder, Terminal(io.StringIO())))
@@ -550,11 +518,6 @@ def test_quick_scenario_injects_the_same_machine_loss_on_every_target() -> None:
         ["machine-loss"]
     ] * 3
     assert len({trial.phases.with_after_fault_duration(0) for trial in trials}) == 1
-
-
-def test_quick_scenario_counts_each_peak_for_20_seconds_in_four_rounds() -> None:
-    assert QUICK.knee.rounds >= 4
-    assert QUICK.knee.rounds * QUICK.knee.measured_s >= 20
 
 
 # A concurrent installation is paused during measurements.

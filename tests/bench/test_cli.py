@@ -9,7 +9,6 @@ import re
 import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import psutil
@@ -143,56 +142,16 @@ def test_run_command_measures_a_target_and_writes_a_report(tmp_path: Path) -> No
     assert (tmp_path / "r/latest/manifest.json").is_file()
 
 
-@pytest.mark.system
-def test_ctrl_c_stops_the_target_and_leaves_no_process(tmp_path: Path) -> None:
-    path = short_scenario(tmp_path, load_s=120)
-    process = subprocess.Popen(
-        [
-            sys.executable,
-            "-m",
-            "bench",
-            "run",
-            str(path),
-            "--target",
-            "synthetic",
-            "--out",
-            str(tmp_path),
-        ],
-        stderr=subprocess.PIPE,
-        text=True,
-    )
-    try:
-        family = _wait_for_family(process.pid)
-        process.send_signal(signal.SIGINT)
-        _, errors = process.communicate(timeout=DEADLINE_S)
-    finally:
-        process.kill()
-    assert process.returncode == 130, errors
-    assert "Traceback" not in errors
-    assert mentions(errors, "interrupted", "being stopped")
-    gone, alive = psutil.wait_procs(family, timeout=10)
-    assert alive == []
-    assert len(gone) == 3
-
-
-def _wait_for_family(pid: int) -> list[psutil.Process]:
-    """Wait until the load has started, and return the supervisor, the server and the
-    watcher of their folder.
-    """
-    deadline = time.monotonic() + DEADLINE_S
-    while time.monotonic() < deadline:
-        family = psutil.Process(pid).children(recursive=True)
-        if len(family) == 3:
-            return family
-        os.sched_yield()
-    raise AssertionError("the target never came up")
-
-
 # An interrupted run stops what it started and reports its partial results.
 
 
 @pytest.mark.system
-def test_sigterm_stops_the_target_and_reports_partial_results(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "stop", [signal.SIGINT, pytest.param(signal.SIGTERM, marks=pytest.mark.long)]
+)
+def test_signal_stops_the_target_and_reports_partial_results(
+    tmp_path: Path, stop: signal.Signals
+) -> None:
     scenario, temporary = tmp_path / "long.toml", tmp_path / "tmp"
     scenario.write_text(tiny(baseline_s="300", time_budget_s="900").source)
     temporary.mkdir()
@@ -205,13 +164,20 @@ def test_sigterm_stops_the_target_and_reports_partial_results(tmp_path: Path) ->
         text=True,
     )
     assert command.stderr is not None
+    family = []
     for line in command.stderr:
         sys.stdout.write(line)  # shown if the test fails
         if re.search(r"baseline [0-9]+/", line):
-            command.send_signal(signal.SIGTERM)
+            family = psutil.Process(command.pid).children(recursive=True)
+            command.send_signal(stop)
             break
     told, errors = command.communicate(timeout=120)
-    assert command.returncode == 128 + signal.SIGTERM, errors
+    assert command.returncode == 128 + stop, errors
+    assert "Traceback" not in errors
+    assert mentions(errors, "interrupted", "being stopped")
+    gone, alive = psutil.wait_procs(family, timeout=10)
+    assert alive == []
+    assert len(gone) == 3, "the supervisor, the server and the watcher of their folder"
     assert mentions(told, "was interrupted")
     assert "--resume" in errors.splitlines()[-1]
     assert [path.name for path in temporary.glob("chandlery-*")] == []

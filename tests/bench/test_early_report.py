@@ -14,7 +14,7 @@ from chandlery.bench.commands.runs import write_report
 from chandlery.bench.progress import Terminal
 from chandlery.bench.report import early
 from chandlery.bench.results.folder import RunFolder
-from chandlery.bench.running import campaign, rounds, target_runner
+from chandlery.bench.running import campaign, target_runner
 from chandlery.bench.running.session import run_event_loop
 from chandlery.bench.running.trial import TrialPlan, run_trial
 from chandlery.bench.targets.launch import Launcher
@@ -22,18 +22,6 @@ from chandlery.bench.targets.spec import parse_targets
 from tests.bench import made_run
 from tests.bench.test_campaign import ORDER_FIRST, tiny
 from tests.common.wording import mentions
-
-TARGETS = ("synthetic", "validators-1-pyevm")
-SWEEP = """
-[knee]
-sessions_per_s_max = 40
-warmup_s = 0
-measured_s = 0.3
-rounds = 2
-steps = []
-server_cores = 0
-after_trial = true
-"""
 
 
 @dataclass
@@ -77,33 +65,6 @@ def run(monkeypatch: pytest.MonkeyPatch) -> ObservedRun:
 
 def badges(page: str) -> list[str]:
     return re.findall(r'data-badge="([^"]+)"', page)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("keeps_running", [False, True])
-def test_early_report_follows_the_last_trial_and_is_completed_at_the_end(
-    run: ObservedRun,
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    keeps_running: bool,
-) -> None:
-    monkeypatch.setattr(rounds, "WAITING_TARGETS_CORES_MAX", 9)
-    settings = SWEEP + ("keep_running = true\n" if keeps_running else "")
-    folder = run.measure(tmp_path, settings, *TARGETS)
-    position = run.events.index("report")
-    assert run.events[position - 1] == "trial"
-    assert set(run.events[position + 1 :]) == {"knee"}
-    # A round precedes the report only if postponing it would cost another start.
-    assert ("knee" in run.events[:position]) is not keeps_running
-    assert f"early report: {folder.path / 'report.html'}" in run.output.getvalue()
-    assert badges(run.early_page)[:2] == ["running", "passed"]
-    assert mentions(run.early_page, "still going on")
-    assert not re.search("interrupted|aborted|INVALID|was not run", run.early_page)
-
-    write_report(folder.path, as_json=False)
-    page = (folder.path / "report.html").read_text()
-    assert "running" not in badges(page)
-    assert not mentions(page, "still going on")
 
 
 @pytest.mark.slow

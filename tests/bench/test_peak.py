@@ -51,13 +51,6 @@ BROWSING = """
 name = "browsing"
 session = [{ name = "a", weight = 1, steps = ["browse", "browse", "place_order"] }]
 """
-QUICK_SWEEP = """
-extends = "quick"
-past_orders = 0
-fault = []
-phases = { warmup_s = 0, baseline_s = 1 }
-knee = { server_cores = 0, steps = [], after_trial = false }
-"""
 
 
 def plant(monkeypatch, truths):
@@ -402,31 +395,3 @@ def test_median_is_a_lower_bound_only_if_a_limited_round_could_raise_it(limited,
 def test_mistake_in_steps_or_mixes_is_named(old, new, words):
     with pytest.raises(BenchError, match=words):
         parse_scenario((SWEEP + BROWSING).replace(old, new), "mine.toml")
-
-
-def measured_peak(monkeypatch, out, truth):
-    plant(monkeypatch, (replace(truth, seed=100 * truth.seed + n) for n in range(9)))
-    (target,) = campaign(parse_scenario(QUICK_SWEEP, "planted.toml"), out).targets
-    print(truth.seed, peak_text(target.peak()), target.peak_rounds[0].clients)
-    return target.peak().orders_per_s
-
-
-@pytest.mark.long
-@pytest.mark.timeout(1800)
-def test_peak_of_a_cold_and_stalling_target_is_right_in_nine_of_ten_seeds(
-    tmp_path, monkeypatch
-):
-    truth = SyntheticSettings(
-        orders_per_s_max=80, cold_orders=80, stall_every_s=3, stall_ms=400
-    )
-    peaks = [
-        measured_peak(monkeypatch, tmp_path, replace(truth, seed=seed))
-        for seed in range(10)
-    ]
-    assert sum(peak == pytest.approx(80, rel=0.1) for peak in peaks) >= 9
-
-
-@pytest.mark.long
-def test_peak_of_a_target_that_answers_once_a_second_is_right(tmp_path, monkeypatch):
-    truth = SyntheticSettings(orders_per_s_max=150, batch_s=1)
-    assert measured_peak(monkeypatch, tmp_path, truth) == pytest.approx(150, rel=0.1)

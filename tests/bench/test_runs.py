@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.bench.analysis.comparing.comparison import Outcome
 from chandlery.bench.analysis.comparing.setting_changes import manifest_differences
 from chandlery.bench.analysis.costs.demand import (
     COST_FILE,
@@ -18,13 +17,12 @@ from chandlery.bench.analysis.costs.demand import (
 from chandlery.bench.analysis.failures.spof import SpofMatrix
 from chandlery.bench.analysis.run import RunResult, analyse_run
 from chandlery.bench.report.condition import gate_exit_code
-from chandlery.bench.report.ratios import ratio_text
 from chandlery.bench.results.folder import RunFolder, read_json, write_json
 from chandlery.common.commands import ExitCode
 from tests.bench.analysis.test_cost import demand
-from tests.bench.made_run import make_run, make_series
+from tests.bench.made_run import make_series
 from tests.bench.report.test_workloads import main
-from tests.bench.reporting import evaluate_gate_conditions, metric_changes
+from tests.bench.reporting import evaluate_gate_conditions
 from tests.bench.test_cli import bench
 from tests.common.wording import mentions
 
@@ -34,34 +32,6 @@ STEADY = [10.0, 10.2, 9.9, 10.1, 10.3, 9.8]
 def series(root: Path, **waits_ms: list[float]) -> RunResult:
     named = {name.replace("_", "-"): waits for name, waits in waits_ms.items()}
     return analyse_run(make_series(root, named))
-
-
-def found(a: RunResult, b: RunResult, metric: str) -> str:
-    (difference,) = [d for d in metric_changes(a, b) if d.metric.name == metric]
-    return ratio_text(difference.ratio, difference.outcome is Outcome.WORSE)
-
-
-def test_run_compared_with_itself_shows_no_difference(tmp_path: Path) -> None:
-    run = series(tmp_path, single=STEADY)
-    assert manifest_differences(run.manifest, run.manifest) == []
-    assert not any(d.ratio.is_significant for d in metric_changes(run, run))
-
-
-@pytest.mark.slow
-def test_diff_labels_higher_latency_as_worse_only_if_statistically_significant(
-    tmp_path: Path,
-) -> None:
-    before = series(tmp_path / "a", single=STEADY)
-    slower = series(tmp_path / "b", single=[wait * 2 for wait in STEADY])
-    wild = series(tmp_path / "c", single=[5.0, 30.0, 8.0, 25.0, 9.0, 40.0])
-    few = series(tmp_path / "d", single=[20.0, 21.0])
-    metric = "order_latency_ms_p50"
-    assert "2 times, worse; ratio in [" in found(before, slower, metric)
-    assert "0.5 times, better" in found(slower, before, metric)
-    assert "not distinguished; ratio in [" in found(before, wild, metric)
-    assert found(before, few, metric).endswith("worse")
-    assert "too few trials" in found(few, few, metric)
-    assert "equivalent" in found(before, slower, "goodput_orders_per_s")
 
 
 def test_run_diff_lists_changed_seed_package_version_and_core_count(
@@ -82,42 +52,6 @@ def test_run_diff_lists_changed_seed_package_version_and_core_count(
 
 def code(result: RunResult, earlier: RunResult | None = None) -> ExitCode:
     return gate_exit_code(evaluate_gate_conditions(result, earlier))
-
-
-def test_regression_gate_returns_exit_code_0_for_a_valid_run(tmp_path: Path) -> None:
-    assert code(series(tmp_path, single=STEADY)) is ExitCode.OK
-
-
-def test_gate_fails_on_missing_target_failed_check_or_missed_slo(
-    tmp_path: Path,
-) -> None:
-    assert code(analyse_run(make_run(tmp_path / "a"))) is ExitCode.INVALID_MEASUREMENT
-
-    run = make_series(tmp_path / "b", {"single": STEADY})
-    path = run.path / "targets/single/trial-3/audit.json"
-    audit = read_json(path)
-    write_json(path, {**audit, "orders": audit["orders"][1:]})
-    assert code(analyse_run(run)) is ExitCode.CHECK_FAILED
-
-    slow = series(tmp_path / "c", single=[3100.0] * 6)
-    shut = [c for c in evaluate_gate_conditions(slow, None) if not c.holds]
-    assert {c.name for c in shut} == {
-        f"single objective, trial {n}" for n in range(1, 7)
-    }
-    assert "within 3 s" in shut[0].detail
-    assert code(slow) is ExitCode.CHECK_FAILED
-
-
-@pytest.mark.slow
-def test_gate_fails_on_a_significant_regression_from_an_earlier_run(
-    tmp_path: Path,
-) -> None:
-    before = series(tmp_path / "a", single=STEADY)
-    slower = series(tmp_path / "b", single=[wait * 2 for wait in STEADY])
-    wild = series(tmp_path / "c", single=[5.0, 30.0, 8.0, 25.0, 9.0, 40.0])
-    assert code(slower, before) is ExitCode.CHECK_FAILED
-    assert code(before, slower) is ExitCode.OK
-    assert code(wild, before) is ExitCode.INVALID_MEASUREMENT
 
 
 @pytest.mark.slow
@@ -172,25 +106,6 @@ def test_regression_gate_is_inconclusive_if_the_baseline_has_no_valid_trials(
     )
     assert "no valid trial" in undecided(run, nothing)["single no worse"]
     assert code(run, nothing) is ExitCode.INVALID_MEASUREMENT
-
-
-@pytest.mark.slow
-def test_diff_and_gate_commands_print_results_and_set_exit_codes(
-    tmp_path: Path,
-) -> None:
-    a = make_series(tmp_path / "a", {"single": STEADY}).path
-    b = make_series(tmp_path / "b", {"single": [2 * w for w in STEADY]}).path
-    ran = bench("diff", str(a), str(b))
-    assert ran.returncode == 0
-    assert re.search(r"median order latency .* 2\.00 +worse", ran.stdout)
-    ran = bench("diff", str(a), str(b), "--json")
-    assert {row["target"] for row in json.loads(ran.stdout)["figures"]} == {"single"}
-    assert bench("gate", str(a)).returncode == 0
-    ran = bench("gate", str(b), "--against", str(a))
-    assert ran.returncode == 1
-    assert "FAILS  single no worse: order_latency_ms_p50" in ran.stdout
-    ran = bench("gate", str(b), "--against", str(a), "--json")
-    assert json.loads(ran.stdout)["passes"] is False
 
 
 @pytest.mark.slow

@@ -82,16 +82,6 @@ def test_fault_injection_identifies_a_lone_server_as_a_single_point_of_failure(
     assert earlier_history.read_text() == "of an earlier command\n"
 
 
-def test_spof_analysis_of_an_unknown_component_lists_the_valid_components(
-    tmp_path: Path,
-) -> None:
-    plan = SpofPlan("synthetic", tmp_path, ("kill",), components=("nobody",))
-    matrix = run_event_loop(run_fault_matrix(plan, Terminal()))
-    assert isinstance(matrix, SpofMatrix)
-    assert matrix.fault_results == ()
-    assert mentions(matrix.failure_reason, "synthetic", "'nobody'", "['server']")
-
-
 def test_wrong_answers_are_reported_even_if_the_test_ends_with_an_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -265,17 +265,13 @@ def test_per_order_cpu_profile_omits_restarted_components():
 # The CPU calibration times `ecrecover` and returns a positive number.
 
 
-def test_measured_ecrecover_time_is_positive() -> None:
-    assert resources.measure_ecrecover_us() > 0
-
-
 def test_ecrecover_benchmark_recovers_the_same_key_each_time(monkeypatch) -> None:
     found = []
     recover = resources.recover_public_key
     monkeypatch.setattr(
         resources, "recover_public_key", lambda *signed: found.append(recover(*signed))
     )
-    resources.measure_ecrecover_us()
+    assert resources.measure_ecrecover_us() > 0
     assert len(found) == resources.ECRECOVER_SAMPLES
     assert len(set(found)) == 1
 

@@ -6,7 +6,6 @@ which the harness never reads.
 
 import json
 import math
-from collections import Counter
 from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
@@ -245,37 +244,6 @@ def test_load_sweep_step_stops_early_when_latency_far_exceeds_the_slo(
     raw = read_trial(tmp_path)
     assert 0 < raw.metadata["given_up_s"] < plan.phases.load_duration_s
     assert raw.component_samples[-1]["at_ns"] < plan.phases.load_duration_s * 1e9
-
-
-def test_audit_finds_exactly_the_injected_anomalies(tmp_path: Path) -> None:
-    changes = {
-        "sessions_per_s": "60",
-        "warmup_s": "1",
-        "baseline_s": "5",
-        "guard_s": "0",
-        "after_fault_s": "0",
-        **PATIENT,
-    }
-    plan = scenario(changes, faults=False)
-    log = run_event_loop(measure(plan, SyntheticSettings(plants=True), tmp_path))
-    result = result_of(tmp_path, plan)
-
-    planted: dict[str, set[str]] = {}
-    for line in log:
-        if "plant" in line:
-            planted.setdefault(line["plant"], set()).add(line["reference"])
-    counts = Counter({name: len(refs) for name, refs in planted.items()})
-    assert min(counts[n] for n in ("lost", "duplicated", "orphaned", "vanished")) >= 5
-    assert set(result.order_verdict.lost) == planted["lost"]
-    assert set(result.order_verdict.duplicated) == planted["duplicated"]
-    assert set(result.order_verdict.in_doubt_but_stored) == planted["orphaned"]
-    assert set(result.order_verdict.in_doubt_and_not_stored) == planted["vanished"]
-    assert result.order_verdict.unexpected == ()
-    assert result.order_verdict.altered == ()
-    failed = {
-        check.name for check in result.correctness_checks if check.passed is False
-    }
-    assert failed == {"no acknowledged order lost", "no order twice"}
 
 
 def test_faults_are_skipped_for_a_target_without_a_control_socket(

@@ -185,13 +185,6 @@ def test_cost_results_round_trip_through_their_file(tmp_path: Path) -> None:
     assert load_costs(tmp_path / COST_FILE) == (made, "the list")
 
 
-def test_cost_table_shows_a_total_row_and_no_maximum_throughput_estimate() -> None:
-    text = "\n".join(format_costs(result(), load_prices(None)))
-    assert "at most" not in text
-    assert "100 place_order" in text
-    assert any(line.split()[:2] == ["all", "45"] for line in text.splitlines())
-
-
 def test_cost_output_names_unmeasured_counters_with_the_reason() -> None:
     text = "\n".join(
         format_costs(

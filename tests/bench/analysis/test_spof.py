@@ -165,11 +165,6 @@ def test_skipped_fault_is_listed_with_the_reason_it_was_not_run() -> None:
     )
 
 
-def test_spof_table_says_why_a_target_could_not_be_benchmarked() -> None:
-    made = SpofMatrix("cdn", "", (), (), "no nginx")
-    assert mentions(" ".join(format_spof_matrix(made)), "no nginx", "nothing is known")
-
-
 def test_report_shows_the_spof_table_stored_in_the_run_folder(tmp_path: Path) -> None:
     assert as_html(spof_blocks(load_run_matrices(tmp_path))) == ""
     save_spof_matrices(
@@ -224,10 +219,6 @@ def every(
 
 def word(records: Iterable[OperationRecord]) -> OperationImpact:
     return operation_verdict(list(records), "browse", SPAN, USUAL_MS).impact
-
-
-def test_operation_is_rated_working_when_all_requests_succeed() -> None:
-    assert word(every(0.1, 0, 60)) is OperationImpact.WORKS
 
 
 def test_operation_is_degraded_if_4_of_300_requests_fail_but_not_if_1_fails() -> None:

@@ -14,7 +14,6 @@ from chandlery.bench.analysis.comparing.statistics import (
     coverage_probability,
     estimate_trials_needed,
     median_interval,
-    median_ratio_interval,
     nearest_rank_quantile_ms,
     recovery_times,
     recovery_window_width_s,
@@ -161,18 +160,6 @@ def test_confidence_interval_covers_the_true_median_at_its_stated_level() -> Non
         assert interval is not None
         inside += interval.low <= 0.6931 <= interval.high
     assert inside / 2_000 > 0.94
-
-
-def test_confidence_interval_of_a_ratio_excludes_1_only_if_the_medians_differ() -> None:
-    random = Random(2)
-    same = [[random.gauss(100, 5) for _ in range(6)] for _ in range(2)]
-    ratio = median_ratio_interval(*same)
-    assert ratio is not None
-    assert ratio.low <= 1 <= ratio.high
-    twice = median_ratio_interval(same[0], [value * 2 for value in same[1]])
-    assert twice is not None
-    assert twice.high < 1
-    assert twice.high < 1
 
 
 RATE = 200

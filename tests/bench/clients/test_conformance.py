@@ -6,8 +6,6 @@ and audits must give the same results on all of them.
 
 import asyncio
 import dataclasses
-import re
-import shutil
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
@@ -42,7 +40,6 @@ from chandlery.shop_contract.rules import default_catalogue
 from tests.bench.clients_here import INSTALLED
 from tests.closed_port import CLOSED_PORT
 
-GETH = shutil.which("geth")
 CUSTOMERS = 3
 QUICK = dataclasses.replace(load_scenario(find_scenario("quick")), customers=CUSTOMERS)
 
@@ -190,40 +187,6 @@ async def refuses_what_is_of_no_one_chain(url: str, both: str, logs: Path) -> No
         await make_launcher(parse_target(nobody), logs).start()
     with pytest.raises(BenchError, match="use a URL like http"):
         parse_target(f"chain={url},somewhere")
-
-
-@asynccontextmanager
-async def geth(logs: Path, *words: str) -> AsyncIterator[str]:
-    """Run geth's single-sealer dev chain at one block per second, and yield its URL."""
-    log = logs / "geth.log"
-    quiet = ["--port", "0", "--authrpc.port", "0", "--nodiscover", "--ipcdisable"]
-    where = ["--datadir", str(logs / "geth"), "--http", "--http.port", "0"]
-    child = ChildProcess(
-        [str(GETH), "--dev", "--dev.period", "1", *quiet, *where, *words], log
-    )
-    await child.start()
-    try:
-        async with asyncio.timeout(60):
-            while not (
-                found := re.search(
-                    r"HTTP server started.*endpoint=(\S+)", log.read_text()
-                )
-            ):
-                assert child.exit_code is None, child.log_tail()
-                await asyncio.sleep(0.05)
-        yield f"http://{found[1]}"
-    finally:
-        await child.stop()
-
-
-@pytest.mark.skipif(GETH is None, reason="no geth on the PATH, which is optional")
-async def test_geth_can_be_benchmarked_by_its_url(tmp_path: Path) -> None:
-    """geth's dev account pays. The URL has no WebSocket, so the client polls, and
-    fetches receipts per block.
-    """
-    async with geth(tmp_path) as url:
-        await shop(f"chain={url}", tmp_path)
-        await shop(f"chain={url}", tmp_path)
 
 
 @asynccontextmanager

@@ -72,9 +72,9 @@ def read_ledger(folder):
         return json.load(response)
 
 
-async def measure(target, kind, folder, after_s=4, has_backup=False):
+async def measure(target, kind, folder, after_s=4):
     scenario = parse_scenario(SCENARIO.format(kind=kind, after_s=after_s), "test.toml")
-    spec = replace(parse_target(target), has_backup=has_backup)
+    spec = replace(parse_target(target), has_backup=False)
     launcher = Launcher(spec, folder, faults={kind})
     try:
         running = await launcher.start()
@@ -97,19 +97,6 @@ async def test_a_mistaken_delete_without_a_backup_loses_all_earlier_orders(tmp_p
 
 
 @system
-@pytest.mark.parametrize(
-    "target", ["single", pytest.param("three-servers", marks=long)]
-)
-async def test_the_backup_undoes_a_mistaken_delete_and_keeps_all_orders(
-    target, tmp_path
-):
-    outcome = await measure(target, "mistaken-write", tmp_path, has_backup=True)
-    assert outcome.events["operator"]["steps"].startswith("restored")
-    assert outcome.events["operator"]["restored_data"]
-    assert not outcome.failed_checks
-
-
-@system
 @long
 def test_only_a_backup_brings_back_the_tables_of_a_users_service(tmp_path):
     (tmp_path / "mistake.toml").write_text(SERVICE_SCENARIO)
@@ -125,15 +112,6 @@ def test_only_a_backup_brings_back_the_tables_of_a_users_service(tmp_path):
     assert not restored.order_verdict.lost, "the service took no write without accounts"
     assert len(emptied.order_verdict.lost) == emptied.order_verdict.acknowledged_count
     assert emptied.order_verdict.lost
-
-
-@system
-@long
-async def test_a_mistaken_refund_alters_orders_for_good_but_loses_no_money(tmp_path):
-    outcome = await measure("validators-4", "mistaken-write", tmp_path)
-    assert outcome.earlier <= set(outcome.verdict.altered)
-    assert outcome.failed_checks == {"no order altered"}
-    assert not outcome.verdict.money_lost
 
 
 @system

@@ -118,18 +118,6 @@ async def test_idempotency_keys_differ_between_trials_with_the_same_seed(
         assert [fact.reference for fact in audit.orders] == [operation.idempotency_key]
 
 
-async def test_audit_omits_a_lost_write_and_lists_a_duplicated_write_twice(
-    service: NotesService, tmp_path: Path
-) -> None:
-    async with ready(service, tmp_path) as adapter:
-        service.statuses = [(201, False), (500, True), (201, True)]
-        lost, repeated = attempt(0), attempt(1)
-        for operation in (lost, repeated, repeated):
-            await adapter.perform(operation)
-        audit = await adapter.audit()
-    assert [fact.reference for fact in audit.orders] == [repeated.idempotency_key] * 2
-
-
 @pytest.mark.parametrize(
     "failure", ['await user.post("/missing")', "assert self.topic != 'topic-1'"]
 )

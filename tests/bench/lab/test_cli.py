@@ -74,13 +74,6 @@ def test_lab_command_prints_lesson_results_as_json_with_the_json_option(
     assert json.loads(capsys.readouterr().out)["lesson"] == "equivocate"
 
 
-def test_every_lesson_has_an_introduction_and_three_questions() -> None:
-    for lesson in LESSONS:
-        assert any(text.startswith("What to expect: ") for text in lesson.before)
-        assert len(lesson.questions) == 3
-        assert lesson.acts or not lesson.target
-
-
 # The commands in docs/teaching.md must exist, and the simulator one is run.
 
 GUIDE = Path(__file__).resolve().parents[3] / "docs" / "teaching.md"

@@ -129,6 +129,8 @@ def test_three_load_generators_together_run_each_planned_request_once(
     assert set(result.order_verdict.in_doubt_and_not_stored) == planted["vanished"]
     assert result.order_verdict.unexpected == ()
     assert result.order_verdict.altered == (), "every order has its own customer"
+    failed = {c.name for c in result.correctness_checks if c.passed is False}
+    assert failed == {"no acknowledged order lost", "no order twice"}
 
     generators = raw.metadata["generators"]
     assert sum(one["load"]["sessions"] for one in generators) == len(whole)

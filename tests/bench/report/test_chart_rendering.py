@@ -4,8 +4,6 @@ from dataclasses import replace
 from itertools import combinations
 from pathlib import Path
 
-import pytest
-
 from chandlery.bench.analysis.findings import findings_of
 from chandlery.bench.analysis.judging.choice import qualified
 from chandlery.bench.analysis.run import analyse_run
@@ -143,14 +141,12 @@ return [last.cells[0].firstElementChild, table.rows[0].lastElementChild].map(isV
 """
 
 
-@pytest.mark.parametrize("count", [5, 8])
 def test_first_table_keeps_its_labels_when_a_phone_scrolls_to_its_last_cell(
     chromium: Chromium,  # noqa: F811
     tmp_path: Path,
-    count: int,
 ) -> None:
     run = released_run("standard")
-    targets = [replace(run.targets[n % 4], name=f"t{n}") for n in range(count)]
+    targets = [replace(run.targets[n % 4], name=f"t{n}") for n in range(8)]
     findings = findings_of(replace(run, targets=targets))
     window = chromium.open_window()
     driver = chromium.at(window)

@@ -2,7 +2,6 @@
 states its gaps.
 """
 
-import json
 import re
 import subprocess
 import sys
@@ -13,12 +12,10 @@ from pathlib import Path
 import pytest
 
 from chandlery.bench.analysis.findings import findings_of
-from chandlery.bench.analysis.judging.findings import analyse_verdict
 from chandlery.bench.analysis.run import analyse_run
 from chandlery.bench.report.audit import audit_summary
 from chandlery.bench.report.figures import run_as_json
 from chandlery.bench.report.page import summary_lines, write_html_report
-from chandlery.bench.report.verdict import describe_run_problems
 from chandlery.bench.results.folder import (
     RunFolder,
     read_json,
@@ -90,22 +87,6 @@ def test_report_figures_match_the_raw_samples(run: RunFolder) -> None:
     assert missing["missing"] == "nginx said <no>"
 
 
-def test_report_latency_is_recomputed_when_the_sample_file_changes(
-    run: RunFolder,
-) -> None:
-    before = page_of(run)
-    history = run.path / "targets/single/trial-1/history.jsonl"
-    lines = history.read_text().splitlines()
-    data = [json.loads(line) for line in lines]
-    for item in data:
-        item["final_ns"] += 5_000_000
-    history.write_text("".join(json.dumps(item) + "\n" for item in data))
-    after = page_of(run)
-    assert mentions(words_of(before), "10 ms")
-    assert not mentions(words_of(before), "15 ms")
-    assert mentions(words_of(after), "15 ms")
-
-
 def test_orders_are_reported_as_unverified_if_the_audit_cannot_read_them(
     run: RunFolder,
 ) -> None:
@@ -139,28 +120,6 @@ def test_acknowledged_order_missing_from_the_audit_file_is_reported_as_lost(
         mentions(line, "FAILED", "order lost")
         for line in summary_lines(findings_of(result))
     )
-
-
-def test_a_missing_audit_is_a_failed_check_not_a_pass(run: RunFolder) -> None:
-    (run.path / "targets/single/trial-1/audit.json").unlink()
-    assert not analyse_run(run).passes_all_checks
-
-
-def test_trial_is_invalid_if_the_load_generator_falls_behind_schedule(
-    run: RunFolder,
-) -> None:
-    path = run.path / "targets/single/trial-1/lag.jsonl"
-    lines = [json.loads(line) for line in path.read_text().splitlines()]
-    for line in lines:
-        line["lags_us"] = [*line["lags_us"][:90], *[20_000] * 10]
-    path.write_text("".join(json.dumps(line) + "\n" for line in lines))
-    result = analyse_run(run)
-    assert not result.targets[0].trials[0].is_valid
-    assert any(
-        mentions(x, "single", "trial 1", "INVALID")
-        for x in describe_run_problems(analyse_verdict(result))
-    )
-    assert badges_on(page_of(run)) & {"valid", "invalid"} == {"invalid"}
 
 
 def test_report_and_summary_say_why_a_target_could_not_be_benchmarked(

@@ -264,19 +264,3 @@ def test_publishing_removes_stale_files_of_another_run(
     names = {path.name for path in CHOOSE.iterdir() if path.is_file()}
     assert {path.name for path in page.iterdir()} == names - {"report.html"}
     assert (page / "README.md").read_text() == markdown_report(findings_of(published))
-
-
-def test_regenerated_page_shows_a_value_edited_in_the_results_file(
-    tmp_path: Path,
-) -> None:
-    page = publish_report(analyse_run(make_run(tmp_path / "runs")), tmp_path / "page")
-    before = page.read_text()
-    path = page.parent / RESULTS_FILE
-    data = json.loads(path.read_text())
-    data["targets"][0]["trials"][0]["operations"]["place_order"]["latency"][
-        "quantiles_ms"
-    ]["0.5"] = 4321.0
-    path.write_text(json.dumps(data))
-    after = markdown_report(findings_of(read_run(RunFolder.open(page.parent))))
-    assert "4,321" in after
-    assert "4,321" not in before

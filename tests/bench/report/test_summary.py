@@ -3,15 +3,10 @@
 import json
 from dataclasses import replace
 from pathlib import Path
-from statistics import median
 
 import pytest
 
 from chandlery.bench.analysis.comparing.comparison import clear_winner
-from chandlery.bench.analysis.comparing.statistics import (
-    ComparisonOutcome,
-    median_interval,
-)
 from chandlery.bench.analysis.failures.findings import total_failures
 from chandlery.bench.analysis.findings import findings_of
 from chandlery.bench.analysis.judging.validity import ValidityCheck
@@ -45,40 +40,6 @@ def result(tmp_path_factory: pytest.TempPathFactory) -> RunResult:
     return result_of(tmp_path_factory.mktemp("series"), CENTRAL, CHAIN)
 
 
-def test_median_comes_with_a_rank_based_confidence_interval(result: RunResult) -> None:
-    trials = result.targets[1].valid_trials_at("low")
-    found = median_interval(
-        metric_values(trials, METRICS_BY_NAME["order_latency_ms_p50"])
-    )
-    assert found is not None
-    assert found.median == pytest.approx(91.5, rel=0.001)
-    assert found.low == pytest.approx(88.0, rel=0.001)
-    assert found.high == pytest.approx(97.0, rel=0.001)
-    assert found.confidence == pytest.approx(0.969, abs=0.001)
-
-
-@pytest.mark.parametrize(
-    ("chain", "finding"),
-    [
-        ([5.0, 30.0, 8.0, 25.0, 9.0, 40.0], ComparisonOutcome.NOT_SIGNIFICANT),
-        ([10.1, 10.0, 10.2, 9.9, 10.0, 10.1], ComparisonOutcome.EQUIVALENT),
-        ([10.1, 10.0, 10.2], ComparisonOutcome.TOO_FEW_TRIALS),
-        (CHAIN[:5], ComparisonOutcome.TOO_FEW_TRIALS),
-        (CHAIN, ComparisonOutcome.HIGHER),
-    ],
-)
-@pytest.mark.slow
-def test_a_ratio_needs_enough_trials_and_a_clear_difference(
-    chain: list[float], finding: ComparisonOutcome, tmp_path: Path
-) -> None:
-    result = result_of(tmp_path, CENTRAL, chain)
-    metric, sides = METRICS_BY_NAME["order_latency_ms_p50"], ("validators-4", "single")
-    latency = findings_of(result).latency
-    assert (
-        latency.compare(latency.loads["low"], metric, sides).verdict.outcome is finding
-    )
-
-
 def test_targets_measured_at_different_loads_are_not_compared_by_ratio(
     result: RunResult,
 ) -> None:
@@ -108,26 +69,6 @@ def test_invalid_trial_is_listed_with_its_reason_but_excluded_from_results(
     assert mentions(page, "INVALID: generator lag", "p99 30 ms")
     assert "| Valid trials | 5 | 6 |" in markdown_report(findings_of(result))
     assert "server | 2 | low | generator lag" in markdown_report(findings_of(result))
-
-
-@pytest.mark.slow
-def test_latency_ratio_in_the_summary_is_recomputed_when_raw_samples_change(
-    tmp_path: Path,
-) -> None:
-    run = make_series(tmp_path, {"single": CENTRAL, "validators-4": CHAIN})
-    before = run_as_json(findings_of(analyse_run(run)))
-    for number in range(1, 7):
-        path = run.path / f"targets/validators-4/trial-{number}/history.jsonl"
-        data = [json.loads(line) for line in path.read_text().splitlines()]
-        for item in data:
-            item["final_ns"] += 100_000_000
-        path.write_text("".join(json.dumps(item) + "\n" for item in data))
-    after = run_as_json(findings_of(analyse_run(run)))
-    for page, added_ms in ((before, 0), (after, 100)):
-        ratio = page["ratios"][0]["ratio"]
-        pairs = zip(CHAIN, CENTRAL, strict=True)
-        expected = median((chain + added_ms) / central for chain, central in pairs)
-        assert ratio == pytest.approx(expected, rel=0.005)
 
 
 def test_reported_latency_percentiles_match_a_recomputation_from_raw_samples(

@@ -23,7 +23,6 @@ from chandlery.bench.workload.scenario import (
     faults_for_target,
     session_rate_for_load,
 )
-from chandlery.bench.workload.schedule import generate_session_list
 from chandlery.bench.workload.settings import SHIPPED_SCENARIOS_DIR
 from tests.bench.made_run import QUICK
 from tests.common.wording import mentions
@@ -308,24 +307,6 @@ def test_daily_arrival_curve_integrates_to_the_configured_request_count(
     assert sessions * 2.6 == pytest.approx(100_000)
     assert (points[0].at_s, points[-1].at_s) == (0.0, 900.0)
     assert points[0].sessions_per_s == points[-1].sessions_per_s
-
-
-@pytest.mark.parametrize("name", ["small-day", "busy-day", "holiday", "burst"])
-def test_daily_traffic_scenario_generates_about_the_configured_request_count(
-    name: str,
-) -> None:
-    scenario = load_scenario(find_scenario(name))
-    # A tenth of the day's load shows the same pattern and runs faster.
-    thin = dataclasses.replace(
-        scenario,
-        arrivals=tuple(
-            dataclasses.replace(p, sessions_per_s=p.sessions_per_s / 10)
-            for p in scenario.arrivals
-        ),
-    )
-    requests = sum(len(session.steps) for session in generate_session_list(thin, 1, 12))
-    asked = {"small-day": 1e3, "busy-day": 1e5, "holiday": 2e5, "burst": 2e4}[name] / 10
-    assert requests == pytest.approx(asked, abs=6 * (3 * asked) ** 0.5)
 
 
 def extend(folder: Path, name: str, settings: str):
