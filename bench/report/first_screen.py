@@ -69,7 +69,7 @@ def first_table(findings: RunFindings) -> ReportTable:
             _throughput_heading(findings.throughput),
             [*_throughput_rows(findings.throughput), *_overload_rows(findings.latency)],
         ),
-        *rows_under_heading("After a fault", faults),
+        *rows_under_heading("Faults", faults),
     ]
     header = ["", *(target.title for target in run.deployments)]
     return ReportTable(header, rows, is_sortable=False, has_numeric_columns=True)
@@ -206,7 +206,7 @@ def _peak_note(findings: RunFindings) -> str:
         sentences.append("Busy chains batch work.")
     if any(target.has_verifying_clients for target in targets):
         sentences.append(
-            "Verifying clients share one unlimited gateway, whose CPU counts."
+            "Verifying clients share one client-side gateway, whose unlimited CPU counts."
         )
     return " ".join(sentences)
 

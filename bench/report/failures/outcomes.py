@@ -50,7 +50,7 @@ def _disruption_text(outcome: FaultOutcome, wording: WorkloadWording) -> str:
         (outcome.downtime_s >= PAUSE_S_MAX, outage),
         (unserved, f"{format_share(unserved)} of {buyers} not served"),
         (outcome.downtime_s, outage),
-        (delayed, f"{format_share(delayed)} of {buyers} delayed"),
+        (delayed, f"no outage, {format_share(delayed)} delayed"),
     )
     return next((text for amount, text in figures if amount), "recovered by itself")
 
