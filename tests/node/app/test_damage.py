@@ -104,8 +104,14 @@ def damage_and_restart(pair: Pair, name: str, damage: Damage) -> str:
         (EXECUTORS[0], False, "genesis.json", flip_bit),
         (EXECUTORS[0], False, "node.toml", flip_bit),
         (EXECUTORS[0], False, "blocks/index.db", delete),
-        ("pyevm", True, "blocks/blocks.db", delete),
-        ("pyevm", True, "blocks/blocks.db", until_corrupt(zero_page)),
+        pytest.param("pyevm", True, "blocks/blocks.db", delete, marks=pytest.mark.long),
+        pytest.param(
+            "pyevm",
+            True,
+            "blocks/blocks.db",
+            until_corrupt(zero_page),
+            marks=pytest.mark.long,
+        ),
     ],
 )
 def test_sample_of_damaged_files_is_repaired(pairs, executor, is_pruned, name, damage):
@@ -194,6 +200,7 @@ def test_scrub_finds_and_repairs_every_part_of_a_block_unasked(pair):
         assert "block database" not in pair.output()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("table", "column", "where", "repaired"),
     [
@@ -228,6 +235,7 @@ def test_entries_that_the_indexes_lose_between_two_scrubs_are_not_missed(pair):
         assert "repaired the transaction index" in pair.output()
 
 
+@pytest.mark.long
 def test_node_keeps_serving_while_no_peer_offers_the_snapshot_that_it_needs(pairs):
     pair = pairs("pyevm", True)
     pair.reset()

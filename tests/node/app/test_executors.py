@@ -195,9 +195,7 @@ sys.meta_path[:] = [Without(finder) for finder in sys.meta_path]
 """
 
 # Each executor's own tests cover both settings, so these variants run only nightly.
-LONG_NATIVE, LONG_PYEVM = (
-    pytest.param(kind, marks=pytest.mark.long) for kind in ("native", "pyevm")
-)
+LONG_PYEVM = pytest.param("pyevm", marks=pytest.mark.long)
 
 Make = Callable[..., OneNode]
 
@@ -243,7 +241,7 @@ def test_archive_node_serves_state_of_every_block(node_with: Make, kind: str) ->
     assert balances(node) == list(range(BLOCKS + 1))
 
 
-@pytest.mark.parametrize("kind", [LONG_NATIVE, "pyevm"])
+@pytest.mark.parametrize("kind", ["native", LONG_PYEVM])
 @pytest.mark.slow
 def test_state_outside_retention_window_is_reported_as_pruned(
     node_with: Make, kind: str

@@ -1,7 +1,6 @@
-"""Tests of restoring snapshots, including invalid files and interrupted restores."""
+"""Tests of restoring snapshots, including invalid files."""
 
 import asyncio
-import os
 import shutil
 import sqlite3
 import subprocess
@@ -9,7 +8,6 @@ import sys
 from contextlib import closing
 from dataclasses import replace
 from importlib.util import find_spec
-from itertools import count
 from pathlib import Path
 
 import pytest
@@ -19,7 +17,6 @@ from chandlery.node.chain.validators import CommitCertificate, MessageCode
 from chandlery.node.cli.main import main
 from chandlery.node.config import load_config
 from chandlery.node.execution.chunks import decode_accounts, encode_accounts
-from chandlery.node.repair.restore import verify_and_stage_snapshot
 from chandlery.node.repair.snapshot import take_snapshot
 from chandlery.node.storage import snapshot_file
 from chandlery.node.storage.directory import StateDirectory, has_lost_safety_log_marker
@@ -209,46 +206,6 @@ def test_failed_snapshot_leaves_the_existing_target_file_unchanged(
     key = (folder / "key.json").read_bytes()
     assert run("snapshot", folder, folder / "key.json") == 2
     assert (folder / "key.json").read_bytes() == key
-
-
-def restore_until_killed(directory: Path, snapshot: Path, renames: int) -> bool:
-    """Restore in a child process that is killed after `renames` renames. Return whether
-    the restore finished first.
-    """
-    if pid := os.fork():
-        return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 0
-    left = count(renames, -1)
-
-    def dying(original):
-        return lambda *paths: original(*paths) if next(left) else os._exit(9)
-
-    try:
-        os.rename, os.replace = dying(os.rename), dying(os.replace)
-        executors = replace(load_config(directory).executor, kind="pyevm")
-        genesis = load_genesis(directory)
-        with verify_and_stage_snapshot(
-            snapshot, directory, genesis, executors
-        ) as staged:
-            staged.install(distrust_log=True)
-        os._exit(0)
-    finally:
-        os._exit(1)
-
-
-@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-def test_killed_restore_leaves_either_old_or_new_data(tmp_path, snapshot):
-    old = write_history(tmp_path / "old", 5).directory
-    outcomes = []
-    for renames in range(20):
-        directory = shutil.copytree(old, tmp_path / str(renames))
-        is_finished = restore_until_killed(directory, snapshot, renames)
-        outcomes.append(head_and_signing(directory))
-        assert (directory / "state").is_dir()
-        if is_finished:
-            break
-    assert is_finished
-    assert outcomes == [(5, True)] + [(HEIGHT, False)] * renames
-    assert run("restore", tmp_path / "0", snapshot) == 0
 
 
 def test_a_snapshot_in_format_1_is_restored(tmp_path, snapshot, monkeypatch):

@@ -129,7 +129,9 @@ async def assert_repaired_once(ask) -> None:
     assert counts == [1, 1, 0]
 
 
-@pytest.mark.parametrize("kind", [NATIVE, "pyevm"])
+@pytest.mark.parametrize(
+    "kind", [NATIVE, pytest.param("pyevm", marks=pytest.mark.long)]
+)
 async def test_node_rebuilds_a_damaged_state_from_its_blocks(kind, tmp_path):
     """The native executor finds the damage when it opens, and py-evm on the request."""
     folder = write_history(tmp_path / "node", 30, **{"executor.kind": kind}).directory
@@ -140,7 +142,9 @@ async def test_node_rebuilds_a_damaged_state_from_its_blocks(kind, tmp_path):
     assert list(folder.rglob("*.damaged"))
 
 
-@pytest.mark.parametrize("kind", [NATIVE, "pyevm"])
+@pytest.mark.parametrize(
+    "kind", [NATIVE, pytest.param("pyevm", marks=pytest.mark.long)]
+)
 async def test_pruned_node_gets_its_state_from_a_pruned_peer(kind, pruned, peer):
     """A switch to py-evm also loses the state, if the native executor wrote it."""
     damage_code(pruned)
@@ -167,6 +171,7 @@ async def restore_from(peer, folder: Path) -> None:
     )
 
 
+@pytest.mark.long
 async def test_snapshot_in_many_parts_adds_to_the_nodes_own_blocks(
     pruned, peer, monkeypatch
 ):
@@ -190,6 +195,7 @@ async def test_false_state_from_a_peer_is_refused(pruned, peer, monkeypatch, cap
     assert (pruned / "blocks" / "blocks.db").read_bytes() == before
 
 
+@pytest.mark.long
 async def test_outdated_snapshot_from_a_peer_is_refused(
     pruned, peer, monkeypatch, caplog
 ):

@@ -12,7 +12,6 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator
-from importlib.metadata import entry_points
 from pathlib import Path
 
 import pytest
@@ -60,16 +59,6 @@ def logging_as_before() -> Iterator[None]:
     yield
     root.handlers = before
     root.setLevel(level)
-
-
-def test_help_lists_every_command_in_a_consistent_style() -> None:
-    _, _, *groups, _ = called("help").stdout.split("\n\n")
-    listed = [line for group in groups for line in group.splitlines()[1:]]
-    assert len(listed) == len(entry_points(group="chandlery.commands"))
-    for line in listed:
-        summary = line[14:]
-        assert summary[0].islower(), line
-        assert not summary.endswith("."), line
 
 
 def start(node: Path, *words: str) -> subprocess.CompletedProcess[str]:

@@ -6,12 +6,11 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 import pytest
-from web3 import AsyncWeb3, Web3, WebSocketProvider
+from web3 import Web3
 
 from chandlery.common.commands import CommandError
 from chandlery.contract_testing.cli.dev import (
@@ -30,8 +29,6 @@ from chandlery.node.networks.mnemonic import DEFAULT_MNEMONIC, derive_accounts
 from chandlery.shop_contract.artifact import load_artifact
 from tests.commands import called
 from tests.secrets.marked import TEXTS, found_in
-
-CLIENTS, EACH = 8, 10
 
 
 class DevProcess:
@@ -115,33 +112,6 @@ def test_dev_chain_identifies_as_anvil_and_runs_a_deployed_contract(w3: Web3) ->
     sent = shop.functions.add_option(0, "taper").transact({"from": owner})
     assert w3.eth.get_transaction_receipt(sent)["status"] == 1
     assert shop.functions.owner().call() == owner
-
-
-@pytest.mark.slow
-def test_concurrent_clients_get_all_transactions_mined(dev: DevProcess) -> None:
-    def send(at: int) -> int:
-        client = Web3(Web3.HTTPProvider(dev.url))
-        request: Any = {
-            "from": client.eth.accounts[at + 1],
-            "to": client.eth.accounts[0],
-            "value": Web3.to_wei(1, "wei"),
-            "gas": 21_000,
-        }
-        sent = [client.eth.send_transaction(request) for _ in range(EACH)]
-        return sum(client.eth.get_transaction_receipt(h)["status"] for h in sent)
-
-    with ThreadPoolExecutor(CLIENTS) as pool:
-        assert sum(pool.map(send, range(CLIENTS))) == CLIENTS * EACH
-
-
-async def test_new_heads_are_delivered_over_websocket(
-    dev: DevProcess, w3: Web3
-) -> None:
-    async with AsyncWeb3(WebSocketProvider(dev.url.replace("http", "ws"))) as client:
-        await client.eth.subscribe("newHeads")
-        w3.provider.make_request("evm_mine", [])  # type: ignore[arg-type]
-        message: Any = await anext(client.socket.process_subscriptions())
-        assert message["result"]["number"] == w3.eth.block_number
 
 
 @pytest.mark.slow

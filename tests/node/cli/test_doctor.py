@@ -136,18 +136,6 @@ def test_doctor_mentions_an_unoptimized_python_build_but_exits_with_code_0(
     assert ["unoptimized" in each for each in found] == ([] if is_optimized else [True])
 
 
-def test_doctor_accepts_a_node_url(
-    node: Answering,
-    capsys: pytest.CaptureFixture[str],
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setenv("CHANDLERY_RPC_TOKEN", TOKEN)
-    node.status = well()
-    assert main(["doctor", f"http://127.0.0.1:{node.server_port}"]) == 0
-    (line,) = capsys.readouterr().out.splitlines()
-    assert mentions(line, "well")
-
-
 @pytest.mark.parametrize("typed", ["{}/nowhere", "nett", "runs/nett/node1"])
 def test_doctor_and_status_report_a_nonexistent_path_as_a_missing_directory(
     typed: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]

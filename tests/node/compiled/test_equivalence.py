@@ -27,6 +27,10 @@ for module in map(importlib.import_module, loading.MODULES):
 """
 PATCHING = ("failed_eviction_search_is_not_repeated", "sync_uses_f_fullfsync_on_macos")
 """Tests that patch a function or the platform, which compiled code binds early."""
+LONG_PARTS = (
+    "chain consensus storage txpool",
+    *("app", "driver", "execution", "rpc", "transport"),
+)
 
 
 def both(*arguments: str) -> list[str]:
@@ -67,11 +71,13 @@ def test_compiled_and_interpreted_dataclasses_have_the_same_fields() -> None:
 @pytest.mark.parametrize(
     "parts",
     [
-        "chain consensus gossip primitives storage txpool",
+        "gossip primitives txpool/test_pool.py consensus/test_codec.py",
         "../common/ethereum ../common/test_timing.py",
-        "driver",
-        "transport",
-        *(pytest.param(p, marks=pytest.mark.long) for p in ("app", "execution", "rpc")),
+        # Compiled code checks types at run time, so input from peers can crash it.
+        "chain/test_block.py chain/test_body_validation.py transport/test_frames.py",
+        "driver/test_faulty_peer.py driver/test_list_recipient.py",
+        "driver/test_proposals.py",
+        *(pytest.param(part, marks=pytest.mark.long) for part in LONG_PARTS),
     ],
 )
 def test_unit_tests_pass_against_compiled_modules(parts: str, tmp_path: Path) -> None:

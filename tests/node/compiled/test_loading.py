@@ -35,7 +35,7 @@ def test_compiled_modules_load_unless_disabled_by_environment(place, monkeypatch
     assert not is_compiled_after()
 
 
-@pytest.mark.parametrize("switch", ["", "1"])
+@pytest.mark.parametrize("switch", ["", pytest.param("1", marks=pytest.mark.long)])
 def test_node_reports_whether_it_is_compiled_or_interpreted(
     place, tmp_path, monkeypatch, switch
 ):
@@ -115,6 +115,7 @@ def test_compile_reports_the_missing_build_requirement(
     assert why in capsys.readouterr().err
 
 
+@pytest.mark.long
 def test_failed_build_reports_the_error_and_leaves_no_files(place, tmp_path):
     files = loading.read_build_sources()
     files["common/timing.py"] += b"WRONG: int = ''\n"

@@ -90,7 +90,9 @@ def written(tmp_path_factory: pytest.TempPathFactory) -> tuple[list[bytes], Addr
     return chain.blocks, at
 
 
-@pytest.mark.parametrize("kind", MODULES)
+@pytest.mark.parametrize(
+    "kind", ["native", pytest.param("pyevm", marks=pytest.mark.long)]
+)
 @pytest.mark.parametrize(
     "kills", [4, pytest.param(60, marks=pytest.mark.long)], ids=["few", "many"]
 )

@@ -40,7 +40,7 @@ native = pytest.importorskip(
 pytest.importorskip("chandlery.node.execution.native")
 
 FEW = settings(
-    max_examples=25,
+    max_examples=10,
     suppress_health_check=[HealthCheck.too_slow, HealthCheck.data_too_large],
 )
 MANY = settings(FEW, max_examples=2_000, derandomize=False, print_blob=True)

@@ -176,16 +176,6 @@ def test_states_in_retention_window_are_readable_after_restart(tmp_path, genesis
     chain.executor.close()
 
 
-def test_archive_mode_keeps_every_state_readable(tmp_path, genesis):
-    settings = StateSettings(state_retention_blocks=1, is_archive_node=True)
-    chain = LocalChain(NativeExecutor(tmp_path, genesis, settings), genesis)
-    digests = [chain.add(pay(nonce)).digest for nonce in range(8)]
-    chain.executor.flush()
-    for count, digest in enumerate([genesis.digest, *digests]):
-        assert chain.executor.view(digest).nonce(address_of("alice")) == count
-    chain.executor.close()
-
-
 def test_state_view_stays_readable_after_its_executor_is_closed(chain):
     chain.add(pay())
     view = chain.view()

@@ -120,11 +120,23 @@ LOSSES: dict[str, tuple[Callable[[Network, str], None], list[int]]] = {
     "The keys of a quorum": (lost_keys_of_a_quorum, [2]),
 }
 """For each row, a function that causes and repairs the loss, and network sizes."""
+IN_CI = {
+    (lost_key, 4),
+    (lost_quorum, 2),
+    (lost_newest_blocks, 1),
+    (lost_keys_of_a_quorum, 2),
+}
 
 
 @pytest.mark.parametrize(
     ("row", "validators"),
-    [(row, size) for row in procedures() for size in LOSSES[row][1]],
+    [
+        pytest.param(
+            row, size, marks=() if (LOSSES[row][0], size) in IN_CI else pytest.mark.long
+        )
+        for row in procedures()
+        for size in LOSSES[row][1]
+    ],
 )
 def test_documented_recovery_procedure_restores_block_production(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, row: str, validators: int

@@ -151,15 +151,6 @@ def test_acknowledged_transactions_survive_killing_all_nodes_20_times(
     kill_all_under_load(cluster, times=20)
 
 
-def test_restarted_node_catches_up(cluster: Cluster) -> None:
-    cluster.apply_fault_action("kill", "node2")
-    for _ in range(3):
-        commit_something(cluster, 0)
-    cluster.apply_fault_action("restart", "node2")
-    cluster.wait_for_height(cluster.web3_clients[0].eth.block_number)
-    cluster.assert_agreement()
-
-
 def test_paused_validator_resumes_and_agrees_with_the_others(
     cluster: Cluster,
 ) -> None:

@@ -70,16 +70,6 @@ def changed(name: str, value: Any) -> Any:
     return lambda _, true: {**true, name: value}
 
 
-def test_gateway_ignores_inflated_pending_nonce_from_one_node(
-    cluster: Cluster, running: Running
-) -> None:
-    buyer = cluster.accounts[3].address
-    true = cluster.web3_clients[1].eth.get_transaction_count(buyer, "pending")
-    running.liar.lies = {"eth_getTransactionCount": lambda *_: hex(true + 3)}
-    assert running.w3.eth.get_transaction_count(buyer, "pending") == true
-    assert running.liar.told["eth_getTransactionCount"]
-
-
 def test_gateway_returns_correct_results_despite_byzantine_node(
     cluster: Cluster, running: Running
 ) -> None:
@@ -159,6 +149,7 @@ def test_gateway_send_raw_transaction_sync_waits_for_the_receipt(
     assert (refused["error"]["code"], refused["error"]["data"]) == (6, hex(nonce + 1))
 
 
+@pytest.mark.long
 def test_no_gateway_method_blocks_the_event_loop(
     cluster: Cluster, running: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:

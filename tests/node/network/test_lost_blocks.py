@@ -71,6 +71,7 @@ def test_validators_that_all_lost_their_data_refuse_until_it_is_given_up(tmp_pat
         network.assert_healthy()
 
 
+@pytest.mark.long
 def test_founder_without_configured_peers_refills_from_those_it_knows(tmp_path):
     """The others dial a founder, so its node.toml need not list them."""
     with closing(Network(tmp_path, 2)) as network:

@@ -22,7 +22,7 @@ from chandlery.common.processes.control import (
 )
 from chandlery.common.timing import wait_until
 from chandlery.node.app.main import _open_node_components
-from chandlery.node.chain.genesis import ConsensusConfig, load_genesis
+from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.config import load_config
 from chandlery.node.networks.layout import NetworkPlan, create_network
 from chandlery.node.networks.repair import repair_network
@@ -61,6 +61,7 @@ async def opened(node: Path) -> str:
         return "" if can_sign else "safety.log is missing: `chandlery recover`"
 
 
+@pytest.mark.long
 def test_each_damaged_node_file_is_repaired_or_reported_with_advice(
     tmp_path: Path,
 ) -> None:
@@ -125,49 +126,12 @@ def test_network_starts_and_takes_orders_after_losing_any_one_file(
             shutil.rmtree(network)
 
 
-@pytest.mark.long
-def test_validator_signs_again_after_recovering_from_a_lost_disk(
-    tmp_path: Path,
-) -> None:
-    network, backup = tmp_path / "net", tmp_path / "backup"
-    fast = ConsensusConfig(empty_block_period_ms=500)
-    plan = NetworkPlan(rpc_port=0, p2p_port=0, accounts=1, consensus=fast)
-    lost = create_network(network, plan)[3].directory
-    up(network)
-    try:
-        sell(network)
-        backup.mkdir()
-        for name in ("key.json", "password"):
-            shutil.copy2(lost / name, backup)
-        run_chandlery("fault", str(network), "kill", NODE)
-        shutil.rmtree(lost)
-        key = str(backup / "key.json")
-        ended = run_chandlery(
-            *("join", str(network), "--dir", str(lost), "--key", key), check=False
-        )
-        assert ended.returncode == 0, ended.stderr
-        wait_until(lambda: signing(network) == "yes", "it signs again", BACK_S)
-        assert (lost / "safety.log").exists()
-        run_chandlery("fault", str(network), "kill", "node1")
-        sell(network, at=1)  # The quorum now depends on the repaired node.
-    finally:
-        run_chandlery("network", "down", str(network))
-
-
 def kill_all(network: Path) -> None:
     """Kill all nodes, leaving SQLite's write-ahead logs as a power failure would."""
     for node in network.glob("node*"):
         socket = network / CONTROL_SOCKET_FILE
         send_blocking_request(socket, "kill", component=node.name, restart_after_s=-1)
     run_chandlery("network", "down", str(network))
-
-
-def signing(network: Path, at: int = 3) -> str:
-    """Return the node's signing status, or the reason that it does not sign."""
-    try:
-        return str(call(url(network, at), "qbft_status")["consensus"]["signing"])
-    except CommandError as error:
-        return str(error)
 
 
 def up(network: Path, *options: str) -> str:

@@ -6,6 +6,8 @@ import shutil
 import threading
 from pathlib import Path
 
+import pytest
+
 from chandlery.common.timing import wait_until
 from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.chain.validators import ValidatorSet
@@ -69,6 +71,7 @@ def proven_signers(cluster: Cluster) -> ValidatorSet:
     return chain.validator_set_for_block(chain.head_header.number)
 
 
+@pytest.mark.long
 def test_validator_is_voted_out_and_voted_back_in(cluster: Cluster) -> None:
     members = validators(cluster)
     listed = run_chandlery("validators", "list", cluster.rpc_urls[0], "--json").stdout

@@ -84,6 +84,7 @@ def test_dashboard_and_alert_queries_use_existing_metrics_and_labels(
             assert names <= LABELS_THERE, query
 
 
+@pytest.mark.long
 def test_killed_validator_leaves_peer_list_and_its_missed_blocks_are_counted(
     cluster: Cluster,
 ) -> None:

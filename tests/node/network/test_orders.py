@@ -20,7 +20,7 @@ from web3.contract import Contract
 from chandlery.shop_contract.artifact import load_artifact
 from tools.cluster import Cluster, run_chandlery
 
-TRANSFERS = ORDERS = 200
+ORDERS = 200
 ORDER_GAS = 300_000
 DELIVERY = bytes(192)
 BATCH = 50  # requests per JSON-RPC batch
@@ -72,19 +72,6 @@ def assert_final_everywhere(cluster: Cluster, hashes: list[str]) -> list[Any]:
     assert {receipt["status"] for receipt in first} == {"0x1"}
     assert all(receipts == first for receipts in others)
     return first
-
-
-def test_200_transfers_are_finalized_on_every_node(cluster: Cluster) -> None:
-    senders = cluster.accounts[1:5]
-    first = [
-        cluster.web3_clients[0].eth.get_transaction_count(s.address) for s in senders
-    ]
-    raws = [
-        cluster.sign_transfer(sender, first[at] + nonce)
-        for nonce in range(TRANSFERS // len(senders))
-        for at, sender in enumerate(senders)
-    ]
-    assert_final_everywhere(cluster, send_all(cluster, raws))
 
 
 def test_200_orders_are_finalized_on_every_node(

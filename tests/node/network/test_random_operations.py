@@ -10,16 +10,13 @@ import pytest
 from tests.node.network.operated import CONSENSUS, Network, shorten_history
 from tests.node.network.walk import Walk
 
-SHORT = [(seed, 1, True) for seed in (101, 102)]
-LONG = [*((seed, 2, True) for seed in range(50)), (50, 2, False)]
+WALKS = [*((seed, 2, True) for seed in range(50)), (50, 2, False)]
 """Each walk's seed, its number of random steps, and whether nodes keep fewer blocks."""
 
 
+@pytest.mark.long
 @pytest.mark.timeout(1_800)
-@pytest.mark.parametrize(
-    ("seed", "steps", "is_scaled"),
-    [*SHORT, *(pytest.param(*walk, marks=pytest.mark.long) for walk in LONG)],
-)
+@pytest.mark.parametrize(("seed", "steps", "is_scaled"), WALKS)
 def test_chain_and_shop_invariants_hold_after_random_operator_actions(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,

@@ -85,6 +85,7 @@ def test_kubernetes_manifests_are_valid(
         assert container[probe]["httpGet"]["port"] in named
 
 
+@pytest.mark.long
 def test_kubernetes_api_server_accepts_the_manifests(
     node: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -224,6 +224,7 @@ def damage(node: Path) -> None:
     (node / "state").write_text("torn")
 
 
+@pytest.mark.long
 def test_network_starts_with_a_damaged_node_if_a_quorum_remains(tmp_path: Path) -> None:
     net = tmp_path / "net"
     plan = NetworkPlan(validators=4, rpc_port=0, p2p_port=0, accounts=1)

@@ -89,6 +89,7 @@ def net() -> Iterator[Network]:
             stop_background_network(network.directory)
 
 
+@pytest.mark.long
 def test_injected_faults_can_overlap_while_network_membership_changes(
     net: Network,
 ) -> None:
@@ -133,6 +134,7 @@ def test_injected_faults_can_overlap_while_network_membership_changes(
     net.wait_for_blocks("node2", "node3", "node4")
 
 
+@pytest.mark.long
 def test_interrupted_node_addition_or_removal_can_be_completed_or_undone(
     net: Network,
 ) -> None:
@@ -194,6 +196,7 @@ def test_followers_do_not_count_towards_the_quorum_at_startup(net: Network) -> N
     assert net.status("node1")["role"] == "validator"
 
 
+@pytest.mark.long
 def test_follower_running_outside_the_supervisor_cannot_be_removed(
     net: Network,
 ) -> None:
@@ -214,6 +217,7 @@ def test_follower_running_outside_the_supervisor_cannot_be_removed(
     assert net.roles() == {"node1": "validator", "node2": "follower"}
 
 
+@pytest.mark.long
 def test_node_joins_from_a_snapshot_with_the_rpc_token_in_the_environment(
     net: Network, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -204,6 +204,7 @@ def test_interrupted_network_creation_leaves_no_files(
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.long
 @pytest.mark.system
 def test_fixture_starts_network_from_config_file_with_both_executors(
     config: Path, make_qbft_network: Callable[..., QbftNetwork]

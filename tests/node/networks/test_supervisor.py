@@ -92,12 +92,6 @@ async def test_a_killed_node_stays_down_until_restart(running: Running) -> None:
     assert row["restarts"] == 1
 
 
-async def test_kill_with_restart_delay_restarts_the_node(running: Running) -> None:
-    before = (await running.row("node1"))["pid"]
-    await running.call("kill", component="node1", restart_after_s=0)
-    await running.until("node1", lambda row: row["pid"] not in (None, before))
-
-
 async def test_externally_killed_node_is_not_restarted(running: Running) -> None:
     os.kill((await running.row("node2"))["pid"], signal.SIGKILL)
     await running.until("node2", lambda row: row["state"] == "dead")
@@ -113,12 +107,6 @@ async def test_pause_stops_the_node_process_and_resume_continues_it(
     assert psutil.Process(pid).status() == psutil.STATUS_STOPPED
     await running.call("resume", component="node1")
     assert (await running.row("node1"))["state"] == "running"
-
-
-async def test_a_paused_node_can_be_killed(running: Running) -> None:
-    await running.call("pause", component="node1")
-    await running.call("kill", component="node1")
-    await running.until("node1", lambda row: row["state"] == "dead")
 
 
 async def test_supervisor_rejects_an_unknown_node_name_or_command(

@@ -22,7 +22,16 @@ def delayed(hosts: str, delay_ms: int, seed: int = 1, size: int = 4) -> Simulati
     return SimulationPlan(seed, size, "", (), (), (1.0,) * size, 40, 1, (fault,), 1)
 
 
-@pytest.mark.parametrize("delay_ms", [400, 700, 1_200, MAX_CONSTANT_DELAY_MS])
+@pytest.mark.parametrize(
+    "delay_ms",
+    [
+        1_200,
+        *(
+            pytest.param(ms, marks=pytest.mark.long)
+            for ms in (400, 700, MAX_CONSTANT_DELAY_MS)
+        ),
+    ],
+)
 @pytest.mark.parametrize("hosts", ["ABCD", "AB", "A"])
 def test_blocks_return_to_round_0_after_a_sudden_delay(hosts, delay_ms):
     for seed in (1, 2, 3):

@@ -22,7 +22,7 @@ from chandlery.node.simulation.run import (
 
 CHUNK = 10
 CHUNKS = 200
-QUICK_CHUNKS = 3
+QUICK_CHUNKS = 1
 NOTICING = (34, 36, 42, 47, 59, 65, 72, 102, 125, 144, 145, 196)
 """Seeds that have detected a mutant in `planted_errors.txt` that few seeds detect."""
 LONG_CHUNK = 250

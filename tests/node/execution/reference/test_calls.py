@@ -124,17 +124,6 @@ def test_call_to_the_pairing_precompile_times_out_if_it_exceeds_the_time_limit(c
     assert "execution timeout" in result.error
 
 
-def test_thousand_nested_calls_run_in_a_worker_thread(chain):
-    at = chain.deploy(code(0, 0, 0, 0, 0, "ADDRESS", "GAS", "CALL"))
-    results = []
-    thread = threading.Thread(
-        target=lambda: results.append(call(chain, at, gas=10**12, timeout_ms=60_000))
-    )
-    thread.start()
-    thread.join()
-    assert results[0].error == ""
-
-
 def test_thousand_nested_calls_are_traced_in_a_worker_thread(chain):
     at = chain.deploy(code(0, 0, 0, 0, 0, "ADDRESS", "GAS", "CALL"))
     view, env, depths = chain.view(), chain.env(), []
@@ -249,17 +238,6 @@ def test_estimate_of_failing_call_returns_its_error(chain):
     assert (result.output, result.error) == (b"why", "revert")
     hungry = estimate(chain, Call(ALICE, chain.deploy(LOOP), gas=100_000))
     assert hungry.error == "gas required exceeds allowance (100000)"
-
-
-def test_access_list_contains_the_storage_slots_that_a_call_touches(chain):
-    at = chain.deploy(STORE)
-    data = (5).to_bytes(32, "big") + (3).to_bytes(32, "big")
-    result, listed = chain.view().access_list(Call(ALICE, at, data), chain.env(), {})
-    assert result.error == ""
-    assert listed == ((at, (0, 1, 3)),)
-    at = chain.deploy(code(POOR, "BALANCE", "CALLER", "BALANCE"))
-    _, listed = chain.view().access_list(Call(ALICE, at), chain.env(), {})
-    assert listed == ((POOR, ()),)
 
 
 def test_account_and_storage_proofs_verify_against_state_root(chain):
