@@ -206,6 +206,7 @@ def test_dev_chain_and_its_dump_survive_a_power_cut(disk):
     assert changed_by_power_cut(disk) == []
 
 
+@pytest.mark.long
 def test_run_and_its_reports_survive_a_power_cut(disk, tmp_path):
     (scenario := tmp_path / "tiny.toml").write_text(SCENARIO)
     # On a busy machine, the run may miss its objective or be undecided.

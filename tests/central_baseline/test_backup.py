@@ -301,6 +301,7 @@ def test_damaged_or_incomplete_backup_is_refused_and_nothing_changes(
     shutil.rmtree(backup)
 
 
+@pytest.mark.long
 async def test_backup_with_damaged_wal_is_restored_to_an_earlier_time(
     stopped, tmp_path_factory
 ):
@@ -524,6 +525,7 @@ async def test_cluster_starts_from_a_base_backup_of_the_operator(tmp_path_factor
         assert await shop.orders() == orders
 
 
+@pytest.mark.long
 async def test_restore_service_fills_the_first_volume_and_empties_the_others(
     stopped, tmp_path_factory, capsys
 ):

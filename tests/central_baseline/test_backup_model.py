@@ -161,8 +161,9 @@ class Model:
         }
 
 
-SHORT = (Model.rotate_key, Model.delete_files, Model.restore, Model.damage)
-LONG = (*SHORT, *SHORT, Model.down, Model.copy, Model.rehearse, *[Model.fail_over] * 2)
+SHORT = (Model.rotate_key, Model.delete_files)
+RISKY = (*SHORT, Model.restore, Model.damage)
+LONG = (*RISKY, *RISKY, Model.down, Model.copy, Model.rehearse, *[Model.fail_over] * 2)
 
 
 @pytest.mark.parametrize(

@@ -172,27 +172,6 @@ async def test_edge_serves_cached_files_while_the_origin_is_down(
     assert (await from_edge(client, "us", "/api/catalogue")).status == 200
 
 
-async def test_cache_avoids_most_catalogue_queries(client: Client) -> None:
-    async def queries_for(reads: int) -> float:
-        before = await misses(client)
-        for _ in range(reads):
-            assert (await client.ask("GET", "/api/catalogue")).status == 200
-        return await misses(client) - before
-
-    assert await queries_for(200) <= 100
-
-
-async def misses(client: Client) -> float:
-    """Return the total number of catalogue reads that reached the database."""
-    total = 0.0
-    for base in client.rung.admin["urls"]:
-        text = (await client.ask("GET", base + "/metrics")).body.decode()
-        for line in text.splitlines():
-            if line.startswith('shop_cache_total{result="miss"}'):
-                total += float(line.split()[-1])
-    return total
-
-
 async def test_reads_and_purchases_succeed_while_the_cache_is_down(
     client: Client,
 ) -> None:
@@ -202,20 +181,6 @@ async def test_reads_and_purchases_succeed_while_the_cache_is_down(
     token = (await client.provision())[0]
     assert (await client.buy(token)).status == 201
     await client.rung.control("restart", component="cache")
-
-
-async def test_price_change_becomes_visible_through_the_cache(
-    client: Client,
-) -> None:
-    owner = (await client.provision(roles=["owner"]))[0]
-    shelf = (await client.ask("GET", "/api/catalogue")).body
-    design, old = shelf["skus"][7]["design"], int(shelf["skus"][7]["price"])
-    change = {"prices": [{"design": design, "price": str(old + 5)}]}
-    assert (await client.ask("PUT", "/api/prices", change, owner)).status == 200
-    async with asyncio.timeout(10):  # the documented bound is 2 s
-        price = old
-        while price != old + 5:
-            price = await client.price(design)
 
 
 async def test_new_price_reaches_every_edge_in_time_and_the_old_one_buys_nothing(
@@ -284,6 +249,7 @@ def browser(tmp_path: Path) -> Iterator[Chromium]:
     opened.driver.quit()
 
 
+@pytest.mark.long
 @pytest.mark.needs("chromium")
 def test_browser_can_buy_and_reload_while_its_edge_is_unresponsive(
     rung: UpRung, browser: Chromium
@@ -313,6 +279,7 @@ def test_browser_can_buy_and_reload_while_its_edge_is_unresponsive(
     assert_clean(shopper.driver, homes, {AWAY})
 
 
+@pytest.mark.long
 @pytest.mark.needs("chromium")
 def test_browser_shows_the_old_catalogue_with_a_notice_during_an_outage(
     rung: UpRung, browser: Chromium

@@ -217,6 +217,7 @@ async def test_every_order_that_the_source_acknowledges_is_copied(shop, bigger):
     assert (await shop.buy(tokens[0])).status == 201
 
 
+@pytest.mark.long
 async def test_copy_works_where_the_tools_share_the_offsets_of_its_files(
     shop, bigger, monkeypatch
 ):
@@ -243,6 +244,7 @@ async def test_copy_works_where_the_tools_share_the_offsets_of_its_files(
     assert await copy(shop.rung, bigger) == len(await shop.all_orders())
 
 
+@pytest.mark.long
 async def test_copy_survives_a_deadlock_with_a_request(
     shop, bigger, request_in_progress
 ):
@@ -275,6 +277,7 @@ async def test_order_that_commits_while_the_copy_waits_is_kept(
         assert order["reference"] == "0x" + (b"r" * 32).hex()
 
 
+@pytest.mark.long
 async def test_copy_gives_up_if_a_transaction_keeps_a_table_locked(
     shop, bigger, request_in_progress, monkeypatch
 ):
@@ -322,6 +325,7 @@ async def test_request_in_progress_never_acts_as_a_copied_customer(shop, bigger)
         assert "0xbaba" not in addresses.values()
 
 
+@pytest.mark.long
 async def test_killed_copy_keeps_requests_away_until_it_ends_and_leaves_a_whole_shop(
     shop, bigger, request_in_progress
 ):

@@ -72,6 +72,7 @@ async def healthy_cluster(shop: Shop) -> str:
     return str(status["primary"])
 
 
+@pytest.mark.long
 async def test_orders_succeed_within_two_leases_of_a_flipped_bit_on_the_primary(
     tmp_path_factory,
 ):

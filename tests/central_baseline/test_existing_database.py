@@ -296,6 +296,7 @@ async def test_serialization_failures_are_retried_a_bounded_number_of_times(
     await database.close()
 
 
+@pytest.mark.long
 @pytest.mark.needs("pgbouncer")
 def test_shop_takes_orders_through_pgbouncer_once_its_role_is_allowed(
     server: UsersServer, names: DatabaseAndRoleNames, tmp_path: Path
@@ -320,6 +321,7 @@ def test_shop_takes_orders_through_pgbouncer_once_its_role_is_allowed(
         assert asyncio.run(sell(rung)) >= 30
 
 
+@pytest.mark.long
 @pytest.mark.needs("postgres14")
 def test_shop_takes_orders_on_the_oldest_supported_postgres_version(
     names: DatabaseAndRoleNames, tmp_path: Path

@@ -186,6 +186,7 @@ async def test_hung_postgres_primary_is_replaced_even_though_patroni_still_runs(
     await assert_books_match(client, shoppers.history)
 
 
+@pytest.mark.long
 async def test_a_standby_takes_over_through_etcd_with_one_member_down(
     client: Client, etcd: Etcd
 ) -> None:

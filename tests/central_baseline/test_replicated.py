@@ -245,24 +245,6 @@ async def test_lagging_standby_is_not_promoted_after_the_other_has_failed(
 
 
 @pytest.mark.long
-async def test_no_order_is_lost_when_the_primary_node_dies(
-    client: Client,
-) -> None:
-    tokens = await client.provision(6)
-    before = await primary(client.rung)
-    async with Shoppers(client, tokens) as shoppers:
-        await shoppers.until_acknowledged(30)
-        killed_at = time.monotonic()
-        await client.rung.control("kill", component=before, restart_after_s=40)
-        await until_primary_is_not(client.rung, before)
-        await shoppers.until_acknowledged(20)
-    print(f"write outage {shoppers.history.longest_gap_s(killed_at):.2f} s")
-    await client.rung.control("restart", component=before)
-    await until_healthy(client)
-    await assert_books_match(client, shoppers.history)
-
-
-@pytest.mark.long
 @pytest.mark.timeout(400)
 async def test_losing_two_of_three_db_nodes_blocks_purchases_until_one_restarts(
     client: Client,

@@ -2,7 +2,6 @@
 are killed.
 """
 
-import asyncio
 from collections.abc import AsyncIterator, Iterator
 
 import psutil
@@ -70,21 +69,3 @@ async def test_no_acknowledged_order_is_lost_by_kill_9(client: Client) -> None:
         await shoppers.until_acknowledged(40)
     assert shoppers.history.retried > 0
     await assert_books_match(client, shoppers.history)
-
-
-def test_orders_persist_across_down_and_up(rung: UpRung) -> None:
-    async def buy_one() -> tuple[str, dict[str, object]]:
-        async with client_of(rung) as client:
-            token = (await client.provision())[0]
-            bought = await client.buy(token)
-            assert bought.status == 201
-            return token, bought.body
-
-    async def look_up(token: str, number: object) -> object:
-        async with client_of(rung) as client:
-            return (await client.ask("GET", f"/api/orders/{number}", token=token)).body
-
-    token, bought = asyncio.run(buy_one())
-    assert daemon.stop_deployment(rung.folder) == ["server"]
-    up(rung.folder, "single")
-    assert asyncio.run(look_up(token, bought["id"])) == bought

@@ -136,6 +136,7 @@ async def test_stalled_primary_that_no_standby_can_replace_is_not_killed(
         assert await ask_node(client.rung, first, START_TIME_SQL) == started
 
 
+@pytest.mark.long
 async def test_only_database_reports_its_stalled_disk_and_continues_afterwards(
     tmp_path: Path, disks: DiskStaller
 ) -> None:

@@ -65,6 +65,7 @@ def test_edited_settings_are_used_and_invalid_ones_are_named(folder):
     assert "plenty" in config.read_text()
 
 
+@pytest.mark.long
 def test_cluster_starts_without_a_broken_standby_but_not_without_any_node(
     folder, capsys
 ):

@@ -13,6 +13,7 @@ from tests.central_baseline.test_replicated import until_healthy
 pytestmark = pytest.mark.system
 
 
+@pytest.mark.long
 async def test_any_address_sells_while_a_machine_with_the_cache_is_lost(
     tmp_path_factory: pytest.TempPathFactory,
 ) -> None:

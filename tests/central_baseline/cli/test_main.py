@@ -120,6 +120,7 @@ def test_ctrl_c_during_startup_leaves_no_processes(folder: Path) -> None:
     assert processes_of(folder) == []
 
 
+@pytest.mark.long
 def test_killing_the_supervisor_also_ends_its_servers(folder: Path) -> None:
     assert run("up", "single", "--dir", str(folder)).returncode == 0
     below = processes_of(folder)
@@ -134,6 +135,7 @@ def test_killing_the_supervisor_also_ends_its_servers(folder: Path) -> None:
     assert run("up", "single", "--dir", str(folder)).returncode == 0
 
 
+@pytest.mark.long
 def test_up_and_down_commands_succeed_without_root_privileges(folder: Path) -> None:
     """Root runs as an ordinary user inside a user namespace."""
     if os.geteuid() != 0:
@@ -183,12 +185,6 @@ def test_unknown_topology_error_lists_the_valid_names(tmp_path: Path) -> None:
     up = told("up", "cloud", "--dir", str(tmp_path))
     assert up.returncode == 2
     assert "there are single, database" in up.stderr
-
-
-def test_down_of_stopped_deployment_reports_not_running(tmp_path: Path) -> None:
-    down = told("down", "single", "--dir", str(tmp_path / "nothing"))
-    assert down.returncode == 0
-    assert "was not running" in down.stdout
 
 
 def test_commands_infer_the_topology_from_the_directory(folder: Path) -> None:

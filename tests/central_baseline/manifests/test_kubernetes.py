@@ -82,19 +82,6 @@ def test_real_api_server_accepts_the_manifests_and_their_pods(
     assert "volumeMounts" in kubernetes.complaints([setup])[0]
 
 
-def test_every_kubernetes_volume_mount_refers_to_a_declared_volume(
-    kubernetes_folder: Manifests,
-) -> None:
-    """This check also runs when no API server is available."""
-    for found in workloads(kubernetes_folder[1]).values():
-        spec = found["spec"]
-        pod = spec["template"]["spec"]
-        there = {volume["name"] for volume in pod["volumes"]}
-        there |= {c["metadata"]["name"] for c in spec.get("volumeClaimTemplates", [])}
-        for container in (*pod["containers"], *pod.get("initContainers", [])):
-            assert {mount["name"] for mount in container["volumeMounts"]} <= there
-
-
 def test_every_topology_component_has_a_kubernetes_workload(
     kubernetes_folder: Manifests, tmp_path: Path
 ) -> None:

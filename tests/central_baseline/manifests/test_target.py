@@ -39,7 +39,14 @@ def test_benchmark_loads_the_target_config_generated_for_every_topology(
     assert "admin.json" in (folder / ".gitignore").read_text().split()
 
 
-@pytest.mark.parametrize("rung", ["single", "database", "redundant", "cdn"])
+@pytest.mark.parametrize(
+    "rung",
+    [
+        "single",
+        "redundant",
+        *(pytest.param(r, marks=pytest.mark.long) for r in ("database", "cdn")),
+    ],
+)
 @pytest.mark.parametrize("host", ["shop.example", "127.0.0.1"])
 def test_compose_publishes_the_ports_of_the_advertised_public_and_admin_urls(
     tmp_path, rung, host

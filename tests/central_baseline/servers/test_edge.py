@@ -131,6 +131,7 @@ async def test_expired_copy_is_served_only_while_the_origin_fails(shop: Shop) ->
     assert await shop.read() == ("2", "EXPIRED")
 
 
+@pytest.mark.long
 async def test_hanging_origin_gets_one_refresh_at_a_time(shop: Shop) -> None:
     await shop.read()
     shop.failure = "silence"
@@ -234,6 +235,7 @@ async def test_websocket_of_a_service_passes_the_edge(tmp_path):
         assert await socket.receive_str() == "/api/catalogue?room=1 hello"
 
 
+@pytest.mark.long
 async def test_page_is_refreshed_after_a_worker_died_during_its_refresh(shop, tmp_path):
     shop.edge_url = shop.edge_url.replace("api/catalogue", "static/app.js")
     shop.cache_control = STATIC_FILE_HEADERS["Cache-Control"].replace("=60,", "=1,")

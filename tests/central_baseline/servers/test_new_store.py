@@ -77,6 +77,7 @@ async def test_member_that_stops_waiting_closes_an_unfinished_handshake(machines
         assert await asyncio.wait_for(reader.read(), 20) == b""
 
 
+@pytest.mark.long
 async def test_disk_of_a_replaced_member_returns_at_the_next_start(machines, tmp_path):
     first = await run_once(machines, tmp_path)
     (tmp_path / "c").rename(tmp_path / "unmounted")

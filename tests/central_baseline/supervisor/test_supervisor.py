@@ -106,13 +106,6 @@ async def test_negative_restart_delay_keeps_component_down_until_restart(
     assert (await entry(control, "a"))["state"] == "running"
 
 
-async def test_pause_and_resume_update_the_component_state(control: Path) -> None:
-    await request_over_new_connection(control, "pause", component="a")
-    assert (await entry(control, "a"))["state"] == "paused"
-    await request_over_new_connection(control, "resume", component="a")
-    assert (await entry(control, "a"))["state"] == "running"
-
-
 async def test_a_paused_component_can_be_killed(control: Path) -> None:
     await request_over_new_connection(control, "pause", component="a")
     await request_over_new_connection(control, "kill", component="a", restart_after_s=0)

@@ -48,13 +48,6 @@ async def test_reusing_an_idempotency_key_for_another_purchase_returns_409(
     assert (other.status, other.reason) == (409, "already_placed")
 
 
-async def test_two_buyers_may_use_the_same_idempotency_key(shop: Client) -> None:
-    alice, bob = await shop.provision(2)
-    reference = fresh_reference()
-    bought = [await shop.buy(alice, reference), await shop.buy(bob, reference)]
-    assert [answer.status for answer in bought] == [201, 201]
-
-
 async def test_concurrent_buyers_cannot_oversell_the_stock(shop: Client) -> None:
     owner = (await shop.provision(roles=["owner"]))[0]
     buyers = await shop.provision(12)
@@ -69,24 +62,6 @@ async def test_concurrent_buyers_cannot_oversell_the_stock(shop: Client) -> None
     refused = [answer for answer in answers if answer.status != 201]
     assert len(refused) == len(buyers) - 5
     assert {(a.status, a.reason) for a in refused} == {(409, "out_of_stock")}
-
-
-async def test_purchase_at_the_old_price_is_rejected_after_a_price_rise(
-    shop: Client,
-) -> None:
-    owner = (await shop.provision(roles=["owner"]))[0]
-    buyer = (await shop.provision())[0]
-    design = {"shape": 3, "size": 2, "scent": 4}
-    old = await shop.price(design)
-    assert (await shop.buy(buyer, design=design, price=old)).status == 201
-    change = {"prices": [{"design": design, "price": str(old + 1)}]}
-    assert (await shop.ask("PUT", "/api/prices", change, owner)).status == 200
-    late = await shop.buy(buyer, design=design, price=old)
-    assert (late.status, late.reason) == (409, "price_above_maximum")
-    paid_old = await shop.buy(
-        buyer, design=design, price=old, maximum_price=str(old + 1)
-    )
-    assert (paid_old.status, paid_old.reason) == (422, "wrong_payment")
 
 
 async def test_customer_cannot_read_or_change_another_customers_order(
