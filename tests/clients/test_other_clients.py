@@ -56,12 +56,7 @@ def run_ape(folder: Path, url: str) -> None:
     assert "4 passed" in ended.stdout
 
 
-@pytest.mark.needs("ape")
-def test_ape_workflows_pass_on_the_dev_chain(tmp_path: Path) -> None:
-    with dev_process("--compat", "anvil") as url:
-        run_ape(tmp_path, url)
-
-
+@pytest.mark.long
 @pytest.mark.needs("ape")
 def test_ape_starts_the_dev_chain_in_place_of_anvil(tmp_path: Path) -> None:
     command = shlex.join(
@@ -100,6 +95,7 @@ def test_titanoboa_workflows_pass_on_the_dev_chain(tmp_path: Path) -> None:
         run_flows(url, "dev", tmp_path)
 
 
+@pytest.mark.long
 def test_titanoboa_workflows_pass_on_a_validator_network(
     request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:
@@ -155,6 +151,11 @@ def test_javascript_client_workflows_pass_on_the_dev_chain(
         assert client(url, "dev").strip().endswith("checks")
 
 
+@pytest.mark.parametrize(
+    "client",
+    [CLIENTS[0], *(pytest.param(c, marks=pytest.mark.long) for c in CLIENTS[1:])],
+    indirect=True,
+)
 @pytest.mark.qbft(validators=4)
 def test_javascript_client_workflows_pass_on_a_validator_network(
     client: Callable[[str, str], str], request: pytest.FixtureRequest

@@ -54,6 +54,7 @@ async def in_the_name_of_somebody(ask: Asker, blobs: int, **fields: Any) -> Any:
     return await ask.send(**{"from": RICH, "to": AT, **hashes, **fields})
 
 
+@pytest.mark.long
 def test_web3_sends_a_transaction_with_a_blob(executor: str) -> None:
     signed = signed_with_a_blob()
     with DevChain(executor=executor) as chain:

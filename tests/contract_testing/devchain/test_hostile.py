@@ -129,6 +129,9 @@ def send_all(url: str, raws: Sequence[str]) -> list[str]:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    "executor", [pytest.param("native", marks=pytest.mark.long), "pyevm"], indirect=True
+)
 def test_every_transaction_of_many_clients_gets_its_receipt(executor: str) -> None:
     plans = plan(*TURNS[executor])
     total = sum(map(len, plans))

@@ -76,9 +76,11 @@ def install(tool, root, request):
 @pytest.mark.parametrize(
     "tool",
     [
-        "solc",
         "forge",
-        *(pytest.param(f"hardhat{n}", marks=pytest.mark.long) for n in (2, 3)),
+        *(
+            pytest.param(tool, marks=pytest.mark.long)
+            for tool in ("solc", "hardhat2", "hardhat3")
+        ),
     ],
 )
 def test_a_contract_is_compiled_again_only_after_an_import_changes(

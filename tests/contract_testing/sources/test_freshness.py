@@ -125,19 +125,11 @@ def clean_build_code(root, copy, monkeypatch):
     return artifact and read_contracts(artifact)[0].creation_code_hex
 
 
+@pytest.mark.long
 @pytest.mark.timeout(1_800)
-@pytest.mark.parametrize(
-    ("tool", "seed", "count"),
-    [
-        ("forge", 1, 4),
-        *(
-            pytest.param(tool, 2, None, marks=pytest.mark.long)
-            for tool in ("forge", "solc", "hardhat2", "hardhat3")
-        ),
-    ],
-)
+@pytest.mark.parametrize("tool", ["forge", "solc", "hardhat2", "hardhat3"])
 def test_code_equals_a_clean_build_after_each_random_change(
-    tool, seed, count, tmp_path, request, monkeypatch
+    tool, tmp_path, request, monkeypatch
 ):
     root = tmp_path / "project"
     root.mkdir()
@@ -153,8 +145,8 @@ def test_code_equals_a_clean_build_after_each_random_change(
     project = SmartContractProject(root)
     assert looked_up_code(project)
     changes = [name for name in dir(edited) if name.startswith("change")]
-    random.Random(seed).shuffle(changes)
-    for change in changes[:count]:
+    random.Random(2).shuffle(changes)
+    for change in changes:
         edited.number += 1
         getattr(edited, change)()
         expected = clean_build_code(root, tmp_path / change, monkeypatch)
@@ -174,6 +166,7 @@ def test_deploy(devchain, attempt):
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("source", "outcome"),
     [("contract Shop {}", "4 passed"), ("contract Shop {", "4 failed")],

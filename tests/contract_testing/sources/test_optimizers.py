@@ -62,9 +62,8 @@ def failures(folder: Path, build: Mapping[str, Any]) -> dict[str, str | None]:
     return found
 
 
-@pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(at, marks=pytest.mark.long) for at in range(1, 40))]
-)
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(40))
 def test_failure_in_optimized_code_is_never_mapped_to_a_wrong_source_line(
     seed: int, tmp_path: Path
 ) -> None:

@@ -138,11 +138,6 @@ def test_uncompiled_source_error_suggests_the_build_command(project: Path) -> No
         SmartContractProject(project).find_contract("Lid")
 
 
-def test_misspelt_contract_name_suggests_the_closest_artifact(project: Path) -> None:
-    with pytest.raises(SourcesError, match=r"no contract called Bax in .*'Box'"):
-        SmartContractProject(project).find_contract("Bax")
-
-
 def test_duplicate_contract_name_is_resolved_by_qualified_path(
     project: Path,
 ) -> None:

@@ -113,11 +113,8 @@ def test_only_a_change_of_its_inputs_recompiles_a_contract(
     assert compiled_after("src/fees.vy", "# hides the other") == ["src/Pool.vy"]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("seed", "edits"),
-    [(0, 3), *(pytest.param(seed, 12, marks=pytest.mark.long) for seed in (1, 2, 3))],
-)
+@pytest.mark.long
+@pytest.mark.parametrize(("seed", "edits"), [(1, 12), (2, 12), (3, 12)])
 def test_every_way_to_compile_gives_the_same_code_with_a_warm_and_an_empty_cache(
     tmp_path, monkeypatch, compiler, seed, edits
 ):

@@ -84,15 +84,8 @@ def test_the_installed_release_gives_the_failing_lines(tmp_path):
     check_failing_lines(tmp_path, "")
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "version",
-    [
-        pytest.param(version, marks=[pytest.mark.long] * (str(version) != "0.3.10"))
-        for version in INSTALLABLE_VYPER_RELEASES
-    ],
-    ids=str,
-)
+@pytest.mark.long
+@pytest.mark.parametrize("version", INSTALLABLE_VYPER_RELEASES, ids=str)
 def test_each_supported_release_gives_the_failing_lines(tmp_path, monkeypatch, version):
     monkeypatch.delenv("SSL_CERT_FILE")
     monkeypatch.delenv("SSL_CERT_DIR")

@@ -168,6 +168,7 @@ def test_a_check_of_several_lines_has_its_dev_comment(shops):
             assert failure.reason == reason
 
 
+@pytest.mark.long
 def test_a_failure_after_millions_of_gas_has_its_line(chain, shops):
     if chain.executor != "native":
         pytest.skip("py-evm takes minutes for this")

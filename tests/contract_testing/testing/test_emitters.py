@@ -195,7 +195,9 @@ def test_calldata_helper_matches_the_sent_transaction_input(project_chain, make)
 
 
 @pytest.mark.system
-@pytest.mark.parametrize("hardfork", ["prague", "osaka"])
+@pytest.mark.parametrize(
+    "hardfork", [pytest.param("prague", marks=pytest.mark.long), "osaka"]
+)
 def test_qbft_network_executes_contracts_under_its_configured_hardfork(
     make_qbft_network, tmp_path, hardfork
 ):

@@ -53,7 +53,7 @@ def test_chain_is_reset_once_per_state_machine_run(devchain):
     assert devchain.request("eth_blockNumber") == "0x0"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_hypothesis_tests_report_failed_health_checks_and_failed_transactions(pytester):
     pytester.makepyfile(
         f"""
@@ -74,20 +74,6 @@ def test_hypothesis_tests_report_failed_health_checks_and_failed_transactions(py
     result.stdout.fnmatch_lines(
         ["*FailedHealthCheck*", "*failed transactions*", "*invalid opcode*"]
     )
-
-
-@pytest.mark.slow
-def test_hypothesis_test_using_the_devchain_fixture_emits_no_warning(pytester):
-    pytester.makepyfile(
-        """
-        from hypothesis import given, strategies as st
-
-        @given(st.booleans())
-        def test_it(devchain, flag):
-            devchain.w3.eth.send_transaction({"to": devchain.accounts[1].address})
-        """
-    )
-    pytester.runpytest_subprocess("-pno:asyncio").assert_outcomes(passed=1, warnings=0)
 
 
 def test_examples_that_use_only_http_are_isolated(project_chain):

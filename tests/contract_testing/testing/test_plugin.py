@@ -112,6 +112,7 @@ def test_mnemonic_is_hidden_from_showlocals_output(
     result.stdout.no_fnmatch_line("*winner thank year legal*")
 
 
+@pytest.mark.long
 def test_guide_examples_for_validator_networks_pass(
     suite: pytest.Pytester,
 ) -> None:

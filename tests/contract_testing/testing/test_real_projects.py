@@ -221,6 +221,7 @@ def test_virtual_clock_makes_blocks_independent_of_test_order_and_real_time(
             assert found == expected[scenario]
 
 
+@pytest.mark.long
 @pytest.mark.system
 @pytest.mark.qbft(validators=4, hardfork="osaka")
 def test_uniswap_swap_multisig_call_and_proxy_upgrade_succeed_on_qbft_network(

@@ -51,7 +51,7 @@ def history(folder, seed, steps, is_careful=False, **settings):
 @pytest.mark.parametrize(
     ("executor", "hardfork", "seeds", "steps"),
     [
-        ("native", None, range(6), 80),
+        pytest.param("native", None, range(6), 80, marks=pytest.mark.long),
         ("native", "prague", range(6, 9), 80),
         ("pyevm", None, range(2), 50),
         ("pyevm", "prague", [6], 50),

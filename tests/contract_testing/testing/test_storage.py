@@ -401,6 +401,7 @@ def test_deal_verifies_the_balance_at_the_time_that_view_functions_see(chain):
             chain.deal(token, chain.accounts[1], 51)
 
 
+@pytest.mark.long
 def test_namespaces_are_found_in_the_libraries_that_a_contract_uses(chain):
     def library(name, namespace):
         return f"""library {name} {{
