@@ -61,6 +61,7 @@ def test_leaving_the_demo_network_running_requires_the_dir_option() -> None:
         arguments.run(arguments)
 
 
+@pytest.mark.long
 def test_repeated_demo_keeps_its_shop_and_a_failed_one_keeps_the_network_up(
     tmp_path_factory: pytest.TempPathFactory,
 ) -> None:

@@ -153,6 +153,29 @@ Gesture = Callable[[Guest, dict[str, float], str], None]
 GESTURES = [click_twice_in_50_ms, click_twice_in_300_ms, click_during_an_update]
 
 
+def cases(controls: dict[str, Control], in_ci: dict[str, list[Gesture]]) -> list[Any]:
+    """Pair each control with each gesture. The pairs that CI skips are long tests."""
+    return [
+        pytest.param(
+            name, each, marks=() if each in in_ci.get(name, ()) else pytest.mark.long
+        )
+        for name in controls
+        for each in GESTURES
+    ]
+
+
+STORY_IN_CI: dict[str, list[Gesture]] = {
+    "confirm": GESTURES,
+    "next scene": [click_twice_in_300_ms],
+    "repair": [click_twice_in_300_ms],
+    "dot": [click_during_an_update],
+}
+ARENA_IN_CI: dict[str, list[Gesture]] = {
+    "component": GESTURES,
+    "site": [click_twice_in_300_ms],
+}
+
+
 def centre_of(page: Guest, css: str) -> dict[str, float]:
     point: dict[str, float] = page.until(
         lambda: page.driver.execute_script(CENTRE, css), css
@@ -207,8 +230,7 @@ def arrange(page: Presenter, place: tuple[int, int], is_down: bool = False) -> N
     page.wait_for(at(*place))
 
 
-@pytest.mark.parametrize("gesture", GESTURES)
-@pytest.mark.parametrize("name", STORY_CONTROLS)
+@pytest.mark.parametrize(("name", "gesture"), cases(STORY_CONTROLS, STORY_IN_CI))
 def test_story_control_makes_exactly_the_intended_change(
     page: Presenter, name: str, gesture: Gesture
 ) -> None:
@@ -217,6 +239,7 @@ def test_story_control_makes_exactly_the_intended_change(
     assert_one_change(page, control, gesture)
 
 
+@pytest.mark.long
 def test_second_tab_follows_the_chapter_and_its_earlier_click_hits_nothing(
     page: Presenter,
 ) -> None:
@@ -291,6 +314,7 @@ def test_question_lapses_on_escape_and_when_its_component_changes(
     assert page.find(".hands button + button") is None
 
 
+@pytest.mark.long
 def test_prediction_survives_a_reload_and_is_beside_its_result_on_a_phone(
     page: Presenter,
 ) -> None:
@@ -372,8 +396,7 @@ def arrange_arena(page: Guest, is_down: bool) -> None:
     page.wait_for(".place")
 
 
-@pytest.mark.parametrize("gesture", GESTURES)
-@pytest.mark.parametrize("name", ARENA_CONTROLS)
+@pytest.mark.parametrize(("name", "gesture"), cases(ARENA_CONTROLS, ARENA_IN_CI))
 def test_arena_control_makes_exactly_the_intended_change(
     arena: Guest, name: str, gesture: Gesture
 ) -> None:

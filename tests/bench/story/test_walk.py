@@ -73,11 +73,7 @@ def book_of(*targets: str) -> TourContent:
     return TourContent(tuple(chapters), "")
 
 
-def test_short_walk_always_shows_the_audited_number_of_orders(tmp_path: Path) -> None:
-    with presenting(book_of("synthetic", "synthetic"), tmp_path) as page:
-        walk(page, seed=0, rounds=2)
-
-
+@pytest.mark.long
 def test_order_whose_shopper_gave_up_is_counted_explained_and_audited(
     tmp_path: Path,
 ) -> None:

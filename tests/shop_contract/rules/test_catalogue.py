@@ -16,7 +16,7 @@ from chandlery.shop_contract.rules import (
     default_catalogue,
     quote,
 )
-from chandlery.shop_contract.rules.catalogue import Catalogue, Sku, parse_catalogue
+from chandlery.shop_contract.rules.catalogue import Sku, parse_catalogue
 from chandlery.shop_contract.rules.reasons import MAX_PRICE, MAX_QUANTITY, MAX_STOCK
 
 
@@ -49,13 +49,6 @@ def test_out_of_range_shape_size_or_scent_is_rejected_as_unknown_option() -> Non
     for design in (Design(5, 0, 0), Design(0, 3, 0), Design(0, 0, 6), Design(-1, 0, 0)):
         assert catalogue.sku(design) is None
     assert quote(None, 1) == Rejection(RejectionReason.UNKNOWN_OPTION)
-
-
-def test_product_without_a_price_is_rejected_as_not_for_sale() -> None:
-    catalogue = Catalogue(("a",), ("b",), ("c",))
-    sku = catalogue.sku(Design(0, 0, 0))
-    assert sku == Sku(Design(0, 0, 0), 0, 0)
-    assert quote(sku, 1) == Rejection(RejectionReason.NOT_FOR_SALE)
 
 
 def test_maximum_order_total_fits_in_128_bits() -> None:

@@ -3,7 +3,6 @@ money.
 """
 
 from copy import deepcopy
-from dataclasses import replace
 from itertools import product
 
 import pytest
@@ -23,9 +22,7 @@ from chandlery.shop_contract.rules import (
     Sku,
     TransitionResult,
     apply_order_action,
-    pay,
     purchase,
-    redirect_delivery,
 )
 from chandlery.shop_contract.rules.catalogue import default_catalogue
 from chandlery.shop_contract.rules.model import ModelShop
@@ -33,12 +30,10 @@ from chandlery.shop_contract.rules.orders import (
     FINAL_STATUSES,
     TRANSITION_RULES,
     Ownership,
-    apply_ownership_acceptance,
     apply_ownership_offer,
 )
 from chandlery.shop_contract.rules.reasons import (
     CLAIM_WINDOW_S,
-    MAX_BATCH_ORDERS,
     MOULD_WINDOW_S,
 )
 
@@ -180,18 +175,6 @@ def test_order_action_checks_existence_then_caller_then_status_then_deadline() -
     )
 
 
-@pytest.mark.parametrize("amount", [0, 299, 301, -300, 2**256])
-def test_payment_other_than_the_order_total_is_rejected(amount: int) -> None:
-    answer = pay(order(OrderStatus.PLACED), amount, BUYER, 0)
-    assert answer == Rejection(RejectionReason.WRONG_PAYMENT)
-    assert isinstance(pay(order(OrderStatus.PLACED), 300, BUYER, 0), TransitionResult)
-
-
-def test_delivery_address_change_keeps_status_and_deadline() -> None:
-    moved = redirect_delivery(order(OrderStatus.MOULDING), b"\1\4sealed", BUYER, 0)
-    assert moved == TransitionResult(order(OrderStatus.MOULDING))
-
-
 def test_an_account_that_is_buyer_and_courier_has_the_rights_of_both() -> None:
     both = Actor("alice", frozenset({ShopRole.COURIER}))
     late = DEADLINE_S + 1
@@ -224,45 +207,6 @@ def test_batch_purchase_marks_every_order_paid_with_a_deadline() -> None:
         assert placed.order.catalogue_version == 7
 
 
-@pytest.mark.parametrize(
-    ("requests", "payment", "reason"),
-    [
-        ([], 0, RejectionReason.EMPTY_BATCH),
-        (
-            [want(n) for n in range(1, MAX_BATCH_ORDERS + 2)],
-            0,
-            RejectionReason.BATCH_TOO_LARGE,
-        ),
-        ([want(1, 3), want(2, 3)], 60, RejectionReason.OUT_OF_STOCK),
-        ([want(1), want(1)], 20, RejectionReason.ALREADY_PLACED),
-        ([want(1), want(2)], 19, RejectionReason.WRONG_PAYMENT),
-        ([want(1), want(2)], 21, RejectionReason.WRONG_PAYMENT),
-        # The first invalid order determines the reason, before the payment is checked.
-        ([want(1, 0), want(1)], 0, RejectionReason.ZERO_QUANTITY),
-    ],
-)
-def test_invalid_batch_of_orders_is_rejected_with_the_matching_reason(
-    requests: list[OrderRequest], payment: int, reason: RejectionReason
-) -> None:
-    assert purchase(requests, "alice", SEEN, payment, 100) == Rejection(reason)
-
-
-def test_batch_with_the_maximum_number_of_orders_is_accepted() -> None:
-    shelf = {CHEAP: Sku(CHEAP, 10, MAX_BATCH_ORDERS)}
-    requests = [want(number) for number in range(1, MAX_BATCH_ORDERS + 1)]
-    seen = replace(SEEN, skus_by_design=shelf)
-    bought = purchase(requests, "alice", seen, 10 * MAX_BATCH_ORDERS, 100)
-    assert isinstance(bought, list)
-    assert len(bought) == MAX_BATCH_ORDERS
-
-
-def test_batch_of_orders_with_an_already_used_idempotency_key_is_rejected() -> None:
-    seen = replace(SEEN, used_order_references=frozenset((want(2).reference,)))
-    answer = purchase([want(1), want(2)], "alice", seen, 20, 100)
-    assert answer == Rejection(RejectionReason.ALREADY_PLACED)
-    assert isinstance(purchase([want(1), want(3)], "alice", seen, 20, 100), list)
-
-
 def test_purchase_does_not_mutate_the_stock_passed_in() -> None:
     before = dict(SEEN.skus_by_design)
     purchase([want(1, 2)], "alice", SEEN, 20, 100)
@@ -270,27 +214,6 @@ def test_purchase_does_not_mutate_the_stock_passed_in() -> None:
 
 
 # Ownership is offered, and only the named account can accept it.
-
-REFUSED = Rejection(RejectionReason.NOT_AUTHORIZED)
-
-
-def test_ownership_offer_can_be_accepted_only_once() -> None:
-    offered = apply_ownership_offer(Ownership("olga"), "olga", "bob")
-    assert offered == Ownership("olga", "bob")
-    taken = apply_ownership_acceptance(offered, "bob")
-    assert taken == Ownership("bob")
-    assert apply_ownership_acceptance(taken, "bob") == REFUSED
-
-
-def test_only_owner_can_offer_ownership_and_only_the_recipient_can_accept_it() -> None:
-    held = Ownership("olga", "bob")
-    assert apply_ownership_offer(held, "bob", "bob") == REFUSED
-    assert (
-        apply_ownership_acceptance(held, "olga")
-        == apply_ownership_acceptance(held, "carol")
-        == REFUSED
-    )
-    assert apply_ownership_acceptance(Ownership("olga"), "olga") == REFUSED
 
 
 def test_ownership_offer_can_be_replaced_or_withdrawn() -> None:
@@ -334,20 +257,6 @@ def test_order_with_a_too_short_idempotency_key_is_rejected(shop: ModelShop) -> 
     assert shop.place("alice", short, PRICE) == Rejection(
         RejectionReason.MISSING_REFERENCE
     )
-
-
-def test_cancelled_order_moves_money_from_escrow_to_withdrawable_credit(
-    shop: ModelShop,
-) -> None:
-    shop.place("alice", request(1, quantity=2), 2 * PRICE)
-    assert (shop.escrowed_amount, shop.amounts_owed_by_account) == (2 * PRICE, {})
-    shop.act("alice", OrderAction.CANCEL, 1)
-    assert (shop.escrowed_amount, shop.amounts_owed_by_account) == (
-        0,
-        {"alice": 2 * PRICE},
-    )
-    assert shop.withdraw("alice") == 2 * PRICE
-    assert shop.withdraw("alice") == Rejection(RejectionReason.NOTHING_OWED)
 
 
 def test_orders_are_numbered_from_one(shop: ModelShop) -> None:

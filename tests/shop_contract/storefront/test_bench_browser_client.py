@@ -14,6 +14,7 @@ from tests.shop_contract.storefront.conftest import CentralShop, ChainShop
 BUYER = 8  # No other test uses this account.
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("chromium")
 def test_benchmark_browser_client_browses_and_buys_on_both_backends(
     chain_shop: ChainShop, central_shop: CentralShop

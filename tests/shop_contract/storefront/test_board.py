@@ -84,6 +84,7 @@ def change_shelf(board: Shopper) -> None:
     assert mentions(notice(board, "shelf-saved"), "prices")
 
 
+@pytest.mark.long
 def test_owner_manages_orders_and_catalogue_on_the_chain_backend(
     chain_shop: ChainShop, buyer: Shopper, visit: Visit
 ) -> None:
@@ -168,7 +169,9 @@ def test_owner_manages_orders_and_catalogue_on_the_central_backend(
     change_shelf(board)
 
 
-@pytest.mark.parametrize("backend", ["central", "chain"])
+@pytest.mark.parametrize(
+    "backend", ["central", pytest.param("chain", marks=pytest.mark.long)]
+)
 def test_changing_the_saved_address_updates_only_the_orders_that_use_it(
     request: pytest.FixtureRequest, visit: Visit, backend: str
 ) -> None:

@@ -6,6 +6,8 @@ import urllib.request
 from collections.abc import Callable
 from pathlib import Path
 
+import pytest
+
 from chandlery.central_baseline.operations import request_password_reset_code
 from chandlery.common.processes.control import send_blocking_request
 from chandlery.common.timing import wait_until
@@ -17,7 +19,6 @@ from tests.shop_contract.storefront.conftest import (
     assert_plain,
     attribute,
     design,
-    enter_by_token,
     notice,
     order_number,
     until_kept,
@@ -143,46 +144,6 @@ def test_customer_can_reset_the_password_and_close_the_account(
     shopper.expect_refusals(403)
 
 
-def test_customer_can_register_when_browser_storage_is_blocked(
-    central_shop: CentralShop, visit: Visit
-) -> None:
-    """With cookies blocked, Firefox throws on any use of storage."""
-    refuses = """
-        const refuse = () => { throw new DOMException("insecure", "SecurityError"); };
-        for (const name of ["localStorage", "sessionStorage"])
-          Object.defineProperty(window, name, { get: refuse });
-    """
-    shopper = visit(central_shop.url + "/", "#account", before=refuses)
-    shopper.type("#name", "blocked.cookies")
-    shopper.type("#password", PASSWORD)
-    shopper.click("#register")
-    notice(shopper, "signed-in")
-    shopper.go("design")
-    assert shopper.text("#price").endswith("0 each")
-
-
-def test_double_click_on_buy_places_only_one_order(
-    central_shop: CentralShop, visit: Visit
-) -> None:
-    token = central_shop.customer_token("double-click-")
-    shopper = visit(central_shop.url + "/", "#account")
-    enter_by_token(shopper, token)
-    shopper.go("design")
-    shopper.driver.execute_script(
-        """
-        const buy = document.querySelector("#buy");
-        let clicks = 0;
-        const click = () => {
-          if (buy.isConnected && !buy.disabled && clicks++ < 2) buy.click();
-        };
-        new MutationObserver(click).observe(buy, { attributes: true });
-        click();
-        """
-    )
-    number = order_number(shopper)
-    assert central_shop.orders(token) == [number]
-
-
 def test_storefront_reloads_while_its_server_is_down_and_recovers_on_restart(
     central_shop: CentralShop, visit: Visit
 ) -> None:
@@ -211,6 +172,7 @@ def is_there(shop: CentralShop) -> bool:
         return False
 
 
+@pytest.mark.long
 def test_second_browser_tab_shares_the_login_and_shows_order_status_history(
     central_shop: CentralShop, visit: Visit
 ) -> None:

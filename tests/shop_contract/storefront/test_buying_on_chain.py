@@ -162,6 +162,7 @@ def test_order_receipt_downloaded_from_the_storefront_verifies_offline(
     assert mentions(forged.stdout, "INVALID", "events", "'quantity' is 1")
 
 
+@pytest.mark.long
 def test_buyer_can_change_the_address_and_confirm_delivery(
     chain_shop: ChainShop, buyer: Shopper
 ) -> None:

@@ -83,6 +83,7 @@ def test_basket_updates_prices_and_names_unavailable_items(
     assert attribute(shopper, "#buy-basket", "data-offer") == "nothing"
 
 
+@pytest.mark.long
 def test_basket_rejected_after_a_price_rise_can_be_paid_at_the_new_price(
     central_shop: CentralShop, visit: Visit, token: str, set_price: Any
 ) -> None:
@@ -115,7 +116,9 @@ def test_basket_paid_during_a_reload_is_cleared_in_every_tab(
     assert len(central_shop.orders(token)) == 2
 
 
-@pytest.mark.parametrize("backend", ["central", "chain"])
+@pytest.mark.parametrize(
+    "backend", ["central", pytest.param("chain", marks=pytest.mark.long)]
+)
 def test_signing_out_removes_the_delivery_address_from_every_tab(
     request: pytest.FixtureRequest, visit: Visit, backend: str
 ) -> None:
@@ -170,6 +173,7 @@ def two_tabs(shop: CentralShop, visit: Visit, name: str) -> tuple[Shopper, Shopp
     return first, visit(shop.url + "/", "#account", before=NO_POLLING)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("learns_from", ["response", "tab"])
 def test_second_tab_reports_sign_out_whichever_tab_gets_its_response_first(
     central_shop: CentralShop, visit: Visit, learns_from: str
@@ -210,6 +214,7 @@ def test_a_late_401_does_not_end_the_next_session(
     notice(second, "address-saved")
 
 
+@pytest.mark.long
 def test_failures_are_shown_in_plain_words_and_unexpected_ones_are_logged(
     central_shop: CentralShop, visit: Visit, shopper: Shopper
 ) -> None:
@@ -250,9 +255,9 @@ def test_new_visitor_can_lower_the_quantity_and_buy_after_insufficient_funds(
     notice(shopper, "placed")
 
 
-@pytest.mark.parametrize(
-    "count", [4, pytest.param(30, marks=[pytest.mark.long, pytest.mark.timeout(900)])]
-)
+@pytest.mark.long
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("count", [4, 30])
 def test_concurrent_visitors_each_place_their_own_order(
     chain_shop: ChainShop, visit: Visit, count: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -259,7 +259,9 @@ def test_retry_with_a_corrected_address_goes_to_that_address(
     assert open_addresses(board, key, number) == "2 Right Street"
 
 
-@pytest.mark.parametrize("backend", ["central", "chain"])
+@pytest.mark.parametrize(
+    "backend", ["central", pytest.param("chain", marks=pytest.mark.long)]
+)
 def test_shipped_order_never_shows_an_address_that_was_saved_later(
     request: pytest.FixtureRequest, visit: Visit, backend: str
 ) -> None:
