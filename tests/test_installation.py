@@ -74,7 +74,9 @@ def sources(tmp_path_factory):
 
 
 @pytest.mark.needs("git")
-@pytest.mark.parametrize("installer", INSTALLERS)
+@pytest.mark.parametrize(
+    "installer", ["uv", pytest.param("pip", marks=pytest.mark.long)]
+)
 @pytest.mark.parametrize(
     "form", ["wheel", "sdist", "git URL", "zip", "clone without symlinks"]
 )
@@ -130,6 +132,7 @@ def compare(programs: Path, folder: Path, *targets: str) -> None:
     assert all(o["acknowledged"] > 0 and o["lost"] == 0 for o in orders.values())
 
 
+@pytest.mark.long
 @pytest.mark.timeout(900)
 def test_sdist_installed_in_a_clean_venv_can_run_the_compare_command(tmp_path):
     """The extras are installed with the command that the error message names."""

@@ -227,7 +227,19 @@ def running(*command, **options):
             process.terminate()
 
 
-@pytest.mark.parametrize("name", RUNGS)
+# Between them, these have every kind of port.
+COVERING_TOPOLOGIES = ("three-servers", "cdn", "multi-region")
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        name
+        if name in COVERING_TOPOLOGIES
+        else pytest.param(name, marks=pytest.mark.long)
+        for name in RUNGS
+    ],
+)
 def test_topology(name, tmp_path):
     folder = tmp_path / "shop"
     try:

@@ -70,7 +70,13 @@ def server_quota_us(target_folder: Path) -> str:
     return "" if quota in ("max", "-1") else quota
 
 
-@pytest.mark.parametrize("fault", ["kind = 'crash'", "kind = 'kill'\nduration_s = 0.1"])
+@pytest.mark.parametrize(
+    "fault",
+    [
+        "kind = 'crash'",
+        pytest.param("kind = 'kill'\nduration_s = 0.1", marks=pytest.mark.long),
+    ],
+)
 def test_server_that_restarts_in_a_busy_trial_keeps_its_allowance(
     fault, tmp_path, monkeypatch
 ):
@@ -123,6 +129,7 @@ def test_server_that_restarts_in_a_busy_trial_keeps_its_allowance(
     assert busy.passes_all_checks
 
 
+@pytest.mark.long
 def test_overload_is_a_multiple_of_the_best_goodput_if_the_peak_was_too_low(tmp_path):
     loads = "".join(f'[[load]]\nname = "x{n}"\nof_peak = {n}\n' for n in (2, 1.5))
     text = f"{BUSY}server_cores = 0\n{loads}".replace("rounds = 2", "rounds = 1")

@@ -130,6 +130,7 @@ def test_campaign_runs_load_sweep_and_trials_and_writes_report(tmp_path: Path) -
     assert "Peak orders/s" in page
 
 
+@pytest.mark.long
 def test_load_sweep_aborted_by_an_error_can_be_completed_by_resuming(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -438,6 +439,7 @@ def test_standard_scenario_includes_order_only_and_read_only_loads() -> None:
     assert mixes == {STANDARD.operations, ("place_order",), ("browse",)}
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_report_includes_dedicated_fault_trials_and_read_only_loads(tmp_path) -> None:
     reads = '[[load]]\nname = "reads"\nsessions_per_s = 30\nsteps = ["browse"]\n'

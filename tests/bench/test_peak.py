@@ -140,6 +140,7 @@ def test_target_that_loses_orders_in_a_later_round_gets_no_figure(
     )
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_step_runs_at_one_rate_as_often_as_it_is_listed(tmp_path):
     sweep = SWEEP.replace("rounds = 2", "rounds = 1").replace("0.8", "0.5, 0.2, 0.5")
@@ -148,6 +149,7 @@ def test_step_runs_at_one_rate_as_often_as_it_is_listed(tmp_path):
     assert low < first == second
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_round_that_runs_out_of_sessions_is_audited_and_repeated(tmp_path):
     scenario = tiny(SWEEP, steps=ORDER_FIRST)
@@ -157,6 +159,7 @@ def test_round_that_runs_out_of_sessions_is_audited_and_repeated(tmp_path):
     assert len(target.sweep_audits) > len(target.peak().rounds) == 1
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_several_generators_share_the_closed_loop_and_its_audit(tmp_path):
     sweep = SWEEP.replace("rounds = 2", "rounds = 1").replace("[0.8]", "[]")
@@ -174,7 +177,9 @@ def test_several_generators_share_the_closed_loop_and_its_audit(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("idle_cores_max", "starts"), [(10, 1), (-1, 2)])
+@pytest.mark.parametrize(
+    ("idle_cores_max", "starts"), [(10, 1), pytest.param(-1, 2, marks=pytest.mark.long)]
+)
 def test_only_an_idle_target_keeps_running_between_its_rounds(
     tmp_path, monkeypatch, idle_cores_max, starts
 ):
@@ -194,6 +199,7 @@ def test_only_an_idle_target_keeps_running_between_its_rounds(
     assert not any(launcher._temp_folder.exists() for launcher in launchers)
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_target_that_was_stopped_after_its_trial_starts_only_once_more_under_quotas(
     tmp_path, monkeypatch
@@ -210,7 +216,7 @@ def test_target_that_was_stopped_after_its_trial_starts_only_once_more_under_quo
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("failing_round", [1, 2])
+@pytest.mark.parametrize("failing_round", [2, pytest.param(1, marks=pytest.mark.long)])
 def test_target_that_fails_in_a_round_is_stopped_and_gets_no_figure(
     tmp_path, monkeypatch, failing_round
 ):
@@ -240,7 +246,9 @@ def test_target_that_fails_in_a_round_is_stopped_and_gets_no_figure(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_stopping", [False, True])
+@pytest.mark.parametrize(
+    "is_stopping", [False, pytest.param(True, marks=pytest.mark.long)]
+)
 def test_interruption_stops_all_waiting_targets(tmp_path, monkeypatch, is_stopping):
     run_round = TargetSweep.run_round
     stop = Launcher.stop
@@ -271,6 +279,7 @@ def test_interruption_stops_all_waiting_targets(tmp_path, monkeypatch, is_stoppi
     assert [folder.exists() for folder in folders] == [False, False]
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_unfinished_build_is_awaited_once_and_stays_paused(
     tmp_path, monkeypatch, capsys

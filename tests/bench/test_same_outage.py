@@ -74,6 +74,7 @@ async def run_watched(run: RunFolder, folder: Path) -> dict[str, Any]:
         await launcher.stop()
 
 
+@pytest.mark.long
 @pytest.mark.system
 def test_report_spof_matrix_and_live_page_show_the_same_outage_duration(
     tmp_path: Path,

@@ -127,7 +127,9 @@ def ordinary_scheduling(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize(
+    "seed", [0, 1, *(pytest.param(n, marks=pytest.mark.long) for n in range(2, 10))]
+)
 def test_peak_is_within_a_tenth_of_the_capacity_despite_cold_start_and_stalls(seed):
     truth = SyntheticSettings(
         seed=seed, orders_per_s_max=60, stall_every_s=3, stall_ms=400, cold_orders=60
@@ -293,7 +295,9 @@ def test_gateway_is_named_as_the_limit_only_if_it_alone_was_saturated(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(n, marks=pytest.mark.long) for n in range(1, 4))]
+)
 def test_batches_are_filled_although_all_responses_are_delayed_at_random(seed):
     truth = SyntheticSettings(seed=seed, orders_per_s_max=150, batch_s=1)
     found = counted_round(truth, jitter_s=0.1)

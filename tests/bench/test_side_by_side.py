@@ -85,6 +85,7 @@ def test_busy_trials_and_external_targets_never_share_the_machine() -> None:
     assert {*group_sizes(CHOOSE, *CHOOSE.targets, "chain=http://127.0.0.1:1")} == {1}
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_loads_wait_for_each_other_but_not_for_a_target_that_failed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

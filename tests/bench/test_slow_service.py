@@ -8,7 +8,7 @@ import pytest
 
 from tests.bench.report.test_workloads import SHOP_WORDS
 
-pytestmark = [pytest.mark.slow, pytest.mark.system]
+pytestmark = [pytest.mark.long, pytest.mark.system]
 
 # It takes at most ten notes per second, and forgets them all whenever it starts.
 SERVICE = """

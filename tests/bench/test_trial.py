@@ -158,7 +158,13 @@ def test_killed_component_is_restarted_only_after_the_last_request_ends(
     ("kind", "limit_s", "reason", "later_events"),
     [
         ("crash", 120, "served", []),
-        ("pause", 3, "limit", ["operator", "running", "served"]),
+        pytest.param(
+            "pause",
+            3,
+            "limit",
+            ["operator", "running", "served"],
+            marks=pytest.mark.long,
+        ),
     ],
 )
 def test_repair_begins_once_the_target_serves_or_the_time_is_up(

@@ -186,7 +186,7 @@ def worse_trial(trial, random):
     ("name", "change"),
     [
         ("quick", {"throughput": 0.5}),
-        ("standard", {"latency": 2}),
+        pytest.param("standard", {"latency": 2}, marks=pytest.mark.long),
         ("brief", {"latency": 1.5}),
     ],
     ids=str,

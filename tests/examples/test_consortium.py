@@ -23,10 +23,9 @@ OVERSELLING = {
 PAY_OUT, SET_MEMBER = 1, 4
 
 
+@pytest.mark.long
 @pytest.mark.system
-@pytest.mark.parametrize(
-    "oversells", [pytest.param(False, marks=pytest.mark.long), True]
-)
+@pytest.mark.parametrize("oversells", [False, True])
 def test_audit_fails_on_each_backend_only_if_it_oversells(
     tmp_path, monkeypatch, oversells
 ):

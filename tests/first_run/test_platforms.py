@@ -74,6 +74,7 @@ def test_macos_refuses_to_start_the_centralized_shop(on_macos, command):
     assert "Linux only" in result.stderr
 
 
+@pytest.mark.long
 @pytest.mark.system
 def test_alternatives_that_the_refusal_names_work_on_macos(on_macos):
     results = [

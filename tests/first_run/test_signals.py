@@ -168,7 +168,13 @@ def check_start_after_interruptions(
 
 
 @pytest.mark.parametrize(
-    ("name", "count"), [("single", 3), ("replicated", 2), ("network", 3), ("demo", 1)]
+    ("name", "count"),
+    [
+        ("single", 3),
+        ("network", 3),
+        ("demo", 1),
+        pytest.param("replicated", 2, marks=pytest.mark.long),
+    ],
 )
 def test_start_succeeds_after_interrupted_first_starts(name, count, tmp_path_factory):
     folder = tmp_path_factory.mktemp("first") / "d"

@@ -85,6 +85,7 @@ def test_readme_contract_test_passes(reader: Reader) -> None:
     reader.types(command, Promise("1 passed"))
 
 
+@pytest.mark.long
 @pytest.mark.timeout(900)
 def test_readme_application_passes_the_check(tmp_path: Path) -> None:
     """It needs no namespace, because it uses free ports."""
@@ -94,6 +95,7 @@ def test_readme_application_passes_the_check(tmp_path: Path) -> None:
     reader.types(check, Promise(r"servers\? Yes\..*^8 passed", within_s=800))
 
 
+@pytest.mark.long
 @pytest.mark.timeout(600)
 def test_readme_quick_start_compares_both_backends(tmp_path: Path) -> None:
     readme = (ROOT / "README.md").read_text()
@@ -112,6 +114,7 @@ def promise_of(text: str) -> Promise:
     return next(special, Promise(""))
 
 
+@pytest.mark.long
 @pytest.mark.timeout(600)
 def test_first_steps_tutorial_commands_give_the_documented_results(
     reader: Reader,
@@ -251,6 +254,7 @@ print(sent.to_0x_hex(), w3.eth.wait_for_transaction_receipt(sent).blockNumber)
             reader.types(WEB3 % 8546 + nonce, Promise("^2$"))
 
 
+@pytest.mark.long
 @pytest.mark.timeout(600)
 def test_local_network_is_configured_changed_and_verified(reader: Reader) -> None:
     """One network serves the examples of four pages, because it starts slowly."""
@@ -340,6 +344,7 @@ def test_restore_keeps_the_earlier_order_and_discards_the_later(reader: Reader) 
         reader.types(down, Promise(""))
 
 
+@pytest.mark.long
 @pytest.mark.timeout(600)
 def test_simulation_is_repeatable_and_is_replayed(tmp_path: Path) -> None:
     reader = Reader(tmp_path)

@@ -24,6 +24,7 @@ SETTINGS = "".join(
 )
 
 
+@pytest.mark.long
 @pytest.mark.needs("envsubst")
 @pytest.mark.parametrize(
     "workload", [RAILS, JAVA, JAVA + SETTINGS], ids=["rails", "java", "settings"]

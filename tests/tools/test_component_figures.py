@@ -15,7 +15,12 @@ SMALL_SIZES = {
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
-    "group", ["executors", "devchain", pytest.param("history", marks=pytest.mark.long)]
+    "group",
+    [
+        "executors",
+        pytest.param("devchain", marks=pytest.mark.long),
+        pytest.param("history", marks=pytest.mark.long),
+    ],
 )
 def test_each_group_yields_positive_figures(group, monkeypatch):
     pytest.importorskip("chandlery_native", reason="no native executor")

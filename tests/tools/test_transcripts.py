@@ -19,7 +19,16 @@ def wording(page: str) -> list[tuple[str, list[str]]]:
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("page", transcripts.PAGES, ids=lambda page: page.name)
+@pytest.mark.parametrize(
+    "page",
+    [
+        pytest.param(page, marks=pytest.mark.long)
+        if page.name == "recovery.md"
+        else page
+        for page in transcripts.PAGES
+    ],
+    ids=lambda page: page.name,
+)
 def test_documented_commands_print_the_documented_output(page) -> None:
     text = page.read_text(encoding="utf-8")
     if "```vyper" in text:

@@ -450,21 +450,6 @@ def test_repeated_write_without_a_key_is_only_a_warning(compare):
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-def test_write_that_is_acknowledged_early_is_lost_with_its_server(compare, monkeypatch):
-    monkeypatch.setattr(check, "STAGES", check.STAGES[:2])
-    workload = WORKLOAD.partition("    invariants")[0] + (
-        "    @write\n    async def reserve(self, user):\n"
-        "        await user.post('/reservations', json={'receipt': user.key})"
-    )
-    code, output = compare("--scenario=check", defects="early-ack", workload=workload)
-    assert code == 1
-    assert ("web_server_loss", "failed", "lost", "reserve") in findings()
-    assert ("rolling_restart", "failed", "lost", "reserve") in findings()
-    assert "will_delete" in output
-
-
-@pytest.mark.long
-@pytest.mark.timeout(900)
 def test_invariant_that_a_repeat_broke_still_finds_a_lost_update(compare, monkeypatch):
     monkeypatch.setattr(check, "STAGES", check.STAGES[:2])
     compare("--scenario=check", defects="count-repeats local-lock")

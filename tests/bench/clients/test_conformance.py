@@ -245,6 +245,7 @@ async def test_chain_without_websocket_support_is_polled(tmp_path: Path) -> None
 OTHER_MNEMONIC = "legal winner thank year wave sausage worth useful " * 2
 
 
+@pytest.mark.long
 async def test_node_managed_account_funds_the_run_on_a_development_chain(
     tmp_path: Path,
 ) -> None:
@@ -266,7 +267,11 @@ async def test_unfunded_run_on_a_non_development_chain_suggests_the_accounts_opt
 
 
 @pytest.mark.parametrize(
-    ("name", "world"), [("single", "central"), ("validators-1", "chain")]
+    ("name", "world"),
+    [
+        ("single", "central"),
+        pytest.param("validators-1", "chain", marks=pytest.mark.long),
+    ],
 )
 async def test_client_can_shop_on_an_already_running_target_described_in_a_json_file(
     name: str, world: str, tmp_path: Path

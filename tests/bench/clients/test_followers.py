@@ -85,6 +85,7 @@ def test_customer_reads_own_orders_only_from_nodes_with_their_last_write(
     assert set(readers(adapter, TRACK)) == {5}
 
 
+@pytest.mark.long
 @pytest.mark.system
 async def test_order_status_read_fails_over_when_the_only_follower_node_is_killed(
     tmp_path: Path,

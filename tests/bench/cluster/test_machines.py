@@ -98,6 +98,7 @@ def strangers_get(cluster: Machines, *urls: str) -> set[str]:
     return set(cluster.run(5, f"python stranger.py {' '.join(urls)}").stdout.split())
 
 
+@pytest.mark.long
 def test_documented_cluster_command_measures_latency_cost_and_fault_impact(
     cluster: Machines,
 ) -> None:
@@ -228,6 +229,7 @@ def test_the_preflight_lists_all_problems_before_anything_starts(
     assert cluster.leftovers() == []
 
 
+@pytest.mark.long
 def test_shop_on_a_public_address_can_be_benchmarked_from_another_machine(
     cluster: Machines,
 ) -> None:

@@ -78,9 +78,8 @@ async def measure(
     return Outcome(trial, events["evidence"], verdict)
 
 
-@pytest.mark.parametrize(
-    "target", ["single", pytest.param("redundant", marks=pytest.mark.long)]
-)
+@pytest.mark.long
+@pytest.mark.parametrize("target", ["single", "redundant"])
 async def test_a_database_operator_changes_misreports_and_drops_orders(
     target, tmp_path
 ):
@@ -122,6 +121,7 @@ def skip_verification(running: RunningTarget) -> None:
     path.write_text(json.dumps(json.loads(path.read_text()) | {"url": url}))
 
 
+@pytest.mark.long
 async def test_a_gateway_that_skips_verification_is_fooled(tmp_path):
     outcome = await measure(
         "validators-4-proven", tmp_path, patience_ms=4_000, plant=skip_verification

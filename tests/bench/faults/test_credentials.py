@@ -129,6 +129,7 @@ async def test_an_administrator_takes_a_stolen_shop_back_but_not_the_money(
 
 
 @system
+@long
 async def test_a_stolen_contract_stays_with_the_thief(tmp_path):
     outcome = await measure("validators-4", "stolen-credentials", tmp_path)
     verdict = outcome.verdict

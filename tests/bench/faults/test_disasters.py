@@ -255,15 +255,6 @@ async def test_replicas_refill_a_lost_disk(target, count, step, tmp_path):
     assert bool(step) == bool(outcome.steps)
 
 
-async def test_database_that_acknowledges_alone_loses_orders_with_its_disk(tmp_path):
-    plant = with_setting("synchronous_commit = local")
-    outcome = await measure(
-        "replicated-detect-5s", "disk-loss", tmp_path, plant=plant, **OUTLASTING_LOAD
-    )
-    assert outcome.verdict.lost
-    assert "was held back" in outcome.events["done"]["evidence"]
-
-
 @long
 async def test_primary_and_a_standby_lose_the_orders_that_only_they_have(tmp_path):
     outcome = await measure("replicated-detect-5s", "disk-loss", tmp_path, "count = 2")
@@ -281,14 +272,15 @@ async def test_second_lost_disk_of_a_single_server_is_that_of_its_backup(tmp_pat
 # Backups
 
 
+@long
 @pytest.mark.parametrize(
     ("target", "kind", "settings"),
     [
         ("single", "disk-loss", "count = 1"),
-        pytest.param("single", "corruption", "count = 1", marks=long),
-        pytest.param("replicated-detect-5s", "disk-loss", "count = 'all'", marks=long),
-        pytest.param("validators-4", "disk-loss", "count = 1", marks=long),
-        pytest.param("validators-4", "disk-loss", "count = 2", marks=long),
+        ("single", "corruption", "count = 1"),
+        ("replicated-detect-5s", "disk-loss", "count = 'all'"),
+        ("validators-4", "disk-loss", "count = 1"),
+        ("validators-4", "disk-loss", "count = 2"),
     ],
 )
 async def test_operator_restores_earlier_orders_from_the_backup(

@@ -162,7 +162,9 @@ async def test_latency_emulation_falls_back_to_relays_without_network_namespaces
     assert distances.delay_method == "relay"
 
 
-@pytest.mark.parametrize("target", ["single", "validators-1"])
+@pytest.mark.parametrize(
+    "target", ["single", pytest.param("validators-1", marks=pytest.mark.long)]
+)
 async def test_request_from_another_region_is_delayed_by_one_emulated_round_trip(
     target: str, tmp_path: Path
 ) -> None:

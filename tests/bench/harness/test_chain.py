@@ -177,6 +177,7 @@ class Deposits(ChainWorkload):
 """
 
 
+@pytest.mark.long
 async def test_contract_without_keys_is_audited_by_hash_and_explains_reverts(tmp_path):
     saved(tmp_path / "contracts", VAULT, "Vault.vy")
     spec = parse_target("validators-1-blocks-1000ms")

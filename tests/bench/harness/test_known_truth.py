@@ -9,6 +9,7 @@ import shutil
 from collections import Counter
 from dataclasses import replace
 from importlib.metadata import version
+from itertools import product
 from pathlib import Path
 from random import Random
 
@@ -34,6 +35,12 @@ from chandlery.common.ethereum.keccak import keccak256
 from tests.bench.harness.files import saved, serving
 
 SEEDS = [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 5))]
+QUICK_CASES = [
+    ("body", False, 1),
+    ("header", False, 1),
+    ("id", False, 2),
+    ("id", True, 1),
+]
 TIMEOUT_S = 1
 SCENARIO = f"""
 customers = 20
@@ -382,9 +389,13 @@ def patient_generators(monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.parametrize("generators", [1, 2])
-@pytest.mark.parametrize("is_honest", [True, False])
-@pytest.mark.parametrize("mode", ["body", "header", "id"])
+@pytest.mark.parametrize(
+    ("mode", "is_honest", "generators"),
+    [
+        case if case in QUICK_CASES else pytest.param(*case, marks=pytest.mark.long)
+        for case in product(["body", "header", "id"], [True, False], [1, 2])
+    ],
+)
 async def test_audit_of_a_service_reports_exactly_the_planted_anomalies(
     tmp_path, monkeypatch, mode, is_honest, generators, seed
 ):
@@ -452,7 +463,7 @@ async def test_single_page_is_neither_a_loss_nor_a_pass(
 
 @pytest.mark.system
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.parametrize("generators", [1, 2])
+@pytest.mark.parametrize("generators", [1, pytest.param(2, marks=pytest.mark.long)])
 async def test_audit_of_a_chain_reports_exactly_the_planted_anomalies(
     tmp_path, generators, seed
 ):

@@ -78,6 +78,7 @@ def test_other_attribute_of_the_name_roles_declares_none(tmp_path):
     assert schedule_of(tmp_path, NOTES + '\n    roles = ["admin"]')
 
 
+@pytest.mark.long
 @pytest.mark.system
 async def test_write_that_finds_nothing_to_do_is_in_no_figure(tmp_path):
     saved(tmp_path, ROLES + REVIEW)

@@ -301,6 +301,7 @@ async def chandlery(folder: Path, *words: str) -> tuple[int | None, str, str]:
     return process.returncode, out.decode(), err.decode()
 
 
+@pytest.mark.long
 @pytest.mark.system
 async def test_report_of_a_custom_workload_run_does_not_execute_the_workload_file(
     service: NotesService, tmp_path: Path

@@ -141,6 +141,7 @@ def test_three_load_generators_together_run_each_planned_request_once(
     assert "address" not in json.dumps(generators)
 
 
+@pytest.mark.long
 @pytest.mark.skipif(
     why_no_preload_library() is not None, reason=str(why_no_preload_library())
 )

@@ -119,7 +119,9 @@ def with_trials(run, **fields):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["quick", "standard"])
+@pytest.mark.parametrize(
+    "name", ["quick", pytest.param("standard", marks=pytest.mark.long)]
+)
 @pytest.mark.parametrize(
     "change", [{}, {"throughput": 1 / 3}, {"latency": 3}, {"downtime": 10}], ids=str
 )

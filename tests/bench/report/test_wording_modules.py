@@ -17,8 +17,6 @@ from chandlery.bench.results.history import RawTrial
 from tests.bench.released_runs import released_run
 from tests.bench.reporting import evaluate_gate_conditions
 
-pytestmark = pytest.mark.lint
-
 REPORT = Path(report.__file__).parent
 RAW_TYPES = (RunResult, TargetResult, TrialResult, ProbeResult, SweepAudit, RawTrial)
 RAW_NAMES = {raw_type.__name__ for raw_type in RAW_TYPES}
@@ -32,6 +30,7 @@ def violations(source: str) -> set[str]:
     return words & {*RAW_NAMES, "statistics"}
 
 
+@pytest.mark.lint
 def test_no_module_takes_raw_results_or_imports_statistics():
     found = {
         str(path.relative_to(REPORT)): violations(path.read_text())
@@ -41,6 +40,7 @@ def test_no_module_takes_raw_results_or_imports_statistics():
     assert {name: lines for name, lines in found.items() if lines} == {}
 
 
+@pytest.mark.lint
 @pytest.mark.parametrize(
     "source",
     [
@@ -72,7 +72,10 @@ def readers(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("scenario", ["standard", "recovery", "scaling", "world"])
+@pytest.mark.parametrize(
+    "scenario",
+    [pytest.param("standard", marks=pytest.mark.long), "recovery", "scaling", "world"],
+)
 def test_rendering_a_published_run_reads_no_raw_results(scenario, readers):
     result = released_run(scenario)
     findings = findings_of(result)

@@ -186,7 +186,9 @@ def test_remote_host_must_provide_an_executable_unless_it_is_python_or_bundled(
 
 
 @pytest.mark.system
-@pytest.mark.parametrize("topology", ["single", "three-servers"])
+@pytest.mark.parametrize(
+    "topology", ["single", pytest.param("three-servers", marks=pytest.mark.long)]
+)
 async def test_crashing_service_is_reported_and_logged_without_its_password(
     tmp_path: Path, topology: str
 ) -> None:

@@ -265,7 +265,9 @@ def test_cluster_accepts_programs_that_only_the_host_can_find(tmp_path: Path) ->
 
 
 @pytest.mark.system
-@pytest.mark.parametrize("is_shell_script", [False, True])
+@pytest.mark.parametrize(
+    "is_shell_script", [False, pytest.param(True, marks=pytest.mark.long)]
+)
 async def test_worker_gets_dotted_variables_that_were_expanded_in_order(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_shell_script: bool
 ) -> None:

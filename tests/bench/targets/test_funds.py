@@ -170,9 +170,8 @@ def test_trial_with_insufficient_ether_is_refused_before_any_transaction(
     assert re.search(amounts, (tmp_path / "output").read_text())
 
 
-@pytest.mark.parametrize(
-    "stop", [signal.SIGINT, pytest.param(signal.SIGTERM, marks=pytest.mark.long)]
-)
+@pytest.mark.long
+@pytest.mark.parametrize("stop", [signal.SIGINT, signal.SIGTERM])
 def test_interrupted_trial_refunds_its_unspent_ether(
     url: str, tmp_path: Path, stop: signal.Signals
 ) -> None:

@@ -221,6 +221,7 @@ def test_shared_folders_must_be_a_list(tmp_path: Path) -> None:
         declare(tmp_path, 'shared_folders = "uploads"')
 
 
+@pytest.mark.long
 @pytest.mark.system
 async def test_workers_use_their_servers_disks_which_a_reset_renews_with_the_database(
     tmp_path: Path,
