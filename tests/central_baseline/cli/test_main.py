@@ -135,7 +135,6 @@ def test_killing_the_supervisor_also_ends_its_servers(folder: Path) -> None:
     assert run("up", "single", "--dir", str(folder)).returncode == 0
 
 
-@pytest.mark.long
 def test_up_and_down_commands_succeed_without_root_privileges(folder: Path) -> None:
     """Root runs as an ordinary user inside a user namespace."""
     if os.geteuid() != 0:

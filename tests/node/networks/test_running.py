@@ -89,7 +89,6 @@ def net() -> Iterator[Network]:
             stop_background_network(network.directory)
 
 
-@pytest.mark.long
 def test_injected_faults_can_overlap_while_network_membership_changes(
     net: Network,
 ) -> None:

@@ -66,6 +66,20 @@ def assert_one_order(shop: CentralShop, token: str, shopper: Shopper) -> None:
     assert shop.orders(token) == [number]
 
 
+def test_rejected_retry_after_a_lost_response_still_yields_one_order(
+    central_shop: CentralShop, visit: Visit, token: str
+) -> None:
+    shopper = come(visit, central_shop, token)
+    break_network(shopper, UNASKED, LOST, refusal(503, "overloaded"))
+    shopper.click("#buy")
+    notice(shopper, "outcome_unknown")
+    shopper.click("#buy")
+    said = notice(shopper, "overloaded")
+    shopper.click("#buy")
+    assert_one_order(central_shop, token, shopper)
+    assert mentions(said, "this attempt")
+
+
 def test_retrying_checkout_after_a_lost_response_orders_each_basket_item_once(
     central_shop: CentralShop, visit: Visit, token: str
 ) -> None:
@@ -92,11 +106,7 @@ def stored_addresses(shop: CentralShop, token: str, shopper: Shopper) -> list[st
 
 @pytest.mark.parametrize(
     ("button", "is_looked_up"),
-    [
-        ("#buy-basket", False),
-        pytest.param("#buy", False, marks=pytest.mark.long),
-        pytest.param("#buy", True, marks=pytest.mark.long),
-    ],
+    [("#buy-basket", False), ("#buy", False), ("#buy", True)],
 )
 def test_corrected_address_applies_to_every_order_of_a_lost_basket(
     central_shop: CentralShop, visit: Visit, token: str, button: str, is_looked_up: bool

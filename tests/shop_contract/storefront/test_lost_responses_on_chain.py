@@ -14,6 +14,7 @@ from tests.shop_contract.storefront.conftest import (
     design,
     fill_basket,
     notice,
+    order_number,
 )
 from tests.shop_contract.storefront.faults import (
     FAULTY_NETWORK,
@@ -44,6 +45,21 @@ def order_count(shop: ChainShop) -> int:
 def choose(shopper: Shopper, quantity: int) -> None:
     design(shopper, "votive", "small", "cedar", quantity)
     shopper.type("#address", "12 Tallow Lane")
+
+
+def test_node_failure_before_the_receipt_causes_no_duplicate_order(
+    chain_shop: ChainShop, shopper: Shopper
+) -> None:
+    before = order_count(chain_shop)
+    choose(shopper, 1)
+    break_network(shopper, Fault(SENDING, arrives=True, kills=True, takes_ms=5_000))
+    shopper.click("#buy")
+    notice(shopper, "outcome_unknown")
+    assert shopper.text("#open-purchases [data-advice='elsewhere']")
+    heal(shopper)
+    shopper.click("#buy")
+    assert "placed before" in notice(shopper, "placed")
+    assert order_number(shopper) == order_count(chain_shop) == before + 1
 
 
 def test_retrying_checkout_after_a_lost_response_orders_each_basket_item_once(

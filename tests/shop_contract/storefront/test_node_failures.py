@@ -23,6 +23,8 @@ from tests.shop_contract.storefront.conftest import (
 )
 from tests.shop_contract.storefront.faults import (
     FAULTY_NETWORK,
+    Fault,
+    break_network,
 )
 
 BUYER = 7  # No other test uses this account.
@@ -65,6 +67,11 @@ def node(chain_shop: ChainShop) -> Iterator[Node]:
     found.mend()
 
 
+@pytest.fixture
+def shopper(chain_shop: ChainShop, visit: Visit) -> Shopper:
+    return come(chain_shop, visit, chain_shop.urls[0])
+
+
 def come(chain_shop: ChainShop, visit: Visit, node: str) -> Shopper:
     key = f"#key={chain_shop.keys[BUYER]}"
     shopper = visit(f"{node}/shop/", key, before=FAULTY_NETWORK)
@@ -86,12 +93,7 @@ def order(shopper: Shopper, quantity: int) -> int:
 
 
 @pytest.mark.parametrize(
-    ("fault", "by_https"),
-    [
-        ("kill", False),
-        pytest.param("pause", False, marks=pytest.mark.long),
-        ("pause", True),
-    ],
+    ("fault", "by_https"), [("kill", False), ("pause", False), ("pause", True)]
 )
 def test_customer_can_buy_and_reload_after_the_serving_node_fails(
     chain_shop: ChainShop, visit: Visit, node: Node, fault: str, by_https: bool
@@ -110,3 +112,14 @@ def test_customer_can_buy_and_reload_after_the_serving_node_fails(
     shopper.driver.refresh()
     assert order_number(shopper) == before + 1
     assert order(shopper, 2) == before + 2 == order_count(chain_shop)
+
+
+def test_order_is_placed_once_when_the_response_to_its_transaction_is_lost(
+    chain_shop: ChainShop, shopper: Shopper
+) -> None:
+    """The node accepts the transaction but the response is lost, so the page resends
+    it.
+    """
+    before = order_count(chain_shop)
+    break_network(shopper, Fault("eth_sendRawTransaction", arrives=True))
+    assert order(shopper, 3) == before + 1 == order_count(chain_shop)
