@@ -12,6 +12,8 @@ HOURS ?= 8
 BLOCKS ?= 0
 VISITS ?=
 PARTS ?=
+# COMPARISON is `whole`, or `short` for briefer measurements of the same targets and faults.
+COMPARISON ?= whole
 # System tests spend half of their time waiting, so three processes keep two cores busy.
 PROCESSES ?= 3
 # SLOWEST is the number of slowest tests that each run of pytest lists.
@@ -62,8 +64,8 @@ test-all: test test-rest ## run the quick, slow, system and browser tests
 test-rest: $(VENV)/.tools .compiled ## run only the slow, system and browser tests
 	$(PYTEST) -n $(PROCESSES) -m '$(REST)'
 
-test-compare: $(VENV)/.tools .provided ## run the default comparison, and check its audit and report
-	$(PYTEST) -m long --capture=no tests/bench/test_default_comparison.py
+test-compare: $(VENV)/.tools .provided ## run the default comparison, and check its grades, audit and report
+	$(PYTEST) -m long -k '[$(COMPARISON)' --capture=no tests/bench/test_default_comparison.py
 
 test-containers: $(VENV)/.tools ## build the container image and run the Compose files; needs Docker
 	$(PYTEST) -m long -v --capture=no tests/deployment
