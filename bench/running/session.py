@@ -95,7 +95,6 @@ from chandlery.bench.workload.scenario import (
     SessionKind,
     ThinkTime,
 )
-from chandlery.bench.workload.schedule import Session as Visit
 from chandlery.bench.workload.schedule import make_schedule
 
 if TYPE_CHECKING:
@@ -457,8 +456,6 @@ class SteadyLoadPlan:
     - `max_duration_s` is the maximum duration of the load.
     - `fault_kinds` lists the kinds of fault that the target must support.
     - `has_cgroups` is passed to `Launcher`.
-    - `filter_planned_sessions` filters the planned client sessions before the load
-      starts.
     - `should_start_session` is called when a session is due, and returns False to skip
       it.
     - `sites` is a comma-separated list of cities for the target and its customers.
@@ -477,9 +474,6 @@ class SteadyLoadPlan:
     sessions_per_s: float = 8.0
     fault_kinds: Collection[str] = ()
     has_cgroups: bool | None = None
-    filter_planned_sessions: Callable[[Sequence[Visit]], Sequence[Visit]] = (
-        lambda sessions: sessions
-    )
     sites: str = ""
     should_start_session: Callable[[], bool] = lambda: True
     load_start_event: asyncio.Event | None = None
@@ -574,7 +568,6 @@ class SteadyLoadSession(LoadSession):
         await adapter.provision(to_presign, scenario.customers, self.report_progress)
         if self.running_target.site_network is not None:
             self.running_target.site_network.enable_delays()
-        sessions = self._plan.filter_planned_sessions(sessions)
         generator = LoadGenerator(
             scenario, adapter, sessions, self._should_start_session
         )
