@@ -289,13 +289,13 @@ def _nines(quantile: float) -> float:
 def goodput_chart(latency: Latency) -> Chart | None:
     """Return a chart of goodput against offered load, if a load exceeded the peak."""
     run, loads = latency.run, latency.loads.values()
-    if not any(load.level.is_overload for load in loads):
+    if not any(load.level.is_overload and not load.level.trace for load in loads):
         return None
     curves = {
         target: sorted(
             (offered, at_load.medians["goodput_orders_per_s"].value or 0.0)
             for at_load in (load.targets[target] for load in loads)
-            if (offered := at_load.offered_orders_per_s)
+            if (offered := at_load.scheduled_orders_per_s)
         )
         for target in (one.name for one in run.measured)
     }

@@ -186,8 +186,10 @@ def _allowance_text(findings: RunFindings) -> str:
 
 def _idle_share(findings: RunFindings, target: TargetThroughput) -> float:
     """Return the share of its CPU allowance that a target uses without load."""
-    load = next(iter(findings.latency.loads.values()))
-    idle_cores = load.targets[target.name].medians["idle_cores"].value or 0.0
+    # The lowest reading counts, because a trial's setup may leave work behind.
+    loads = (load.targets[target.name] for load in findings.latency.loads.values())
+    readings = (load.medians["idle_cores"].value for load in loads)
+    idle_cores = min(filter(None, readings), default=0.0)
     cores = sum(server.allowance or 0.0 for server in target.servers)
     return min(1.0, idle_cores / cores) if cores else 0.0
 
@@ -206,7 +208,8 @@ def _peak_note(findings: RunFindings) -> str:
         sentences.append("Busy chains batch work.")
     if any(target.has_verifying_clients for target in targets):
         sentences.append(
-            "Verifying clients share one client-side gateway, whose unlimited CPU counts."
+            "Verifying clients share one client-side gateway, "
+            "whose unlimited CPU counts."
         )
     return " ".join(sentences)
 

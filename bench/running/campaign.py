@@ -336,18 +336,17 @@ class Campaign:
         return peaks.get(mix_of_load(self._run.scenario, trial.load_level))
 
     def _raise_peak_to_goodput(
-        self, trial: PlannedTrial, rate: float | None, result: TrialResult
+        self, trial: PlannedTrial, scenario: Scenario, result: TrialResult
     ) -> None:
         """Base later overloads on the best goodput that the target has shown."""
-        offered = result.offered_orders_per_s
-        is_overload = (
-            trial.load_level.of_peak or 0
-        ) >= 1 and not trial.load_level.trace
-        if rate and offered and is_overload and result.is_valid:
+        load, orders_per_session = trial.load_level, scenario.orders_per_session
+        is_overload = (load.of_peak or 0) >= 1 and not load.trace
+        if orders_per_session and is_overload and result.is_valid:
             state = self._run.targets[trial.target]
             peaks = state.metadata[PEAKS_KEY]
-            mix = mix_of_load(self._run.scenario, trial.load_level)
-            peaks[mix] = max(peaks[mix], rate * result.goodput_orders_per_s / offered)
+            mix = mix_of_load(self._run.scenario, load)
+            served_per_s = result.goodput_orders_per_s / orders_per_session
+            peaks[mix] = max(peaks[mix], served_per_s)
             save_target_progress(self._run.folder, state)
 
     def _has_rate_for_trial(self, trial: PlannedTrial) -> bool:
@@ -401,7 +400,7 @@ class Campaign:
             raw = read_trial(folder)
             self._show_trials([trial])
             result = self._record_trial(state, raw, scenario)
-            self._raise_peak_to_goodput(trial, rate, result)
+            self._raise_peak_to_goodput(trial, scenario, result)
             is_separate = load.name in self._run.scenario.fault_trial_names
             is_sound = result.is_valid and result.passes_all_checks
             if (

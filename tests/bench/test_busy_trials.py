@@ -137,10 +137,8 @@ def test_overload_is_a_multiple_of_the_best_goodput_if_the_peak_was_too_low(tmp_
     run_event_loop(measure_all_targets(request, Terminal(io.StringIO())))
     (target,) = analyse_run(RunFolder.open((tmp_path / "latest").resolve())).targets
     first, second = target.trials
-    served = first.goodput_orders_per_s / first.offered_orders_per_s
-    best = max(
-        target.peak().sessions_per_s, served * first.raw_metadata["sessions_per_s"]
-    )
+    served = first.goodput_orders_per_s / request.scenario.orders_per_session
+    best = max(target.peak().sessions_per_s, served)
     assert second.raw_metadata["sessions_per_s"] == pytest.approx(1.5 * best)
 
 

@@ -32,7 +32,12 @@ from chandlery.bench.analysis.setups import (
     RunSetup,
 )
 from chandlery.bench.analysis.trial import OperationResult, OrdersInPeriod, TrialResult
-from chandlery.bench.workload.scenario import LoadLevel, Scenario, get_load_levels
+from chandlery.bench.workload.scenario import (
+    LoadLevel,
+    Scenario,
+    derive_scenario_for_trial,
+    get_load_levels,
+)
 
 Curve = Sequence[tuple[float, float]]
 """Pairs of a quantile and its latency in milliseconds."""
@@ -64,7 +69,10 @@ class TargetAtLoad:
     """The figures of one target's valid trials at one load."""
 
     trial_count: int
-    offered_orders_per_s: float | None
+    scheduled_orders_per_s: float | None
+    """The orders that arriving buyers wanted. Fewer are sent under overload, because a
+    refused read ends its session. It is None unless the load has one constant rate.
+    """
     medians: Mapping[str, MetricMedian]
     error_rate_percent: float | None
     is_metered: bool
@@ -194,7 +202,7 @@ def _load_results(result: RunResult, level: LoadLevel) -> LoadResults:
     every = [trial for own in trials.values() for trial in own]
     return LoadResults(
         level=level,
-        targets={t.name: _target_at_load(result, t, load) for t in result.targets},
+        targets={t.name: _target_at_load(result, t, level) for t in result.targets},
         offered_orders_per_s=median_offered_orders_per_s(every) if every else None,
         is_machine_busy=result.is_machine_busy(load),
         distributions={
@@ -204,8 +212,13 @@ def _load_results(result: RunResult, level: LoadLevel) -> LoadResults:
     )
 
 
-def _target_at_load(result: RunResult, target: TargetResult, load: str) -> TargetAtLoad:
-    trials = target.valid_trials_at(load)
+def _target_at_load(
+    result: RunResult, target: TargetResult, level: LoadLevel
+) -> TargetAtLoad:
+    trials = target.valid_trials_at(level.name)
+    rate = known_median(t.typed_metadata.sessions_per_s for t in trials)
+    own = derive_scenario_for_trial(result.scenario, "", None, False, level.name)
+    scheduled = rate * own.orders_per_session if rate and not level.trace else None
     return TargetAtLoad(
         trial_count=len(trials),
         medians={
@@ -215,7 +228,7 @@ def _target_at_load(result: RunResult, target: TargetResult, load: str) -> Targe
         error_rate_percent=error_rate_percent(trials),
         is_metered=not target.unmetered_components_text,
         cores_used=known_median(t.machine_load.cores_used_by_target for t in trials),
-        offered_orders_per_s=median_offered_orders_per_s(trials) if trials else None,
+        scheduled_orders_per_s=scheduled,
     )
 
 
