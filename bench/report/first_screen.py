@@ -34,6 +34,7 @@ from chandlery.bench.results.document import (
 )
 from chandlery.bench.workload.wording import WorkloadWording, capitalized
 
+FAULTS_HEADING = "Faults"
 IDLE_SHARE_MAX = 0.25
 """Beyond this share of its allowance, a target's idle CPU use distorts its peak."""
 
@@ -69,7 +70,7 @@ def first_table(findings: RunFindings) -> ReportTable:
             _throughput_heading(findings.throughput),
             [*_throughput_rows(findings.throughput), *_overload_rows(findings.latency)],
         ),
-        *rows_under_heading("Faults", faults),
+        *rows_under_heading(FAULTS_HEADING, faults),
     ]
     header = ["", *(target.title for target in run.deployments)]
     return ReportTable(header, rows, is_sortable=False, has_numeric_columns=True)
@@ -105,7 +106,11 @@ def _latency_rows(latency: Latency) -> list[ReportRow]:
     for metric in latency.metrics.values() if latency.run.workload.file else ():
         if metric.operation_name and metric != main:
             rows += row(f"Median {metric.operation_name} latency", metric.name)
-    return rows_under_heading(capitalized(_load_text(latency, load)), rows)
+    heading, allowance = capitalized(_load_text(latency, load)), latency.run.allowance
+    if allowance.method:
+        limit = f"{format_core_count(allowance.cores)} per server"
+        heading += f", {limit if load.level.is_relative else 'unlimited CPU'}"
+    return rows_under_heading(heading, rows)
 
 
 def _overload_rows(latency: Latency) -> Iterator[ReportRow]:
@@ -129,8 +134,7 @@ def _load_text(latency: Latency, load: LoadResults) -> str:
         return f"at {format_percent(load.level.of_knee)} of the sustained rate"
     if not (rate := load.offered_orders_per_s):
         return "without faults"
-    text = f"at {format_number(rate, 2)} {latency.run.wording.rate_unit}"
-    return f"{text}, unlimited CPU" if latency.run.allowance.method else text
+    return f"at {format_number(rate, 2)} {latency.run.wording.rate_unit}"
 
 
 def _throughput_heading(throughput: Throughput) -> str:
@@ -189,7 +193,7 @@ def _idle_share(findings: RunFindings, target: TargetThroughput) -> float:
     # The lowest reading counts, because a trial's setup may leave work behind.
     loads = (load.targets[target.name] for load in findings.latency.loads.values())
     readings = (load.medians["idle_cores"].value for load in loads)
-    idle_cores = min(filter(None, readings), default=0.0)
+    idle_cores = min((one for one in readings if one is not None), default=0.0)
     cores = sum(server.allowance or 0.0 for server in target.servers)
     return min(1.0, idle_cores / cores) if cores else 0.0
 

@@ -23,6 +23,7 @@ from chandlery.bench.report.audit import audit_summary
 from chandlery.bench.report.caveats import run_warnings
 from chandlery.bench.report.failures.outcomes import rounded_outage_s
 from chandlery.bench.report.first_screen import (
+    FAULTS_HEADING,
     choice_columns,
     first_screen,
     first_table,
@@ -135,6 +136,7 @@ def html_report(findings: RunFindings, progress_notice: str = "") -> str:
         ],
         answer="" if progress_notice else answer_text(findings),
         table=first_table(findings),
+        faults_heading=FAULTS_HEADING,
         notes=BulletList(table_notes(findings)),
         columns=[] if progress_notice else choice_columns(findings),
         fault_by_label={capitalized(name): name for name in findings.choice.faults},

@@ -34,7 +34,11 @@ from chandlery.bench.load.generator import (
     use_low_latency_scheduling,
 )
 from chandlery.bench.progress import Terminal
-from chandlery.bench.report.early import write_early_report, write_early_table
+from chandlery.bench.report.early import (
+    rows_not_in,
+    write_early_report,
+    write_early_table,
+)
 from chandlery.bench.results.allowance import (
     cpu_allowance_from_manifest,
 )
@@ -242,7 +246,7 @@ class Campaign:
         """Print the rows that the report's first table has gained."""
         try:
             table = await asyncio.to_thread(write_early_table, self._run.folder)
-            rows = [row for row in table.rows if row not in self._shown_rows]
+            rows = rows_not_in(self._shown_rows, table.rows)
             self._shown_rows += rows
             lines = as_terminal_lines([replace(table, rows=rows)])
         except Exception as error:  # No table is worth the remaining measurements.

@@ -12,10 +12,12 @@ from chandlery.bench.analysis.run import analyse_run
 from chandlery.bench.analysis.setups import TITLE_BY_TOPOLOGY, run_setup
 from chandlery.bench.report.answer import NOUN_BY_FAULT_TRIAL, answer_text
 from chandlery.bench.report.charts import trade_off_chart
+from chandlery.bench.report.early import rows_not_in
 from chandlery.bench.report.first_screen import first_table, table_notes
 from chandlery.bench.report.page import html_report, markdown_report, summary_lines
 from chandlery.bench.report.targets import targets_section
 from chandlery.bench.results.descriptor import COMPONENTS_BY_TOPOLOGY, ConsensusSettings
+from chandlery.bench.results.document import GroupHeading
 from chandlery.bench.results.records import DetectionTimeout
 from chandlery.bench.workload.reading import find_scenario, load_scenario
 from tests.bench.made_run import make_run
@@ -100,6 +102,13 @@ def test_all_formats_open_with_the_same_short_screen(tmp_path):
     for text in (screen, " ".join(terminal), page):
         for part in (answer, *table_notes(findings)):
             assert part in " ".join(text.split())
+
+
+def test_row_that_changes_during_a_run_is_printed_under_its_heading():
+    load, faults = GroupHeading("At 50 orders/s"), GroupHeading("Faults")
+    shown = [load, ["Median", "5 ms"], faults, ["Disk", "no effect"]]
+    rows = [load, ["Median", "6 ms"], *shown[2:]]
+    assert rows_not_in(shown, rows) == rows[:2]
 
 
 def test_repair_before_the_failover_is_not_shown_as_a_failure(tmp_path, monkeypatch):
