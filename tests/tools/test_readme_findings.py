@@ -47,3 +47,10 @@ def test_first_table_shows_the_goodput_of_a_load_above_the_peak(runs):
 def test_readme_has_at_most_300_words_before_its_picture():
     readme = (REPOSITORY_ROOT / "README.md").read_text()
     assert count_words(readme.partition("![")[0]) <= 300
+
+
+def test_highest_overload_is_four_times_the_best_goodput_seen_before(runs):
+    loads = findings_of(runs["overload"]).latency.loads
+    for name, highest in loads["four times the peak"].targets.items():
+        best = loads["twice the peak"].targets[name].medians["goodput_orders_per_s"]
+        assert highest.scheduled_orders_per_s == pytest.approx(4 * best.value, rel=0.2)
