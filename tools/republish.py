@@ -42,7 +42,6 @@ from chandlery.bench.results.document import (
     join_with_and,
 )
 from chandlery.bench.results.folder import RunFolder, read_json
-from chandlery.bench.workload.reading import find_scenario, load_scenario
 from tools.contract_figures import comparison_blocks
 from tools.story_ending import story_ending
 
@@ -50,7 +49,9 @@ REPOSITORY_ROOT = Path(__file__).parents[1]
 RESULTS_DIR = REPOSITORY_ROOT / "docs" / "results"
 COMPONENT_FIGURES_PATH = RESULTS_DIR / "components.json"
 CONTRACT_FIGURES_PATH = RESULTS_DIR / "contracts.json"
-PUBLISHED_SCENARIO_NAMES = ("choose", "disasters", "overload")
+SITES_RUN = "sites"
+PUBLISHED_RUN_NAMES = ("choose", "disasters", "overload", SITES_RUN)
+"""The folders of docs/results. All but `SITES_RUN` are named after their scenarios."""
 GENERATED_BLOCK_PATTERN = re.compile(
     r"(<!-- results:[^\n]*\n).*(<!-- end of results -->)", re.DOTALL
 )
@@ -68,13 +69,13 @@ RunsByScenario = Mapping[str, RunResult]
 
 
 def store_run(name: str, source: Path) -> None:
-    """Publish the benchmark run in `source` as the run of the scenario `name`."""
+    """Publish the benchmark run in `source` as the run `name`."""
     publish_report(read_run(RunFolder.open(source)), RESULTS_DIR / name)
 
 
 def published_runs() -> RunsByScenario:
-    """Return the published run of each scenario that has one."""
-    names = (name for name in PUBLISHED_SCENARIO_NAMES if (RESULTS_DIR / name).is_dir())
+    """Return the runs that have been published, by name."""
+    names = (name for name in PUBLISHED_RUN_NAMES if (RESULTS_DIR / name).is_dir())
     return {name: read_run(RunFolder.open(RESULTS_DIR / name)) for name in names}
 
 
@@ -132,13 +133,6 @@ def findings_blocks(run: RunResult) -> list[ReportBlock]:
         f"The [report]({folder}/README.md) has the evidence, from "
         f"{machine_label(run.manifest)}."
     )
-    measured = {target.name for target in run.targets}
-    today = load_scenario(find_scenario(DEFAULT_SCENARIO)).targets
-    if added := [f"`{name}`" for name in today if name not in measured]:
-        source += (
-            f" That run is older than the target {join_with_and(added)}, which "
-            "`make compare` measures today, so your answer may differ."
-        )
     warnings = BulletList([*map(escape_markdown, run_warnings(findings))])
     return [*blocks, Paragraph(source), warnings]
 
@@ -160,7 +154,7 @@ def render_index_page(runs: RunsByScenario) -> str:
     rows: list[ReportRow] = [
         [
             f"[{name}]({name}/README.md)",
-            run.scenario.summary,
+            _scenario_text(run),
             release_label(run.manifest),
             machine_label(run.manifest),
             _invalid_trial_count_text(run),
@@ -178,6 +172,12 @@ def render_index_page(runs: RunsByScenario) -> str:
         ),
     ]
     return "# Results\n\n" + as_markdown([Section("", intro)])
+
+
+def _scenario_text(run: RunResult) -> str:
+    cities = [site.name.title() for site in run.scenario.sites]
+    places = f" Clients and servers are in {join_with_and(cities)}." if cities else ""
+    return run.scenario.summary + places
 
 
 def _invalid_trial_count_text(run: RunResult) -> str:

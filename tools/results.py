@@ -6,7 +6,8 @@
 The measurements are kept in `runs/results`. After an interruption, the same command
 continues where it stopped, and it never repeats a finished measurement. Nothing is
 published until all requested parts are finished. Each scenario runs as it ships, except
-that the default one, which the README shows, gets more trials.
+that the default one, which the README shows, gets more trials. The part `sites` is the
+scenario that `compare --sites` runs.
 
 All measurements must come from one version of the code on one machine. The command
 therefore refuses to run with uncommitted code, and refuses to continue after the code,
@@ -30,7 +31,7 @@ from typing import IO, Any
 import tomlkit
 
 from chandlery.bench.analysis.comparing.setting_changes import manifest_differences
-from chandlery.bench.cli import DEFAULT_SCENARIO
+from chandlery.bench.cli import CUSTOM_RUN_SCENARIO, DEFAULT_SCENARIO
 from chandlery.bench.commands.machine_plan import (
     choose_run_cpu_allowance,
     validate_server_cores,
@@ -49,14 +50,14 @@ from chandlery.bench.workload.reading import find_scenario, load_scenario
 from chandlery.common.commands import ExitCode
 from chandlery.common.disks import find_data_root
 from tools import republish
-from tools.republish import PUBLISHED_SCENARIO_NAMES, REPOSITORY_ROOT
+from tools.republish import PUBLISHED_RUN_NAMES, REPOSITORY_ROOT, SITES_RUN
 
 WORK_DIR = REPOSITORY_ROOT / "runs" / "results"
 COMPONENT_FIGURE_GROUPS = ("executors", "devchain", "history")
 """The groups of figures that `tools.component_figures` measures."""
 CONTRACT_TESTS_STEP = "contracts"
 COMPONENTS_PART = "components"
-PARTS = (COMPONENTS_PART, *reversed(PUBLISHED_SCENARIO_NAMES))
+PARTS = (COMPONENTS_PART, *reversed(PUBLISHED_RUN_NAMES))
 """What can be measured and published on its own. The short parts come first, so that a
 broken installation is noticed early.
 """
@@ -73,6 +74,15 @@ the code that only formats results.
 """
 README_TRIAL_COUNT = 6
 """The fewest trials that give a median a confidence interval."""
+SITES_RUN_OPTIONS = (
+    "--sites=frankfurt,virginia,tokyo,sydney",
+    "--target=single",
+    "--target=multi-region",
+    "--target=validators-4",
+)
+"""The default targets that can span sites. `multi-region` takes the place of
+`three-servers`, as it does whenever `--sites` chooses the targets.
+"""
 PROVENANCE_FILE = "origin.json"
 FINISHED_MARKER_FILE = "finished"
 MEASUREMENT_ATTEMPTS = 2
@@ -245,9 +255,9 @@ def check_cpu_allowance(parts: Sequence[str]) -> None:
     scenario that measures throughput.
     """
     for name in parts:
-        if name not in PUBLISHED_SCENARIO_NAMES:
+        if name not in PUBLISHED_RUN_NAMES:
             continue
-        scenario = load_scenario(find_scenario(name))
+        scenario = load_scenario(shipped_scenario(name))
         if scenario.knee is None:
             continue
         specs = parse_targets(scenario.targets)
@@ -259,12 +269,17 @@ def check_cpu_allowance(parts: Sequence[str]) -> None:
             raise BenchError(message.strip())
 
 
-def scenario_to_publish(name: str, folder: Path) -> str | Path:
+def shipped_scenario(name: str) -> Path:
+    """Return the scenario file on which the published run `name` is based."""
+    return find_scenario(CUSTOM_RUN_SCENARIO if name == SITES_RUN else name)
+
+
+def scenario_to_publish(name: str, folder: Path) -> Path:
     """Return the value of `--scenario`. For the default scenario, it is a copy in
     `folder` with more trials.
     """
     if name != DEFAULT_SCENARIO:
-        return name
+        return shipped_scenario(name)
     tables = tomlkit.loads(find_scenario(name).read_text(encoding="utf-8")).unwrap()
     tables["time_budget_s"] *= README_TRIAL_COUNT
     tables["trials"]["count"] = tables["knee"]["rounds"] = README_TRIAL_COUNT
@@ -283,8 +298,9 @@ def measure_scenario(name: str, folder: Path, run: PythonModuleRunner) -> None:
     says so. Raises BenchError if the run broke off or a target could not be measured.
     """
     latest, scenario = folder / "latest", scenario_to_publish(name, folder)
+    options = SITES_RUN_OPTIONS if name == SITES_RUN else ()
     for _ in range(MEASUREMENT_ATTEMPTS):
-        args: tuple[object, ...] = ("--scenario", scenario, "--out", folder)
+        args: tuple[object, ...] = ("--scenario", scenario, "--out", folder, *options)
         if (latest / MANIFEST_FILE).is_file():
             args = ("--resume", latest.resolve())
         (latest / FIGURES_FILE).unlink(missing_ok=True)
@@ -334,7 +350,7 @@ def run_unfinished_measurements(
         folder.mkdir(exist_ok=True)
         step = (
             measure_scenario
-            if name in PUBLISHED_SCENARIO_NAMES
+            if name in PUBLISHED_RUN_NAMES
             else measure_group_of_components
         )
         step(name, folder, run)
@@ -345,9 +361,9 @@ def run_unfinished_measurements(
 
 def _time_left_text(steps: Sequence[str], work_dir: Path) -> str:
     scenarios = [
-        load_scenario(find_scenario(str(scenario_to_publish(step, work_dir))))
+        load_scenario(scenario_to_publish(step, work_dir))
         for step in steps
-        if step in PUBLISHED_SCENARIO_NAMES
+        if step in PUBLISHED_RUN_NAMES
     ]
     minutes = sum(
         expected_run_minutes(scenario, scenario.targets) for scenario in scenarios

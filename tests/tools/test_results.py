@@ -27,7 +27,7 @@ from tools.results import (
 )
 
 COMPONENTS = ["contracts", "executors", "devchain", "history"]
-STEPS = [*COMPONENTS, "overload", "disasters", "choose"]
+STEPS = [*COMPONENTS, "sites", "overload", "disasters", "choose"]
 
 
 def commit(root: Path, name: str, text: str = "changed") -> None:
@@ -108,7 +108,7 @@ def test_interrupted_measurement_resumes_without_repeating_finished_runs(root, w
     (root / "README.md").write_text("not committed")
     assert run_unfinished_measurements(root, work, run)["commit"] == first
     run_unfinished_measurements(root, work, run)
-    assert run.calls == [*STEPS[:6], "resume disasters", *STEPS[6:]]
+    assert run.calls == [*STEPS[:7], "resume disasters", *STEPS[7:]]
 
 
 def test_parts_are_measured_on_their_own_and_are_not_repeated_later(root, work):
@@ -116,7 +116,7 @@ def test_parts_are_measured_on_their_own_and_are_not_repeated_later(root, work):
     run_unfinished_measurements(root, work, run, ["disasters", "components"])
     assert run.calls == ["disasters", *COMPONENTS]
     run_unfinished_measurements(root, work, run)
-    assert run.calls[5:] == ["overload", "choose"]
+    assert run.calls[5:] == ["sites", "overload", "choose"]
 
 
 @pytest.mark.parametrize("crash", ["crash", "crash in the analysis"])
@@ -134,7 +134,7 @@ def test_benchmark_with_a_missing_program_is_retried_once_before_raising(root, w
     run = FakeRunner(overload=["missing"], disasters=["missing", "missing"])
     with pytest.raises(BenchError, match="single: no such program"):
         run_unfinished_measurements(root, work, run)
-    assert run.calls[4:] == [
+    assert run.calls[5:] == [
         "overload",
         "resume overload",
         "disasters",
@@ -147,7 +147,7 @@ def test_incomplete_benchmark_run_is_resumed_at_most_once(root, work, outcome):
     run = FakeRunner(disasters=[outcome] * 3)
     run_unfinished_measurements(root, work, run)
     run_unfinished_measurements(root, work, run)
-    assert run.calls == [*STEPS[:6], "resume disasters", *STEPS[6:]]
+    assert run.calls == [*STEPS[:7], "resume disasters", *STEPS[7:]]
 
 
 @pytest.mark.parametrize("name", ["node/main.py", "node/new.py"])
