@@ -310,7 +310,8 @@ def goodput_chart(latency: Latency) -> Chart | None:
     rows = [[run.title(name), *map(format_number, rates)] for name, *rates in points]
     return _chart(
         "Goodput against offered load",
-        "Beyond its peak, a target should stay level. A falling line is a collapse.",
+        "A falling line is a collapse. A line can rise above the peak, which has a "
+        "latency limit: longer queues make larger batches, and refused reads free CPU.",
         [plot],
         ReportTable(("target", f"offered {unit}", f"completed {unit}"), rows),
         GOODPUT_SVG,
