@@ -341,8 +341,8 @@ def _add_maintenance_commands(commands: Subparsers) -> None:
     undelete.add_argument(
         "--time",
         required=True,
-        help="any moment before the mistake, such as 2027-01-31T14:05:00Z, or without "
-        "Z for local time",
+        help="a moment before the mistake that the backup covers, such as "
+        "2027-01-31T14:05:00Z, or without Z for local time",
     )
     undelete.add_argument(
         "--transaction",

@@ -168,10 +168,13 @@ class Archive:
                 history.append(generation)
             elif time_s is None or generation.from_s <= time_s:
                 history = [generation]
-            else:
+            elif history:
                 break
+            else:
+                earliest = format_time(generation.from_s)
+                raise StorageError(f"the backup's earliest moment is {earliest}")
         if not history:
-            raise StorageError("it has no base backup from before that time")
+            raise StorageError("the backup has no base backup yet")
         return history
 
     def wal_files(self, generations: Sequence[Generation]) -> dict[str, Path]:

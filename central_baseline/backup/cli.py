@@ -110,7 +110,8 @@ def undelete_rows(folder: Path, arguments: argparse.Namespace) -> int:
 def describe_undeleted(rows: dict[str, int]) -> str:
     """Word the number of rows that each table has got back."""
     counts = ", ".join(f"{count:,} in {table}" for table, count in rows.items())
-    return f"brought back rows: {counts}" if rows else "no row of that time is missing"
+    nothing = "no row of that time is missing; an earlier --time finds older deletions"
+    return f"brought back rows: {counts}" if rows else nothing
 
 
 def _restore_manifest_keys(archive: "Archive", arguments: argparse.Namespace) -> int:

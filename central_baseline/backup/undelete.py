@@ -179,7 +179,8 @@ async def _undelete(
             for moment_s, transaction, rows in sorted(deletions, reverse=True):
                 if not transactions and relations.isdisjoint(rows):
                     continue
-                print(f"reading the rows of {format_time(moment_s)}", file=sys.stderr)
+                moment = format_time(moment_s)
+                print(f"rebuilding the database as of {moment}", file=sys.stderr)
                 export = partial(_exported, archive, moment_s, scratch, database)
                 with ExitStack() as stack:
                     if transactions:

@@ -6,7 +6,7 @@ import shutil
 
 import pytest
 
-from chandlery.central_baseline.backup.archive import Archive, Generation
+from chandlery.central_baseline.backup.archive import Archive, Generation, format_time
 from chandlery.central_baseline.backup.archiver import lock_archive
 from chandlery.central_baseline.backup.component import (
     BackupChoice,
@@ -15,7 +15,7 @@ from chandlery.central_baseline.backup.component import (
 )
 from chandlery.central_baseline.backup.restore import parse_time
 from chandlery.central_baseline.config import DeploymentSettings, DirectoryLayout
-from chandlery.central_baseline.errors import CentralError, UsageError
+from chandlery.central_baseline.errors import CentralError, StorageError, UsageError
 from chandlery.central_baseline.record import complete_settings, record_settings
 
 
@@ -130,3 +130,12 @@ def test_time_is_read_with_its_zone():
     assert parse_time("1970-01-01T00:01:00Z") == parse_time("1970-01-01 01:01+01") == 60
     with pytest.raises(UsageError, match="--time"):
         parse_time("yesterday")
+
+
+def test_time_before_the_backup_is_refused_with_its_earliest_moment(tmp_path):
+    generations = [Generation(1, "", from_s=100.0), Generation(2, "", from_s=200.0)]
+    archive = Archive(tmp_path, "single", "", generations=generations)
+    assert archive.history_of(150.0) == generations[:1]
+    with pytest.raises(StorageError) as refusal:
+        archive.history_of(99.0)
+    assert format_time(100.0) in str(refusal.value)
