@@ -70,8 +70,7 @@ async def explain_revert(
         output = trace.get("output") if isinstance(trace, dict) else None
         return _describe_revert(output or "0x", abi)[:ERROR_TEXT_LENGTH_MAX]
 
-    text = "reverted"
-    # If the node cannot tell, the revert is reported without its reason.
+    text = "reverted, and the node did not give the reason"
     with suppress(RequestFailed, RpcRefusal, TimeoutError):
         async with asyncio.timeout(REPLAY_TIMEOUT_S):
             text = await find_reason()

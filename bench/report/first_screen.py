@@ -149,10 +149,16 @@ def _throughput_rows(throughput: Throughput) -> list[ReportRow]:
     targets = throughput.targets.values()
     label = f"{'Peak' if throughput.has_peaks else 'Sustained'} {wording.rate_unit}"
     cpu_ms = (target.peak_cpu_ms_per_order for target in targets)
-    return figure_row(label, map(_peak_text, targets)) + figure_row(
-        f"CPU per {wording.singular_noun}",
-        (format_milliseconds(ms) if ms else None for ms in cpu_ms),
-    )
+    limits = [bottleneck_text(target.top_rate) for target in targets]
+    unknown = "unknown" if any(limits) else None
+    return [
+        *figure_row(label, map(_peak_text, targets)),
+        *figure_row("Bottleneck", (limit or unknown for limit in limits)),
+        *figure_row(
+            f"CPU per {wording.singular_noun}",
+            (format_milliseconds(ms) if ms else None for ms in cpu_ms),
+        ),
+    ]
 
 
 def _peak_text(target: TargetThroughput) -> str | None:
@@ -199,17 +205,12 @@ def _idle_share(findings: RunFindings, target: TargetThroughput) -> float:
 
 
 def _peak_note(findings: RunFindings) -> str:
-    throughput = findings.throughput
-    if not throughput.has_sweep:
+    if not findings.throughput.has_sweep:
         return ""
     sentences = [_allowance_text(findings)]
-    limits = [bottleneck_text(t.top_rate) for t in throughput.targets.values()]
-    if any(limits):
-        texts = (limit or "unknown" for limit in limits)
-        sentences.append(f"Bottlenecks: {', '.join(texts)}.")
     targets = findings.run.deployments
     if any(target.is_chain for target in targets):
-        sentences.append("Busy chains batch work.")
+        sentences.append("Chains gain efficiency under load.")
     if any(target.has_verifying_clients for target in targets):
         sentences.append(
             "Verifying clients share one client-side gateway, "

@@ -78,8 +78,9 @@ def rounds_section(throughput: Throughput) -> Section:
     )
     explanation = (
         "Each round saturates the target with a closed loop of clients, and counts "
-        "what succeeds. The other programs' share of the CPU is an estimate. The "
-        "machine speed is sampled before the round, relative to the run's median."
+        "what succeeds. Requests that the saturated target refuses count as failed. "
+        "The other programs' share of the CPU is an estimate. The machine speed is "
+        "sampled before the round, relative to the run's median."
     )
     blocks = ReportTable(header, rows), Paragraph(explanation, "soft")
     return Section("Rounds", blocks if rows else [])

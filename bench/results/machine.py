@@ -47,7 +47,7 @@ def collect_machine_info(folder: Path) -> dict[str, Any]:
         "python": platform.python_version(),
         "filesystem": filesystem_of(folder),
         "disk_free_bytes": shutil.disk_usage(folder).free,
-        "load_average_1min": os.getloadavg()[0],
+        "load_average_1min": round(os.getloadavg()[0], 2),
         "fsync_ms": measure_fsync_latency(folder),
     }
 
