@@ -219,7 +219,7 @@ def test_installed_library_constants_blueprints_and_deployment_errors(
                 deploy("Boat")
 
 
-def test_import_in_a_docstring_is_no_import(tmp_path):
+def test_import_in_a_docstring_is_no_import(tmp_path, compiler):
     """snekmate's modules show their own import as an example."""
     module = '"""\n@dev Use it with:\n    import lib\n"""\nFEE: constant(uint256) = 3\n'
     (tmp_path / "lib.vy").write_text(module)
