@@ -45,7 +45,7 @@ from chandlery.bench.results.folder import (
 )
 from chandlery.bench.results.machine import collect_machine_info, package_versions
 from chandlery.bench.running.time_estimate import expected_run_minutes
-from chandlery.bench.targets.spec import parse_targets
+from chandlery.bench.targets.spec import parse_targets, upgrade_targets_to_multi_region
 from chandlery.bench.workload.reading import find_scenario, load_scenario
 from chandlery.common.commands import ExitCode
 from chandlery.common.disks import find_data_root
@@ -74,15 +74,7 @@ the code that only formats results.
 """
 README_TRIAL_COUNT = 6
 """The fewest trials that give a median a confidence interval."""
-SITES_RUN_OPTIONS = (
-    "--sites=frankfurt,virginia,tokyo,sydney",
-    "--target=single",
-    "--target=multi-region",
-    "--target=validators-4",
-)
-"""The default targets that can span sites. `multi-region` takes the place of
-`three-servers`, as it does whenever `--sites` chooses the targets.
-"""
+SITES_OPTION = "--sites=frankfurt,virginia,tokyo,sydney"
 PROVENANCE_FILE = "origin.json"
 FINISHED_MARKER_FILE = "finished"
 MEASUREMENT_ATTEMPTS = 2
@@ -260,7 +252,10 @@ def check_cpu_allowance(parts: Sequence[str]) -> None:
         scenario = load_scenario(shipped_scenario(name))
         if scenario.knee is None:
             continue
-        specs = parse_targets(scenario.targets)
+        targets = scenario.targets
+        if name == SITES_RUN:
+            targets = upgrade_targets_to_multi_region(targets)
+        specs = parse_targets(targets)
         if cores := scenario.knee.server_cores:
             validate_server_cores(cores, scenario, specs, is_cluster=False)
         allowance = choose_run_cpu_allowance(scenario, specs, is_cluster=False)
@@ -298,7 +293,7 @@ def measure_scenario(name: str, folder: Path, run: PythonModuleRunner) -> None:
     says so. Raises BenchError if the run broke off or a target could not be measured.
     """
     latest, scenario = folder / "latest", scenario_to_publish(name, folder)
-    options = SITES_RUN_OPTIONS if name == SITES_RUN else ()
+    options = [SITES_OPTION] if name == SITES_RUN else []
     for _ in range(MEASUREMENT_ATTEMPTS):
         args: tuple[object, ...] = ("--scenario", scenario, "--out", folder, *options)
         if (latest / MANIFEST_FILE).is_file():

@@ -31,6 +31,7 @@ from chandlery.bench.results.document import (
     format_milliseconds,
     format_number,
     format_percent,
+    join_with_and,
 )
 from chandlery.bench.workload.wording import WorkloadWording, capitalized
 
@@ -169,12 +170,18 @@ def _peak_text(target: TargetThroughput) -> str | None:
 
 
 def table_notes(findings: RunFindings) -> list[str]:
-    """Return the notes on the peaks, the detection timeouts and the trials."""
+    """Return the notes on the sites, peaks, detection timeouts and trials."""
     if findings.run.is_scaling_run:
         notes = [_allowance_text(findings), scaling_table_note(findings.run)]
     else:
         notes = [_peak_note(findings), _timeout_note(findings), _trials_note(findings)]
-    return [note for note in notes if note]
+    return [note for note in (_sites_note(findings), *notes) if note]
+
+
+def _sites_note(findings: RunFindings) -> str:
+    if not (cities := [site.name for site in findings.run.scenario.sites]):
+        return ""
+    return f"Latencies include the network between {join_with_and(cities)}."
 
 
 def _allowance_text(findings: RunFindings) -> str:

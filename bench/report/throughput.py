@@ -56,13 +56,13 @@ def peak_text(peak: Peak) -> str:
 
 
 def bottleneck_text(top: TopRate | None) -> str:
-    """Name the server that ran out of CPU, or the benchmark's host if that was the
-    limit. Return "" if the limit is unknown.
+    """Name the server that ran out of CPU, or the benchmark if that was the limit.
+    Return "" if the limit is unknown.
     """
     if top is None:
         return ""
     if top.figure.is_lower_bound:
-        return "benchmark host"
+        return "the benchmark"
     if top.bottleneck is None or not top.bottleneck.is_saturated:
         return ""
     return NOUN_BY_ROLE.get(top.bottleneck.role, top.bottleneck.role)

@@ -110,7 +110,7 @@ def undelete_rows(folder: Path, arguments: argparse.Namespace) -> int:
 def describe_undeleted(rows: dict[str, int]) -> str:
     """Word the number of rows that each table has got back."""
     counts = ", ".join(f"{count:,} in {table}" for table, count in rows.items())
-    nothing = "no row of that time is missing; an earlier --time finds older deletions"
+    nothing = "nothing was brought back; deletions before --time are not searched"
     return f"brought back rows: {counts}" if rows else nothing
 
 
