@@ -221,7 +221,9 @@ def test_custom_scenario_can_combine_workload_operations_in_one_session(
 
 
 def test_shop_request_schedule_is_unchanged_from_earlier_releases() -> None:
-    plan = generate_session_list(load_scenario(find_scenario("quick")), 20260, 90)
+    quick = load_scenario(find_scenario("quick"))
+    as_released = replace(quick, phases=replace(quick.phases, after_fault_s=32))
+    plan = generate_session_list(as_released, 20260, 90)
     # Only values are hashed, so that renaming a class or a field keeps the digest.
     values = [astuple(session) for session in plan]
     assert hashlib.sha256(repr(values).encode()).hexdigest()[:16] == "e4a5b3f6a89b8fa8"
