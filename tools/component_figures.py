@@ -39,6 +39,10 @@ DEVCHAIN_ORDER_COUNT = 2_000
 SNAPSHOT_REVERT_COUNT = 2_000
 SHORT_CHAIN_ORDER_COUNT, LONG_CHAIN_ORDER_COUNT = 40_000, 200_000
 """The shorter chain has a block for each query, so that no query is repeated."""
+QUERY_TURN_COUNT = 15
+"""The chains take turns, each time in a new process with empty caches. One turn lasts
+only a few ticks of the CPU clock, and the machine's speed drifts.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,21 +108,24 @@ def measure_chain_length_effects() -> Iterator[ComponentMeasurement]:
         return ComponentMeasurement("history_figures", metric, value, "times")
 
     with tempfile.TemporaryDirectory() as folder:
-        costs = []
-        for count in (SHORT_CHAIN_ORDER_COUNT, LONG_CHAIN_ORDER_COUNT):
-            directory, height = (
-                Path(folder) / str(count),
-                count // tool.ORDERS_PER_BLOCK,
-            )
-            tool.create_node_with_order_history(directory, count)
+        costs: dict[int, list[tuple[float, float]]] = {
+            SHORT_CHAIN_ORDER_COUNT: [],
+            LONG_CHAIN_ORDER_COUNT: [],
+        }
+        for count in costs:
+            tool.create_node_with_order_history(Path(folder) / str(count), count)
+        for count in QUERY_TURN_COUNT * list(costs):
+            directory = Path(folder) / str(count)
+            height = count // tool.ORDERS_PER_BLOCK
             with tool.running_node(directory) as node:
                 node.wait_until_indexed(height)
-                costs.append(tool.measure_query_cpu_s(node, height))
+                costs[count].append(tool.measure_query_cpu_s(node, height))
+        totals = (map(sum, zip(*turns, strict=True)) for turns in costs.values())
         lengths = (
             f"{LONG_CHAIN_ORDER_COUNT:,} orders relative to {SHORT_CHAIN_ORDER_COUNT:,}"
         )
         queries = ("an old order's logs", "an old balance")
-        for query, short_cpu_s, long_cpu_s in zip(queries, *costs, strict=True):
+        for query, short_cpu_s, long_cpu_s in zip(queries, *totals, strict=True):
             yield ratio(
                 f"CPU time to query {query}, at {lengths}", long_cpu_s / short_cpu_s
             )
