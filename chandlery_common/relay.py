@@ -21,8 +21,8 @@ Source: RFC 6298 (the retransmission timeout has a minimum and doubles with each
 import asyncio
 import random
 import socket
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -170,8 +170,9 @@ class TcpServer:
     async def _serve_connection(self, client: StreamPair) -> None:
         # An error means that one side has disconnected, which simply ends the
         # connection.
-        with suppress(OSError, TimeoutError), _close_writer_on_exit(client[1]):
-            await self._connection_handler(client)
+        with suppress(OSError, TimeoutError):
+            async with _close_writer_on_exit(client[1]):
+                await self._connection_handler(client)
 
 
 class TcpRelay(TcpServer):
@@ -219,7 +220,7 @@ class TcpRelay(TcpServer):
         await self.link_to_server.wait_until_healed()
         await self.link_to_client.wait_until_healed()
         reader, writer = await dial(server)
-        with _close_writer_on_exit(writer):
+        async with _close_writer_on_exit(writer):
             await _run_until_first_done(
                 _copy_stream_with_delay(client[0], writer, self.link_to_server),
                 _copy_stream_with_delay(reader, client[1], self.link_to_client),
@@ -240,14 +241,14 @@ async def pipe_both_ways(client: StreamPair, server: StreamPair) -> None:
             writer.write(data)
             await writer.drain()
 
-    with _close_writer_on_exit(server[1]):
+    async with _close_writer_on_exit(server[1]):
         await _run_until_first_done(
             copy(client[0], server[1]), copy(server[0], client[1])
         )
 
 
-@contextmanager
-def _close_writer_on_exit(writer: asyncio.StreamWriter) -> Iterator[None]:
+@asynccontextmanager
+async def _close_writer_on_exit(writer: asyncio.StreamWriter) -> AsyncIterator[None]:
     """Close `writer` on exit. Buffered data is sent unless the task is cancelled."""
     try:
         yield
@@ -255,6 +256,10 @@ def _close_writer_on_exit(writer: asyncio.StreamWriter) -> Iterator[None]:
         writer.transport.abort()
         raise
     finally:
+        # asyncio may log the error of a lost connection unless it is retrieved.
+        if writer.is_closing():
+            with suppress(OSError):
+                await writer.wait_closed()
         writer.close()
 
 

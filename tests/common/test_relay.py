@@ -16,6 +16,7 @@ from chandlery.common.relay import (
     OneWayLink,
     StreamPair,
     TcpRelay,
+    TcpServer,
 )
 from tests.central_baseline.waiting import until
 
@@ -275,3 +276,22 @@ def test_reset_connection_ends_its_relay_task_without_an_error() -> None:
 
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         assert runner.run(leave_with_an_answer_under_way()) == [None]
+
+
+async def test_error_of_a_reset_connection_is_retrieved() -> None:
+    """Otherwise the garbage collector's order decides whether asyncio logs it."""
+    accepted = asyncio.Queue()
+
+    async def read_until_reset(client: StreamPair) -> None:
+        accepted.put_nowait((client[1]._protocol._closed, asyncio.current_task()))
+        await client[0].read()
+
+    server = TcpServer(read_until_reset)
+    await server.start()
+    with socket.create_connection(("127.0.0.1", server.port)) as line:
+        line.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        closed, task = await accepted.get()
+    await task
+    await server.stop()
+    assert not closed._log_traceback
+    assert isinstance(closed.exception(), ConnectionResetError)
