@@ -179,14 +179,21 @@ class GatewayChainAdapter(Chain):
 
     async def try_inline_calls(self, calls: Sequence[Call]) -> Sequence[bytes | None]:
         """Run calls on the latest block; see `VerifiedState.try_inline_calls`."""
+        if not calls:
+            return []
         head = self.head
+        state = self.state_after(head)
         expiry_height, changes = self._settings_schedule_cache
-        if not calls or head.number >= expiry_height:
-            return [None] * len(calls)
-        state = cast("VerifiedState", self.state_after(head))
-        return await state.try_inline_calls(
-            calls, self._settings_at(changes, head.number)
-        )
+        if head.number < expiry_height:
+            settings = self._settings_at(changes, head.number)
+        else:
+            # Only the schedule is read on a worker. If the calls queued there too, it
+            # could expire again before their turn, and the queue would never drain.
+            read = partial(self.consensus_config_at_height, state, head.number)
+            settings = await asyncio.get_running_loop().run_in_executor(
+                self._worker_threads, read, head.number
+            )
+        return await cast("VerifiedState", state).try_inline_calls(calls, settings)
 
     async def state_at(self, block_id: BlockId) -> tuple[Header, StateView]:
         header: Header | None = self.head

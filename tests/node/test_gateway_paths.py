@@ -674,3 +674,15 @@ async def test_unknown_needs_nodes_that_have_pruned_nothing(network):
     assert [row["error"]["code"] for row in responses] == [4444] * 3
     node.lies["chandlery_getTransactionStatus"] = lambda _: {"status": "pending"}
     assert await network.ask(*requests[0]) is None
+
+
+async def test_short_calls_stay_off_the_workers_when_the_schedule_has_expired(network):
+    """A queue of calls that outlasted the cached schedule used to sustain itself."""
+    pytest.importorskip("chandlery_native")
+    await network.start(CERTIFIED)
+    await network.grow()
+    chain = network.gateway._chain_adapter
+    chain._settings_schedule_cache = (network.head.number, ())
+    network.gateway._run_calls_on_worker = None
+    assert await network.total(0, 1) == network.chain.slots[0]
+    assert chain._settings_schedule_cache[0] > network.head.number
