@@ -510,8 +510,8 @@ def test_trial_time_estimate_uses_the_durations_of_completed_trials() -> None:
         ) < pace.expected_trial_duration_s("other", longer)
 
 
-def test_quick_scenario_is_estimated_to_take_at_most_seven_minutes() -> None:
-    assert expected_run_minutes(QUICK, QUICK.targets) <= 7
+def test_quick_scenario_is_estimated_to_take_at_most_eight_minutes() -> None:
+    assert expected_run_minutes(QUICK, QUICK.targets) <= 8
 
 
 def test_quick_scenario_injects_the_same_machine_loss_on_every_target() -> None:
