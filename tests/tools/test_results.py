@@ -68,6 +68,8 @@ class FakeRunner:
         is_new = words[1] == "--scenario"
         run = RunFolder.create(words[4], "run").path if is_new else words[2]
         name = run.parent.name
+        has_sites = any(str(word).startswith("--sites=") for word in words)
+        assert has_sites == (is_new and name == "sites")
         self.calls.append(name if is_new else f"resume {name}")
         outcome = (self.outcomes.get(name) or [""]).pop(0)
         is_finished = outcome not in ("crash", "interrupt")
