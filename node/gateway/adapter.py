@@ -416,6 +416,10 @@ class GatewayChainAdapter(Chain):
         """
         return [await self.sender.send(raw) for raw in raws]
 
+    def may_have_accepted(self, transaction_hash: Hash32) -> bool:
+        """Only the nodes know, so only they may refuse a transaction for overload."""
+        return True
+
     def pooled_transaction(self, transaction_hash: Hash32) -> PooledTransaction | None:
         method = "eth_getRawTransactionByHash"
         self._wait_for(self.sender.flush)

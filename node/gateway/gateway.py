@@ -44,6 +44,7 @@ from chandlery.node.rpc.chain import Chain
 from chandlery.node.rpc.dispatch import RpcMethodHandler
 from chandlery.node.rpc.errors import RECEIPT_TIMEOUT_ERROR_CODE, RpcError
 from chandlery.node.rpc.methods.state import MAX_INLINE_CALL_GAS, parse_simple_call
+from chandlery.node.rpc.overload import OverloadRule
 from chandlery.node.rpc.params import Params, parse_block_id
 from chandlery.node.rpc.service import RpcService
 
@@ -97,7 +98,8 @@ class Gateway:
         self._directory: Path | None = None
         adapter = self._chain_adapter = GatewayChainAdapter(chain, follower)
         self._publisher = BlockPublisher(chain, adapter)
-        self.rpc_service = RpcService(adapter, config)
+        new_rule = partial(OverloadRule, adapter, on_loop_delay=lambda _: None)
+        self.rpc_service = RpcService(adapter, config, new_overload_rule=new_rule)
         dispatcher = self.rpc_service.dispatcher
         handlers = dispatcher.handlers(dispatcher.method_names)
         self._run_calls_on_worker = dispatcher.bulk_handler("eth_call")

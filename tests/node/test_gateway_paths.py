@@ -8,6 +8,7 @@ import tracemalloc
 from contextlib import AsyncExitStack
 from dataclasses import replace
 
+import aiohttp
 import orjson
 import pytest
 
@@ -16,9 +17,11 @@ from chandlery.node.gateway import adapter, follower, nodes, sender, state, trie
 from chandlery.node.gateway import chain as chain_module
 from chandlery.node.gateway.gateway import Gateway
 from chandlery.node.primitives.types import hex_data
+from chandlery.node.rpc.errors import LIMIT_EXCEEDED
 from chandlery.node.rpc.formats import header_json
 from chandlery.node.rpc.methods import blocks, certified
 from chandlery.node.rpc.methods.state import parse_simple_call
+from chandlery.node.rpc.overload import OverloadRule
 from chandlery.node.upstream.state import LazyExecutor
 from tests.node.chain.made_chain import BUYER, FIRST, KEYS, SECOND, SHOP, receipt_of
 from tests.node.fake_upstream import SLOT_COUNT, FakeUpstream, StateChain, sum_call
@@ -686,3 +689,26 @@ async def test_short_calls_stay_off_the_workers_when_the_schedule_has_expired(ne
     network.gateway._run_calls_on_worker = None
     assert await network.total(0, 1) == network.chain.slots[0]
     assert chain._settings_schedule_cache[0] > network.head.number
+
+
+async def test_late_gateway_refuses_reads_but_passes_transactions_on(
+    network, monkeypatch
+):
+    """It cannot know whether a node has a transaction, so it may refuse none."""
+    [node] = await network.start(CERTIFIED)
+    monkeypatch.setattr(OverloadRule, "_loop_delay_s", lambda *_: math.inf)
+    monkeypatch.setattr(OverloadRule, "_is_allowance_used_up", lambda *_: True)
+    raw = hex_data(network.chain.grow().block.transactions[0])
+    requests = [
+        {"jsonrpc": "2.0", "id": 1, "method": method, "params": [param]}
+        for method, param in [
+            ("eth_getBalance", hex_data(BUYER)),
+            ("eth_sendRawTransaction", raw),
+        ]
+    ]
+    url = f"http://127.0.0.1:{network.gateway.rpc_service.port}"
+    async with aiohttp.request("POST", url, json=requests) as response:
+        read, sent = await response.json()
+    assert read["error"]["code"] == LIMIT_EXCEEDED
+    assert "result" in sent
+    assert node.transactions == [raw]
