@@ -13,6 +13,7 @@ import orjson
 import pytest
 
 from chandlery.node.config import RpcConfig
+from chandlery.node.execution.reference.opcodes import analyse_jump_targets
 from chandlery.node.gateway import adapter, follower, nodes, sender, state, trie_store
 from chandlery.node.gateway import chain as chain_module
 from chandlery.node.gateway.gateway import Gateway
@@ -626,9 +627,10 @@ async def test_memory_stops_growing_once_the_caches_are_full(network, monkeypatc
             await until(lambda: network.head == blocks[slot].header)  # noqa: B023
             assert await network.total(slot, 1) == 1_000 + slot
         network.forget_requests()
-        # The limits of these two are fixed at import, and not reached here.
+        # The limits of these caches are fixed at import, and not reached here.
         trie_store.hash_slot.cache_clear()
         parse_simple_call.cache_clear()
+        analyse_jump_targets.cache_clear()
         gc.collect()
         own = tracemalloc.Filter(True, "*/node/*")
         traces = tracemalloc.take_snapshot().filter_traces([own]).traces
