@@ -182,7 +182,9 @@ class UpstreamNode:
         results = await self.request(requests)
         for (method, _), result in zip(requests, results, strict=True):
             if isinstance(result, RpcFailure):
-                message = f"{result.message} ({method} at {self.masked_url})"
+                # The node's words come last. At the start, they would make the port
+                # count this error as a refused transaction (see `rpc/gate.py`).
+                message = f"{method} at {self.masked_url}: {result.message}"
                 if result.code == PRUNED_HISTORY_ERROR_CODE:
                     raise HistoryPruned(message)
                 is_busy = result.retry_after_s is not None
@@ -473,8 +475,13 @@ class SharedFetches[KeyT: Hashable, ResultT]:
                 self._latest_task = task
             self._gathered += new_keys
             self._tasks.update(dict.fromkeys(new_keys, task))
-        # A cancelled caller must not cancel these tasks.
-        return [await asyncio.shield(t) for t in {self._tasks[key] for key in keys}]
+        results = []
+        for task in {self._tasks[key] for key in keys}:
+            # A cancelled caller must not cancel the task. Unlike `shield`, `wait` does
+            # not log the task's error then.
+            await asyncio.wait([task])
+            results.append(task.result())
+        return results
 
     async def _run(
         self, keys: list[KeyT], previous: asyncio.Task[ResultT] | None

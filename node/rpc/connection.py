@@ -53,7 +53,7 @@ this many seconds. A slower client is disconnected.
 """
 HALF_CLOSED_TIMEOUT_S = 2.0
 """A client that stops sending has usually gone, but may still wait for its response. A
-node works on its request for this long, and not at all while it is overloaded.
+node or gateway works on its request for this long, and not at all while overloaded.
 """
 MAX_BUFFERED_BYTES = 65_536
 """The socket is not read while more than this waits, such as pipelined requests."""
@@ -143,7 +143,7 @@ class HttpConnection(asyncio.Protocol):
         if self._upgraded is not None:
             self._upgraded.connection_lost(cast("Exception | None", exc))
             self._upgraded = None
-        # Only a node cancels. A dev chain's methods change its state in several steps.
+        # A dev chain never cancels, as its methods change its state in several steps.
         elif self._request_task is not None and self._server.gate.overload_rule:
             self._request_task.cancel()
         self._request_task = None

@@ -3,8 +3,8 @@
     reply = await gate.handle_message(body, client_address)
 
 A message is a single request or a batch. Each request in it costs one token of the
-client's rate limit. On a node, the rule in `overload.py` then decides which requests
-run. A refused request gets error -32005 with its own id, because clients match
+client's rate limit. On a node or gateway, the rule in `overload.py` then decides which
+requests run. A refused request gets error -32005 with its own id, because clients match
 responses to requests only by id.
 
 A batch is refused as a whole, so that its client can simply send it again, unless it

@@ -198,6 +198,48 @@ async def test_overload_of_the_nodes_reaches_the_client_with_a_retry_after(
         assert (reply.status, "Retry-After" in reply.headers) == (429, True)
 
 
+async def test_refused_read_does_not_hide_a_transaction_that_was_accepted(
+    network, monkeypatch
+):
+    monkeypatch.setattr(nodes, "MAX_RETRY_WAIT_S", 0)
+    [node] = await network.start(CERTIFIED)
+    node.errors["eth_getProof"] = BUSY | {"message": RefusalReason.OVERLOADED}
+    url = f"http://127.0.0.1:{network.gateway.rpc_service.port}"
+    batch = [
+        {"jsonrpc": "2.0", "id": 1, "method": method, "params": [param]}
+        for method, param in [
+            (SEND, payment(network)),
+            ("eth_getBalance", "0x" + "7" * 40),
+        ]
+    ]
+    async with ClientSession() as session, session.post(url, json=batch) as reply:
+        sent, read = await reply.json()
+    assert (reply.status, "result" in sent) == (200, True)
+    assert read["error"]["code"] == BUSY["code"]
+
+
+async def test_fetch_that_fails_after_its_client_has_left_is_not_logged(
+    network, caplog
+):
+    await network.start(CERTIFIED)
+    began, fails = asyncio.Event(), asyncio.Event()
+
+    async def fetch(_):
+        began.set()
+        await fails.wait()
+        raise nodes.NodeBusy("busy")
+
+    fetches = nodes.SharedFetches(network.gateway.chain.upstream_nodes, fetch)
+    leaving, staying = (asyncio.create_task(fetches.fetch([1])) for _ in range(2))
+    await began.wait()
+    leaving.cancel()
+    await asyncio.wait([leaving])
+    fails.set()
+    with pytest.raises(nodes.NodeBusy):
+        await staying
+    assert "NodeBusy" not in caplog.text
+
+
 async def test_long_wait_is_passed_on_as_the_error_of_a_limit(network):
     [node] = await network.start(NO_WEBSOCKET)
     node.status, node.retry_after = 429, "30"
