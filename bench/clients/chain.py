@@ -331,7 +331,7 @@ class ChainClient:
     def _transactions_to_resend(
         self, node: int, customer: int, nonce: int
     ) -> list[SignedTransaction]:
-        """Return the customer's pending transactions that `node` has not accepted yet.
+        """Return the customer's pending transactions that `node` may lack.
 
         Only nonces below `nonce` are included. The result is truncated to fit into one
         JSON-RPC batch.

@@ -4,9 +4,9 @@ An account's transactions must be sent in nonce order. The schedule determines t
 nonces in advance, so a workload may sign before the load. If a customer leaves early
 and skips a transaction, later ones are signed again on demand. The number and CPU time
 of these signatures are recorded. With each new transaction, the wallet also sends its
-pending transactions that the chosen node has not accepted, because the node that had
-them may have crashed. A transaction that no node ever accepted is abandoned, and its
-nonce is reused.
+pending transactions that the chosen node has not recently accepted, because a node
+loses them when it crashes. A transaction that no node ever accepted is abandoned, and
+its nonce is reused.
 
 Transactions follow EIP-1559, or EIP-155 on chains before London. Keys are derived from
 a seed and must never hold real money. Signatures are deterministic (RFC 6979), so equal
@@ -14,6 +14,7 @@ seeds give equal bytes.
 """
 
 import hmac
+import math
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
@@ -33,6 +34,8 @@ TRANSFER_GAS = 21_000
 # memory.
 PRESIGNED_TRANSACTIONS_MAX = 100_000
 RESOLVED_TX_HISTORY_MAX = 10_000
+RESEND_AFTER_S = 10.0
+"""For this long, a node is assumed to hold a transaction that it has accepted."""
 RlpItems = Sequence[int | bytes | list[bytes]]  # a transaction's RLP fields
 
 
@@ -165,7 +168,8 @@ class Wallets:
         self._unresolved_transactions: list[dict[int, SignedTransaction]] = [
             {} for _ in self.accounts
         ]
-        self._accepting_nodes_by_hash: dict[str, set[int]] = {}
+        self._accepting_nodes_by_hash: dict[str, dict[int, float]] = {}
+        """For each transaction that was sent, when each node last accepted it."""
         self._resolved_tx_hashes: deque[str] = deque()
         self._sends_in_flight_by_hash: Counter[str] = Counter()
         self.signed_transaction_count = 0
@@ -257,9 +261,9 @@ class Wallets:
         """Record that `node` accepted a transaction. Pass None if the transaction was
         sent but it is unknown whether any node accepted it.
         """
-        nodes = self._accepting_nodes_by_hash.setdefault(signed.tx_hash, set())
+        nodes = self._accepting_nodes_by_hash.setdefault(signed.tx_hash, {})
         if node is not None:
-            nodes.add(node)
+            nodes[node] = time.monotonic()
 
     def mark_transaction_resolved(
         self, customer: int, signed: SignedTransaction
@@ -281,17 +285,19 @@ class Wallets:
         return oldest
 
     def transactions_to_resend(
-        self, customer: int, before_nonce: int, node: int | None = None
+        self, customer: int, before_nonce: int, node: int
     ) -> list[SignedTransaction]:
         """Return the customer's pending transactions below `before_nonce`, in nonce
-        order. If `node` is given, leave out those that the node has already accepted.
+        order, except those that `node` has recently accepted.
         """
         pending = self._unresolved_transactions[customer]
         earlier = [pending[nonce] for nonce in sorted(pending) if nonce < before_nonce]
+        accepted_at_s = self._accepting_nodes_by_hash
+        oldest_s = time.monotonic() - RESEND_AFTER_S
         return [
             tx
             for tx in earlier
-            if node not in self._accepting_nodes_by_hash.get(tx.tx_hash, ())
+            if accepted_at_s.get(tx.tx_hash, {}).get(node, -math.inf) < oldest_s
         ]
 
     def may_have_left_nonce_gap(self, session: Session, position: int) -> bool:

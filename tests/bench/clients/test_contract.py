@@ -3,6 +3,7 @@ sending transactions.
 """
 
 import asyncio
+import time
 from contextlib import suppress
 from dataclasses import replace
 from types import SimpleNamespace
@@ -306,14 +307,14 @@ def test_possibly_accepted_transaction_is_resent_before_later_nonces() -> None:
     one = made.transaction_for_step(first, 0, call_of)
     made.mark_transaction_sent(one)
     other = made.transaction_for_step(second, 0, call_of)
-    assert made.transactions_to_resend(0, other.nonce) == [one]
+    assert made.transactions_to_resend(0, other.nonce, node=0) == [one]
     made.mark_transaction_sent(one, node=2)
     assert made.transactions_to_resend(0, other.nonce, node=1) == [one]
     assert made.transactions_to_resend(0, other.nonce, node=2) == [], (
         "it has it already"
     )
     made.mark_transaction_resolved(0, one)
-    assert made.transactions_to_resend(0, other.nonce) == []
+    assert made.transactions_to_resend(0, other.nonce, node=0) == []
 
 
 async def test_unsent_order_outcome_is_unknown_if_another_session_may_resend_it() -> (
@@ -393,6 +394,19 @@ async def test_transactions_missing_at_a_node_are_resent_once_in_one_batch() -> 
     assert customer.nodes.nonces == [[0], [1], [2], [0, 1, 2, 3], [4]]
 
 
+async def test_transaction_that_stays_pending_is_resent_to_the_node_that_took_it(
+    monkeypatch,
+) -> None:
+    """The node may have lost it in a restart, which would block the account forever."""
+    clock = SimpleNamespace(**vars(time))
+    monkeypatch.setattr("chandlery.bench.clients.wallets.time", clock)
+    customer = Impatient()
+    for visit, now_s in enumerate((0, 5, 12, 13)):
+        clock.monotonic = lambda now_s=now_s: now_s
+        assert await customer.orders(visit) is None
+    assert customer.nodes.nonces == [[0], [1], [0, 2], [3]]
+
+
 async def test_oldest_transactions_are_resent_first_when_batch_is_full() -> None:
     customer = Impatient()
     for visit in range(52):
@@ -410,7 +424,7 @@ async def test_transaction_finalized_after_its_session_ended_is_not_resent() -> 
     )
     await customer.orders(1, node=1)
     assert customer.nodes.nonces == [[0], [1]]
-    assert customer.wallets.transactions_to_resend(0, 1) == []
+    assert customer.wallets.transactions_to_resend(0, 1, node=1) == []
 
 
 @pytest.mark.parametrize(
