@@ -238,7 +238,10 @@ def _trials_note(findings: RunFindings) -> str:
     if latency.main is None:
         return ""
     counts = (t.trial_count for t in latency.loads[latency.main[0]].targets.values())
-    note = f"Latencies had {format_count(min(filter(None, counts)), 'trial')}"
+    trial_count = min(filter(None, counts))
+    note = f"Latencies had {format_count(trial_count, 'trial')}"
+    if trial_count == 1:
+        note += " (similar ones may differ by chance)"
     judged = (f.trial_count(name) for f in findings.faults for name in f.targets)
     if (repeats := min(filter(None, judged), default=0)) > 1:
         return f"{note}, and faults {repeats} (worst shown)."
