@@ -14,8 +14,8 @@ VISITS ?=
 PARTS ?=
 # COMPARISON is `whole`, or `short` for briefer measurements of the same targets and faults.
 COMPARISON ?= whole
-# System tests spend half of their time waiting, so three processes keep two cores busy.
-PROCESSES ?= 3
+# System tests spend half of their time waiting, so four processes keep two cores busy.
+PROCESSES ?= 4
 # SLOWEST is the number of slowest tests that each run of pytest lists.
 SLOWEST ?=
 # WHEELS is an optional source of native executor wheels: a directory, release page or index.
