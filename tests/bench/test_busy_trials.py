@@ -142,6 +142,7 @@ def test_overload_is_a_multiple_of_the_best_goodput_if_the_peak_was_too_low(tmp_
     assert second.raw_metadata["sessions_per_s"] == pytest.approx(1.5 * best)
 
 
+@pytest.mark.long
 def test_resumed_run_without_a_cpu_limit_says_so_and_reuses_its_peak(
     tmp_path, monkeypatch
 ):

@@ -111,25 +111,6 @@ def campaign(scenario: Scenario, out: Path, *targets: str) -> RunResult:
     return analyse_run(folder)
 
 
-def test_campaign_runs_load_sweep_and_trials_and_writes_report(tmp_path: Path) -> None:
-    result = campaign(tiny(LOW + HALF, steps=ORDER_FIRST), tmp_path)
-    (target,) = result.targets
-    assert target.max_sustained_sessions_per_s == 80
-    assert [p.sessions_per_s for p in target.probes] == [40, 80]
-    low, half = target.trials
-    assert (low.load_name, half.load_name) == ("low", "half")
-    assert (
-        low.raw_metadata["sessions_per_s"],
-        half.raw_metadata["sessions_per_s"],
-    ) == (20, 40)
-    assert low.seed != half.seed
-    assert all(trial.resource_usage is not None for trial in target.trials)
-    assert result.is_valid
-    assert result.passes_all_checks
-    page = write_html_report(findings_of(result), tmp_path / "report.html").read_text()
-    assert "Peak orders/s" in page
-
-
 @pytest.mark.long
 def test_load_sweep_aborted_by_an_error_can_be_completed_by_resuming(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -181,6 +162,8 @@ def test_resumed_run_keeps_finished_trials_and_runs_the_rest(
     (target,) = result.targets
     assert [t.repetition for t in target.valid_trials_at("half")] == [1, 2]
     assert len(target.probes) == 2, "the knee is not searched again"
+    assert {t.raw_metadata["sessions_per_s"] for t in target.trials} == {40}
+    assert result.is_valid
     assert not (folder.path / "targets/synthetic/trial-9").exists()
     assert (done[0][1] / "history.jsonl").read_bytes() == kept
     assert len(result.manifest["resumed"]) == 1
@@ -235,6 +218,7 @@ def test_preloaded_orders_are_excluded_from_the_audit(tmp_path: Path) -> None:
     assert result.passes_all_checks, trial.correctness_checks
 
 
+@pytest.mark.long
 def test_run_resumes_with_other_libraries_only_if_an_older_release_began_it(
     tmp_path: Path,
 ) -> None:
@@ -277,6 +261,7 @@ def test_invalid_trial_is_rerun_up_to_the_limit_and_reported(
     assert page.count("INVALID: generator lag p99") >= 3
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("late_generator")
 def test_resumed_run_reruns_an_invalid_trial_despite_a_spent_time_budget(
     tmp_path: Path,

@@ -39,7 +39,7 @@ SHORT_SCENARIO = """
 extends = "choose"
 phases = { warmup_s = 1, baseline_s = 5 }
 load = [{ name = "steady", sessions_per_s = 40 }]
-knee = { measured_s = 2, rounds = 1 }
+knee = { measured_s = 2, rounds = 1, start_clients = 16 }
 validity = { lag_p99_ms = 1000, generator_cpu_share = 1.0 }
 """
 

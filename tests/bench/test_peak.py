@@ -215,8 +215,9 @@ def test_target_that_was_stopped_after_its_trial_starts_only_once_more_under_quo
     assert len(target.peak().rounds) == 3
 
 
+@pytest.mark.long
 @pytest.mark.slow
-@pytest.mark.parametrize("failing_round", [2, pytest.param(1, marks=pytest.mark.long)])
+@pytest.mark.parametrize("failing_round", [1, 2])
 def test_target_that_fails_in_a_round_is_stopped_and_gets_no_figure(
     tmp_path, monkeypatch, failing_round
 ):
@@ -358,6 +359,7 @@ def test_range_of_rounds_that_agree_by_chance_is_widened(rates, text):
     assert peak_text(Peak(rounds)) == text
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_round_whose_target_fails_to_start_is_tried_again(tmp_path, monkeypatch):
     settings = iter(["{}", "not JSON", "{}"])

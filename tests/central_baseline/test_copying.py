@@ -104,6 +104,7 @@ async def ship(client: Client, staff: str, order_id: int) -> str:
     )
 
 
+@pytest.mark.long
 async def test_old_order_is_shipped_to_its_address_after_the_source_is_deleted(
     bigger, tmp_path
 ):

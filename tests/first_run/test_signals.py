@@ -172,7 +172,7 @@ def check_start_after_interruptions(
     [
         ("single", 3),
         ("network", 3),
-        ("demo", 1),
+        pytest.param("demo", 1, marks=pytest.mark.long),
         pytest.param("replicated", 2, marks=pytest.mark.long),
     ],
 )

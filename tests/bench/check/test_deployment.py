@@ -96,6 +96,7 @@ def test_check_with_three_versions_is_refused(run_line):
         run_line(Step.UPGRADE, migrations={}, options=["--variant=third=new"])
 
 
+@pytest.mark.long
 @pytest.mark.system
 def test_upgrade_reports_the_failed_requests_and_the_blocking_statement(run_line):
     line = run_line(Step.UPGRADE, migrations={"index": INDEX, "rename": RENAME})

@@ -99,6 +99,7 @@ async def test_a_database_operator_changes_misreports_and_drops_orders(
     assert false_answers(outcome.trial.records)
 
 
+@pytest.mark.long
 async def test_verifying_clients_are_neither_fooled_nor_censored(tmp_path):
     outcome = await measure("validators-4-proven", tmp_path)
     for deed in ("false_answers_sent", "dropped_orders", "conflicting_messages"):

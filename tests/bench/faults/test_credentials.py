@@ -114,8 +114,9 @@ def test_only_a_backup_brings_back_the_tables_of_a_users_service(tmp_path):
     assert emptied.order_verdict.lost
 
 
+@long
 @system
-@pytest.mark.parametrize("target", ["single", pytest.param("redundant", marks=long)])
+@pytest.mark.parametrize("target", ["single", "redundant"])
 async def test_an_administrator_takes_a_stolen_shop_back_but_not_the_money(
     target, tmp_path
 ):

@@ -198,6 +198,7 @@ async def test_node_that_skips_its_flush_loses_orders_in_a_power_loss(
 # Disk loss
 
 
+@pytest.mark.long
 async def test_single_server_without_its_disk_loses_every_earlier_order(tmp_path):
     @asynccontextmanager
     async def sell_before_the_trial(running):

@@ -280,6 +280,7 @@ def network(tmp_path):
     wait_until_nothing_is_left(tmp_path / "net")
 
 
+@pytest.mark.long
 def test_fault_command_empties_a_nodes_folder_and_keeps_its_files(network):
     def fault(*arguments):
         return chandlery("fault", "net", *arguments, cwd=network.parent, check=False)

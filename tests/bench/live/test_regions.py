@@ -173,6 +173,7 @@ async def test_traffic_through_the_relay_between_two_sites_counts_for_its_link(
         await network.stop()
 
 
+@pytest.mark.long
 @pytest.mark.skipif(
     why_no_preload_library() is not None, reason=str(why_no_preload_library())
 )

@@ -383,6 +383,7 @@ def test_ctrl_c_while_generators_start_ends_the_run() -> None:
         signal.signal(signal.SIGINT, before)
 
 
+@pytest.mark.long
 @needs_distributed
 def test_run_with_two_generator_processes_loses_no_order(tmp_path: Path) -> None:
     path = short_scenario(tmp_path, load_s=2)

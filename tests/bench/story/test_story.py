@@ -233,6 +233,7 @@ async def test_tutorial_server_rejects_invalid_requests_with_an_error_message(
         assert story.page_state["acts"] == ["kill 0 server"]
 
 
+@pytest.mark.long
 async def test_tutorial_copies_orders_to_the_next_chapter_even_from_a_killed_server(
     tmp_path: Path,
 ) -> None:
@@ -293,6 +294,7 @@ async def test_story_does_not_wait_for_a_validator_that_is_down(tmp_path: Path) 
             assert storefront.status == 200
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("endless_waits_for_replicas")
 async def test_story_does_not_wait_for_a_standby_or_app_server_that_is_down(
     tmp_path: Path,
@@ -352,6 +354,7 @@ async def test_order_counts_as_lost_only_if_repeated_reads_miss_it(
         assert book.count([order]) == 1
 
 
+@pytest.mark.long
 async def test_optional_chapter_reuses_the_previous_chapters_shop(
     tmp_path: Path,
 ) -> None:

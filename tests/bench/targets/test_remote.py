@@ -160,6 +160,7 @@ def commands(inject: str, heal: str) -> str:
     return f"[[fault]]\nkind = 'pause'\ntargets = ['mine']\n{inject = }\n{heal = }\n"
 
 
+@pytest.mark.long
 def test_external_chain_is_benchmarked_with_a_fault_injected_by_shell_command(
     network: Path, tmp_path: Path
 ) -> None:

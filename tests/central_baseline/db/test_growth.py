@@ -8,9 +8,8 @@ from tools.route_buffers import WHOLE_SHOP_ROUTES, growing_routes, measure
 pytestmark = pytest.mark.system
 
 
-@pytest.mark.parametrize(
-    "orders", [3_000, pytest.param(100_000, marks=pytest.mark.long)]
-)
+@pytest.mark.long
+@pytest.mark.parametrize("orders", [3_000, 100_000])
 async def test_no_route_reads_more_buffers_in_a_shop_ten_times_as_large(
     database_rung: UpRung, orders: int
 ) -> None:

@@ -43,6 +43,7 @@ def digests_of(hash_seed: str) -> list[str]:
     return [outcome["log_digest"] for outcome in json.loads(done.stdout)]
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_event_logs_do_not_depend_on_python_hash_seed() -> None:
     first, second = digests_of("3"), digests_of("4")

@@ -66,6 +66,7 @@ def set_price(central_shop: CentralShop) -> Iterator[Callable[[Any, int], None]]
             change(sku["design"], int(sku["price"]))
 
 
+@pytest.mark.long
 def test_basket_updates_prices_and_names_unavailable_items(
     central_shop: CentralShop, shopper: Shopper, token: str, set_price: Any
 ) -> None:
@@ -193,6 +194,7 @@ def test_second_tab_reports_sign_out_whichever_tab_gets_its_response_first(
     assert mentions(notice(second, "other-tab"), "another tab")
 
 
+@pytest.mark.long
 def test_a_late_401_does_not_end_the_next_session(
     central_shop: CentralShop, visit: Visit
 ) -> None:

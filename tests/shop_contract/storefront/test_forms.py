@@ -48,6 +48,7 @@ def enter(page: Shopper, name: str) -> None:
     page.press(Keys.ENTER)
 
 
+@pytest.mark.long
 def test_enter_signs_in_a_known_name_and_asks_before_registering(scene: Scene) -> None:
     page, name = scene.page, f"enter.{secrets.token_hex(4)}"
     page.expect_refusals(401)
@@ -86,6 +87,7 @@ def test_typed_order_survives_a_reload_and_a_session_but_not_another_person(
     assert value_of(page, "#address") == ""
 
 
+@pytest.mark.long
 def test_basket_quantity_can_be_corrected_on_a_phone(
     central_shop: CentralShop, visit: Visit
 ) -> None:
@@ -113,6 +115,7 @@ def set_price(scene: Scene, cents: float) -> None:
     scene.shop.ask("/api/prices", scene.staff, {"prices": prices}, "PUT")
 
 
+@pytest.mark.long
 def test_price_edit_never_undoes_a_later_price_without_a_question(scene: Scene) -> None:
     page, field = scene.page, "#price-2-0"
     scene.open("board", scene.staff)
@@ -139,6 +142,7 @@ def test_price_edit_never_undoes_a_later_price_without_a_question(scene: Scene) 
     assert (value_of(page, field), page.text("#unsaved")) == ("22.50", "")
 
 
+@pytest.mark.long
 def test_wrong_token_and_wrong_key_file_are_reported(
     scene: Scene, tmp_path: Path
 ) -> None:

@@ -64,6 +64,7 @@ def shown_steps(page: Shopper) -> list[str]:
     return list(page.driver.execute_script(f"{script}.map((li) => li.dataset.status)"))
 
 
+@pytest.mark.long
 def test_buyer_finds_orders_in_pruned_blocks(network: Network, visit: Visit) -> None:
     page = enter(network, visit, BUYER, "orders")
     assert shown(page, "#orders")[-4:] == [4, 3, 2, 1]

@@ -259,6 +259,7 @@ def test_account_page_finds_its_last_change_at_any_age_and_the_rest_on_click(
     assert "Contracts created" not in page.text("#main")
 
 
+@pytest.mark.long
 def test_explorer_is_marked_stale_only_while_its_requests_fail(
     shop: Shop, visit: Visit
 ) -> None:
