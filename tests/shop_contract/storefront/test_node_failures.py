@@ -92,9 +92,7 @@ def order(shopper: Shopper, quantity: int) -> int:
     return order_number(shopper)
 
 
-@pytest.mark.parametrize(
-    ("fault", "by_https"), [("kill", False), ("pause", True)]
-)
+@pytest.mark.parametrize(("fault", "by_https"), [("kill", False), ("pause", True)])
 def test_customer_can_buy_and_reload_after_the_serving_node_fails(
     chain_shop: ChainShop, visit: Visit, node: Node, fault: str, by_https: bool
 ) -> None:
