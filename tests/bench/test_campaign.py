@@ -45,6 +45,7 @@ from chandlery.bench.workload.reading import (
 )
 from chandlery.bench.workload.scenario import Scenario
 from chandlery.bench.workload.schedule import fault_times_s
+from chandlery.bench.workload.settings import SHIPPED_SCENARIOS_DIR
 from tests.bench import made_run
 from tests.closed_port import CLOSED_PORT
 from tests.common.wording import mentions
@@ -472,6 +473,12 @@ def test_published_scenario_budgets_at_least_twice_its_expected_run_time(
     scenario = load_scenario(find_scenario(name))
     expected_s = 60 * expected_run_minutes(scenario, scenario.targets)
     assert scenario.time_budget_s >= 2 * expected_s
+
+
+def test_every_shipped_scenario_is_expected_to_end_within_its_time_budget() -> None:
+    for scenario in map(load_scenario, SHIPPED_SCENARIOS_DIR.glob("*.toml")):
+        expected_s = 60 * expected_run_minutes(scenario, scenario.targets)
+        assert scenario.time_budget_s >= expected_s, scenario.name
 
 
 def test_run_time_estimate_grows_after_slow_startups() -> None:
