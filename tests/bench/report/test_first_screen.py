@@ -162,6 +162,12 @@ def test_peak_gets_a_note_if_idle_cpu_takes_much_of_the_allowance(
     assert ("Background work" in table_notes(findings)[0]) is is_warned
 
 
+@pytest.mark.parametrize("trial_count", [1, 3])
+def test_latencies_of_a_single_trial_get_a_note_on_chance(tmp_path, trial_count):
+    run = make(tmp_path, {"single": Shop((20.0,) * trial_count)})
+    assert ("by chance" in table_notes(findings_of(run))[-1]) is (trial_count == 1)
+
+
 def test_peaks_without_an_equal_allowance_are_not_compared(tmp_path):
     result = make(tmp_path, {"single": Shop(), "replicated": Shop()})
     assert "highest" in answer_text(findings_of(with_peaks(result, 50, 500)))
