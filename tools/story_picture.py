@@ -20,6 +20,7 @@ from selenium.webdriver.common.by import By
 
 from chandlery.bench.running.browser import close_chromium, open_chromium
 from chandlery.common.timing import wait_until
+from tools.results import record_or_verify_provenance, set_installed_version
 
 DOCS_DIR = Path(__file__).resolve().parent.parent / "docs"
 RECORDING_PATH = DOCS_DIR / "story.html"
@@ -166,8 +167,12 @@ def _find_primary_server_id(shop: dict[str, Any]) -> str | None:
 
 
 def record_story() -> None:
-    """Run `chandlery story --record` and play through the whole story."""
+    """Run `chandlery story --record`, play through the whole story, and add the commit
+    to the release that the recording names. Raises BenchError for uncommitted code.
+    """
     with tempfile.TemporaryDirectory() as folder:
+        origin = record_or_verify_provenance(DOCS_DIR.parent, Path(folder))
+        set_installed_version(origin["release"])
         args = ["story", "--out", folder, "--record", str(RECORDING_PATH)]
         command = [sys.executable, "-P", "-m", "chandlery", *args]
         story = subprocess.Popen(command, stderr=subprocess.PIPE, text=True)
@@ -178,6 +183,9 @@ def record_story() -> None:
         finally:
             story.terminate()
             story.communicate()
+    release = f"chandlery {origin['release']}"
+    named_commit = f"{release} (commit {origin['commit'][:8]})"
+    RECORDING_PATH.write_text(RECORDING_PATH.read_text().replace(release, named_commit))
 
 
 def take_screenshot(browser: Chrome) -> None:

@@ -12,6 +12,7 @@ import tempfile
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import asdict
+from importlib.metadata import version
 from importlib.resources.abc import Traversable
 from pathlib import Path
 from typing import Any
@@ -26,7 +27,9 @@ from chandlery.common.pages import InlinedPage
 EMBEDDED_RECORDING_TEMPLATE = (
     '<script type="application/gzip" id="recording">{}</script>\n  </head>'
 )
-CSP_META_TAG = '<meta http-equiv="Content-Security-Policy" content="{}" />\n    <title>'
+META_TAGS_TEMPLATE = """<meta http-equiv="Content-Security-Policy" content="{policy}" />
+    <meta name="generator" content="chandlery {release}" />
+    <title>"""
 
 
 @asynccontextmanager
@@ -76,8 +79,9 @@ def standalone_page(page: Mapping[str, Traversable], story: dict[str, Any]) -> s
             (folder / (url_path or "index.html")).write_bytes(file.read_bytes())
         inlined = InlinedPage(folder)
     data = base64.b64encode(gzip.compress(orjson.dumps(story))).decode()
-    policy = CSP_META_TAG.format(
-        f"default-src 'none'; {inlined.content_security_policy}"
+    tags = META_TAGS_TEMPLATE.format(
+        policy=f"default-src 'none'; {inlined.content_security_policy}",
+        release=version("chandlery"),
     )
-    text = inlined.html.replace("<title>", policy, 1)
+    text = inlined.html.replace("<title>", tags, 1)
     return text.replace("</head>", EMBEDDED_RECORDING_TEMPLATE.format(data), 1)

@@ -9,6 +9,7 @@ import json
 import re
 import time
 from dataclasses import replace
+from importlib.metadata import version
 from itertools import chain, repeat
 from pathlib import Path
 from typing import Any
@@ -176,6 +177,7 @@ async def test_tutorial_is_recorded_as_a_self_contained_html_file(
     assert sells(told["frames"][-1])
     assert "static/" not in text
     assert "http-equiv" in text
+    assert f'content="chandlery {version("chandlery")}"' in text
 
 
 async def test_tutorial_server_detects_that_its_browser_page_was_closed(

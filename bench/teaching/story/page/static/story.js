@@ -297,7 +297,9 @@ function growOn() {
   );
   const closer = more.length ? [make("h2", "", "Optional chapters"), make("div", "answers", ...more)] : [];
   const { next: reason } = chapters[home];
-  if (reason) return [make("h2", "", "And then?"), make("p", "", reason), ...closer];
+  const release = document.querySelector("meta[name=generator]")?.getAttribute("content");
+  const origin = release ? [make("p", "total", `This tour was recorded with ${release}.`)] : [];
+  if (reason) return [make("h2", "", "And then?"), make("p", "", reason), ...closer, ...origin];
   const advice = make("p", "why");
   advice.setAttribute("role", "status");
   const needs = /** @type {HTMLTemplateElement} */ (at("choice")).content.querySelectorAll("dt");
