@@ -164,8 +164,10 @@ class Gateway:
             if name in FILTER_METHODS:
                 await self._publisher.require_head_published()
             result = await handler(params)
-            if name not in METHODS_WITHOUT_CHAIN_DATA:
-                self.chain.require_no_fork()  # The request may have revealed one.
+            # The request may have revealed a fork, but a sent transaction stays sent.
+            is_send = name == "eth_sendRawTransaction"
+            if name not in METHODS_WITHOUT_CHAIN_DATA and not is_send:
+                self.chain.require_no_fork()
             return result
         except RemoteChainError as error:
             failure = NoVerifiedAnswer(error)

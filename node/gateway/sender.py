@@ -15,16 +15,22 @@ from typing import Any, NamedTuple
 from chandlery.node.chain.proofs import ProofInvalid
 from chandlery.node.execution.dev import RemoteChainError
 from chandlery.node.gateway.chain import VerifiedChain
-from chandlery.node.gateway.nodes import SharedFetches, UpstreamNode, log
+from chandlery.node.gateway.nodes import NodeBusy, SharedFetches, UpstreamNode, log
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Hash32, hex_data
 from chandlery.node.rpc.errors import RpcError
+from chandlery.node.txpool.queues import RefusalReason
 from chandlery.node.upstream.client import RpcFailure, RpcRequest
 
 RESEND_AFTER_S = 1.0
 MAX_UNCONFIRMED_TRANSACTIONS = 4_096
 """While this many transactions await their block, new ones go to all nodes at once."""
 ALREADY_KNOWN_TX_MESSAGE = "already known"
+LACK_OF_ROOM_MESSAGES = (
+    RefusalReason.POOL_FULL,
+    RefusalReason.SENDER_LIMIT,
+    RefusalReason.TOO_MANY_NONCE_GAPPED,
+)
 
 
 class _Unconfirmed(NamedTuple):
@@ -48,7 +54,8 @@ class TransactionSender:
         """Return the hash of a transaction once a node has accepted it.
 
         Raises RpcError with the most common error if at least half of the nodes refuse
-        it, and RemoteChainError if its fate is unknown.
+        it, and RemoteChainError if its fate is unknown. A lack of room counts only if
+        all nodes have responded, because a slower one may have room.
         """
         digest = keccak256(raw)
         refusals: dict[UpstreamNode, list[Any]] = {}
@@ -66,15 +73,14 @@ class TransactionSender:
                 refusals[first] = [results[raw]]
             answers = await self._nodes.ask_all(attempt, _is_accepted)
         except RemoteChainError as error:
-            raise RemoteChainError(
-                f"it is unknown whether a node has received {hex_data(digest)}: send "
-                f"the same signed transaction again, not a new one ({error})"
-            ) from None
+            raise _unknown_outcome_error(digest, str(error)) from None
         # A node that responded too slowly may have got the transaction into a block.
         if _is_accepted(answers[0]) or digest in self._chain.transaction_index:
             return digest
         message = mode(failure.message for failure in answers)
         refusal = next(failure for failure in answers if failure.message == message)
+        if _lacks_room(refusal) and len(answers) < len(self._nodes.all):
+            raise _unknown_outcome_error(digest, message)
         raise RpcError(refusal.code, refusal.message, refusal.data)
 
     async def _send_to_one(
@@ -130,6 +136,8 @@ class TransactionSender:
             for entry, result in zip(missed, results, strict=True):
                 if demotes and not isinstance(result, RpcFailure):
                     entry.node.demote()  # It has not passed the transaction on.
+            for refusal in filter(_lacks_room, results):
+                raise NodeBusy(f"{node.masked_url}: {refusal.message}")
 
         try:
             if entries:
@@ -153,3 +161,18 @@ def _check_hashes(raws: Sequence[bytes], results: Sequence[Any]) -> None:
 def _is_accepted(result: Any) -> bool:
     is_failure = isinstance(result, RpcFailure)
     return not is_failure or ALREADY_KNOWN_TX_MESSAGE in result.message
+
+
+def _lacks_room(result: Any) -> bool:
+    """Return whether a node has refused a transaction only because of its own load."""
+    return isinstance(result, RpcFailure) and (
+        result.retry_after_s is not None
+        or result.message.startswith(LACK_OF_ROOM_MESSAGES)
+    )
+
+
+def _unknown_outcome_error(digest: Hash32, cause: str) -> RemoteChainError:
+    return RemoteChainError(
+        f"it is unknown whether a node has received {hex_data(digest)}: send the same "
+        f"signed transaction again, not a new one ({cause})"
+    )

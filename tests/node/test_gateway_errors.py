@@ -16,6 +16,7 @@ from tests.node.test_gateway_paths import (
     CERTIFIED,
     NO_WEBSOCKET,
     PATIENCE_S,
+    set_slow_after,
     transaction_of,
     until,
 )
@@ -24,6 +25,7 @@ from tests.node.test_gateway_paths import network as network
 SEND = "eth_sendRawTransaction"
 DENIED = {"code": -32007, "message": "sender not authorized", "data": "0x01"}
 BUSY = {"code": -32005, "message": "too many requests from this address"}
+FULL = {"code": -32000, "message": RefusalReason.POOL_FULL}
 DAMAGED = {"code": -32000, "message": "block 1 is damaged"}
 
 
@@ -102,6 +104,41 @@ async def test_one_node_does_not_choose_the_reason_for_a_refusal(network):
     error = await error_of(network, SEND, payment(network))
     assert "send the same signed transaction again" in error["message"]
     assert "nonce too low" not in error["message"]
+
+
+@pytest.mark.parametrize("refusal", [BUSY, FULL, DENIED])
+async def test_lack_of_room_is_no_refusal_while_a_silent_node_may_accept(
+    network, monkeypatch, refusal
+):
+    monkeypatch.setattr(nodes, "MAX_RETRY_WAIT_S", 0)
+    silent, *others = await network.start(CERTIFIED, CERTIFIED, CERTIFIED)
+    set_slow_after(monkeypatch, 0.01)
+    silent.speaks.clear()
+    for node in others:
+        node.errors[SEND] = refusal
+    raw = payment(network)
+    error = await error_of(network, SEND, raw)
+    silent.speaks.set()
+    await until(lambda: raw in silent.transactions)
+    assert ("not a new one" in error["message"]) is (refusal is not DENIED)
+
+
+async def test_resending_to_nodes_without_room_is_logged(network, caplog):
+    _, *others = await network.start(CERTIFIED, CERTIFIED, CERTIFIED)
+    await network.ask(SEND, payment(network))
+    for node in others:
+        node.errors[SEND] = FULL
+    await network.gateway._chain_adapter.sender.flush()
+    assert "1 transactions were not resent" in caplog.text
+
+
+async def test_fork_does_not_hide_that_a_transaction_was_accepted(network, monkeypatch):
+    [node] = await network.start(CERTIFIED)
+    fork_error = property(lambda _: "a fork" if node.transactions else None)
+    chain_class = type(network.gateway.chain)
+    monkeypatch.setattr(chain_class, "fork_error", fork_error, raising=False)
+    assert await network.ask(SEND, payment(network))
+    assert (await error_of(network, "eth_blockNumber"))["message"] == "a fork"
 
 
 async def test_accepted_transaction_is_not_reported_as_refused_if_a_lookup_fails(
