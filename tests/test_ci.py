@@ -9,7 +9,7 @@ import pytest
 
 SCRIPT = Path(__file__).parents[1] / ".ci/run"
 SETUP = {"tools", "programs", "native"}
-TESTS = {"check", "test-rust", "test", "test-compare", "test-rest"}
+TESTS = {".compiled", "check", "test-rust", "test", "test-compare", "test-rest"}
 
 
 @pytest.mark.parametrize(
