@@ -416,6 +416,12 @@ class GatewayChainAdapter(Chain):
         """
         return [await self.sender.send(raw) for raw in raws]
 
+    def are_blocks_late(self) -> bool:
+        """A gateway is late while its nodes are. New reads would only wait for them,
+        and their retries would crowd out the blocks that finish transactions.
+        """
+        return self._verified_chain.upstream_nodes.are_overloaded
+
     def may_have_accepted(self, transaction_hash: Hash32) -> bool:
         """Only the nodes know, so only they may refuse a transaction for overload."""
         return True

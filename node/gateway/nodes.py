@@ -129,6 +129,8 @@ class UpstreamNode:
         """Whether the node was slow in the latest request that went to all nodes."""
         self.response_time_s: float | None = None
         self.false_response_count = 0
+        self.busy_until_s = 0.0
+        """Until this time, the node counts as overloaded, because it refused a call."""
         self.demoted_until_s = 0.0
         self.distrusted_until_s = 0.0
 
@@ -164,6 +166,7 @@ class UpstreamNode:
             for index, result in enumerate(results)
             if isinstance(result, RpcFailure) and result.retry_after_s is not None
         }:
+            self.busy_until_s = time.monotonic() + RETRY_AFTER_S
             waited_s += max(waits_s.values())
             if waited_s > MAX_RETRY_WAIT_S:
                 break
@@ -303,6 +306,12 @@ class UpstreamNodes:
                     while not condition():
                         await self._news.wait()
         return bool(condition())
+
+    @property
+    def are_overloaded(self) -> bool:
+        """Whether at least half of the nodes have just asked to retry later."""
+        now_s = time.monotonic()
+        return sum(now_s < node.busy_until_s for node in self.all) >= self.quorum
 
     @property
     def slow_after_s(self) -> float:

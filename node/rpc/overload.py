@@ -37,6 +37,8 @@ FINISHING_METHODS = frozenset(
         "eth_getTransactionReceipt",
         "qbft_getReceiptProof",
         "qbft_status",
+        # A gateway verifies a large block's receipts against its transactions.
+        "eth_getRawTransactionByBlockNumberAndIndex",
         # Clients wait for a receipt with these. The ethers library also batches the
         # first two with a transaction, which it reports as failed if either one fails.
         "eth_blockNumber",

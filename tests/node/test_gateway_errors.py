@@ -9,6 +9,7 @@ from aiohttp import ClientSession, WSMsgType
 from chandlery.node.gateway import adapter, follower, nodes, sender
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import hex_data
+from chandlery.node.rpc.overload import FINISHING_METHODS, OverloadRule
 from chandlery.node.txpool.queues import RefusalReason
 from tests.node.chain.made_chain import BUYER, SECOND, SHOP
 from tests.node.fake_upstream import sum_call
@@ -233,6 +234,31 @@ async def test_overload_of_the_nodes_reaches_the_client_with_a_retry_after(
     request = {"jsonrpc": "2.0", "id": 1, "method": SEND, "params": [payment(network)]}
     async with ClientSession() as session, session.post(url, json=request) as reply:
         assert (reply.status, "Retry-After" in reply.headers) == (429, True)
+
+
+@pytest.mark.parametrize(("busy_count", "status"), [(1, 200), (2, 429)])
+async def test_reads_are_refused_while_half_of_the_nodes_are_overloaded(
+    network, monkeypatch, busy_count, status
+):
+    monkeypatch.setattr(nodes, "MAX_RETRY_WAIT_S", 0)
+    monkeypatch.setattr(nodes, "RETRY_AFTER_S", PATIENCE_S)
+    monkeypatch.setattr(OverloadRule, "_is_allowance_used_up", lambda *_: True)
+    await network.start(CERTIFIED, CERTIFIED, CERTIFIED)
+    for index in range(busy_count):
+        network.nodes[index].errors["eth_getProof"] = BUSY
+        await network.upstream[index].request([("eth_getProof", [])])
+    url = f"http://127.0.0.1:{network.gateway.rpc_service.port}"
+    params = [hex_data(BUYER)]
+    request = {"jsonrpc": "2.0", "id": 1, "method": "eth_getBalance", "params": params}
+    async with ClientSession() as session, session.post(url, json=request) as reply:
+        assert reply.status == status
+
+
+async def test_large_block_needs_only_calls_that_overloaded_nodes_serve(network):
+    network.chain.grow()
+    [node] = await network.start(CERTIFIED)
+    assert (await network.gateway.chain.block(2)).block.transactions
+    assert set() < set(node.asked) <= FINISHING_METHODS
 
 
 async def test_refused_read_does_not_hide_a_transaction_that_was_accepted(
