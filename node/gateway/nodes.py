@@ -37,6 +37,7 @@ from chandlery.node.rpc.errors import (
     SERVER_ERROR,
     RpcError,
 )
+from chandlery.node.rpc.overload import SEND_METHODS
 from chandlery.node.upstream.client import RpcFailure, RpcRequest
 
 ResultT = TypeVar("ResultT")
@@ -130,7 +131,7 @@ class UpstreamNode:
         self.response_time_s: float | None = None
         self.false_response_count = 0
         self.busy_until_s = 0.0
-        """Until this time, the node counts as overloaded, because it refused a call."""
+        """Until this time, the node counts as overloaded, because it refused a read."""
         self.demoted_until_s = 0.0
         self.distrusted_until_s = 0.0
 
@@ -166,7 +167,9 @@ class UpstreamNode:
             for index, result in enumerate(results)
             if isinstance(result, RpcFailure) and result.retry_after_s is not None
         }:
-            self.busy_until_s = time.monotonic() + RETRY_AFTER_S
+            # A transaction may be refused only because its sender has too many.
+            if any(requests[index][0] not in SEND_METHODS for index in waits_s):
+                self.busy_until_s = time.monotonic() + RETRY_AFTER_S
             waited_s += max(waits_s.values())
             if waited_s > MAX_RETRY_WAIT_S:
                 break
@@ -309,7 +312,7 @@ class UpstreamNodes:
 
     @property
     def are_overloaded(self) -> bool:
-        """Whether at least half of the nodes have just asked to retry later."""
+        """Whether at least half of the nodes have just refused a read for overload."""
         now_s = time.monotonic()
         return sum(now_s < node.busy_until_s for node in self.all) >= self.quorum
 

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from chandlery.node.chain.proofs import ProofInvalid
 from chandlery.node.execution.dev import RemoteChainError
 from chandlery.node.gateway.chain import VerifiedChain
-from chandlery.node.gateway.nodes import NodeBusy, SharedFetches, UpstreamNode, log
+from chandlery.node.gateway.nodes import SharedFetches, UpstreamNode, log
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Hash32, hex_data
 from chandlery.node.rpc.errors import RpcError
@@ -79,7 +79,8 @@ class TransactionSender:
             return digest
         message = mode(failure.message for failure in answers)
         refusal = next(failure for failure in answers if failure.message == message)
-        if _lacks_room(refusal) and len(answers) < len(self._nodes.all):
+        firm_count = sum(not _lacks_room(failure) for failure in answers)
+        if firm_count < self._nodes.quorum and len(answers) < len(self._nodes.all):
             raise _unknown_outcome_error(digest, message)
         raise RpcError(refusal.code, refusal.message, refusal.data)
 
@@ -136,8 +137,8 @@ class TransactionSender:
             for entry, result in zip(missed, results, strict=True):
                 if demotes and not isinstance(result, RpcFailure):
                     entry.node.demote()  # It has not passed the transaction on.
-            for refusal in filter(_lacks_room, results):
-                raise NodeBusy(f"{node.masked_url}: {refusal.message}")
+            if refusal := next(filter(_lacks_room, results), None):
+                log.warning("%s refused a resend: %s", node.masked_url, refusal.message)
 
         try:
             if entries:

@@ -107,30 +107,31 @@ async def test_one_node_does_not_choose_the_reason_for_a_refusal(network):
     assert "nonce too low" not in error["message"]
 
 
-@pytest.mark.parametrize("refusal", [BUSY, FULL, DENIED])
+@pytest.mark.parametrize(
+    "refusals", [(BUSY, FULL), (DENIED, FULL), (BUSY, DENIED), (DENIED, DENIED)]
+)
 async def test_lack_of_room_is_no_refusal_while_a_silent_node_may_accept(
-    network, monkeypatch, refusal
+    network, monkeypatch, refusals
 ):
     monkeypatch.setattr(nodes, "MAX_RETRY_WAIT_S", 0)
     silent, *others = await network.start(CERTIFIED, CERTIFIED, CERTIFIED)
     set_slow_after(monkeypatch, 0.01)
     silent.speaks.clear()
-    for node in others:
+    for node, refusal in zip(others, refusals, strict=True):
         node.errors[SEND] = refusal
     raw = payment(network)
     error = await error_of(network, SEND, raw)
     silent.speaks.set()
     await until(lambda: raw in silent.transactions)
-    assert ("not a new one" in error["message"]) is (refusal is not DENIED)
+    assert ("not a new one" in error["message"]) is (refusals != (DENIED, DENIED))
 
 
 async def test_resending_to_nodes_without_room_is_logged(network, caplog):
-    _, *others = await network.start(CERTIFIED, CERTIFIED, CERTIFIED)
+    _, other = await network.start(CERTIFIED, CERTIFIED)
     await network.ask(SEND, payment(network))
-    for node in others:
-        node.errors[SEND] = FULL
+    other.errors[SEND] = FULL
     await network.gateway._chain_adapter.sender.flush()
-    assert "1 transactions were not resent" in caplog.text
+    assert FULL["message"] in caplog.text
 
 
 async def test_fork_does_not_hide_that_a_transaction_was_accepted(network, monkeypatch):
@@ -236,17 +237,20 @@ async def test_overload_of_the_nodes_reaches_the_client_with_a_retry_after(
         assert (reply.status, "Retry-After" in reply.headers) == (429, True)
 
 
-@pytest.mark.parametrize(("busy_count", "status"), [(1, 200), (2, 429)])
-async def test_reads_are_refused_while_half_of_the_nodes_are_overloaded(
-    network, monkeypatch, busy_count, status
+@pytest.mark.parametrize(
+    ("method", "busy_count", "status"),
+    [("eth_getProof", 1, 200), ("eth_getProof", 2, 429), (SEND, 3, 200)],
+)
+async def test_reads_are_refused_while_half_of_the_nodes_refuse_reads(
+    network, monkeypatch, method, busy_count, status
 ):
     monkeypatch.setattr(nodes, "MAX_RETRY_WAIT_S", 0)
     monkeypatch.setattr(nodes, "RETRY_AFTER_S", PATIENCE_S)
     monkeypatch.setattr(OverloadRule, "_is_allowance_used_up", lambda *_: True)
     await network.start(CERTIFIED, CERTIFIED, CERTIFIED)
     for index in range(busy_count):
-        network.nodes[index].errors["eth_getProof"] = BUSY
-        await network.upstream[index].request([("eth_getProof", [])])
+        network.nodes[index].errors[method] = BUSY
+        await network.upstream[index].request([(method, [payment(network)])])
     url = f"http://127.0.0.1:{network.gateway.rpc_service.port}"
     params = [hex_data(BUYER)]
     request = {"jsonrpc": "2.0", "id": 1, "method": "eth_getBalance", "params": params}
